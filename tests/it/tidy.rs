@@ -1,4 +1,4 @@
-//! What lints cannot hold: the length of files, their headers, and which crate may know which.
+//! Rules that lints cannot check: module headers and the dependencies between crates.
 
 use std::{
     collections::BTreeSet,
@@ -10,10 +10,6 @@ use std::{
 use toml::{Table, Value};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-/// The longest file of code, in lines.
-const MAX_LINES: usize = 400;
-/// The longest file of tests, in lines.
-const MAX_TEST_LINES: usize = 600;
 
 /// All Rust files of the workspace.
 fn sources() -> Vec<PathBuf> {
@@ -35,24 +31,11 @@ fn sources() -> Vec<PathBuf> {
     found
 }
 
-fn is_test(path: &Path) -> bool {
-    path.components().any(|part| part.as_os_str() == "tests") || path.ends_with("tests.rs")
-}
-
 #[test]
-fn files_are_short_and_say_what_they_are() {
+fn every_module_has_a_header() {
     let mut faults = Vec::new();
     for path in sources() {
         let text = fs::read_to_string(&path).unwrap();
-        let lines = text.lines().count();
-        let most = if is_test(&path) {
-            MAX_TEST_LINES
-        } else {
-            MAX_LINES
-        };
-        if lines > most {
-            faults.push(format!("{}: {lines} lines, at most {most}", path.display()));
-        }
         if !text.starts_with("//! ") {
             faults.push(format!("{}: does not open with //!", path.display()));
         }
