@@ -1,12 +1,14 @@
 //! Attributes: what a check says of the request, as names and values.
 //!
-//! Values are UTF-8 without control characters, at most 1 KiB (rule 7); an empty value is an absent
+//! Values are UTF-8 without control characters, at most 1 KiB; an empty value is an absent
 //! one. Knows nothing of limits.
 
 use std::borrow::Cow;
 
 use smallvec::SmallVec;
 use thiserror::Error;
+
+use crate::request::same_name;
 
 /// The most attributes of a check.
 pub const MAX_ATTRIBUTES: usize = 64;
@@ -27,6 +29,14 @@ impl<'a> Attributes<'a> {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// No attribute yet, of a proxied request.
+    pub(crate) fn proxied() -> Self {
+        Self {
+            proxied: true,
+            ..Self::default()
+        }
     }
 
     /// Adds an attribute.
@@ -86,10 +96,11 @@ impl<'a> Attributes<'a> {
         self.proxied
     }
 
-    /// The value of an attribute; `None` if it is absent or empty.
+    /// The value of an attribute; `None` if it is absent or empty. Header names ignore case.
     #[must_use]
     pub fn value(&self, name: &str) -> Option<&str> {
-        let (_, value) = self.pairs.iter().find(|(known, _)| known == name)?;
+        let exact = self.pairs.iter().find(|(known, _)| known == name);
+        let (_, value) = exact.or_else(|| self.pairs.iter().find(|(it, _)| same_name(it, name)))?;
         (!value.is_empty()).then_some(value.as_ref())
     }
 
@@ -98,6 +109,11 @@ impl<'a> Attributes<'a> {
         self.pairs
             .iter()
             .map(|(name, value)| (name.as_ref(), value.as_ref()))
+    }
+
+    /// Takes the names and values, in the order they were added.
+    pub fn into_pairs(self) -> impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)> {
+        self.pairs.into_iter()
     }
 }
 

@@ -12,7 +12,7 @@
 //! rules tell: what was charged later lies on top, and what flows out was charged first, so that there is left what the
 //! level holds below that; and what [`recent`] says, whatever went back of later charges.
 //!
-//! Of two series of one key (DESIGN 4, Merging) the one is the level, and what the other was charged that the
+//! Of two series of one key the one is the level, and what the other was charged that the
 //! one does not know, the growth of its running total, is charged on top, as what it gave back is taken off:
 //! levels that each drained at the whole rate must never be summed.
 //!

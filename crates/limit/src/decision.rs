@@ -1,6 +1,6 @@
 //! The answer to one check: what each limit said, and who decided it.
 //!
-//! Pure merging (rule 5): which limit makes the headline. Knows nothing of HTTP, frames or peers.
+//! Pure merging: which limit makes the headline. Knows nothing of HTTP, frames or peers.
 
 use std::{fmt, sync::Arc};
 
@@ -249,7 +249,6 @@ mod tests {
         check(&[refuse(None), refuse(Some(9)), allow(0, 99)], Some("a"));
     }
 
-    /// Rule 10.
     #[test]
     fn a_shadow_limit_never_denies_and_makes_no_headline() {
         let refused = verdict(Outcome::Refuse(Reason::LimitExceeded), 0, Some(5), 1);

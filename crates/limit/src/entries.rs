@@ -5,7 +5,7 @@
 //! instant `t` counts from `t` until just before `t + window`, so that no window of that length ever
 //! holds more than was admitted in it.
 //!
-//! Two series of one key (DESIGN 4, Merging) are the union of their entries: a number is of one boot, and
+//! Two series of one key are the union of their entries: a number is of one boot, and
 //! entries of one instant without a number add up.
 //!
 //! Knows nothing of keys, tables or locks. Invariants: instants never fall; no entry in the ring

@@ -1,6 +1,6 @@
 //! Keys: the identity of one counter as a keyed 128-bit hash, and its slot.
 //!
-//! The hash is SipHash-1-3-128 under the cluster's hash key, over length-prefixed parts (rule 6), so
+//! The hash is SipHash-1-3-128 under the cluster's hash key, over length-prefixed parts, so
 //! that two different lists of parts never collide and no client can aim at one owner. Knows nothing
 //! of policies or placement.
 

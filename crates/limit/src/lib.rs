@@ -38,6 +38,7 @@ mod key;
 mod policy;
 mod question;
 mod receipt;
+mod request;
 mod rule;
 mod series;
 mod slot_set;
@@ -56,10 +57,13 @@ pub use self::{
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
         Application, Applied, AppliedLimits, Limit, MAX_LIMITS_PER_POLICY, Pattern, Policies,
-        Policy, PolicyError, Tally, parse_address,
+        Policy, PolicyError, Tally, parse_address, parse_network,
     },
     question::{Call, CheckError, DEFAULT_POLICY, Question, Subject},
     receipt::{Charge, ChargedAt, Receipt, ReceiptItem, ReceiptItems},
+    request::{
+        AMBIGUOUS_PATH, AttributeRules, Repeated, client_address, header_text, is_credential,
+    },
     rule::{
         Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
         MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog, SlidingWindow,
@@ -69,7 +73,7 @@ pub use self::{
     slot_set::SlotSet,
     spec::{
         AlgorithmSpec, BanSpec, CostSource, Counted, DEFAULT_IPV6_PREFIX, DEFAULT_SLICES, Fallback,
-        LimitNumber, LimitSpec, SetAsideSpec, SpecError, TierNumber,
+        LimitNumber, LimitOptions, LimitSpec, SetAsideSpec, SpecError, TierNumber,
     },
     store::{
         Ask, Change, MIN_REPLICATED_WINDOW, SEND_AFTER, SHARD_COUNT, Store, StoreConfig, StoreStats,

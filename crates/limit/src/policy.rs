@@ -4,16 +4,20 @@
 //! hashed, its tally at hand, so that a check looks nothing up by name but its policy. Knows nothing
 //! of files, counters or owners.
 
+mod field;
 mod limit;
+mod networks;
 mod pattern;
+mod selector;
 mod tally;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
 use smallvec::SmallVec;
 
 pub use self::{
     limit::{Application, Limit, parse_address},
+    networks::parse_network,
     pattern::Pattern,
     tally::Tally,
 };
@@ -21,6 +25,7 @@ use crate::{
     attributes::Attributes,
     key::{HashKey, KeyHash, KeyHasher},
     question::{Call, CheckError},
+    request::AttributeRules,
     rule::Rule,
     store::Ask,
     units::Cost,
@@ -62,6 +67,7 @@ pub type AppliedLimits = SmallVec<[Applied; 2]>;
 pub struct Policy {
     limits: Vec<Arc<Limit>>,
     attributes: Vec<String>,
+    rules: Arc<AttributeRules>,
 }
 
 impl Policy {
@@ -75,6 +81,26 @@ impl Policy {
     #[must_use]
     pub fn attributes(&self) -> &[String] {
         &self.attributes
+    }
+
+    /// How it derives, compares and displays attributes.
+    #[must_use]
+    pub fn rules(&self) -> &AttributeRules {
+        &self.rules
+    }
+
+    /// The raw fields of a request that its limits depend on. See [`AttributeRules::fields`].
+    #[must_use]
+    pub fn request_fields(&self) -> Vec<String> {
+        AttributeRules::fields(&self.attributes)
+    }
+
+    /// The attributes of an HTTP request under this policy. See [`AttributeRules::extract`].
+    pub fn request_attributes<'a, I>(&'a self, field: impl Fn(&str) -> I) -> Attributes<'a>
+    where
+        I: IntoIterator<Item = Cow<'a, str>>,
+    {
+        self.rules.extract(&self.attributes, field)
     }
 
     /// The limits that apply to a question of that cost with these attributes, in the order of the
@@ -153,7 +179,11 @@ impl Policies {
     /// [`PolicyError`]: the writer's fault, the limit was not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
         let policy = self.policies.entry(policy.to_owned()).or_default();
-        let Policy { limits, attributes } = policy;
+        let Policy {
+            limits,
+            attributes,
+            rules,
+        } = policy;
         if limits.iter().any(|known| known.name() == limit.name()) {
             return Err(PolicyError::NameTwice);
         }
@@ -165,6 +195,7 @@ impl Policies {
                 attributes.push(name.to_owned());
             }
         }
+        *rules = Arc::clone(limit.rules());
         limits.push(Arc::new(limit));
         Ok(())
     }

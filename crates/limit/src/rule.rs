@@ -1,7 +1,7 @@
 //! A rule: the algorithm, its numbers and its terms, all that an owner must know of a limit.
 //!
 //! Knows nothing of names, keys or policies. Invariant: a `Rule` that exists can be computed with:
-//! every bound of rule 9 was checked when its parts were made.
+//! every bound was checked when its parts were made.
 
 use crate::{
     calendar::{CalendarUnit, Zone},
@@ -85,7 +85,7 @@ pub enum Enforcement {
     /// A refusal refuses the check.
     #[default]
     Enforced,
-    /// Decided and counted as if enforced, told, never denied (rule 10).
+    /// Decided and counted as if enforced, told, never denied.
     Shadow,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! For each counter there is one series for each writer that has counted, and only that writer writes it and
 //! raises its version with each write. Whoever holds series of a counter keeps the highest version of each,
-//! so that any order and any repetition give the same state (DESIGN 4, Merging). What is counted is the sum.
+//! so that any order and any repetition give the same state. What is counted is the sum.
 //!
 //! Instants in a series are on its writer's clock; `clock` says what that clock shows now. A receiver so
 //! takes a series for as old as it was when it was sent: counts leave late by the way's time, never early.

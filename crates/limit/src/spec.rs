@@ -3,9 +3,11 @@
 //! Plain: TOML, JSON and bincode each fill it at their own edge. Knows nothing of formats; what is
 //! wrong with a spec is said by [`SpecError`], which names the field.
 
+use std::sync::Arc;
+
 use thiserror::Error;
 
-use crate::{calendar::CalendarUnit, units::Nanos};
+use crate::{calendar::CalendarUnit, request::AttributeRules, units::Nanos};
 
 /// Slices of a window unless told otherwise.
 pub const DEFAULT_SLICES: u64 = 10;
@@ -63,6 +65,18 @@ impl LimitSpec {
             required: false,
         }
     }
+}
+
+/// Further settings of a configured limit, for [`Limit::with_options`](crate::Limit::with_options).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LimitOptions {
+    /// Exceptions, each in the form of [`LimitSpec::matches`]. The limit does not apply if one matches.
+    pub except: Vec<Vec<(String, Vec<String>)>>,
+    /// Attributes that must all be absent for the limit to apply.
+    pub absent: Vec<String>,
+    /// The rules of the limit's policy. All limits of a policy should share them.
+    pub rules: Arc<AttributeRules>,
 }
 
 /// How much a limit admits.

@@ -1,7 +1,7 @@
 //! What one limit says to one check.
 //!
 //! Plain values, made by the algorithms and carried by everything else. Knows nothing of who
-//! decided. Invariant: `remaining <= capacity` of the rule that decided (rule 8).
+//! decided. Invariant: `remaining <= capacity` of the rule that decided.
 
 use crate::units::Nanos;
 

@@ -6,7 +6,7 @@
 //! `s - slices + 1 ..= s` in full, and `s - slices` by its remaining part, rounded up
 //! (`OldestSlice::Weighted`), or in full (`OldestSlice::Full`).
 //!
-//! Two series of one key (DESIGN 4, Merging) are summed slice by slice. A sum that is negative, in two's
+//! Two series of one key are summed slice by slice. A sum that is negative, in two's
 //! complement, counts for nothing, and is kept: what it takes back may still come.
 //!
 //! Knows nothing of keys, tables or locks. Invariants: a refusal and a peek write nothing (P4); the

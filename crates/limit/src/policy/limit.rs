@@ -1,6 +1,6 @@
 //! One compiled limit.
 //!
-//! Invariant: the prefix of its key is hashed from just the parts that rule 6 names, so that a
+//! Invariant: the prefix of its key is hashed from its policy, name, algorithm and window only, so that a
 //! changed `limit` or `hard` keeps the counter and a changed window starts a new one.
 
 mod address;
@@ -15,17 +15,22 @@ use self::tiers::Tiers;
 use crate::{
     attributes::Attributes,
     key::{HashKey, KeyHash, KeyHasher},
-    policy::{Pattern, Tally},
+    policy::{
+        Tally,
+        field::{Field, Syntax},
+        selector::{Condition, Selector},
+    },
     question::CheckError,
+    request::{AttributeRules, chain, is_credential, same_name},
     rule::{Algorithm, Rule},
-    spec::{CostSource, Counted, Fallback, LimitSpec, SpecError},
+    spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
     units::Cost,
 };
 
 /// The most key attributes of a limit.
 const MAX_KEY_ATTRIBUTES: usize = 16;
-/// The key attribute that holds a client's address.
-const ADDRESS: &str = "ip";
+/// A masked value shows its last four characters only if it has at least this many.
+const MIN_LENGTH_FOR_SUFFIX: usize = 20;
 
 /// A compiled limit.
 #[derive(Debug)]
@@ -33,12 +38,14 @@ pub struct Limit {
     name: String,
     policy: String,
     kind: Kind,
-    matches: Vec<(String, Vec<Pattern>)>,
+    selector: Selector,
+    rules: Arc<AttributeRules>,
     key: Vec<String>,
+    key_fields: Vec<Field>,
     ipv6_prefix: u8,
     tiers: Tiers,
     /// The attribute and the values that a share is set aside for.
-    set_aside: Option<(String, Vec<String>)>,
+    set_aside: Option<Condition>,
     cost: CostSource,
     counted: Counted,
     fallback: Fallback,
@@ -75,12 +82,25 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn new(policy: &str, spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
+        Self::with_options(policy, spec, LimitOptions::default(), hash_key)
+    }
+
+    /// Compiles a limit of a configured policy that has exceptions or attribute rules.
+    ///
+    /// # Errors
+    /// [`SpecError`] names the first field that is wrong.
+    pub fn with_options(
+        policy: &str,
+        spec: LimitSpec,
+        options: LimitOptions,
+        hash_key: &HashKey,
+    ) -> Result<Self, SpecError> {
         let kind = if spec.required {
             Kind::Required
         } else {
             Kind::Configured
         };
-        Self::compile(policy, kind, spec, hash_key)
+        Self::compile(policy, kind, spec, options, hash_key)
     }
 
     /// Compiles a limit that came with a check. It can never touch a configured limit's counter.
@@ -88,7 +108,7 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn inline(spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
-        Self::compile("", Kind::Inline, spec, hash_key)
+        Self::compile("", Kind::Inline, spec, LimitOptions::default(), hash_key)
     }
 
     /// Compiles a limit of the node itself. `policy` must be no legal name, so that no other limit can
@@ -97,41 +117,45 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn internal(policy: &str, spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
-        Self::compile(policy, Kind::Inline, spec, hash_key)
+        Self::compile(
+            policy,
+            Kind::Inline,
+            spec,
+            LimitOptions::default(),
+            hash_key,
+        )
     }
 
     fn compile(
         policy: &str,
         kind: Kind,
         spec: LimitSpec,
+        options: LimitOptions,
         hash_key: &HashKey,
     ) -> Result<Self, SpecError> {
         compile::check_name("name", &spec.name)?;
         compile::check_key(&spec.key)?;
-        let tiers = compile::tiers_of(&spec)?;
+        let tiers = compile::tiers_of(&spec, &options.rules)?;
         let mut prefix = prefix::prefix_of(policy, kind, &spec.name, &tiers, hash_key);
         if let Some(first) = spec.key.first() {
             prefix.part(first.as_bytes());
         }
-        let fingerprint = fingerprint_of(&spec);
-        let matches = spec.matches.into_iter().map(|(attribute, patterns)| {
-            (
-                attribute,
-                patterns
-                    .iter()
-                    .map(|pattern| Pattern::new(pattern))
-                    .collect(),
-            )
-        });
+        let fingerprint = fingerprint_of(&spec, &options);
+        let selector = Selector::new(&spec, &options);
+        let rules = options.rules;
         Ok(Self {
             name: spec.name,
             policy: policy.to_owned(),
             kind,
-            matches: matches.collect(),
+            selector,
+            key_fields: spec.key.iter().map(|it| Field::new(it, &rules)).collect(),
             key: spec.key,
             ipv6_prefix: spec.ipv6_prefix,
             tiers,
-            set_aside: spec.set_aside.map(|share| (share.attribute, share.values)),
+            set_aside: spec
+                .set_aside
+                .map(|share| Condition::literal(&share.attribute, &share.values, &rules)),
+            rules,
             cost: spec.cost,
             counted: spec.count,
             fallback: spec.fallback,
@@ -173,15 +197,12 @@ impl Limit {
 
     /// The attributes that it looks at, in no order; one may stand twice.
     pub fn attributes(&self) -> impl Iterator<Item = &str> {
-        let matched = self.matches.iter().map(|(attribute, _)| attribute.as_str());
+        let matched = self.selector.attributes();
         let cost = match &self.cost {
             CostSource::Request => None,
             CostSource::Attribute(attribute) => Some(attribute.as_str()),
         };
-        let set_aside = self
-            .set_aside
-            .iter()
-            .map(|(attribute, _)| attribute.as_str());
+        let set_aside = self.set_aside.iter().map(|it| it.field.name.as_str());
         matched
             .chain(self.tiers.attribute())
             .chain(set_aside)
@@ -221,6 +242,10 @@ impl Limit {
         self.fallback
     }
 
+    pub(super) const fn rules(&self) -> &Arc<AttributeRules> {
+        &self.rules
+    }
+
     /// A hash of all that it was compiled from.
     pub(super) const fn fingerprint(&self) -> u64 {
         self.fingerprint
@@ -237,7 +262,7 @@ impl Limit {
         self.tally = Arc::clone(&before.tally);
     }
 
-    /// Whether the attributes match; an absent attribute does not.
+    /// Whether `match`, `except` and `absent` select these attributes.
     #[must_use]
     pub fn matches(&self, attributes: &Attributes<'_>) -> bool {
         self.mismatch(attributes).is_none()
@@ -246,20 +271,58 @@ impl Limit {
     /// The first attribute that does not match; `None` if all do.
     #[must_use]
     pub fn mismatch(&self, attributes: &Attributes<'_>) -> Option<&str> {
-        let mismatched = self.matches.iter().find(|(attribute, patterns)| {
-            let value = attributes.value(attribute);
-            !value.is_some_and(|value| patterns.iter().any(|pattern| pattern.matches(value)))
-        });
-        mismatched.map(|(attribute, _)| attribute.as_str())
+        self.selector.mismatch(attributes)
     }
 
-    /// What a value of a key attribute counts as: an address as its network, all else as itself.
+    /// What a value of a key attribute counts as: an address as its network, and anything else as the
+    /// policy's attribute rules say.
     #[must_use]
     pub fn counted_value<'v>(&self, attribute: &str, value: &'v str) -> Cow<'v, str> {
-        if attribute == ADDRESS {
-            address::bucket(value, self.ipv6_prefix)
+        self.count_as(&Field::new(attribute, &self.rules), value)
+    }
+
+    /// The names and values that identify the counter of these attributes.
+    pub fn counted_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
+        self.key_fields.iter().map(|field| {
+            let value = field.key(attributes).unwrap_or_default();
+            (
+                field.name.as_str(),
+                chain(value, |it| self.count_as(field, it)).into_owned(),
+            )
+        })
+    }
+
+    /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
+    pub fn display_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
+        self.counted_key(attributes).map(|(name, value)| {
+            let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));
+            let is_secret =
+                is_in(&self.rules.mask) || (is_credential(name) && !is_in(&self.rules.unmask));
+            (name, if is_secret { self.mask(&value) } else { value })
+        })
+    }
+
+    /// The end of a long secret, to recognise it by, and a keyed hash, to tell secrets apart.
+    fn mask(&self, secret: &str) -> String {
+        let length = secret.chars().count();
+        // The end of Basic credentials is the end of a password.
+        let shown = if length < MIN_LENGTH_FOR_SUFFIX || secret.starts_with("Basic ") {
+            0
         } else {
-            Cow::Borrowed(value)
+            4
+        };
+        let suffix: String = secret.chars().skip(length.saturating_sub(shown)).collect();
+        let mut hasher = self.prefix.clone();
+        hasher.part(secret.as_bytes());
+        hasher.part(b"mask");
+        format!("***{suffix}#{:08x}", hasher.finish().high() >> 32)
+    }
+
+    #[inline]
+    fn count_as<'v>(&self, field: &Field, value: &'v str) -> Cow<'v, str> {
+        match field.syntax {
+            Syntax::Address => address::bucket(value.trim_ascii(), self.ipv6_prefix),
+            Syntax::Path | Syntax::Text => field.fold(value),
         }
     }
 
@@ -267,11 +330,10 @@ impl Limit {
     #[must_use]
     pub fn rule_of(&self, attributes: &Attributes<'_>) -> Option<Rule> {
         let rules = self.tiers.rules(attributes)?;
-        let Some((attribute, values)) = &self.set_aside else {
-            return Some(rules.named);
-        };
-        let value = attributes.value(attribute);
-        let is_named = value.is_some_and(|value| values.iter().any(|one| one == value));
+        let is_named = self
+            .set_aside
+            .as_ref()
+            .is_none_or(|it| it.certainly_holds(attributes));
         Some(if is_named { rules.named } else { rules.others })
     }
 
@@ -305,15 +367,15 @@ impl Limit {
     /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the absence is the caller's fault.
     pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
         let mut hasher = self.prefix.clone();
-        for (at, attribute) in self.key.iter().enumerate() {
-            let Some(value) = attributes.value(attribute) else {
-                return self.without(attribute);
+        for (at, field) in self.key_fields.iter().enumerate() {
+            let Some(value) = field.key(attributes) else {
+                return self.without(&field.name);
             };
             // The name of the first is the end of the prefix.
             if at > 0 {
-                hasher.part(attribute.as_bytes());
+                hasher.part(field.name.as_bytes());
             }
-            hasher.part(self.counted_value(attribute, value).as_bytes());
+            hasher.part(self.count_as(field, &value).as_bytes());
         }
         Ok(Some(hasher.finish()))
     }
@@ -356,9 +418,13 @@ impl Limit {
 }
 
 /// The same on every node of one build: the parts are hashed in order, with their lengths.
-fn fingerprint_of(spec: &LimitSpec) -> u64 {
+fn fingerprint_of(spec: &LimitSpec, options: &LimitOptions) -> u64 {
     let mut hasher = KeyHasher::new(&HashKey::new(*b"a limit's fields"));
     hasher.part(format!("{spec:?}").as_bytes());
+    // A file without options has the same fingerprint on a 0.1.0 node.
+    if *options != LimitOptions::default() {
+        hasher.part(format!("{options:?}").as_bytes());
+    }
     hasher.finish().high()
 }
 

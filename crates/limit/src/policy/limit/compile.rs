@@ -1,4 +1,4 @@
-//! From what people write to rules that can be computed with: every bound of rule 9 is checked here.
+//! From what people write to rules that can be computed with: every bound is checked here.
 //!
 //! Knows nothing of keys or checks. Each fault names the field as people write it.
 
@@ -10,6 +10,8 @@ use super::{
 };
 use crate::{
     calendar::Zone,
+    policy::field::Field,
+    request::AttributeRules,
     rule::{
         Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
         MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog, SlidingWindow,
@@ -30,7 +32,7 @@ const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
 const MILLION: u64 = 1_000_000;
 
 /// The rules of a spec, by tier.
-pub(super) fn tiers_of(spec: &LimitSpec) -> Result<Tiers, SpecError> {
+pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers, SpecError> {
     let compile = Compile {
         algorithm: &spec.algorithm,
         ban: spec.ban.as_ref().map(|ban| ban_of(ban, spec)).transpose()?,
@@ -71,7 +73,7 @@ pub(super) fn tiers_of(spec: &LimitSpec) -> Result<Tiers, SpecError> {
                 tiers.push((value.clone(), rules));
             }
             Ok(Tiers::by(
-                attribute.clone(),
+                Field::new(attribute, rules),
                 tiers,
                 compile.tier(*default, "limit.default")?,
             ))

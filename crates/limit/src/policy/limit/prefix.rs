@@ -1,4 +1,4 @@
-//! The fixed parts of a limit's key (rule 6).
+//! The fixed parts of a limit's key.
 //!
 //! Knows nothing of attributes. Invariant: a number that may change while the counter goes on is no part.
 

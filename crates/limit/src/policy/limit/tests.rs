@@ -39,7 +39,6 @@ fn with(change: impl FnOnce(&mut u64, &mut Nanos, &mut u64, &mut bool)) -> Limit
     spec
 }
 
-/// Rule 6.
 #[test]
 fn a_changed_number_keeps_the_counter_and_a_changed_window_does_not() {
     let known = configured("api", with(|_, _, _, _| ()));
@@ -127,7 +126,8 @@ fn all_tiers_know_the_largest() {
         ],
         default: number(60),
     };
-    let tiers = super::compile::tiers_of(&spec).expect("a right spec");
+    let tiers =
+        super::compile::tiers_of(&spec, &crate::AttributeRules::default()).expect("a right spec");
     for (plan, capacity) in [("pro", 6000), ("none", 0), ("free", 60)] {
         let rules = tiers.rules(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");

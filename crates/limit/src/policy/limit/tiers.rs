@@ -2,9 +2,18 @@
 //!
 //! Knows nothing of keys: checks of different tiers may share a counter, each judged by its own numbers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use crate::{attributes::Attributes, rule::Rule};
+use ipnet::IpNet;
+
+use crate::{
+    attributes::Attributes,
+    policy::{
+        field::{Field, Syntax},
+        parse_address, parse_network,
+    },
+    rule::Rule,
+};
 
 /// The rules of one tier.
 #[derive(Clone, Copy, Debug)]
@@ -22,19 +31,28 @@ pub(super) enum Tiers {
     One(Rules),
     /// By an attribute.
     By {
-        attribute: String,
+        field: Field,
         /// `None` is unlimited.
         values: HashMap<String, Option<Rules>>,
+        /// The values that are networks, longest prefix first.
+        networks: Vec<NetworkTiers>,
         default: Option<Rules>,
     },
     /// None: what matches is exempt from the whole policy.
     Exempt,
 }
 
+/// The tiers of all networks with one prefix length.
+#[derive(Debug)]
+pub(super) struct NetworkTiers {
+    length: u8,
+    tiers: HashMap<IpNet, Option<Rules>>,
+}
+
 impl Tiers {
     /// The rules by an attribute.
     pub(super) fn by(
-        attribute: String,
+        field: Field,
         values: Vec<(String, Option<Rules>)>,
         default: Option<Rules>,
     ) -> Self {
@@ -52,12 +70,28 @@ impl Tiers {
             },
         };
         let default = default.map(below);
-        let values = values
-            .into_iter()
-            .map(|(value, rules)| (value, rules.map(below)));
+        let mut by_value = HashMap::new();
+        let mut by_length: BTreeMap<u8, HashMap<_, _>> = BTreeMap::new();
+        for (value, rules) in values {
+            let rules = rules.map(below);
+            if let Some(network) = parse_network(&value).filter(|_| field.syntax == Syntax::Address)
+            {
+                by_length
+                    .entry(network.prefix_len())
+                    .or_default()
+                    .insert(network, rules);
+            }
+            let [written, canonical] = field.spellings(&value);
+            by_value.insert(written, rules);
+            by_value.entry(canonical).or_insert(rules);
+        }
+        let networks = by_length.into_iter().rev();
         Self::By {
-            attribute,
-            values: values.collect(),
+            field,
+            values: by_value,
+            networks: networks
+                .map(|(length, tiers)| NetworkTiers { length, tiers })
+                .collect(),
             default,
         }
     }
@@ -67,12 +101,24 @@ impl Tiers {
         match self {
             Self::One(rules) => Some(rules),
             Self::By {
-                attribute,
+                field,
                 values,
+                networks,
                 default,
             } => {
-                let value = attributes.value(attribute);
-                let tier = value.and_then(|value| values.get(value));
+                let Some(value) = field.read(attributes) else {
+                    return default.as_ref();
+                };
+                let address = networks.first().and_then(|_| parse_address(value.trim()));
+                let tier = match address {
+                    Some(address) => networks
+                        .iter()
+                        .find_map(|it| it.tiers.get(&IpNet::new(address, it.length).ok()?.trunc())),
+                    None => values
+                        .get(&*value)
+                        .or_else(|| values.get(&*field.alternative(attributes)?)),
+                };
+                let tier = tier.filter(|tier| tier.is_some() || !field.is_ambiguous(attributes));
                 tier.unwrap_or(default).as_ref()
             }
             Self::Exempt => None,
@@ -82,7 +128,7 @@ impl Tiers {
     /// The attribute that tells the tier.
     pub(super) fn attribute(&self) -> Option<&str> {
         match self {
-            Self::By { attribute, .. } => Some(attribute),
+            Self::By { field, .. } => Some(&field.name),
             Self::One(_) | Self::Exempt => None,
         }
     }

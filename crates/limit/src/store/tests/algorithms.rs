@@ -169,7 +169,6 @@ fn a_full_tenant_costs_its_user_nothing() {
     }
 }
 
-/// Rule 2.
 #[test]
 fn a_changed_limit_counts_what_was_used() {
     const DAY: u64 = 86_400_000;

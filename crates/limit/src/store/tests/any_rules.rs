@@ -1,4 +1,4 @@
-//! Rule 9: whatever a rule, a clock and a cost may be, nothing overflows and the numbers keep their bounds.
+//! Whatever a rule, a clock and a cost may be, nothing overflows and the numbers keep their bounds.
 
 use std::cell::Cell;
 

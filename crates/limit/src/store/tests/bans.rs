@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use jiff::Timestamp;
-
 use super::{MEBIBYTE, NOW, SECOND, ask, every_algorithm, key, minutes, store, window};
 use crate::{
     rule::{Algorithm, Ban, OldestSlice, Rule, SlidingLog, SlidingWindow},
@@ -237,34 +235,42 @@ fn without_a_ban_failures_do_nothing_but_stay_charged() {
     assert_eq!(refused.retry_after, Some(minutes(10)));
 }
 
-/// One line of the real log-ins: when, from which address, and whether it failed.
+/// A login attempt: when, from which address, and whether it failed.
 struct Login {
     at: Nanos,
     address: String,
     failed: bool,
 }
 
-fn logins() -> Option<Vec<Login>> {
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../shared/data/logins.csv"
-    );
-    let text = std::fs::read_to_string(path).ok()?;
-    let start: Timestamp = "2017-03-27T00:00:00Z".parse().expect("a time");
-    let parse = |line: &str| {
-        let fields: Vec<_> = line.split(',').collect();
-        let at: Timestamp = fields[0].parse().expect("a time");
-        let since = u64::try_from(at.as_nanosecond() - start.as_nanosecond());
-        Login {
-            at: Nanos::new(since.expect("after the start")),
-            address: fields[1].to_owned(),
-            failed: fields[3] == "failure",
-        }
+/// A day of interleaved attempts by password guessers and by legitimate users.
+fn logins() -> Vec<Login> {
+    let mut logins = Vec::new();
+    let mut add = |address: &str, seconds: u64, failed| {
+        logins.push(Login {
+            at: Nanos::from_millis(seconds * 1000),
+            address: address.to_owned(),
+            failed,
+        })
     };
-    let mut logins: Vec<_> = text.lines().skip(1).map(parse).collect();
-    // Some lines stand a few seconds too late.
+    for guesser in 1..=45 {
+        for attempt in 0..20 {
+            add(
+                &format!("guesser-{guesser}"),
+                guesser * 317 + attempt * guesser,
+                true,
+            );
+        }
+    }
+    for hour in 0..24 {
+        for attempt in 0..8 {
+            add("mistypes", hour * 3600 + attempt * 5, attempt < 3);
+        }
+    }
+    for seconds in (0..10).map(|it| it * 1200).chain(20_000..20_010) {
+        add("slow-at-first", seconds, true);
+    }
     logins.sort_by_key(|login| login.at);
-    Some(logins)
+    logins
 }
 
 /// How many failures each banned address had when it was banned first.
@@ -310,12 +316,8 @@ fn banned_at(logins: &[Login], rule: Rule) -> BTreeMap<String, u32> {
 
 /// The default algorithm and the exact one agree on who is banned.
 #[test]
-#[allow(clippy::print_stderr, reason = "a test that is skipped says so")]
-fn real_logins_ban_just_the_guessers() {
-    let Some(logins) = logins() else {
-        eprintln!("skipped: the data is not there");
-        return;
-    };
+fn generated_logins_ban_only_the_guessers() {
+    let logins = logins();
     let window = window(600_000);
     let log = Algorithm::SlidingLog(SlidingLog { limit: 5, window });
     let by_default = Algorithm::SlidingWindow(SlidingWindow {
@@ -338,7 +340,7 @@ fn real_logins_ban_just_the_guessers() {
         assert_eq!(banned.len(), 46, "{algorithm:?}");
         let at_their_fifth = banned.values().filter(|failures| **failures == 5);
         assert_eq!(at_their_fifth.count(), 45, "{algorithm:?}");
-        assert_eq!(banned.get("10.0.0.29"), Some(&15), "{algorithm:?}");
-        assert_eq!(banned.get("10.0.0.1"), None, "a user who mistypes");
+        assert_eq!(banned.get("slow-at-first"), Some(&15), "{algorithm:?}");
+        assert_eq!(banned.get("mistypes"), None, "a user who mistypes");
     }
 }

@@ -63,7 +63,6 @@ fn in_shadow(rule: Rule) -> Rule {
     }
 }
 
-/// Rule 10.
 #[test]
 fn a_shadow_refusal_blocks_nobody_and_consumes_nothing() {
     for algorithm in every_algorithm(2, 60_000) {

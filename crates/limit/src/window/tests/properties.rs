@@ -329,7 +329,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100_000))]
 
-    /// Rule 9: whatever the numbers, nothing overflows and `0 <= remaining <= capacity`. The debug
+    /// Whatever the numbers, nothing overflows and `0 <= remaining <= capacity`. The debug
     /// build of the tests checks every operator.
     #[test]
     fn any_numbers_work(

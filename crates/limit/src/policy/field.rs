@@ -1,0 +1,149 @@
+//! An attribute as a limit reads it, with the policy's [`AttributeRules`] applied.
+
+use std::borrow::Cow;
+
+use crate::{
+    attributes::Attributes,
+    request::{AMBIGUOUS_PATH, AttributeRules, ascii_lowercase, chain, headers, path, same_name},
+};
+
+/// One normalisation step.
+type Step = fn(&str) -> Cow<'_, str>;
+
+/// A reference to an attribute, and the steps that make equivalent values equal.
+#[derive(Debug)]
+pub(super) struct Field {
+    pub(super) name: String,
+    pub(super) syntax: Syntax,
+    /// What extraction does to a request's value, in the form that suits a pattern.
+    canonical: Option<Step>,
+    /// The same for a value that a caller passed; set only with `normalize_checks`.
+    normalize: Option<Step>,
+    /// The optional equivalences, for values and patterns alike.
+    folds: Vec<Step>,
+}
+
+/// The kinds of attributes that are not compared as plain text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Syntax {
+    Address,
+    Path,
+    Text,
+}
+
+impl Field {
+    pub(super) fn new(name: &str, rules: &AttributeRules) -> Self {
+        let syntax = match name {
+            "path" => Syntax::Path,
+            _ if rules.is_address(name) => Syntax::Address,
+            _ => Syntax::Text,
+        };
+        let steps: Option<[Step; 2]> = match name {
+            "path" if !rules.raw_path => {
+                Some([path::normalize, |it| AttributeRules::default().path(it)])
+            }
+            // Dropping the port of a pattern would extend it to every port.
+            "host" => Some([
+                |it| ascii_lowercase(it.trim_end_matches('.')),
+                headers::host,
+            ]),
+            "method" => Some([headers::method; 2]),
+            _ if headers::is_authorization(name) => Some([headers::authorization; 2]),
+            _ => None,
+        };
+        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));
+        let is_path = syntax == Syntax::Path;
+        let folds: [(bool, Step); 4] = [
+            (is_in(&rules.trim), |it| it.trim().into()),
+            (
+                is_path && rules.ignore_path_parameters,
+                path::without_parameters,
+            ),
+            (
+                is_path && rules.ignore_trailing_slash,
+                path::without_trailing_slash,
+            ),
+            (is_in(&rules.ignore_case), |it| it.to_lowercase().into()),
+        ];
+        let folds = folds
+            .into_iter()
+            .filter_map(|(is_on, step)| is_on.then_some(step));
+        Self {
+            name: name.to_owned(),
+            syntax,
+            canonical: steps.map(|[pattern, _]| pattern),
+            normalize: steps
+                .filter(|_| rules.normalize_checks)
+                .map(|[_, value]| value),
+            folds: folds.collect(),
+        }
+    }
+
+    /// The value to compare; `None` if the attribute is absent.
+    pub(super) fn read<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+        attributes.value(&self.name).map(|value| self.fold(value))
+    }
+
+    #[inline]
+    pub(super) fn fold<'a>(&self, value: &'a str) -> Cow<'a, str> {
+        let steps = self.normalize.iter().chain(&self.folds);
+        steps.fold(Cow::Borrowed(value), chain)
+    }
+
+    /// A value from the policy file as written, which callers of a check may pass, and in canonical
+    /// form, which requests have.
+    pub(super) fn spellings(&self, written: &str) -> [String; 2] {
+        let canonical = match self.canonical {
+            // Decoding a literal star would turn it into a wildcard.
+            Some(step) if step(written).matches('*').count() <= written.matches('*').count() => {
+                step(written)
+            }
+            Some(_) | None => written.into(),
+        };
+        [written.into(), canonical].map(|it| self.folds.iter().fold(it, chain).into_owned())
+    }
+
+    /// The second interpretation of an ambiguous path.
+    pub(super) fn alternative<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+        if self.syntax != Syntax::Path {
+            return None;
+        }
+        let alternative = attributes
+            .value(AMBIGUOUS_PATH)
+            .map(Cow::Borrowed)
+            .or_else(|| {
+                let given = self.normalize.and_then(|_| attributes.value(&self.name))?;
+                path::alternative(path::Target::split(given).path).map(Cow::Owned)
+            });
+        alternative.map(|it| chain(it, |it| self.fold(it)))
+    }
+
+    /// Whether this is a path that must not be exempted from anything.
+    pub(super) fn is_ambiguous(&self, attributes: &Attributes<'_>) -> bool {
+        let Some(given) = attributes
+            .value(&self.name)
+            .filter(|_| self.syntax == Syntax::Path)
+        else {
+            return false;
+        };
+        self.alternative(attributes).is_some()
+            || (self.normalize.is_none() && path::is_ambiguous(given))
+    }
+
+    /// The value to count by, before [`fold`](Self::fold).
+    ///
+    /// `/a%2Fb` has its own counter. A path that hides dot segments or empty segments has endless
+    /// spellings, so it counts as the path that it resolves to.
+    #[inline]
+    pub(super) fn key<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+        let value = attributes.value(&self.name)?;
+        if self.syntax == Syntax::Path && self.alternative(attributes).is_some() {
+            let canonical = AttributeRules::default().path(value);
+            let exposed = path::expose(&canonical);
+            if exposed != canonical.replace("%2F", "/") {
+                return Some(exposed.into());
+            }
+        }
+        Some(value.into())
+    }
+}

@@ -1,0 +1,170 @@
+//! Decides which checks a limit applies to: `match`, `except` and `absent`.
+//!
+//! Invariant: an ambiguous path never satisfies a condition that lifts a limit.
+
+use super::{
+    Pattern,
+    field::{Field, Syntax},
+    networks::{Networks, parse_network},
+    parse_address,
+};
+use crate::{
+    attributes::Attributes,
+    request::{AttributeRules, path},
+    spec::{LimitNumber, LimitOptions, LimitSpec},
+};
+
+/// The compiled conditions of a limit.
+#[derive(Debug)]
+pub(super) struct Selector {
+    matches: Vec<Condition>,
+    except: Vec<Vec<Condition>>,
+    absent: Vec<Field>,
+    is_exemption: bool,
+}
+
+impl Selector {
+    pub(super) fn new(spec: &LimitSpec, options: &LimitOptions) -> Self {
+        let rules = &*options.rules;
+        let compile = |table: &Vec<(String, Vec<String>)>| {
+            let table = table.iter();
+            table
+                .map(|(name, values)| Condition::new(name, values, rules))
+                .collect()
+        };
+        Self {
+            matches: compile(&spec.matches),
+            except: options.except.iter().map(compile).collect(),
+            absent: options
+                .absent
+                .iter()
+                .map(|it| Field::new(it, rules))
+                .collect(),
+            is_exemption: spec.limit == LimitNumber::Unlimited,
+        }
+    }
+
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
+        let conditions = self.matches.iter().chain(self.except.iter().flatten());
+        let fields = conditions.map(|it| &it.field).chain(&self.absent);
+        fields.map(|field| field.name.as_str())
+    }
+
+    /// The first attribute that keeps the limit from applying.
+    #[inline]
+    pub(super) fn mismatch(&self, attributes: &Attributes<'_>) -> Option<&str> {
+        let selects = |it: &Condition| {
+            if self.is_exemption {
+                it.certainly_holds(attributes)
+            } else {
+                it.may_hold(attributes)
+            }
+        };
+        let excepts = |it: &Condition| {
+            if self.is_exemption {
+                it.may_hold(attributes) || it.field.is_ambiguous(attributes)
+            } else {
+                it.certainly_holds(attributes)
+            }
+        };
+        let is_present = |it: &&Field| it.read(attributes).is_some_and(|it| !it.is_empty());
+        let condition = self.matches.iter().find(|it| !selects(it));
+        let condition = condition.or_else(|| {
+            self.except
+                .iter()
+                .find(|all| all.iter().all(excepts))?
+                .first()
+        });
+        let field = condition
+            .map(|it| &it.field)
+            .or_else(|| self.absent.iter().find(is_present));
+        field.map(|field| field.name.as_str())
+    }
+}
+
+/// An attribute and the values, patterns and networks of which it must match one.
+#[derive(Debug)]
+pub(super) struct Condition {
+    pub(super) field: Field,
+    /// Sorted.
+    exact: Vec<String>,
+    patterns: Vec<Pattern>,
+    networks: Option<Networks>,
+}
+
+impl Condition {
+    /// A condition in which `*` is a wildcard.
+    fn new(name: &str, values: &[String], rules: &AttributeRules) -> Self {
+        let mut condition = Self::literal(name, values, rules);
+        let strips_slash = condition.field.syntax == Syntax::Path && rules.ignore_trailing_slash;
+        for text in condition.exact.extract_if(.., |text| text.contains('*')) {
+            condition.patterns.push(Pattern::new(&text));
+            // `/v1/*` matches `/v1/`, which is read as `/v1`.
+            let directory = text.strip_suffix("/*").filter(|_| strips_slash);
+            condition.patterns.extend(directory.map(Pattern::new));
+            if condition.networks.is_some() {
+                condition
+                    .patterns
+                    .push(Pattern::new(&text.to_ascii_lowercase()));
+            }
+        }
+        condition
+    }
+
+    /// A condition without wildcards.
+    pub(super) fn literal(name: &str, values: &[String], rules: &AttributeRules) -> Self {
+        let field = Field::new(name, rules);
+        let mut exact: Vec<_> = values.iter().flat_map(|it| field.spellings(it)).collect();
+        exact.sort_unstable();
+        exact.dedup();
+        let networks = values.iter().filter_map(|it| parse_network(it));
+        Self {
+            networks: (field.syntax == Syntax::Address).then(|| Networks::new(networks)),
+            field,
+            exact,
+            patterns: Vec::new(),
+        }
+    }
+
+    /// Whether either interpretation of the attribute matches.
+    fn may_hold(&self, attributes: &Attributes<'_>) -> bool {
+        self.field
+            .read(attributes)
+            .is_some_and(|it| self.accepts(&it))
+            || self
+                .field
+                .alternative(attributes)
+                .is_some_and(|it| self.accepts(&it))
+    }
+
+    /// Whether the attribute matches however the server interprets it.
+    pub(super) fn certainly_holds(&self, attributes: &Attributes<'_>) -> bool {
+        let Some(value) = self.field.read(attributes).filter(|it| self.accepts(it)) else {
+            return false;
+        };
+        if self.field.syntax != Syntax::Path {
+            return true;
+        }
+        // `/login;.css` matches `*.css`, but a servlet container serves `/login`.
+        !self.field.is_ambiguous(attributes)
+            && (self.is_exact(&value) || self.accepts(&path::without_parameters(&value)))
+    }
+
+    fn accepts(&self, value: &str) -> bool {
+        let matches = |text: &str| self.patterns.iter().any(|pattern| pattern.matches(text));
+        if let Some(networks) = &self.networks
+            && let Some(address) = parse_address(value.trim())
+        {
+            return networks.contains(address)
+                || (!self.patterns.is_empty()
+                    && (matches(value) || matches(&address.to_string())));
+        }
+        self.is_exact(value) || matches(value)
+    }
+
+    fn is_exact(&self, value: &str) -> bool {
+        self.exact
+            .binary_search_by(|it| it.as_str().cmp(value))
+            .is_ok()
+    }
+}

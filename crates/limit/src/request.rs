@@ -1,0 +1,207 @@
+//! Derives the attributes of an HTTP request.
+//!
+//! Forward-auth, the log readers and the tower layer all call [`AttributeRules::extract`]. Its
+//! output is canonical: extracting it again changes nothing. Settings that make further spellings
+//! equal are applied later, when a limit reads an attribute, so that they cover every front end.
+
+mod client_address;
+mod credentials;
+pub(crate) mod headers;
+pub(crate) mod path;
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+
+pub use self::{client_address::client_address, credentials::is_credential, headers::header_text};
+use crate::attributes::Attributes;
+
+/// The attribute that holds the second interpretation of a path that servers disagree about.
+pub const AMBIGUOUS_PATH: &str = "ambiguous_path";
+/// The prefix of attributes that are request headers.
+pub(crate) const HEADER: &str = "header.";
+/// The attributes that every request gets, whether or not a limit uses them.
+const STANDARD: [&str; 4] = ["ip", "method", "path", "host"];
+
+/// How a policy derives, compares and displays attributes: the `[attributes]` table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
+pub struct AttributeRules {
+    /// Use the path as the client sent it, without the query.
+    pub raw_path: bool,
+    /// Treat `/a/` as `/a`.
+    pub ignore_trailing_slash: bool,
+    /// Treat `/a;b=1` as `/a`.
+    pub ignore_path_parameters: bool,
+    /// Also normalise the path, host, method and authorization that a caller passes to a check.
+    pub normalize_checks: bool,
+    /// Attributes that are compared without regard to case.
+    pub ignore_case: Vec<String>,
+    /// Attributes that are compared without leading and trailing white space.
+    pub trim: Vec<String>,
+    /// Which value of a repeated header, query parameter or cookie counts.
+    pub repeated: Repeated,
+    /// The header, in lower case, in which a trusted proxy passes the client address. `None` means
+    /// `X-Forwarded-For`.
+    pub client_ip_header: Option<String>,
+    /// Attributes that are masked in reports, in addition to those that [`is_credential`] finds.
+    pub mask: Vec<String>,
+    /// Attributes that are shown in full even though their names suggest a credential.
+    pub unmask: Vec<String>,
+}
+
+/// Which value of a repeated header, query parameter or cookie counts. Empty values are skipped.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Repeated {
+    /// The first value.
+    #[default]
+    First,
+    /// The last value.
+    Last,
+    /// All distinct values, separated by a comma and a space.
+    Join,
+}
+
+impl AttributeRules {
+    /// Returns `ip`, `method`, `path`, `host` and the `wanted` attributes of a request.
+    ///
+    /// `field` returns the raw values of a field, in the order received. [`fields`](Self::fields)
+    /// lists the fields that it is asked for. `path` is the request target: it may have a query or
+    /// be an absolute URL. No value is an error.
+    pub fn extract<'a, I>(&self, wanted: &'a [String], field: impl Fn(&str) -> I) -> Attributes<'a>
+    where
+        I: IntoIterator<Item = Cow<'a, str>>,
+    {
+        let first = |name: &str| Repeated::First.choose(field(name));
+        let raw_target = first("path");
+        let target = path::Target::split(raw_target.as_deref().unwrap_or_default());
+        let mut attributes = Attributes::proxied();
+        let mut add = |name: &'a str, value: Option<Cow<'a, str>>| {
+            if let Some(value) = value {
+                attributes.insert_proxied(name, value);
+            }
+        };
+        add("ip", first("ip"));
+        add(
+            "method",
+            first("method").map(|it| chain(it, headers::method)),
+        );
+        add(
+            "path",
+            raw_target.clone().map(|it| chain(it, |it| self.path(it))),
+        );
+        let host = first("host").or_else(|| Some(target.authority?.to_owned().into()));
+        add("host", host.map(|it| chain(it, headers::host)));
+        if !self.raw_path {
+            add(
+                AMBIGUOUS_PATH,
+                path::alternative(target.path).map(Cow::Owned),
+            );
+        }
+        for name in wanted.iter().filter(|it| !STANDARD.contains(&it.as_str())) {
+            let value = if name.starts_with(HEADER) {
+                let name = ascii_lowercase(name);
+                headers::value(&name, field(&name), self.repeated)
+            } else if let Some(given) = first(name) {
+                Some(given)
+            } else if let Some(name) = name.strip_prefix("query.") {
+                let logged = first("query");
+                let logged = logged.as_deref().map(|it| it.trim_start_matches('?'));
+                let query = target.query.or(logged);
+                query.and_then(|query| self.parameter(query, name))
+            } else if let Some(name) = name.strip_prefix("cookie.") {
+                headers::cookie(name, field("header.cookie"), self.repeated)
+            } else {
+                None
+            };
+            add(name, value);
+        }
+        attributes
+    }
+
+    /// The raw fields that the `wanted` attributes are derived from, each once.
+    #[must_use]
+    pub fn fields(wanted: &[String]) -> Vec<String> {
+        let mut fields: Vec<String> = Vec::new();
+        for name in wanted {
+            let sources: &[&str] = match name.split_once('.') {
+                Some(("header", _)) => &[&name.to_ascii_lowercase()],
+                Some(("query", _)) => &[name, "path", "query"],
+                Some(("cookie", _)) => &[name, "header.cookie"],
+                None if name == "host" => &["host", "path"],
+                None if name == AMBIGUOUS_PATH => &["path"],
+                Some(_) | None => &[name],
+            };
+            for &source in sources {
+                if !fields.iter().any(|known| known == source) {
+                    fields.push(source.to_owned());
+                }
+            }
+        }
+        fields
+    }
+
+    /// Whether an attribute is compared as an IP address: `ip`, and the header that it is taken from.
+    #[must_use]
+    pub fn is_address(&self, attribute: &str) -> bool {
+        let headers = attribute
+            .strip_prefix(HEADER)
+            .zip(self.client_ip_header.as_ref());
+        attribute == "ip" || headers.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
+    }
+
+    /// The `path` attribute of a request target.
+    pub(crate) fn path<'t>(&self, target: &'t str) -> Cow<'t, str> {
+        let path = path::Target::split(target).path;
+        if self.raw_path {
+            return Cow::Borrowed(path);
+        }
+        path::normalize(path::before(path, '#'))
+    }
+
+    fn parameter(&self, query: &str, name: &str) -> Option<Cow<'static, str>> {
+        let pairs = form_urlencoded::parse(query.as_bytes());
+        let values = pairs.filter_map(|(key, value)| (key == name).then_some(value));
+        Some(self.repeated.choose(values)?.into_owned().into())
+    }
+}
+
+impl Repeated {
+    fn choose<'a>(self, values: impl IntoIterator<Item = Cow<'a, str>>) -> Option<Cow<'a, str>> {
+        let mut values = values.into_iter().filter(|value| !value.is_empty());
+        match self {
+            Self::First => values.next(),
+            Self::Last => values.last(),
+            Self::Join => {
+                let mut seen = std::collections::HashSet::new();
+                let distinct = values.filter(|value| seen.insert(value.clone()));
+                distinct.reduce(|joined, value| joined + ", " + value)
+            }
+        }
+    }
+}
+
+/// Applies a normalisation step, and stays borrowed if the value and the result are.
+pub(crate) fn chain<'a>(
+    value: Cow<'a, str>,
+    step: impl FnOnce(&str) -> Cow<'_, str>,
+) -> Cow<'a, str> {
+    match value {
+        Cow::Borrowed(value) => step(value),
+        Cow::Owned(value) => Cow::Owned(step(&value).into_owned()),
+    }
+}
+
+pub(crate) fn ascii_lowercase(text: &str) -> Cow<'_, str> {
+    if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        return Cow::Owned(text.to_ascii_lowercase());
+    }
+    Cow::Borrowed(text)
+}
+
+/// Whether two names refer to one attribute. Only header names are case-insensitive.
+pub(crate) fn same_name(one: &str, other: &str) -> bool {
+    one == other || (one.starts_with(HEADER) && one.eq_ignore_ascii_case(other))
+}

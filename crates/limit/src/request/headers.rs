@@ -1,0 +1,131 @@
+//! Normalises methods, hosts, header values and cookies.
+
+use std::borrow::Cow;
+
+use percent_encoding::percent_decode_str;
+
+use super::{HEADER, Repeated, ascii_lowercase, chain, is_credential, path::before};
+
+/// Request headers that are defined as lists, so that all of their lines belong to one value.
+const LISTS: [&str; 11] = [
+    "accept",
+    "accept-charset",
+    "accept-encoding",
+    "accept-language",
+    "cache-control",
+    "cookie",
+    "forwarded",
+    "if-match",
+    "if-none-match",
+    "via",
+    "x-forwarded-for",
+];
+/// Authentication schemes whose usual spelling is neither capitalised nor hyphenated upper case.
+const SCHEMES: [&str; 9] = [
+    "Api-Key", "ApiKey", "AWS", "DPoP", "HMAC", "JWT", "NTLM", "OAuth", "SSWS",
+];
+
+/// Decodes a header value. A byte that is not valid UTF-8 is read as Latin-1, and does not affect
+/// the text around it.
+#[must_use]
+pub fn header_text(value: &[u8]) -> Cow<'_, str> {
+    if let Ok(text) = std::str::from_utf8(value) {
+        return Cow::Borrowed(text);
+    }
+    let chunks = value.utf8_chunks();
+    chunks
+        .flat_map(|it| {
+            it.valid()
+                .chars()
+                .chain(it.invalid().iter().copied().map(char::from))
+        })
+        .collect()
+}
+
+pub(crate) fn method(method: &str) -> Cow<'_, str> {
+    if method.bytes().any(|byte| byte.is_ascii_lowercase()) {
+        return Cow::Owned(method.to_ascii_uppercase());
+    }
+    Cow::Borrowed(method)
+}
+
+/// The host in lower case, without port and final dot. Of a list, the nearest proxy's entry.
+pub(crate) fn host(host: &str) -> Cow<'_, str> {
+    let host = host.rsplit(',').next().unwrap_or(host).trim();
+    let name = match host.rsplit_once(':') {
+        Some((name, _port)) if name.ends_with(']') || !name.contains([':', '[']) => name,
+        Some(_) | None => host,
+    };
+    ascii_lowercase(name.trim_end_matches('.'))
+}
+
+pub(crate) fn is_authorization(attribute: &str) -> bool {
+    let names = ["header.authorization", "header.proxy-authorization"];
+    names.iter().any(|it| it.eq_ignore_ascii_case(attribute))
+}
+
+/// The scheme in its usual spelling, one space, and the credentials unchanged.
+pub(crate) fn authorization(value: &str) -> Cow<'_, str> {
+    let Some((scheme, credentials)) = value.trim().split_once([' ', '\t']) else {
+        return Cow::Borrowed(value.trim());
+    };
+    let mut canonical = scheme.to_ascii_uppercase();
+    if let Some(&known) = SCHEMES.iter().find(|it| it.eq_ignore_ascii_case(scheme)) {
+        known.clone_into(&mut canonical);
+    } else if let Some(rest) = canonical.get_mut(1..).filter(|_| !scheme.contains('-')) {
+        rest.make_ascii_lowercase();
+    }
+    Cow::Owned(format!("{canonical} {}", credentials.trim_start()))
+}
+
+/// The value of the attribute `header.NAME`, given in lower case, from the lines of that header.
+pub(super) fn value<'a>(
+    attribute: &str,
+    lines: impl IntoIterator<Item = Cow<'a, str>>,
+    repeated: Repeated,
+) -> Option<Cow<'a, str>> {
+    let lines = lines.into_iter();
+    let lines = lines.map(|line| chain(line, |line| line.trim().into()));
+    if LISTS.contains(&attribute.strip_prefix(HEADER)?) {
+        return Repeated::Join.choose(lines);
+    }
+    repeated.choose(lines.map(|line| chain(line, |line| unfold(attribute, line, repeated))))
+}
+
+/// Separates repeated lines that a proxy has joined with commas, where that is unambiguous.
+fn unfold<'a>(attribute: &str, line: &'a str, repeated: Repeated) -> Cow<'a, str> {
+    let canonical = |value: &'a str| {
+        if is_authorization(attribute) {
+            authorization(value)
+        } else {
+            Cow::Borrowed(value.trim())
+        }
+    };
+    if !line.contains(',') {
+        return canonical(line);
+    }
+    // A token has no commas. `name=value` parameters, as in Digest, are separated by them.
+    let is_token = || !before(line, ',').trim_end_matches(['=', ' ']).contains('=');
+    let first = canonical(before(line, ','));
+    let parts = line.split(',').map(canonical);
+    if (is_credential(attribute) && is_token()) || parts.clone().all(|part| part == first) {
+        return repeated.choose(parts).unwrap_or(Cow::Borrowed(line));
+    }
+    canonical(line)
+}
+
+/// The value of one cookie, unquoted and percent-decoded as web frameworks do.
+pub(super) fn cookie<'a>(
+    name: &str,
+    lines: impl IntoIterator<Item = Cow<'a, str>>,
+    repeated: Repeated,
+) -> Option<Cow<'a, str>> {
+    let lines: Vec<_> = lines.into_iter().collect();
+    let pairs = lines.iter().flat_map(|line| line.split(';'));
+    let values = pairs.filter_map(|pair| {
+        let (key, value) = pair.split_once('=')?;
+        let value = percent_decode_str(value.trim().trim_matches('"'));
+        (key.trim() == name).then(|| value.decode_utf8_lossy())
+    });
+    Some(repeated.choose(values)?.into_owned().into())
+}

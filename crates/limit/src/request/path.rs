@@ -1,0 +1,165 @@
+//! Normalises request paths, and detects those that servers interpret differently.
+//!
+//! The canonical form is the one that browsers send: non-ASCII and unsafe bytes are percent-encoded
+//! in upper case, and all others are literal. Because `%25` stays encoded, no escape is ever decoded
+//! twice. Every function takes time linear in the length of the path.
+
+use std::borrow::Cow;
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+
+use super::chain;
+
+/// The printable bytes that stay percent-encoded inside a segment.
+const RESERVED: &[u8] = b" \"#%/<>?\\`{}";
+const ENCODED: &AsciiSet = &{
+    let (mut set, mut bytes) = (CONTROLS.add(b' '), RESERVED);
+    while let [byte, rest @ ..] = bytes {
+        (set, bytes) = (set.add(*byte), rest);
+    }
+    set
+};
+
+/// The parts of a request target in origin form or absolute form.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Target<'a> {
+    pub(crate) authority: Option<&'a str>,
+    /// Includes a fragment that precedes the query, which some servers take as part of the path.
+    pub(crate) path: &'a str,
+    pub(crate) query: Option<&'a str>,
+}
+
+impl<'a> Target<'a> {
+    pub(crate) fn split(target: &'a str) -> Self {
+        let path = before(target, '?');
+        let query = target.split_once('?').map(|(_, query)| before(query, '#'));
+        let absolute = (!path.starts_with('/')).then(|| path.split_once("://"));
+        let (authority, path) = match absolute.flatten() {
+            Some((scheme, rest)) if !scheme.contains('/') => {
+                let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
+                (authority.rsplit('@').next(), path)
+            }
+            Some(_) | None => (None, path),
+        };
+        Self {
+            authority,
+            path,
+            query,
+        }
+    }
+}
+
+/// Normalises percent-encoding, merges repeated slashes and resolves dot segments.
+pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
+    chain(encode(path), |path| resolve(path, Slashes::Merge))
+}
+
+/// The other way in which some servers read a path, normalised; `None` if servers agree.
+pub(crate) fn alternative(path: &str) -> Option<String> {
+    let encoded = encode(path);
+    if path.contains('#') || has_hidden_structure(&encoded) {
+        return Some(expose(&encoded));
+    }
+    if !encoded.contains("//") {
+        return None;
+    }
+    // In RFC 3986, `..` removes an empty segment. nginx merges slashes first.
+    let strict = chain(resolve(&encoded, Slashes::Keep), normalize);
+    (strict != normalize(&encoded)).then(|| strict.into_owned())
+}
+
+/// Whether a path, taken as it is, may name a resource outside the directory that it starts with.
+pub(crate) fn is_ambiguous(path: &str) -> bool {
+    let encoded = encode(before(path, '?'));
+    has_hidden_structure(&encoded) || encoded.split('/').any(is_dot)
+}
+
+/// Resolves the separators and dot segments that only some servers recognise.
+pub(crate) fn expose(encoded: &str) -> String {
+    let path = encoded.replace("%2F", "/").replace("%5C", "/");
+    resolve(&without_parameters(&path), Slashes::Merge).into_owned()
+}
+
+/// Removes `;name=value` from every segment, as servlet containers do.
+pub(crate) fn without_parameters(path: &str) -> Cow<'_, str> {
+    if !path.contains(';') {
+        return Cow::Borrowed(path);
+    }
+    let segments: Vec<_> = path.split('/').map(|it| before(it, ';')).collect();
+    chain(segments.join("/").into(), |it| resolve(it, Slashes::Merge))
+}
+
+pub(crate) fn without_trailing_slash(path: &str) -> Cow<'_, str> {
+    let trimmed = path.trim_end_matches('/');
+    Cow::Borrowed(if trimmed.is_empty() { path } else { trimmed })
+}
+
+pub(crate) fn before(text: &str, delimiter: char) -> &str {
+    text.split_once(delimiter).map_or(text, |(head, _)| head)
+}
+
+fn encode(path: &str) -> Cow<'_, str> {
+    let is_literal = |byte: u8| {
+        byte.is_ascii_alphanumeric()
+            || byte == b'/'
+            || (byte.is_ascii_graphic() && !RESERVED.contains(&byte))
+    };
+    if path.bytes().all(is_literal) {
+        return Cow::Borrowed(path);
+    }
+    let mut encoded = String::with_capacity(path.len());
+    for segment in path.split('/') {
+        let bytes = Cow::from(percent_decode_str(segment));
+        encoded.extend(percent_encode(&bytes, ENCODED));
+        encoded.push('/');
+    }
+    encoded.pop();
+    Cow::Owned(encoded)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Slashes {
+    Merge,
+    Keep,
+}
+
+fn resolve(path: &str, slashes: Slashes) -> Cow<'_, str> {
+    let needs_work = path.contains("//") || path.contains("/.");
+    let Some(relative) = path.strip_prefix('/').filter(|_| needs_work) else {
+        return Cow::Borrowed(path);
+    };
+    let mut segments = Vec::new();
+    for segment in relative.split('/') {
+        match segment {
+            ".." => drop(segments.pop()),
+            "." => {}
+            "" if slashes == Slashes::Merge => {}
+            name => segments.push(name),
+        }
+    }
+    let last = relative.rsplit('/').next().unwrap_or_default();
+    if is_dot(last) || (last.is_empty() && slashes == Slashes::Merge) {
+        segments.push("");
+    }
+    Cow::Owned(format!("/{}", segments.join("/")))
+}
+
+/// Finds encoded separators and control characters, doubly encoded dots and separators, overlong
+/// UTF-8, and dot segments or empty segments with a parameter.
+fn has_hidden_structure(encoded: &str) -> bool {
+    const ESCAPES: [&str; 10] = [
+        "2F", "5C", "0", "1", "C0", "C1", "252E", "252F", "255C", "2525",
+    ];
+    let is_suspect = |rest: &str| {
+        ESCAPES.iter().any(|escape| {
+            let start = rest.get(..escape.len());
+            start.is_some_and(|start| start.eq_ignore_ascii_case(escape))
+        })
+    };
+    encoded.split('%').skip(1).any(is_suspect)
+        || (encoded.contains(';') && ["/;", "/.;", "/..;"].iter().any(|it| encoded.contains(it)))
+}
+
+fn is_dot(segment: &str) -> bool {
+    matches!(segment, "." | "..")
+}
