@@ -297,18 +297,24 @@ pub struct CertsIssueArguments {
 /// Work on policies.
 #[derive(Debug, Subcommand)]
 pub enum PoliciesCommand {
-    /// Validate a file, and say which limits match the attributes
+    /// Validate a policy file and show which limits apply to a request
     Check(PoliciesCheckArguments),
 }
 
 /// Arguments of `tollgate policies check`.
 #[derive(Debug, Args)]
 pub struct PoliciesCheckArguments {
-    /// The policies
+    /// The policy file
     pub file: PathBuf,
-    /// Attributes of a request
+    /// The request, such as ip=192.0.2.1 'path=/a?page=2' header.x-api-key=k1
     #[arg(value_name = "NAME=VALUE", value_parser = pair)]
     pub attributes: Vec<(String, String)>,
+    /// Use the values as /v1/check does, instead of normalising them as forward-auth does
+    #[arg(long)]
+    pub as_given: bool,
+    /// Exit with status 2 if the file has warnings
+    #[arg(long)]
+    pub strict: bool,
 }
 
 fn span(text: &str) -> Result<Duration, String> {

@@ -163,6 +163,10 @@ impl Checker for Edge {
         self.policies.settings_of(policy).deny_status
     }
 
+    fn undecided_status(&self, policy: &str) -> StatusCode {
+        self.policies.settings_of(policy).undecided_status
+    }
+
     fn headers(&self, policy: &str) -> HeaderFamilies {
         self.policies.settings_of(policy).headers
     }

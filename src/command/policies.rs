@@ -3,7 +3,9 @@
 mod meeting;
 mod words;
 
-use tollgate_limit::{Attributes, HashKey, Policies, Policy};
+use std::borrow::Cow;
+
+use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
 use self::meeting::Meeting;
 use super::{Exit, Failure};
@@ -12,10 +14,20 @@ use crate::{arguments::PoliciesCheckArguments, config::PolicyFile, output};
 pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure> {
     // How limits meet a request does not depend on how keys are hashed.
     let file = PolicyFile::load(&arguments.file, &HashKey::new([0; 16]))?;
-    let mut attributes = Attributes::new();
+    print_warnings(&file);
+    if arguments.strict && !file.settings.warnings().is_empty() {
+        return Err(Failure::Usage(format!(
+            "{} has warnings",
+            arguments.file.display()
+        )));
+    }
+    let mut given = Attributes::new();
     for (name, value) in &arguments.attributes {
-        let added = attributes.insert(name.as_str(), value.as_str());
-        added.map_err(|error| Failure::Usage(error.to_string()))?;
+        let is_repeated_header = name.starts_with("header.") && given.value(name).is_some();
+        if arguments.as_given || !is_repeated_header {
+            let added = given.insert(name.as_str(), value.as_str());
+            added.map_err(|error| Failure::Usage(error.to_string()))?;
+        }
     }
     let policies = sorted(&file.policies);
     let limits: usize = policies
@@ -33,16 +45,59 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         "{path}: valid; limits: {limits}, policies: {}",
         policies.len()
     ))?;
-    if attributes.iter().next().is_none() {
+    if arguments.attributes.is_empty() {
         return Ok(Exit::Done);
     }
     for (name, policy) in policies {
+        let attributes = if arguments.as_given {
+            given.clone()
+        } else {
+            normalized(policy, &arguments.attributes)
+        };
         for limit in policy.limits() {
             let meeting = Meeting::of(policy, limit, &attributes);
             output::line(format_args!("{name}/{}: {meeting}", limit.name()))?;
         }
     }
     Ok(Exit::Done)
+}
+
+/// Writes the warnings of a policy file to standard error.
+pub(super) fn print_warnings(file: &PolicyFile) {
+    for warning in file.settings.warnings() {
+        output::note(format_args!("warning: {warning}"));
+    }
+}
+
+/// The attributes of a request with these fields.
+fn normalized<'a>(policy: &'a Policy, fields: &'a [(String, String)]) -> Attributes<'a> {
+    let values = |field: &str| -> Vec<Cow<'a, str>> {
+        let is_header = field.starts_with("header.");
+        let found = fields
+            .iter()
+            .filter(|(name, _)| name == field || (is_header && name.eq_ignore_ascii_case(field)));
+        found.map(|(_, value)| value.into()).collect()
+    };
+    let header = policy
+        .rules()
+        .client_ip_header
+        .as_deref()
+        .unwrap_or("x-forwarded-for");
+    let client = client_address(header, values(&format!("header.{header}")), |it| {
+        it.is_loopback()
+    });
+    let extracted = policy.request_attributes(|field| {
+        let forwarded = client.clone().filter(|_| field == "ip");
+        values(field).into_iter().chain(forwarded.map(Cow::Owned))
+    });
+    // Unlike a proxied request, the command line is reported as faulty for an invalid cost.
+    let mut attributes = Attributes::new();
+    for (name, value) in extracted.into_pairs() {
+        if attributes.insert(name.clone(), value.clone()).is_err() {
+            attributes.insert_proxied(name, value);
+        }
+    }
+    attributes
 }
 
 fn sorted(policies: &Policies) -> Vec<(&str, &Policy)> {

@@ -4,20 +4,32 @@
 //! shown at the place in the file that they are about. Invariant: a file is taken as a whole or not.
 
 mod algorithm;
+mod attributes;
+mod conditions;
+mod lint;
 mod raw_limit;
 mod settings;
 mod terms;
 
-use std::{collections::HashMap, ops::Range, path::Path};
+use std::{
+    collections::{BTreeMap, HashMap},
+    ops::Range,
+    path::Path,
+    sync::Arc,
+};
 
 use tollgate_limit::{
-    DEFAULT_POLICY, HashKey, KeyHash, KeyHasher, Limit, LimitNumber, LimitSpec, Policies,
-    PolicyError,
+    AttributeRules, HashKey, KeyHash, KeyHasher, Limit, LimitNumber, LimitOptions, LimitSpec,
+    Policies, PolicyError,
 };
 use toml::Spanned;
 
-use self::raw_limit::{Places, RawFile, RawLimit};
 pub use self::settings::{PolicySettings, Settings};
+use self::{
+    conditions::Conditions,
+    lint::Linter,
+    raw_limit::{Places, RawFile, RawLimit},
+};
 use super::{error::ConfigError, source::Source};
 
 /// The validated `policies.toml`.
@@ -71,12 +83,35 @@ impl PolicyText {
     pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
         let source = &self.0;
         let raw: RawFile = source.parse().map_err(with_form)?;
-        let mut policies = Policies::new();
-        let mut names = HashMap::new();
-        for limit in raw.limit {
-            add_limit(source, limit, hash_key, &mut policies, &mut names)?;
+        let mut linter = Linter::new(source);
+        let shared = Arc::new(raw.attributes.over(AttributeRules::default()));
+        let mut overrides = HashMap::new();
+        for policy in &raw.policy {
+            linter.check_policy(policy);
+            let rules = policy.attributes.clone().over((*shared).clone());
+            overrides.insert(policy.name.get_ref().as_str(), Arc::new(rules));
         }
-        let settings = Settings::compile(source, raw.policy, &policies)?;
+        let rules_of = |policy| overrides.get(policy).unwrap_or(&shared);
+        let mut policies = Policies::new();
+        let mut by_policy: BTreeMap<&str, Vec<&RawLimit>> = BTreeMap::new();
+        for limit in &raw.limit {
+            let policy = limit.get_ref().policy();
+            let earlier = by_policy.entry(policy).or_default();
+            add_limit(
+                source,
+                limit,
+                rules_of(policy),
+                hash_key,
+                &mut policies,
+                earlier,
+            )?;
+            earlier.push(limit.get_ref());
+        }
+        for (policy, limits) in by_policy {
+            linter.check_limits(&limits, rules_of(policy));
+        }
+        let mut settings = Settings::compile(source, raw.policy, &policies)?;
+        settings.warnings = linter.warnings;
         Ok(PolicyFile {
             policies,
             settings,
@@ -118,6 +153,11 @@ fn with_form(error: ConfigError) -> ConfigError {
         "write [[limit]] and [[policy]] with two brackets: there may be several"
             .clone_into(&mut mistake.right);
     }
+    if mistake.wrong.starts_with("invalid type: map, expected a") && mistake.wrong.contains("/v1/*")
+    {
+        "quote a name that contains a dot: \"header.x-api-key\" = \"*\""
+            .clone_into(&mut mistake.right);
+    }
     ConfigError::Mistake(mistake)
 }
 
@@ -136,45 +176,47 @@ const FORMS: [(&str, &str); 6] = [
 
 fn add_limit(
     source: &Source,
-    raw: Spanned<RawLimit>,
+    raw: &Spanned<RawLimit>,
+    rules: &Arc<AttributeRules>,
     hash_key: &HashKey,
     policies: &mut Policies,
-    names: &mut HashMap<(String, String), Range<usize>>,
+    earlier: &[&RawLimit],
 ) -> Result<(), ConfigError> {
-    let table = raw.span();
-    let raw = raw.into_inner();
-    let places = Places::of(&raw, table);
-    let policy = raw
-        .policy
-        .as_ref()
-        .map_or(DEFAULT_POLICY, |name| name.get_ref());
-    check_policy_name(source, policy, places.place("policy"))?;
-    let policy = policy.to_owned();
-    let name = raw.name.get_ref().clone();
+    let places = Places::of(raw.get_ref(), raw.span());
+    let raw = raw.get_ref();
+    check_policy_name(source, raw.policy(), places.place("policy"))?;
     let spec = spec_of(source, &places, raw)?;
-    let limit = Limit::new(&policy, spec, hash_key)
+    let mut options = LimitOptions::default();
+    options.except = raw.except.0.iter().map(Conditions::to_spec).collect();
+    options.absent = raw
+        .absent
+        .iter()
+        .flat_map(|it| it.get_ref().0.clone())
+        .collect();
+    options.rules = Arc::clone(rules);
+    let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
         .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
-    let at = places.place("name");
-    policies.add(&policy, limit).map_err(|error| {
-        let first = names.get(&(policy.clone(), name.clone()));
+    policies.add(raw.policy(), limit).map_err(|error| {
+        let first = earlier.iter().find(|other| other.name == raw.name);
         let right = match (error, first) {
             (PolicyError::NameTwice, Some(first)) => {
-                format!("the first is in line {}", source.line_of(first))
+                format!(
+                    "the first is in line {}",
+                    source.line_of(&first.name.span())
+                )
             }
             (PolicyError::NameTwice | PolicyError::TooManyLimits, _) => String::new(),
         };
-        source.mistake(at, "name", error.to_string(), right)
-    })?;
-    names.insert((policy, name), at.clone());
-    Ok(())
+        source.mistake(places.place("name"), "name", error.to_string(), right)
+    })
 }
 
-fn spec_of(source: &Source, places: &Places, raw: RawLimit) -> Result<LimitSpec, ConfigError> {
-    let limit = terms::number_of(source, places, &raw)?;
+fn spec_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitSpec, ConfigError> {
+    let limit = terms::number_of(source, places, raw)?;
     let unlimited = limit == LimitNumber::Unlimited;
     Ok(LimitSpec {
-        algorithm: algorithm::algorithm_of(source, places, &raw, unlimited)?,
-        ipv6_prefix: terms::ipv6_prefix_of(source, &raw)?,
+        algorithm: algorithm::algorithm_of(source, places, raw, unlimited)?,
+        ipv6_prefix: terms::ipv6_prefix_of(source, raw)?,
         fallback: terms::fallback_of(source, raw.fallback.as_ref(), raw.share.as_ref())?,
         cost: terms::cost_of(raw.cost.as_ref()),
         count: terms::counted_of(source, raw.count.as_ref())?,
@@ -184,13 +226,9 @@ fn spec_of(source: &Source, places: &Places, raw: RawLimit) -> Result<LimitSpec,
             .as_ref()
             .map(|share| terms::set_aside_of(share.get_ref())),
         limit,
-        name: raw.name.into_inner(),
-        matches: raw
-            .matches
-            .into_iter()
-            .map(|(name, texts)| (name, texts.0))
-            .collect(),
-        key: raw.key.map(Spanned::into_inner).unwrap_or_default(),
+        name: raw.name.get_ref().clone(),
+        matches: raw.matches.to_spec(),
+        key: raw.key.clone().map(Spanned::into_inner).unwrap_or_default(),
         required: raw.required,
         shadow: raw.shadow,
     })

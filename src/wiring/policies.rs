@@ -16,6 +16,7 @@ pub(super) struct InForce {
 
 impl InForce {
     pub(super) fn new(settings: Settings) -> Self {
+        log_warnings(&settings);
         Self {
             settings: ArcSwap::from_pointee(settings),
             reloads: Reloads::default(),
@@ -27,7 +28,14 @@ impl InForce {
     }
 
     pub(super) fn replace(&self, settings: Settings) {
+        log_warnings(&settings);
         self.settings.store(Arc::new(settings));
         self.reloads.take();
+    }
+}
+
+fn log_warnings(settings: &Settings) {
+    for warning in settings.warnings() {
+        tracing::warn!(%warning, "policy may not work as intended");
     }
 }

@@ -9,6 +9,7 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod attributes;
 mod backtest;
 mod broken_frames;
 mod broken_input;

@@ -2,6 +2,7 @@
 
 mod meaning;
 mod random;
+mod warnings;
 
 use std::path::Path;
 
@@ -289,7 +290,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\nmatch = { n = \"1979-05-27\" }",
         wrong: "limit = 5\nwindow = \"1m\"\nmatch = { n = 1979-05-27 }",
-        told: "p.toml:5:15: match: invalid type: map, expected a text such as \"/v1/*\", a number, true or false, or a list of these",
+        told: "p.toml:5:15: match: invalid type: map, expected a text such as \"/v1/*\", a number, true or false, or a list of these; quote a name that contains a dot: \"header.x-api-key\" = \"*\"",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nkey = [\"ip\", \"user\"]",
@@ -319,7 +320,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\" # colour = 1",
         wrong: "limit = 5\nwindow = \"1m\"\ncolour = 1",
-        told: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `required`",
+        told: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `except`, `absent`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `required`",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"",

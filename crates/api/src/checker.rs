@@ -71,6 +71,11 @@ pub trait Checker: Send + Sync + 'static {
     /// The status that a proxy is answered with for a refused request of a policy, 400 to 599.
     fn deny_status(&self, policy: &str) -> StatusCode;
 
+    /// The status, 400 to 599, that a proxy gets when no owner could decide and the fallback is `deny`.
+    fn undecided_status(&self, _policy: &str) -> StatusCode {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+
     /// The header families that answers of a policy carry; of the empty name, those of inline limits.
     fn headers(&self, policy: &str) -> HeaderFamilies;
 }

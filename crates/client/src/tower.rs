@@ -52,6 +52,8 @@ use std::sync::Arc;
 use tower_layer::Layer;
 
 use self::gate::Gate;
+pub use tollgate_limit::{AttributeError, Repeated};
+
 pub use self::{
     clock::WallClock,
     config::{LayerConfig, LayerError},

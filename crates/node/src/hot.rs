@@ -194,15 +194,19 @@ impl Periods {
 /// What a key is called: the attributes that the limit counts by.
 fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
     let mut name = String::new();
-    for attribute in limit.key() {
+    for (attribute, value) in limit.display_key(attributes) {
         if !name.is_empty() {
             name.push_str(", ");
         }
         name.push_str(attribute);
         name.push('=');
-        let value = attributes.value(attribute).unwrap_or_default();
-        let value = limit.counted_value(attribute, value);
-        let mut chars = value.chars();
+        let mut chars = value.chars().map(|it| {
+            if it.is_control() {
+                char::REPLACEMENT_CHARACTER
+            } else {
+                it
+            }
+        });
         name.extend(chars.by_ref().take(MOST_CHARS));
         if chars.next().is_some() {
             name.push('…');

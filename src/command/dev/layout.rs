@@ -153,6 +153,7 @@ fn policies(file: Option<&Path>) -> Result<(String, String), Failure> {
     };
     let file = file.unwrap_or_else(|| Path::new(POLICIES));
     let parsed = PolicyFile::parse(file, &text, &HashKey::new([0; 16]))?;
+    crate::command::policies::print_warnings(&parsed);
     Ok((text, first_check(&parsed.policies)))
 }
 

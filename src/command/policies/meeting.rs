@@ -39,7 +39,7 @@ impl Meeting {
         let passed_by = |because: String| Self::PassedBy { because };
         if let Some(attribute) = limit.mismatch(attributes) {
             return passed_by(match attributes.value(attribute) {
-                Some(value) => format!("{attribute}={value} does not match"),
+                Some(value) => format!("{attribute}={} does not match", value.escape_debug()),
                 None => format!("{attribute} is absent, so that it does not match"),
             });
         }
@@ -95,10 +95,9 @@ fn counter_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
     if limit.key().is_empty() {
         return "one for all".to_owned();
     }
-    let parts = limit.key().iter().map(|name| {
-        let value = attributes.value(name).unwrap_or_default();
-        format!("{name}={}", limit.counted_value(name, value))
-    });
+    let parts = limit
+        .counted_key(attributes)
+        .map(|(name, value)| format!("{name}={}", value.escape_debug()));
     parts.collect::<Vec<_>>().join(", ")
 }
 

@@ -8,14 +8,20 @@ use serde::{
     Deserialize, Deserializer,
     de::{MapAccess, Visitor, value::MapAccessDeserializer},
 };
-use tollgate_limit::TierNumber;
+use tollgate_limit::{DEFAULT_POLICY, TierNumber};
 use toml::Spanned;
 
+use super::{
+    attributes::{Names, RawAttributes},
+    conditions::{Conditions, Exceptions},
+};
 use crate::config::raw::{Factor, Span, Texts, Whole};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawFile {
+    #[serde(default)]
+    pub(super) attributes: RawAttributes,
     #[serde(default)]
     pub(super) policy: Vec<RawPolicy>,
     #[serde(default)]
@@ -28,6 +34,9 @@ pub(super) struct RawPolicy {
     pub(super) name: Spanned<String>,
     pub(super) headers: Option<Vec<Spanned<String>>>,
     pub(super) deny_status: Option<Spanned<Whole>>,
+    pub(super) undecided_status: Option<Spanned<Whole>>,
+    #[serde(default)]
+    pub(super) attributes: RawAttributes,
 }
 
 #[derive(Debug, Deserialize)]
@@ -36,7 +45,10 @@ pub(super) struct RawLimit {
     pub(super) policy: Option<Spanned<String>>,
     pub(super) name: Spanned<String>,
     #[serde(rename = "match", default)]
-    pub(super) matches: BTreeMap<String, Texts>,
+    pub(super) matches: Conditions,
+    #[serde(default)]
+    pub(super) except: Exceptions,
+    pub(super) absent: Option<Spanned<Names>>,
     pub(super) key: Option<Spanned<Vec<String>>>,
     pub(super) ipv6_prefix: Option<Spanned<Whole>>,
     pub(super) algorithm: Option<Spanned<String>>,
@@ -60,6 +72,18 @@ pub(super) struct RawLimit {
     pub(super) share: Option<Spanned<String>>,
     #[serde(default)]
     pub(super) required: bool,
+}
+
+impl RawLimit {
+    pub(super) fn policy(&self) -> &str {
+        self.policy
+            .as_ref()
+            .map_or(DEFAULT_POLICY, |name| name.get_ref())
+    }
+
+    pub(super) fn is_unlimited(&self) -> bool {
+        self.unlimited.as_ref().is_some_and(|it| *it.get_ref())
+    }
 }
 
 #[derive(Debug, Deserialize)]

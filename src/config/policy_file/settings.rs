@@ -17,6 +17,8 @@ pub struct PolicySettings {
     pub headers: HeaderFamilies,
     /// The status of a refusal that a proxy is told, 400 to 599.
     pub deny_status: StatusCode,
+    /// The status, 400 to 599, that a proxy gets for a check that `fallback = "deny"` refused.
+    pub undecided_status: StatusCode,
 }
 
 impl Default for PolicySettings {
@@ -24,6 +26,7 @@ impl Default for PolicySettings {
         Self {
             headers: HeaderFamilies::default(),
             deny_status: StatusCode::TOO_MANY_REQUESTS,
+            undecided_status: StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 }
@@ -32,6 +35,7 @@ impl Default for PolicySettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     by_policy: HashMap<String, PolicySettings>,
+    pub(super) warnings: Vec<ConfigError>,
 }
 
 impl Settings {
@@ -39,6 +43,12 @@ impl Settings {
     #[must_use]
     pub fn of(&self, policy: &str) -> PolicySettings {
         self.by_policy.get(policy).copied().unwrap_or_default()
+    }
+
+    /// The parts of the file that are valid but probably do not work as intended; at most 100.
+    #[must_use]
+    pub fn warnings(&self) -> &[ConfigError] {
+        &self.warnings
     }
 
     pub(super) fn compile(
@@ -54,9 +64,21 @@ impl Settings {
                 let wrong = format!("policy {name:?} has no limit");
                 return Err(source.mistake(&span, "name", wrong, right));
             }
+            let default = PolicySettings::default();
             let settings = PolicySettings {
                 headers: families_of(source, policy.headers)?,
-                deny_status: deny_status_of(source, policy.deny_status.as_ref())?,
+                deny_status: status_of(
+                    source,
+                    "deny_status",
+                    policy.deny_status,
+                    default.deny_status,
+                )?,
+                undecided_status: status_of(
+                    source,
+                    "undecided_status",
+                    policy.undecided_status,
+                    default.undecided_status,
+                )?,
             };
             if by_policy.insert(name.clone(), settings).is_some() {
                 let right = "write one [[policy]] for each";
@@ -64,7 +86,10 @@ impl Settings {
                 return Err(source.mistake(&span, "name", wrong, right));
             }
         }
-        Ok(Self { by_policy })
+        Ok(Self {
+            by_policy,
+            warnings: Vec::new(),
+        })
     }
 }
 
@@ -95,12 +120,14 @@ fn families_of(
     Ok(families)
 }
 
-fn deny_status_of(
+fn status_of(
     source: &Source,
-    raw: Option<&Spanned<Whole>>,
+    field: &str,
+    raw: Option<Spanned<Whole>>,
+    default: StatusCode,
 ) -> Result<StatusCode, ConfigError> {
     let Some(raw) = raw else {
-        return Ok(PolicySettings::default().deny_status);
+        return Ok(default);
     };
     let number = raw.get_ref().0;
     let status = u16::try_from(number).ok().and_then(|number| {
@@ -109,6 +136,6 @@ fn deny_status_of(
     });
     status.ok_or_else(|| {
         let wrong = format!("{number} is not the status of a refusal");
-        source.mistake(&raw.span(), "deny_status", wrong, "from 400 to 599")
+        source.mistake(&raw.span(), field, wrong, "from 400 to 599")
     })
 }

@@ -18,7 +18,7 @@ pub(super) fn number_of(
     places: &Places,
     raw: &RawLimit,
 ) -> Result<LimitNumber, ConfigError> {
-    let unlimited = raw.unlimited.as_ref().is_some_and(|it| *it.get_ref());
+    let unlimited = raw.is_unlimited();
     match raw.limit.as_ref().map(Spanned::get_ref) {
         Some(_) if unlimited => {
             let right = "remove one of the two";

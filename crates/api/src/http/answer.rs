@@ -59,15 +59,15 @@ impl<'a> Refusal<'a> {
     }
 
     /// The status of the answer, where refusals have this one.
-    const fn status(&self, denied: StatusCode) -> StatusCode {
+    const fn status(&self, denied: RefusalStatus) -> StatusCode {
         match self.reason {
-            Reason::Undecided => StatusCode::SERVICE_UNAVAILABLE,
+            Reason::Undecided => denied.undecided,
             Reason::LimitExceeded
             | Reason::CostExceedsLimit
             | Reason::LimitIsZero
             | Reason::QueueFull
             | Reason::SetAside
-            | Reason::Banned => denied,
+            | Reason::Banned => denied.decided,
         }
     }
 
@@ -77,8 +77,20 @@ impl<'a> Refusal<'a> {
     }
 }
 
+/// The status codes of refusals.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RefusalStatus {
+    /// A limit refused the check.
+    pub(super) decided: StatusCode,
+    /// No owner was reachable, and the fallback is `deny`.
+    pub(super) undecided: StatusCode,
+}
+
 /// The status of a refusal, unless a proxy is told another.
-const DENIED: StatusCode = StatusCode::TOO_MANY_REQUESTS;
+const DENIED: RefusalStatus = RefusalStatus {
+    decided: StatusCode::TOO_MANY_REQUESTS,
+    undecided: StatusCode::SERVICE_UNAVAILABLE,
+};
 const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 
 /// The answer to one check that was decided at `now`; of an acquisition it names its permits too.
@@ -98,7 +110,7 @@ pub(super) fn respond_to_proxy<C: Checker>(
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
-    denied: StatusCode,
+    denied: RefusalStatus,
 ) -> Response<Whole> {
     let denied = Some(denied);
     render(decision, Call::Check, families, checker, now, denied)
@@ -110,7 +122,7 @@ fn render<C: Checker>(
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
-    proxied: Option<StatusCode>,
+    proxied: Option<RefusalStatus>,
 ) -> Response<Whole> {
     let denied = proxied.unwrap_or(DENIED);
     let sealing = Sealing::at(now, checker);

@@ -4,7 +4,6 @@
 //! what is wrong with the URL that the operator wrote into the proxy's configuration is. Knows nothing of
 //! how a check is decided.
 
-mod hops;
 mod original;
 mod target;
 
@@ -13,7 +12,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Body;
-use tollgate_limit::{Call, CheckError, Cost, Mode, Nanos, Policy, Question, Subject};
+use tollgate_limit::{Call, CheckError, Cost, Mode, Nanos, Question, Subject};
 
 use self::{original::Original, target::Target};
 use crate::{
@@ -55,8 +54,14 @@ async fn decide<C: Checker>(
     target: &Target<'_>,
     original: &Original<'_>,
 ) -> Result<Response<Whole>, Problem> {
-    let of_policy = || checker.deny_status(target.policy);
-    let denied = target.deny_status.unwrap_or_else(of_policy);
+    let denied = answer::RefusalStatus {
+        decided: target
+            .deny_status
+            .unwrap_or_else(|| checker.deny_status(target.policy)),
+        undecided: target
+            .undecided_status
+            .unwrap_or_else(|| checker.undecided_status(target.policy)),
+    };
     let families = checker.headers(target.policy);
     let now = checker.now();
     let decision = match put(checker, now, target, original) {
@@ -67,7 +72,7 @@ async fn decide<C: Checker>(
         }
         Ok(Checked::Later(decision)) => decision.await,
         Err(error) if matches!(error, CheckError::Required { .. }) => {
-            return Ok(refuse(error, denied));
+            return Ok(refuse(error, denied.decided));
         }
         Err(error) => return Err(error.into()),
     };
@@ -84,11 +89,11 @@ fn put<C: Checker>(
     original: &Original<'_>,
 ) -> Result<Checked, CheckError> {
     let policies = checker.policies();
-    let wanted = policies.policy(target.policy).map(Policy::attributes);
+    let policy = policies.policy(target.policy);
     let question = Question {
         subject: Subject::Policy {
             name: target.policy,
-            attributes: original.attributes(wanted.unwrap_or_default()),
+            attributes: policy.map(|it| original.attributes(it)).unwrap_or_default(),
         },
         cost: Cost::ONE,
         mode: Mode::Consume,

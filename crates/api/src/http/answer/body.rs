@@ -1,10 +1,9 @@
 //! The body of an answer, member by member.
 
 use bytes::BytesMut;
-use http::StatusCode;
 use tollgate_limit::{Call, Decision, LimitDecision, Reason, Verdict};
 
-use super::{DENIED, Refusal, Sealing};
+use super::{DENIED, Refusal, RefusalStatus, Sealing};
 
 /// Appends the body of one answer.
 pub(in crate::http) fn write_decision(
@@ -22,7 +21,7 @@ pub(super) fn write(
     decision: &Decision,
     call: Call,
     sealing: Sealing<'_>,
-    denied: StatusCode,
+    denied: RefusalStatus,
 ) {
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
@@ -114,7 +113,7 @@ fn write_problem(
     out: &mut BytesMut,
     decision: &Decision,
     refusal: &Refusal<'_>,
-    denied: StatusCode,
+    denied: RefusalStatus,
 ) {
     let (error, kind, title) = match refusal.reason {
         Reason::Undecided => (

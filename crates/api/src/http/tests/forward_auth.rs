@@ -219,7 +219,7 @@ async fn a_path_below_the_policy_is_the_clients() {
         ("v1/v1x", 200),
         ("v1", 200),
         ("v1/v1/any/thing?a=b&deny_status=403", 429),
-        ("v1//v1/search", 200),
+        ("v1//v1/search", 429),
     ] {
         let answer = ask(&tester, OUTSIDE, get(path)).await;
         assert_eq!(answer.status, status, "{path}");
@@ -290,8 +290,8 @@ async fn a_client_cannot_push_a_header_out_by_sending_others() {
     assert_eq!(ask(&tester, OUTSIDE, crowd("a")).await.status, 200);
     assert_eq!(ask(&tester, OUTSIDE, crowd("b")).await.status, 200);
     assert_eq!(ask(&tester, OUTSIDE, crowd("a")).await.status, 429);
-    let joined = get("agent").header("user-agent", "a, second");
-    assert_eq!(ask(&tester, OUTSIDE, joined).await.status, 429);
+    let alone = get("agent").header("user-agent", "a");
+    assert_eq!(ask(&tester, OUTSIDE, alone).await.status, 429);
 }
 
 /// The bound is on what the policy names: the first of it always count.
@@ -363,6 +363,14 @@ async fn a_refusal_has_the_status_that_was_asked_for() {
     let answer = ask(&tester, OUTSIDE, get("ip?deny_status=403")).await;
     assert_eq!(answer.status, 503);
     assert_eq!(answer.json()["status"], 503);
+    let answer = ask(
+        &tester,
+        OUTSIDE,
+        get("ip?deny_status=403&undecided_status=401"),
+    )
+    .await;
+    assert_eq!(answer.status, 401);
+    assert_eq!(answer.json()["status"], 401);
 }
 
 #[tokio::test]

@@ -2,12 +2,14 @@
 
 use std::{borrow::Cow, fmt, net::IpAddr, sync::Arc};
 
-use http::{Extensions, HeaderName, header, request::Parts, uri::Authority};
+use http::{Extensions, HeaderName, request::Parts};
 use thiserror::Error;
-use tollgate_limit::{DEFAULT_POLICY, MAX_ATTRIBUTES, MAX_NAME_LENGTH};
+use tollgate_limit::{
+    AttributeError, AttributeRules, Attributes, DEFAULT_POLICY, MAX_ATTRIBUTES, MAX_NAME_LENGTH,
+    Repeated, header_text,
+};
 
-use super::fit;
-use crate::{Check, Pairs, Subject};
+use crate::{Check, Subject};
 
 /// Attributes besides those of headers: method, path, host, ip.
 const OWN_ATTRIBUTES: usize = 4;
@@ -21,14 +23,16 @@ type Peer = dyn Fn(&Extensions) -> Option<IpAddr> + Send + Sync;
 /// What a request costs.
 type Costing = dyn Fn(&Parts) -> u64 + Send + Sync;
 
-/// Describes requests by attributes:
+/// Describes requests by attributes, normalised as in forward-auth:
 ///
 /// | attribute | is |
 /// | --- | --- |
-/// | `method` | the method as sent |
-/// | `path` | the path as sent, without the query, not decoded |
+/// | `method` | the method in upper case |
+/// | `path` | the path without the query; percent-encoding, dot segments and repeated slashes are normalised |
+/// | `ambiguous_path` | the second interpretation of a path such as `/a%2Fb` |
 /// | `host` | the target's host, else the header's: lower case, without port and final dot |
 /// | `header.<name>` | the first value of each [chosen](Self::with_headers) header, name in lower case |
+/// | `query.<name>`, `cookie.<name>` | the first value of each chosen [parameter](Self::with_query) and [cookie](Self::with_cookies) |
 /// | `ip` | the [peer's](Self::with_peer) address |
 ///
 /// What a request does not have is absent. A value of more than 1024 bytes or with control
@@ -37,15 +41,10 @@ type Costing = dyn Fn(&Parts) -> u64 + Send + Sync;
 #[derive(Clone)]
 pub struct Description {
     policy: Cow<'static, str>,
-    headers: Vec<ChosenHeader>,
+    chosen: Vec<String>,
+    rules: AttributeRules,
     peer: Option<Arc<Peer>>,
     cost: Option<Arc<Costing>>,
-}
-
-#[derive(Clone, Debug)]
-struct ChosenHeader {
-    name: HeaderName,
-    attribute: String,
 }
 
 impl Description {
@@ -53,7 +52,8 @@ impl Description {
     pub fn new(policy: impl Into<Cow<'static, str>>) -> Self {
         Self {
             policy: policy.into(),
-            headers: Vec::new(),
+            chosen: Vec::new(),
+            rules: AttributeRules::default(),
             peer: None,
             cost: None,
         }
@@ -68,19 +68,67 @@ impl Description {
         names: impl IntoIterator<Item = HeaderName>,
     ) -> Result<Self, DescriptionError> {
         for name in names {
-            if self.headers.iter().any(|known| known.name == name) {
-                continue;
-            }
             let attribute = format!("{HEADER_PREFIX}{name}");
             if attribute.len() > MAX_NAME_LENGTH {
                 return Err(DescriptionError::HeaderTooLong { name });
             }
-            if self.headers.len() >= MAX_HEADERS {
-                return Err(DescriptionError::TooManyHeaders);
-            }
-            self.headers.push(ChosenHeader { name, attribute });
+            self.choose(attribute)
+                .map_err(|_full| DescriptionError::TooManyHeaders)?;
         }
         Ok(self)
+    }
+
+    /// Sends these query parameters as `query.<name>`.
+    ///
+    /// # Errors
+    /// [`AttributeError`]: a name is invalid, or more than 60 headers, parameters and cookies are chosen.
+    pub fn with_query<'n>(
+        mut self,
+        names: impl IntoIterator<Item = &'n str>,
+    ) -> Result<Self, AttributeError> {
+        for name in names {
+            self.choose(format!("query.{name}"))?;
+        }
+        Ok(self)
+    }
+
+    /// Sends these cookies as `cookie.<name>`.
+    ///
+    /// # Errors
+    /// As for [`with_query`](Self::with_query).
+    pub fn with_cookies<'n>(
+        mut self,
+        names: impl IntoIterator<Item = &'n str>,
+    ) -> Result<Self, AttributeError> {
+        for name in names {
+            self.choose(format!("cookie.{name}"))?;
+        }
+        Ok(self)
+    }
+
+    /// Sends the path as the client wrote it, for a policy with `raw_path = true`.
+    #[must_use]
+    pub const fn with_raw_path(mut self) -> Self {
+        self.rules.raw_path = true;
+        self
+    }
+
+    /// Sets which value of a repeated header, parameter or cookie is sent. The default is the first.
+    #[must_use]
+    pub const fn with_repeated(mut self, repeated: Repeated) -> Self {
+        self.rules.repeated = repeated;
+        self
+    }
+
+    fn choose(&mut self, attribute: String) -> Result<(), AttributeError> {
+        Attributes::new().insert(attribute.as_str(), "")?;
+        if !self.chosen.contains(&attribute) {
+            if self.chosen.len() >= MAX_HEADERS {
+                return Err(AttributeError::TooMany);
+            }
+            self.chosen.push(attribute);
+        }
+        Ok(())
     }
 
     /// Tells the address that the closure finds in a request's extensions, where the server put it.
@@ -102,22 +150,35 @@ impl Description {
     }
 
     pub(super) fn check<'a>(&'a self, request: &'a Parts) -> Check<'a> {
-        let mut attributes = Pairs::new();
-        attributes.push("method", request.method.as_str());
-        attributes.push("path", request.uri.path());
-        if let Some(host) = host(request) {
-            attributes.push("host", host);
-        }
-        for chosen in &self.headers {
-            if let Some(value) = request.headers.get(&chosen.name) {
-                attributes.push(chosen.attribute.as_str(), fit::text(value.as_bytes()));
-            }
-        }
-        let peer = self.peer.as_ref();
-        if let Some(ip) = peer.and_then(|peer| peer(&request.extensions)) {
-            // The same peer whichever way the listener names it.
-            attributes.push("ip", ip.to_canonical().to_string());
-        }
+        let attributes = self.rules.extract(&self.chosen, |field| {
+            let single: Option<Cow<'a, str>> = match field {
+                "ip" => {
+                    let peer = self
+                        .peer
+                        .as_ref()
+                        .and_then(|peer| peer(&request.extensions));
+                    peer.map(|ip| ip.to_canonical().to_string().into())
+                }
+                "method" => Some(request.method.as_str().into()),
+                "path" => Some(request.uri.path().into()),
+                "query" => request.uri.query().map(Cow::Borrowed),
+                "host" => request.uri.host().map(Cow::Borrowed),
+                _ => None,
+            };
+            let header = if field == "host" {
+                Some(field)
+            } else {
+                field.strip_prefix(HEADER_PREFIX)
+            };
+            let lines = header
+                .map(|name| request.headers.get_all(name))
+                .into_iter()
+                .flatten();
+            single
+                .into_iter()
+                .chain(lines.map(|line| header_text(line.as_bytes())))
+        });
+        let attributes = attributes.into_pairs().collect();
         Check {
             subject: Subject::Policy {
                 name: self.policy.as_ref().into(),
@@ -127,25 +188,6 @@ impl Description {
             peek: false,
         }
     }
-}
-
-/// The host in one spelling, so that another one of the same is no other key.
-fn host(request: &Parts) -> Option<String> {
-    let mut host = match request.uri.authority() {
-        Some(authority) => authority.host().to_owned(),
-        None => {
-            let value = request.headers.get(header::HOST)?.as_bytes();
-            match Authority::try_from(value) {
-                Ok(authority) => authority.host().to_owned(),
-                Err(_) => fit::text(value).into_owned(),
-            }
-        }
-    };
-    host.make_ascii_lowercase();
-    if host.ends_with('.') {
-        host.pop();
-    }
-    Some(host)
 }
 
 impl Default for Description {
@@ -158,7 +200,7 @@ impl fmt::Debug for Description {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Description")
             .field("policy", &self.policy)
-            .field("headers", &self.headers)
+            .field("chosen", &self.chosen)
             .finish_non_exhaustive()
     }
 }

@@ -3,7 +3,7 @@
 //! A node calls a check with an over-long value faulty, and a request whose check is faulty passes:
 //! whoever sends the request could so escape each limit. Invariant: different values stay different.
 
-use std::{borrow::Cow, hash::Hasher as _};
+use std::hash::Hasher as _;
 
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use tollgate_limit::{MAX_UNITS, MAX_VALUE_LENGTH};
@@ -54,14 +54,6 @@ fn shortened(value: &str) -> String {
     let head = legal.get(..head_end).unwrap_or_default();
     let tail = legal.get(tail_start..).unwrap_or_default();
     format!("{head}~{hash:032x}~{tail}")
-}
-
-/// The text of a header's bytes; where they are none, what there is of it, and their hash.
-pub(super) fn text(bytes: &[u8]) -> Cow<'_, str> {
-    match String::from_utf8_lossy(bytes) {
-        text @ Cow::Borrowed(_) => text,
-        Cow::Owned(text) => format!("{text}~{:032x}", hash(bytes)).into(),
-    }
 }
 
 /// The same on every node and in every release; it keeps no secret.

@@ -93,14 +93,41 @@ fn a_description_tells_what_was_chosen() {
     let check = question.check(&parts);
     assert_eq!(check.cost, 3);
     let expected = pairs(&[
+        ("ip", "203.0.113.7"),
         ("method", "GET"),
         ("path", "/"),
         ("header.x-api-key", "k1"),
-        ("ip", "203.0.113.7"),
     ]);
     assert_eq!(told(&check), ("api".to_owned(), expected));
     let parts = head(Request::post("/"));
     assert_eq!(question.check(&parts).cost, MAX_UNITS);
+}
+
+#[test]
+fn requests_are_normalised_as_in_forward_auth() {
+    let description = Description::default()
+        .with_headers([http::header::AUTHORIZATION])
+        .unwrap();
+    let description = description
+        .with_query(["k"])
+        .unwrap()
+        .with_cookies(["id"])
+        .unwrap();
+    let request = Request::get("/x/..//%61%2fb?k=%31").header("authorization", "bearer  K");
+    let parts = head(request.header("cookie", &b"other=\xff; id=7"[..]));
+    let expected = pairs(&[
+        ("method", "GET"),
+        ("path", "/a%2Fb"),
+        ("ambiguous_path", "/a/b"),
+        ("header.authorization", "Bearer K"),
+        ("query.k", "1"),
+        ("cookie.id", "7"),
+    ]);
+    assert_eq!(told(&description.check(&parts)).1, expected);
+    assert_eq!(
+        told(&description.with_raw_path().check(&parts)).1[1].1,
+        "/x/..//%61%2fb"
+    );
 }
 
 #[test]

@@ -1,0 +1,102 @@
+//! The `[attributes]` and `[policy.attributes]` tables.
+
+use http::HeaderName;
+use serde::{Deserialize, Deserializer, de::Error as _};
+use tollgate_limit::{AttributeRules, Repeated};
+
+/// The table as written. A field that is left out keeps its inherited value.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table of attribute settings")]
+pub(super) struct RawAttributes {
+    raw_path: Option<bool>,
+    ignore_trailing_slash: Option<bool>,
+    ignore_path_parameters: Option<bool>,
+    normalize_checks: Option<bool>,
+    ignore_case: Option<Names>,
+    trim: Option<Names>,
+    repeated: Option<RawRepeated>,
+    client_ip_header: Option<Header>,
+    mask: Option<Names>,
+    unmask: Option<Names>,
+}
+
+impl RawAttributes {
+    /// Returns `rules` with the fields of this table replaced.
+    pub(super) fn over(self, mut rules: AttributeRules) -> AttributeRules {
+        for (flag, value) in [
+            (&mut rules.raw_path, self.raw_path),
+            (&mut rules.ignore_trailing_slash, self.ignore_trailing_slash),
+            (
+                &mut rules.ignore_path_parameters,
+                self.ignore_path_parameters,
+            ),
+            (&mut rules.normalize_checks, self.normalize_checks),
+        ] {
+            *flag = value.unwrap_or(*flag);
+        }
+        for (list, value) in [
+            (&mut rules.ignore_case, self.ignore_case),
+            (&mut rules.trim, self.trim),
+            (&mut rules.mask, self.mask),
+            (&mut rules.unmask, self.unmask),
+        ] {
+            if let Some(Names(names)) = value {
+                *list = names;
+            }
+        }
+        rules.repeated = match self.repeated {
+            Some(RawRepeated::First) => Repeated::First,
+            Some(RawRepeated::Last) => Repeated::Last,
+            Some(RawRepeated::Join) => Repeated::Join,
+            None => rules.repeated,
+        };
+        if let Some(Header(name)) = self.client_ip_header {
+            rules.client_ip_header = Some(name.to_string());
+        }
+        rules
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum RawRepeated {
+    First,
+    Last,
+    Join,
+}
+
+/// The most names in one list.
+const MAX_NAMES: usize = 256;
+
+/// A list of attribute names.
+#[derive(Clone, Debug)]
+pub(super) struct Names(pub(super) Vec<String>);
+
+impl<'de> Deserialize<'de> for Names {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match Vec::<String>::deserialize(deserializer) {
+            Ok(names) if names.len() <= MAX_NAMES && !names.iter().any(String::is_empty) => {
+                Ok(Self(names))
+            }
+            Ok(_) | Err(_) => Err(D::Error::custom(format!(
+                "expected a list of up to {MAX_NAMES} attribute names, such as [\"email\"]"
+            ))),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Header(HeaderName);
+
+impl<'de> Deserialize<'de> for Header {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let name = text.strip_prefix("header.").unwrap_or(&text);
+        let error = |_invalid| {
+            D::Error::custom(format!(
+                "{text:?} is not a header name such as \"x-real-ip\""
+            ))
+        };
+        name.parse().map(Self).map_err(error)
+    }
+}

@@ -1,0 +1,253 @@
+//! Warns of limits that are valid but cannot do what their author meant.
+//!
+//! These are not errors, because a caller of `/v1/check` may pass any name and any value.
+
+use std::ops::Range;
+
+use http::HeaderName;
+use tollgate_limit::{AttributeRules, Pattern, parse_network};
+use toml::Spanned;
+
+use super::{
+    conditions::Conditions,
+    raw_limit::{RawLimit, RawNumber, RawPolicy},
+};
+use crate::config::{error::ConfigError, source::Source};
+
+/// The most warnings for one file.
+const MAX_WARNINGS: usize = 100;
+/// Two lists of values are compared only if that takes at most this many steps.
+const MAX_COMPARISONS: usize = 4096;
+
+/// Collects the warnings of one file.
+#[derive(Debug)]
+pub(super) struct Linter<'a> {
+    source: &'a Source,
+    pub(super) warnings: Vec<ConfigError>,
+}
+
+impl<'a> Linter<'a> {
+    pub(super) const fn new(source: &'a Source) -> Self {
+        Self {
+            source,
+            warnings: Vec::new(),
+        }
+    }
+
+    pub(super) fn check_policy(&mut self, policy: &RawPolicy) {
+        if let Some(status) = policy
+            .deny_status
+            .as_ref()
+            .filter(|it| it.get_ref().0 >= 500)
+        {
+            let text = "a proxy that fails open takes a 5xx status for an outage and admits the request; \
+                        use a 4xx status";
+            self.warn(&status.span(), "deny_status", Some(text.to_owned()));
+        }
+    }
+
+    /// Checks the limits of one policy.
+    pub(super) fn check_limits(&mut self, limits: &[&RawLimit], rules: &AttributeRules) {
+        for limit in limits {
+            self.check_spelling(limit, rules);
+            self.warn(&limit.name.span(), "name", unreachable_limit(limit, limits));
+        }
+    }
+
+    fn check_spelling(&mut self, limit: &RawLimit, rules: &AttributeRules) {
+        let exceptions = limit.except.0.iter().map(|table| ("except", table));
+        for (field, table) in [("match", &limit.matches)].into_iter().chain(exceptions) {
+            for (name, values) in &table.0 {
+                self.warn(&values.span(), field, misspelled_name(name));
+                for value in &values.get_ref().0 {
+                    self.warn(&values.span(), field, impossible_value(name, value, rules));
+                }
+            }
+        }
+        let key = limit.key.iter().map(|it| ("key", it.span(), it.get_ref()));
+        let absent = limit
+            .absent
+            .iter()
+            .map(|it| ("absent", it.span(), &it.get_ref().0));
+        for (field, span, names) in key.chain(absent) {
+            for name in names {
+                self.warn(&span, field, misspelled_name(name));
+            }
+        }
+        if let Some(cost) = &limit.cost {
+            self.warn(&cost.span(), "cost", misspelled_name(cost.get_ref()));
+        }
+        if let Some(RawNumber::By(tiers)) = limit.limit.as_ref().map(Spanned::get_ref) {
+            self.check_literals("limit", &tiers.by, tiers.values.keys(), rules);
+        }
+        if let Some(share) = limit.set_aside.as_ref().map(Spanned::get_ref) {
+            self.check_literals("set_aside", &share.by, &share.values.get_ref().0, rules);
+        }
+    }
+
+    fn check_literals<'v>(
+        &mut self,
+        field: &str,
+        by: &Spanned<String>,
+        values: impl IntoIterator<Item = &'v String>,
+        rules: &AttributeRules,
+    ) {
+        self.warn(&by.span(), field, misspelled_name(by.get_ref()));
+        for value in values {
+            let warning = if value.contains('*') {
+                Some(format!(
+                    "the * in {value:?} is not a wildcard here; use a separate limit with match"
+                ))
+            } else {
+                impossible_value(by.get_ref(), value, rules)
+            };
+            self.warn(&by.span(), field, warning);
+        }
+    }
+
+    fn warn(&mut self, span: &Range<usize>, field: &str, text: Option<String>) {
+        if let Some(text) = text.filter(|_| self.warnings.len() < MAX_WARNINGS) {
+            self.warnings
+                .push(self.source.mistake(span, field, text, ""));
+        }
+    }
+}
+
+/// Detects a name that resembles an attribute of proxied requests but is not one.
+fn misspelled_name(name: &str) -> Option<String> {
+    let lower = name.trim().trim_start_matches('$').to_ascii_lowercase();
+    let rest = name.split_once('.').map_or("", |(_, rest)| rest.trim());
+    let right = match lower.split_once('.') {
+        Some(("header" | "headers", _)) if rest.parse::<HeaderName>().is_err() => {
+            "header.NAME".to_owned()
+        }
+        Some(("header" | "headers", _)) => format!("header.{rest}"),
+        Some(("cookie" | "cookies", _)) => format!("cookie.{rest}"),
+        Some(("query" | "param" | "params" | "arg" | "args", _)) => format!("query.{rest}"),
+        Some(_) => return None,
+        None => match lower.as_str() {
+            "ip" | "method" | "path" | "host" => lower,
+            "remote_addr" | "binary_remote_addr" | "remote_address" | "client_ip" => {
+                "ip".to_owned()
+            }
+            "uri" | "request_uri" => "path".to_owned(),
+            "user-agent" | "authorization" => format!("header.{lower}"),
+            other if other.starts_with("x-") => format!("header.{lower}"),
+            _ => return None,
+        },
+    };
+    (right != name).then(|| format!("proxied requests have no attribute {name:?}; write {right:?}"))
+}
+
+/// Detects a value that uses unsupported syntax, or that the attribute never has.
+fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<String> {
+    if let Some(rest) = value.strip_prefix('!') {
+        let right = match rest {
+            "*" | "" => format!("absent = [{name:?}]"),
+            _ => format!("except = {{ {name:?} = {rest:?} }}"),
+        };
+        return Some(format!(
+            "the ! in {value:?} does not negate it; write {right}"
+        ));
+    }
+    let has_any = |parts: &[&str]| parts.iter().any(|part| value.contains(part));
+    let is_network = parse_network(value).is_some();
+    let problem = match name {
+        _ if rules.is_address(name) => {
+            let is_pattern = value.contains('*') && !has_any(&["/", ",", " "]);
+            (!is_network && !is_pattern).then_some(
+                "is not an address or a network; write \"192.0.2.1\", \"192.0.2.0/24\" or a list of these",
+            )?
+        }
+        _ if is_network && value.contains('/') => {
+            "is compared as text; only the attribute \"ip\" matches networks"
+        }
+        _ if value.starts_with('^') => NO_REGEX,
+        _ if value.trim() != value => "starts or ends with white space; remove it",
+        "path" if !value.starts_with(['/', '*']) => "matches no request path; start it with \"/\"",
+        "path" if has_any(&["?", "#"]) => {
+            "matches no request path; match the query with \"query.NAME\""
+        }
+        "path"
+            if value.ends_with('$')
+                || has_any(&["{", "/:", "|", "\\", "]+", ".+", ",/", ", /"]) =>
+        {
+            NO_REGEX
+        }
+        "path" if value.ends_with("/.*") && value != "/.*" && value != "*/.*" => NO_REGEX,
+        "host" | "method" if has_any(&[",", "|", " "]) => {
+            "is compared as one value; write a list: [\"a\", \"b\"]"
+        }
+        "host" if value.contains('/') || (value.contains(':') && !value.ends_with(']')) => {
+            "matches no request host; leave out the scheme, port and path"
+        }
+        "host" if value.starts_with('.') => {
+            "matches no request host; write \"*.example.org\" for subdomains"
+        }
+        "host" if !value.is_ascii() => "matches no request host; write its Punycode form (xn--...)",
+        _ => return None,
+    };
+    Some(format!("{value:?} {problem}"))
+}
+
+const NO_REGEX: &str =
+    "is not read as a regular expression or a route template; use * or a list of patterns";
+
+/// Detects a limit that contradicts itself, or that an exemption always overrides.
+fn unreachable_limit(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
+    let is_absent = |name: &&String| limit.absent.iter().any(|it| it.get_ref().0.contains(name));
+    let key = limit.key.iter().flat_map(Spanned::get_ref);
+    let cost = limit.cost.iter().map(Spanned::get_ref);
+    let cause = if let Some(name) = limit
+        .matches
+        .0
+        .keys()
+        .chain(key)
+        .chain(cost)
+        .find(is_absent)
+    {
+        format!("it needs {name:?} and also lists it in absent; remove one of the two")
+    } else if limit
+        .except
+        .0
+        .iter()
+        .any(|table| covers(table, &limit.matches))
+    {
+        "except covers everything in match; narrow except".to_owned()
+    } else {
+        let exemption = policy.iter().find(|other| {
+            let is_plain = other.except.0.is_empty() && other.absent.is_none();
+            !limit.is_unlimited()
+                && other.is_unlimited()
+                && is_plain
+                && covers(&other.matches, &limit.matches)
+        })?;
+        format!(
+            "{:?} exempts everything that it matches; add except to the exemption",
+            exemption.name.get_ref()
+        )
+    };
+    Some(format!(
+        "limit {:?} never applies: {cause}",
+        limit.name.get_ref()
+    ))
+}
+
+/// Whether everything that satisfies `inner` is known to satisfy `outer`.
+fn covers(outer: &Conditions, inner: &Conditions) -> bool {
+    outer.0.iter().all(|(name, wide)| {
+        let Some(narrow) = inner.0.get(name) else {
+            return false;
+        };
+        let (wide, narrow) = (&wide.get_ref().0, &narrow.get_ref().0);
+        let includes =
+            |wide: &str, narrow: &str| match parse_network(narrow).filter(|_| name == "ip") {
+                Some(narrow) => parse_network(wide).is_some_and(|wide| wide.contains(&narrow)),
+                None => Pattern::new(wide).matches(narrow),
+            };
+        wide.len().saturating_mul(narrow.len()) <= MAX_COMPARISONS
+            && narrow
+                .iter()
+                .all(|narrow| wide.iter().any(|wide| includes(wide, narrow)))
+    })
+}

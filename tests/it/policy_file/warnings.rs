@@ -1,0 +1,106 @@
+//! Limits that load but cannot work get a warning with their position and the right form.
+
+use super::{HEAD, taken, told};
+use crate::harness::{run, text};
+
+fn file(lines: &str) -> String {
+    format!("{HEAD}limit = 1\nwindow = \"1m\"\n{lines}\n")
+}
+
+#[test]
+fn a_limit_that_cannot_match_gets_one_warning() {
+    for (lines, line, advice) in [
+        (
+            "match = { path = '!/health' }",
+            5,
+            r#"except = { "path" = "/health" }"#,
+        ),
+        ("match = { user = '!*' }", 5, r#"absent = ["user"]"#),
+        ("match = { path = 'login' }", 5, "start it with"),
+        ("match = { path = '/a?b=1' }", 5, "query.NAME"),
+        ("match = { path = '^/a' }", 5, "use *"),
+        ("match = { path = '/users/{id}' }", 5, "use *"),
+        ("match = { host = 'example.org:80' }", 5, "port"),
+        ("match = { method = 'GET|POST' }", 5, "a list"),
+        ("except = { ip = '192.0.2.0/33' }", 5, "192.0.2.0/24"),
+        ("match = { peer = '192.0.2.0/24' }", 5, "\"ip\""),
+        ("key = ['IP']", 5, "write \"ip\""),
+        ("key = ['headers.x-a']", 5, "write \"header.x-a\""),
+        ("absent = ['X-Api-Key']", 5, "write \"header.x-api-key\""),
+        (
+            "set_aside = { by = 'a', values = ['b*'], share = 0.5 }",
+            5,
+            "not a wildcard",
+        ),
+        ("key = ['a']\nabsent = ['a']", 2, "remove one"),
+        (
+            "match = { path = '/a/b' }\nexcept = { path = '/a/*' }",
+            2,
+            "narrow except",
+        ),
+        (
+            "[[limit]]\nname = 'b'\nunlimited = true",
+            2,
+            "\"b\" exempts",
+        ),
+        ("[[policy]]\nname = 'default'\ndeny_status = 503", 7, "4xx"),
+    ] {
+        let file = taken(&file(lines));
+        let [warning] = file.settings.warnings() else {
+            panic!("{lines}: {:?}", file.settings)
+        };
+        let warning = warning.to_string();
+        let first = warning.lines().next().unwrap();
+        assert!(
+            first.starts_with(&format!("p.toml:{line}:")) && first.contains(advice),
+            "{first}"
+        );
+    }
+}
+
+#[test]
+fn working_limits_get_no_warning() {
+    for policies in [
+        include_str!("../../../cluster-config/policies.toml"),
+        &file("match = { ip = ['::/0', '192.0.2.*'], host = ['*.Example.org', '[::1]'] }"),
+        &file("match = { path = ['*.php', '/.*', '/a:b'], method = 'post' }"),
+        &file("key = ['header.User-Agent', 'query.K', 'cookie.Id', 'user.id']"),
+    ] {
+        assert_eq!(taken(policies).settings.warnings(), []);
+    }
+}
+
+#[test]
+fn invalid_conditions_and_settings_name_the_right_form() {
+    for (lines, advice) in [
+        ("match = { header.x-a = 'b' }", "quote a name"),
+        ("except = '/health'", "{ path = \"/health\" }"),
+        ("except = {}", "at least one attribute"),
+        ("[attributes]\nignore_case = true", "attribute names"),
+        ("[attributes]\nclient_ip_header = 'a b'", "x-real-ip"),
+        ("[attributes]\nrepeated = 'all'", "`first`"),
+    ] {
+        let error = told(&file(lines));
+        assert!(error.contains(advice), "{error}");
+    }
+}
+
+#[test]
+fn policies_check_prints_warnings_and_normalises_the_request() {
+    let policies = tempfile::NamedTempFile::new().unwrap();
+    let limit = file("match = { path = ['/a', '!/b'] }\nkey = ['query.k']");
+    std::fs::write(&policies, limit).unwrap();
+    let check = |more: &[&str]| {
+        run(&[
+            &["policies", "check", policies.path().to_str().unwrap()],
+            more,
+        ]
+        .concat())
+    };
+    let output = check(&["path=//%61?k=1"]);
+    assert!(output.status.success());
+    assert!(text(&output.stderr).starts_with("warning: "));
+    assert!(text(&output.stdout).ends_with("counter: query.k=1\n"));
+    assert!(text(&check(&["--as-given", "path=//a"]).stdout).ends_with("does not match\n"));
+    assert_eq!(check(&["--strict"]).status.code(), Some(2));
+}
