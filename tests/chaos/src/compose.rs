@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    engine::{Engine, IMAGE, ROOT, build, docker, run, say, skip},
+    engine::{Engine, IMAGE, ROOT, build, docker, run, say},
     node::{Asker, url},
     wait::until,
 };
@@ -25,9 +25,9 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Starts them; `None` where that cannot be done, which is told.
-    pub(crate) fn up(file: &'static str, images: &[&str]) -> Option<Self> {
-        let engine = Engine::find(file)?;
+    /// Starts them.
+    pub(crate) fn up(file: &'static str, images: &[&str]) -> Self {
+        let engine = Engine::acquire();
         build(images);
         let programs: [&[&str]; 2] = [&["docker-compose"], &["docker", "compose"]];
         let works = |program: &&&[&str]| {
@@ -37,17 +37,17 @@ impl Services {
                 .output();
             told.is_ok_and(|told| told.status.success())
         };
-        let Some(program) = programs.iter().find(works) else {
-            skip(file, "there is no docker-compose");
-            return None;
-        };
+        let program = programs
+            .iter()
+            .find(works)
+            .expect("Docker Compose is installed");
         let services = Self {
             file,
             program,
             _engine: engine,
         };
         services.compose(&["up", "--detach"]);
-        Some(services)
+        services
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -79,9 +79,7 @@ impl Drop for Services {
 #[test]
 #[ignore = "needs Docker"]
 fn the_image_is_small_and_runs_as_nobody() {
-    let Some(_engine) = Engine::find("the image") else {
-        return;
-    };
+    let _engine = Engine::acquire();
     let field = |field: &str| docker(&["inspect", "--format", field, IMAGE]);
     let size: u64 = field("{{.Size}}").parse().unwrap();
     say(&format!("image: {} KiB", size >> 10));
@@ -106,9 +104,7 @@ fn the_image_is_small_and_runs_as_nobody() {
 #[test]
 #[ignore = "needs Docker"]
 fn five_nodes_find_each_other_by_one_name() {
-    let Some(services) = Services::up("compose.yml", &[]) else {
-        return;
-    };
+    let services = Services::up("compose.yml", &[]);
     let status = [
         "exec",
         "-T",

@@ -21,20 +21,14 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    /// Waits for its turn. `None` without an engine: the test is skipped, and that is told.
-    pub(crate) fn find(test: &str) -> Option<Self> {
+    /// Waits for its turn, and builds the image once. Panics if Docker is not available.
+    pub(crate) fn acquire() -> Self {
         static TURN: Mutex<()> = Mutex::new(());
         static IS_BUILT: OnceLock<()> = OnceLock::new();
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let version = ["version", "--format", "{{.Server.Version}}"];
-        let told = Command::new("docker").args(version).output();
-        let is_there = told.is_ok_and(|told| told.status.success());
-        if !is_there {
-            skip(test, "no Docker engine answers");
-            return None;
-        }
+        docker(&["version"]);
         IS_BUILT.get_or_init(|| build(&[]));
-        Some(Self { _turn: turn })
+        Self { _turn: turn }
     }
 }
 
@@ -49,11 +43,6 @@ pub(crate) fn build(arguments: &[&str]) {
         }
     }
     run(build.args(arguments));
-}
-
-/// Says that something is not tested, past the capture of output.
-pub(crate) fn skip(what: &str, why: &str) {
-    say(&format!("SKIPPED: {what}: {why}"));
 }
 
 /// Prints a line, past the capture of output.

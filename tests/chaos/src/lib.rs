@@ -2,7 +2,7 @@
 //!
 //! Black box: nodes are started, hit and asked from outside, through ports of this machine alone. What clients
 //! heard is written down and judged by the checker of the simulator. Needs Docker Engine and root; without them
-//! each test says loudly that it is skipped. Must not know how nodes work, nor touch what it did not start.
+//! the tests fail. Must not know how nodes work, nor touch what it did not start.
 //!
 //! Invariants: one cluster at a time; all that was started is removed by its id, also when a test fails; what is
 //! waited for is a condition with a deadline.

@@ -67,9 +67,7 @@ pub(crate) struct Absence {
 
 /// Runs a scenario, prints its row of the table and fails if a promise is broken.
 pub(crate) fn scenario(name: &str, strike: impl FnOnce(&mut Run)) {
-    let Some((run, trouble)) = play(name, strike) else {
-        return;
-    };
+    let (run, trouble) = play(name, strike);
     for client in (0..CLIENTS).filter(|client| is_about(&trouble, *client)) {
         let odd = run.load.look(|asked| record::odd(asked, client));
         say(&format!("{}:\n{}", address(client), odd.join("\n")));
@@ -80,14 +78,14 @@ pub(crate) fn scenario(name: &str, strike: impl FnOnce(&mut Run)) {
 }
 
 /// The same, but returns what is broken.
-pub(crate) fn play(name: &str, strike: impl FnOnce(&mut Run)) -> Option<(Run, Vec<String>)> {
-    let mut run = Run::start(Engine::find(name)?);
+pub(crate) fn play(name: &str, strike: impl FnOnce(&mut Run)) -> (Run, Vec<String>) {
+    let mut run = Run::start(Engine::acquire());
     run.until_used();
     strike(&mut run);
     let healed = run.heal();
     run.until_used_up();
     let trouble = run.judge(name, healed);
-    Some((run, trouble))
+    (run, trouble)
 }
 
 /// Whether anything of this is about a client's limit.

@@ -14,10 +14,9 @@ use tollgate::http_client::Call;
 
 use crate::{
     cluster::NODES,
-    engine::{say, skip},
+    engine::say,
     load::{CLIENTS, address},
     run::{is_about, play, scenario},
-    strike::SLOW_WAY,
     wait::until,
 };
 
@@ -53,44 +52,31 @@ fn one_is_cut_off() {
 #[test]
 #[ignore = "needs Docker"]
 fn one_hears_no_other() {
-    if is_there("nft", "one hears no other") {
-        scenario("one hears no other for 5 s, and is heard", |run| {
-            run.deafen(0, FAULT);
-        });
-    }
+    scenario("one hears no other for 5 s, and is heard", |run| {
+        run.deafen(0, FAULT);
+    });
 }
 
 #[test]
 #[ignore = "needs Docker"]
 fn packets_are_lost() {
-    if is_there("nft", "packets are lost") {
-        scenario("5 % of all packets are lost for 5 s", |run| {
-            run.lose(5, FAULT);
-        });
-    }
+    scenario("5 % of all packets are lost for 5 s", |run| {
+        run.lose(5, FAULT);
+    });
 }
 
 #[test]
 #[ignore = "needs Docker"]
 fn packets_come_twice() {
-    if is_there("nft", "packets come twice") {
-        scenario("all packets come twice for 5 s", |run| run.double(FAULT));
-    }
+    scenario("all packets come twice for 5 s", |run| run.double(FAULT));
 }
 
 #[test]
 #[ignore = "needs Docker"]
 fn packets_are_late_and_overtake_each_other() {
-    let test = "packets are late and overtake each other";
-    // In a network of its own, which ends with it.
-    let steps = SLOW_WAY.join(" && ").replace("LINK", "lo");
-    if !run_quietly(Command::new("unshare").args(["--net", "sh", "-c", &steps])) {
-        skip(test, "this kernel has no htb, or tc is not installed");
-    } else if is_there("nft", test) {
-        scenario("a fifth of all packets is late for 5 s", |run| {
-            run.delay(FAULT);
-        });
-    }
+    scenario("a fifth of all packets is late for 5 s", |run| {
+        run.delay(FAULT);
+    });
 }
 
 #[test]
@@ -144,7 +130,7 @@ fn one_comes_back_with_another_address() {
 #[test]
 #[ignore = "needs Docker"]
 fn a_disk_is_full() {
-    let Some(disk) = Disk::new() else { return };
+    let disk = Disk::new();
     scenario("a full disk, a pause and a crash", |run| {
         let volume = format!("{}:/var/lib/tollgate", disk.folder().display());
         run.stop(4);
@@ -162,7 +148,7 @@ fn a_disk_is_full() {
 #[test]
 #[ignore = "needs Docker"]
 fn lost_counts_are_found() {
-    let played = play("all counts are lost: to be found BROKEN", |run| {
+    let (_run, trouble) = play("all counts are lost: to be found BROKEN", |run| {
         let mut asker = run.cluster.asker(0);
         for client in 0..CLIENTS {
             let path = format!("/v1/keys?limit=per-ip&attr.ip={}", address(client));
@@ -172,23 +158,12 @@ fn lost_counts_are_found() {
         }
         run.kill(&[4]);
     });
-    if let Some((_run, trouble)) = played {
-        let is_found = |client: &u32| is_about(&trouble, *client);
-        assert_eq!(
-            (0..CLIENTS).filter(is_found).count(),
-            CLIENTS as usize,
-            "{trouble:?}"
-        );
-    }
-}
-
-/// Whether a program is there that a scenario needs.
-fn is_there(program: &str, test: &str) -> bool {
-    let is_there = Command::new(program).arg("--version").output().is_ok();
-    if !is_there {
-        skip(test, &format!("{program} is not installed"));
-    }
-    is_there
+    let is_found = |client: &u32| is_about(&trouble, *client);
+    assert_eq!(
+        (0..CLIENTS).filter(is_found).count(),
+        CLIENTS as usize,
+        "{trouble:?}"
+    );
 }
 
 /// A small disk, until it is dropped.
@@ -196,21 +171,14 @@ fn is_there(program: &str, test: &str) -> bool {
 struct Disk(TempDir);
 
 impl Disk {
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
         let mount = ["-t", "tmpfs", "-o", "size=64k", "tollgate-chaos"];
-        let mounted = Command::new("mount")
-            .args(mount)
-            .arg(disk.0.path())
-            .output();
-        if !mounted.is_ok_and(|told| told.status.success()) {
-            skip("a full disk", "a small disk cannot be mounted");
-            return None;
-        }
+        crate::engine::run(Command::new("mount").args(mount).arg(disk.0.path()));
         fs::create_dir(disk.folder()).unwrap();
         chown(disk.folder(), Some(65532), Some(65532)).unwrap();
         fs::set_permissions(disk.0.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        Some(disk)
+        disk
     }
 
     /// The node's folder on it.

@@ -28,9 +28,7 @@ const LIMIT: u64 = 1_000_000;
 #[test]
 #[ignore = "needs Docker"]
 fn a_node_that_is_stopped_under_load_answers_all_that_it_took() {
-    let Some(engine) = Engine::find("docker stop under load") else {
-        return;
-    };
+    let engine = Engine::acquire();
     let cluster = Cluster::start(engine, LIMIT);
     // By their own addresses: a published port is open though nobody listens behind it.
     let addresses = cluster.nodes.iter().map(|node| node.address);
