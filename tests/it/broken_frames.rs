@@ -10,7 +10,7 @@ use tollgate_wire::{
     frame::{MAX_CLIENT_FRAME, split},
 };
 
-use crate::harness::{Dev, DevOptions};
+use crate::harness::{Dev, DevOptions, PATIENT};
 
 const POLICY: &str = r#"
 [[limit]]
@@ -35,7 +35,7 @@ fn broken_frames_are_told_and_harm_nothing() {
     let cluster = Dev::start(&DevOptions {
         nodes: 1,
         policies: POLICY,
-        more: &[],
+        more: &PATIENT,
     });
     let port = Port::of(&cluster);
     let whole = [frame(5, &body(&check("192.0.2.1", 1)))].concat();

@@ -9,7 +9,7 @@ use std::{
 use http::Method;
 use tollgate::http_client::Call;
 
-use crate::harness::{Dev, DevOptions, Node};
+use crate::harness::{Dev, DevOptions, Node, PATIENT};
 
 const PER_IP: &str = r#"
 [[limit]]
@@ -76,7 +76,7 @@ fn broken_input_is_told_and_harms_nothing() {
     let cluster = Dev::start(&DevOptions {
         nodes: 1,
         policies: PER_IP,
-        more: &[],
+        more: &PATIENT,
     });
     let mut node = cluster.node(0);
     for (body, status, word) in BODIES {

@@ -222,7 +222,7 @@ fn reported_failures_ban_everywhere_until_a_reset() {
     assert!(deleted.status.is_success(), "{}", deleted.text);
     for node in &mut nodes {
         // What a node remembers of a refusal is over within a second.
-        let answer = until("the reset is in force", Duration::from_secs(1), || {
+        let answer = until("the reset is in force", SOON, || {
             let answer = post(node, "/v1/check", &check);
             answer.is_allowed().then_some(answer)
         });

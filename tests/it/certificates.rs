@@ -89,6 +89,7 @@ fn restart(cluster: &mut Dev, number: usize) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_authority_is_replaced_under_load_and_no_check_notices() {
     let mut cluster = start(3);
     // The first keeps its connections for hours: it is asked for others by those that do not.
@@ -235,6 +236,7 @@ fn wrong_certificates_change_nothing_and_are_told() {
 
 /// A node is refused only after it has connected.
 #[test]
+#[ignore = "long tier"]
 fn who_is_refused_waits_longer_each_time() {
     let mut cluster = start(3);
     let config = cluster.nodes[0].config.clone();

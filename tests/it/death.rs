@@ -29,6 +29,7 @@ fn cluster() -> Dev {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_node_costs_no_check_and_comes_back() {
     let mut cluster = cluster();
     let urls = [cluster.nodes[0].http.clone(), cluster.nodes[2].http.clone()];
@@ -67,6 +68,7 @@ fn a_killed_node_costs_no_check_and_comes_back() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_suspended_node_costs_no_check_and_counts_nothing_late() {
     let cluster = cluster();
     let held = key_of(&cluster, "n3");

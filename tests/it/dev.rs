@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Dev, DevOptions, Signal, is_node, run, send_signal, text, until};
+use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, run, send_signal, text, until};
 
 const PER_IP: &str = "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = 2\nwindow = \"1h\"\n";
 /// How long a node may take to leave.
@@ -12,7 +12,7 @@ fn cluster() -> Dev {
     Dev::start(&DevOptions {
         nodes: 2,
         policies: PER_IP,
-        more: &[],
+        more: &PATIENT,
     })
 }
 

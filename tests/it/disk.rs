@@ -2,7 +2,7 @@
 
 use std::{process::Command, time::Duration};
 
-use crate::harness::{Dev, DevOptions};
+use crate::harness::{Dev, DevOptions, PATIENT};
 
 const POLICIES: &str = "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = 1\nwindow = \"1h\"\n";
 const SETTLED: Duration = Duration::from_secs(30);
@@ -12,7 +12,7 @@ fn a_disk_that_hangs_holds_up_no_check() {
     let mut cluster = Dev::start(&DevOptions {
         nodes: 2,
         policies: POLICIES,
-        more: &[],
+        more: &PATIENT,
     });
     cluster.stop(0);
     // Opening it for writing waits for a reader, and there is none.

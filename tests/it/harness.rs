@@ -16,9 +16,10 @@ pub(crate) use self::{
 
 use std::process::{Command, Output};
 
-/// The program under test.
+/// The program under test: `TOLLGATE_BINARY`, or else the one that Cargo built.
 pub(crate) fn tollgate() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_tollgate"))
+    let binary = std::env::var_os("TOLLGATE_BINARY");
+    Command::new(binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_tollgate").into()))
 }
 
 /// Runs the program to its end.

@@ -51,6 +51,7 @@ const MEMORY: u64 = 96 << 20;
 const LET_GO: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "long tier"]
 fn an_attack_takes_nothing_away_from_others() {
     let cluster = Dev::start_alone(&DevOptions {
         nodes: 2,
@@ -105,6 +106,7 @@ fn an_attack_takes_nothing_away_from_others() {
 
 /// Over HTTP/2 many answers could wait on one connection.
 #[test]
+#[ignore = "long tier"]
 fn batches_whose_answers_nobody_reads_are_held_up() {
     let cluster = Dev::start(&DevOptions {
         nodes: 1,

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::harness::{Dev, DevOptions, until};
+use crate::harness::{Dev, DevOptions, PATIENT, until};
 
 const POLICIES: &str =
     "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = 1000\nwindow = \"1h\"\n";
@@ -19,7 +19,7 @@ fn a_log_that_nobody_reads_takes_nothing_from_a_node() {
     let mut cluster = Dev::start(&DevOptions {
         nodes: 3,
         policies: POLICIES,
-        more: &[],
+        more: &PATIENT,
     });
     let (_reader, full) = full_pipe();
     cluster.stop(0);

@@ -16,6 +16,7 @@ const SLACK_MB: u64 = 48;
 const HELD: &str = "192.0.2.1";
 
 #[test]
+#[ignore = "long tier"]
 fn a_flood_of_keys_does_not_reset_a_limit_of_twenty() {
     let flood = flooded(20);
     assert_eq!(flood.readmitted, 0, "the limit was reset");
@@ -29,6 +30,7 @@ fn a_flood_of_keys_does_not_reset_a_limit_of_twenty() {
 
 /// With a limit of one all keys are at their limit, and the one that recovers first goes: the held one.
 #[test]
+#[ignore = "long tier"]
 fn what_has_to_go_of_a_flood_of_keys_at_their_limit_is_counted() {
     let flood = flooded(1);
     assert!(flood.dropped("at_limit") > 0);

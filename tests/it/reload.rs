@@ -50,13 +50,24 @@ fn peek(node: &mut Node) -> Value {
 }
 
 fn until_limit_is(node: &mut Node, limit: u64) {
-    until("the new limit is in force", IN_FORCE, || {
+    until("the new limit is in force", PATIENCE, || {
         (peek(node)["limit"] == limit).then_some(())
     });
 }
 
 fn cluster_body(node: &mut Node) -> Value {
     node.get("/v1/cluster").unwrap().body
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_changed_file_is_active_within_two_seconds() {
+    let cluster = start(1);
+    let mut node = cluster.node(0);
+    fs::write(policies(&cluster), per_ip(7)).unwrap();
+    until("the new limit is active", IN_FORCE, || {
+        (peek(&mut node)["limit"] == 7).then_some(())
+    });
 }
 
 #[test]

@@ -17,7 +17,7 @@ use super::{
     node::{ClusterSeen, Node},
     processes::{Signal, send_signal, try_signal},
     tollgate,
-    wait::{now, until},
+    wait::until,
 };
 
 /// How long a cluster may take to start: machines that test are busy.
@@ -239,25 +239,15 @@ impl Drop for Dev {
             drop(node.kill());
             drop(node.wait());
         }
-        // A node that is suspended cannot leave.
-        for node in self.nodes.iter().filter(|node| is_node(node)) {
-            try_signal(node.pid, Signal::Continue);
-        }
-        let has_ended = |child: &mut Child| child.try_wait().is_ok_and(|status| status.is_some());
-        if !has_ended(&mut self.child) {
-            try_signal(self.child.id(), Signal::Terminate);
-        }
-        let start = now();
-        while !has_ended(&mut self.child) && start.elapsed() < END_DEADLINE {
-            thread::yield_now();
-        }
         drop(self.child.kill());
         drop(self.child.wait());
         for node in self.nodes.iter().filter(|node| is_node(node)) {
             try_signal(node.pid, Signal::Kill);
         }
-        // `dev` keeps it where all of its own nodes had to be started again.
         if !thread::panicking() && self.folder.is_dir() {
+            until("the nodes exit", END_DEADLINE, || {
+                (!self.nodes.iter().any(is_node)).then_some(())
+            });
             drop(fs::remove_dir_all(&self.folder));
         }
     }

@@ -11,6 +11,7 @@ const LEAVE: Duration = Duration::from_secs(12);
 const START: Duration = Duration::from_secs(10);
 
 #[test]
+#[ignore = "long tier"]
 fn a_node_that_has_just_started_refuses_what_is_used_up() {
     let mut cluster = Dev::start_alone(&DevOptions {
         nodes: 3,

@@ -20,6 +20,7 @@ window = "1h"
 const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
+#[ignore = "long tier"]
 fn who_is_held_back_is_answered_by_a_node_that_cannot_hand_over() {
     let mut cluster = Dev::start(&DevOptions {
         nodes: 2,

@@ -98,6 +98,7 @@ async fn flood(cluster: &Dev, number: usize, ip: &str, told: &Arc<Flood>) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_flooded_key_is_refused_where_it_is_asked() {
     let cluster = cluster(3, LIMIT, "1m");
     let ip = "192.0.2.44";

@@ -19,6 +19,7 @@ const ROUNDS: usize = 2;
 const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
+#[ignore = "long tier"]
 fn two_nodes_restarted_in_turn_without_a_pause_keep_all_counts() {
     let mut cluster = cluster(2, LIMIT, "1h");
     let urls: Vec<_> = cluster.nodes.iter().map(|node| node.http.clone()).collect();

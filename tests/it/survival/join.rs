@@ -23,6 +23,7 @@ const DEADLINE: Duration = Duration::from_millis(50);
 const ALL_WITHIN: Duration = Duration::from_secs(1);
 
 #[test]
+#[ignore = "long tier"]
 fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
     let (mut cluster, five) = five_of_six();
     let urls: Vec<_> = five

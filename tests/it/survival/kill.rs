@@ -21,12 +21,14 @@ const RATE: u32 = 150;
 const CLIENT: &str = "192.0.2.7";
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_owner_takes_no_more_with_it_than_it_had_not_replicated() {
     kill_owner_of(5);
 }
 
 /// The only other node is entry, standby and next owner.
 #[test]
+#[ignore = "long tier"]
 fn nor_does_one_of_two() {
     kill_owner_of(2);
 }

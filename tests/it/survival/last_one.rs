@@ -10,6 +10,7 @@ const CLIENTS: u8 = 20;
 const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
+#[ignore = "long tier"]
 fn the_last_node_keeps_all_counts_when_the_other_leaves() {
     let cluster = cluster(2, LIMIT, "1h");
     let mut last = cluster.node(1);

@@ -21,6 +21,7 @@ const BUSY: u32 = 20;
 const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
+#[ignore = "long tier"]
 fn a_rolling_restart_of_all_nodes_keeps_all_counts() {
     let nodes = u16::try_from(NODES).unwrap();
     let mut cluster = Dev::start_alone(&DevOptions {

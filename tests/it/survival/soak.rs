@@ -61,6 +61,7 @@ struct Use {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn memory_and_open_files_stay_as_they_are() {
     let (minutes, rate) = (setting("SOAK_MINUTES", 1), setting("SOAK_RATE", RATE));
     let mut cluster = Dev::start(&DevOptions {

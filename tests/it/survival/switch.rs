@@ -40,6 +40,7 @@ fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_kill_switch_at_one_node_holds_at_all_and_at_those_that_join() {
     let mut cluster = cluster(5, 1, "1h");
     let mut first = cluster.node(0);
@@ -75,6 +76,7 @@ fn a_kill_switch_at_one_node_holds_at_all_and_at_those_that_join() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_shadow_switch_admits_what_it_would_refuse() {
     let cluster = cluster(3, 1, "1h");
     let mut first = cluster.node(0);

@@ -85,6 +85,7 @@ fn a_cold_start_of_three_agrees_soon_and_owns_nothing_before() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn without_its_seeds_a_node_waits_then_goes_on_alone_and_joins_later() {
     let site = Site::new("alone");
     let seed = reserved();
@@ -106,6 +107,7 @@ fn without_its_seeds_a_node_waits_then_goes_on_alone_and_joins_later() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_killed_member_is_gone_soon_and_comes_back_when_it_is_started_again() {
     let site = Site::new("killed");
     let [n1, n2, n3] = three(&site);
@@ -131,6 +133,7 @@ fn a_killed_member_is_gone_soon_and_comes_back_when_it_is_started_again() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_member_that_is_restarted_at_once_is_noticed_at_once() {
     let site = Site::new("restarted");
     let [n1, n2, n3] = three(&site);
@@ -149,6 +152,7 @@ fn a_member_that_is_restarted_at_once_is_noticed_at_once() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_member_that_was_restarted_with_another_key_and_no_seeds_is_found_again() {
     let site = Site::new("rekeyed");
     let [n1, n2, n3] = three(&site);
@@ -161,6 +165,7 @@ fn a_member_that_was_restarted_with_another_key_and_no_seeds_is_found_again() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_member_that_slept_comes_back_by_itself_and_joins_first() {
     let site = Site::new("asleep");
     let [n1, n2, n3] = three(&site);
@@ -194,6 +199,7 @@ fn a_member_that_slept_comes_back_by_itself_and_joins_first() {
 
 /// A laptop that slept, a host that was restored: each has changed who it is before it hears of the others.
 #[test]
+#[ignore = "long tier"]
 fn all_that_come_back_at_once_know_each_other_at_once() {
     let site = Site::new("together");
     let members = three(&site);
@@ -212,6 +218,7 @@ fn all_that_come_back_at_once_know_each_other_at_once() {
 
 /// A seed that was gone before is nobody to wait for.
 #[test]
+#[ignore = "long tier"]
 fn all_that_come_back_at_once_do_not_wait_for_a_dead_seed() {
     let site = Site::new("together-seeds");
     let dead = reserved();
@@ -232,6 +239,7 @@ fn all_that_come_back_at_once_do_not_wait_for_a_dead_seed() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_member_that_was_cut_off_comes_back_by_itself() {
     let site = Site::new("cut");
     let [n1, n2, n3] = three(&site);
@@ -248,6 +256,7 @@ fn a_member_that_was_cut_off_comes_back_by_itself() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_leaving_member_says_so_and_is_gone_at_once() {
     let site = Site::new("leaving");
     let n1 = site.start("n1", anywhere(), &[]);
@@ -281,6 +290,7 @@ fn a_leaving_member_says_so_and_is_gone_at_once() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_member_that_the_data_plane_hears_keeps_its_slots() {
     let site = Site::new("heard");
     let [n1, n2, n3] = three(&site);
