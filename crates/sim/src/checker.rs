@@ -1,12 +1,13 @@
-//! Whether a history keeps what the cluster promises (DESIGN 2).
+//! Checks a history against the cluster's guarantees.
 //!
 //! Each promise is one module: [`bound`] (P1, P2: never more than the formula says), [`fits`] (P9: nothing
 //! is refused that fits), [`total`] (P6: what is counted at the end), [`owners`] (one owner at a time, and a
-//! standby only where it must), and the deadline (P3) here. Knows nothing of how nodes work, and of the
+//! standby only where it must), [`bans`], and the deadline (P3) here. Knows nothing of how nodes work, and of the
 //! cluster no more than the history says. Where that leaves something open, it takes the cluster's side: what
 //! it reports is broken.
 
 mod allowance;
+mod bans;
 mod bound;
 mod crash;
 mod fits;
@@ -27,6 +28,7 @@ pub fn check(history: &History) -> Vec<Violation> {
     for (name, rule) in &history.rules {
         let key = OfKey::of(history, name, *rule);
         bound::check(&key, &mut broken);
+        bans::check(&key, &mut broken);
         fits::check(&key, &mut broken);
         total::check(&key, &mut broken);
         owners::check(&key, &mut broken);
@@ -70,6 +72,3 @@ fn deadline(history: &History, broken: &mut Vec<Violation>) {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

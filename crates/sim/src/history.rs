@@ -1,6 +1,6 @@
 //! What happened in a run, as its outside sees it: what was asked and answered, and what went wrong.
 //!
-//! Plain data. Written by the simulators and by tests of real clusters, read by the [checker](crate::check).
+//! Plain data. Written by the simulator and by tests of real clusters, read by the [checker](crate::check).
 //! Instants are of one clock that all of a run share. Knows nothing of how nodes work. What is not known is
 //! left out, and the checker then takes the side of the cluster.
 
@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 use tollgate_limit::{DecidedBy, Nanos, NodeId, Reason, Rule};
 use tollgate_wire::identity::BootId;
 
+/// How often the simulator samples [`History::holds`] and [`History::copies`].
+pub const SAMPLE_INTERVAL: Nanos = Nanos::from_millis(5);
+
 /// All that is known of one run.
 #[derive(Clone, Debug)]
 pub struct History {
@@ -16,7 +19,7 @@ pub struct History {
     pub rules: BTreeMap<String, Rule>,
     /// What was asked of each, and answered.
     pub answers: Vec<Answer>,
-    /// Refunds and resets.
+    /// Refunds, releases, resets and reported failures.
     pub amends: Vec<Amend>,
     /// What went wrong, and when.
     pub faults: Vec<Fault>,
@@ -149,7 +152,7 @@ pub struct Amend {
 /// What a change of a counter asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Amended {
-    /// These units back.
+    /// Returns units: a refund, the release of a permit, or a reported success.
     Refund {
         /// How many.
         units: u64,
@@ -158,6 +161,8 @@ pub enum Amended {
     },
     /// All of them.
     Reset,
+    /// Counts one failure towards a ban.
+    Failure,
 }
 
 /// A member came or went as planned.

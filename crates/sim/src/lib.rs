@@ -12,13 +12,11 @@ mod checker;
 pub mod history;
 pub mod load;
 mod network;
-pub mod pure;
 mod report;
 pub mod rig;
 pub mod seeds;
 pub mod shipped;
 mod simulation;
-mod spans;
 
 pub use self::{
     checker::{Over, Violation, check, worst},

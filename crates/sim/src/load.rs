@@ -17,7 +17,7 @@ use std::{
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{Action, Cost, Decision, LimitDecision};
+use tollgate_limit::{Action, Call, Cost, Decision, Ending, LimitDecision, Mode, Receipt};
 use tollgate_node::Node;
 
 use crate::{
@@ -39,10 +39,36 @@ pub struct LoadSpec {
     pub pause_ms: Range<u64>,
     /// The cost of a check.
     pub cost: Range<u64>,
-    /// So many of a thousand admitted checks are refunded a little later.
-    pub refunds_per_mille: u32,
+    /// Whether the checks consume or only peek.
+    pub mode: Mode,
+    /// What follows an admitted check within half a second, and for how many of a thousand.
+    pub follow_ups: Vec<(FollowUp, u32)>,
     /// Ask just these nodes; empty: any that runs.
     pub entries: Vec<Seat>,
+}
+
+/// A request that a client sends after an admitted check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FollowUp {
+    /// Refunds the check.
+    Refund,
+    /// Releases its permits.
+    Release,
+    /// Reports how the attempt ended.
+    Report(Ending),
+    /// Resets its counters.
+    Reset,
+}
+
+impl LoadSpec {
+    /// The follow-up for a random number below 1,000.
+    fn follow_up(&self, draw: u32) -> Option<FollowUp> {
+        let mut below: u32 = 0;
+        self.follow_ups.iter().find_map(|(follow_up, per_mille)| {
+            below += per_mille;
+            (draw < below).then_some(*follow_up)
+        })
+    }
 }
 
 /// One check and its answer.
@@ -60,13 +86,15 @@ pub struct Answered {
     pub answered: Duration,
     /// What its limits said; empty: nobody heard.
     pub heard: Vec<LimitDecision>,
-    /// When it was given back, if it was: asked and acknowledged.
-    pub refund: Option<Refund>,
+    /// The request that followed it, if any.
+    pub follow_up: Option<SentFollowUp>,
 }
 
-/// A refund of a check.
+/// A follow-up and its timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refund {
+pub struct SentFollowUp {
+    /// The request.
+    pub request: FollowUp,
     /// When it was asked for.
     pub asked: Duration,
     /// When it was acknowledged; `None`: nobody did.
@@ -83,7 +111,9 @@ impl Answered {
     /// The units that were admitted and not given back.
     #[must_use]
     pub fn kept(&self) -> u64 {
-        let is_back = self.refund.is_some_and(|refund| refund.answered.is_some());
+        let is_back = self.follow_up.is_some_and(|sent| {
+            sent.answered.is_some() && sent.request != FollowUp::Report(Ending::Failure)
+        });
         if self.is_admitted() && !is_back {
             self.cost
         } else {
@@ -142,9 +172,14 @@ impl Load {
         admitted.get(&topic).copied().unwrap_or_default()
     }
 
+    /// Makes each client stop after its next check.
+    pub(crate) fn signal_stop(&self) {
+        self.shared.stopped.store(true, Ordering::Relaxed);
+    }
+
     /// Lets every client hear its last answer; all of them, in order of the answers.
     pub async fn stop(self) -> Vec<Answered> {
-        self.shared.stopped.store(true, Ordering::Relaxed);
+        self.signal_stop();
         let _ended: Vec<()> = self.clients.join_all().await;
         std::mem::take(&mut *self.shared.answers.lock())
     }
@@ -178,7 +213,7 @@ async fn ask_once(shared: &Shared, random: &mut StdRng) {
         random.random_range(spec.cost.clone()),
         random.random_range(0..1000),
     );
-    let wait = random.random_range(0..500);
+    let (wait, next) = (random.random_range(0..500), random.random::<u32>());
     let Some(entry) = pick(&entries, which) else {
         return;
     };
@@ -190,7 +225,7 @@ async fn ask_once(shared: &Shared, random: &mut StdRng) {
         .map(|(name, value)| (&**name, &**value))
         .collect();
     let asked = rig.network().now();
-    let decision = ask_node(&node, &values, cost).await;
+    let decision = ask_node(&node, &values, cost, spec.mode).await;
     let mut answered = Answered {
         entry,
         topic,
@@ -198,14 +233,22 @@ async fn ask_once(shared: &Shared, random: &mut StdRng) {
         asked,
         answered: rig.network().now(),
         heard: Vec::new(),
-        refund: None,
+        follow_up: None,
     };
     let is_there = rig.hears(entry, &node);
     if let Some(decision) = decision.filter(|_| is_there) {
         answered.heard = decision.limits.clone();
-        if answered.is_admitted() && luck < spec.refunds_per_mille {
+        if let Some(request) = spec.follow_up(luck).filter(|_| answered.is_admitted()) {
+            let receipt = ask::receipt(&node, &decision);
+            // Holding the node would keep it running after a crash.
+            drop(node);
             sleep(Duration::from_millis(wait)).await;
-            answered.refund = Some(refund(rig, &node, &decision).await);
+            let mut entries = rig.entries();
+            // Only the entry node knows what its fallback charged.
+            entries.retain(|seat| *seat == entry || !answered.is_degraded());
+            if let Some(seat) = pick(&entries, next) {
+                answered.follow_up = follow_up(rig, seat, request, receipt, &values).await;
+            }
         }
     }
     *shared.admitted.lock().entry(topic).or_default() += answered.kept();
@@ -213,19 +256,47 @@ async fn ask_once(shared: &Shared, random: &mut StdRng) {
 }
 
 /// The answer to a check; `None`: it is wrong.
-async fn ask_node(node: &Arc<Node>, values: ask::Values<'_>, cost: u64) -> Option<Decision> {
-    ask::ask(node, values, Cost::new(cost).ok()?).await.ok()
+async fn ask_node(
+    node: &Arc<Node>,
+    values: ask::Values<'_>,
+    cost: u64,
+    mode: Mode,
+) -> Option<Decision> {
+    let mut question = ask::question(Call::Acquire, values, Cost::new(cost).ok()?).ok()?;
+    question.mode = mode;
+    let checked = node.check(node.now(), &question).ok()?;
+    Some(checked.decision().await)
 }
 
-/// Gives a check back at the node that answered it.
-async fn refund(rig: &Rig, node: &Arc<Node>, decision: &Decision) -> Refund {
-    let receipt = ask::receipt(node, decision);
+/// Sends a follow-up to a seat's node, if it runs.
+async fn follow_up(
+    rig: &Rig,
+    seat: Seat,
+    request: FollowUp,
+    receipt: Receipt,
+    values: ask::Values<'_>,
+) -> Option<SentFollowUp> {
+    let node = rig.node(seat)?;
     let asked = rig.network().now();
-    let done = node.act(node.now(), receipt, Action::Refund).await;
-    Refund {
+    let act = |action: Action| node.act(node.now(), receipt, action);
+    let is_acknowledged = match request {
+        FollowUp::Refund => act(Action::Refund).await.is_ok(),
+        FollowUp::Release => act(Action::Release).await.is_ok(),
+        FollowUp::Report(ending) => act(Action::Report(ending)).await.is_ok(),
+        FollowUp::Reset => {
+            let mut is_reset = true;
+            for (limit, value) in values {
+                let (key, rule) = rig.counter(limit, value)?;
+                is_reset &= node.reset(key, rule).await.is_ok();
+            }
+            is_reset
+        }
+    };
+    Some(SentFollowUp {
+        request,
         asked,
-        answered: done.ok().map(|_amended| rig.network().now()),
-    }
+        answered: is_acknowledged.then(|| rig.network().now()),
+    })
 }
 
 fn pick(entries: &[Seat], which: u32) -> Option<Seat> {

@@ -9,14 +9,13 @@ use std::{
     thread,
 };
 
-use clap::Parser;
+use clap::{ArgAction, Parser};
 use tollgate_limit::Nanos;
 use tollgate_sim::{
     Report,
     history::History,
-    pure::{self, Mode},
     seeds::{self, Summary},
-    shipped::{self, Progress},
+    shipped::{self, Profile, Progress},
 };
 
 /// Violations that are told of one run.
@@ -28,26 +27,19 @@ const TOLD_EVERY: u64 = 100;
 /// Whole clusters in virtual time, with faults by seed.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tollgate-sim")]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each is a flag of the command line"
-)]
 struct Arguments {
-    /// How many seeds the protocol alone is run with, in each of its two modes.
-    #[arg(long = "seeds", default_value_t = 1_000)]
-    pure_seeds: u64,
-    /// How many seeds shipped nodes are run with: QUIC, gossip and all.
-    #[arg(long, default_value_t = 20)]
-    quinn_seeds: u64,
-    /// Shipped nodes only.
-    #[arg(long, conflicts_with = "pure")]
-    quinn: bool,
-    /// The protocol alone only.
+    /// Number of seeds to run.
+    #[arg(long, default_value_t = 24)]
+    seeds: u64,
+    /// The name of `--seeds` in 0.1.0; takes precedence.
+    #[arg(long, hide = true)]
+    quinn_seeds: Option<u64>,
+    /// Flags of 0.1.0 without effect: every run uses real nodes and checks safety and liveness.
+    #[arg(long = "quinn", aliases = ["pure", "liveness"], hide = true, action = ArgAction::Count)]
+    _level: u8,
+    /// Use this fault profile for every seed.
     #[arg(long)]
-    pure: bool,
-    /// Of the protocol alone: only whether it comes to rest after faults.
-    #[arg(long)]
-    liveness: bool,
+    profile: Option<Profile>,
     /// The first seed, where a long run is done in parts.
     #[arg(long, default_value_t = 0, conflicts_with = "seed")]
     first: u64,
@@ -73,7 +65,7 @@ fn main() -> io::Result<ExitCode> {
     let mut out = io::stdout();
     let is_good = match arguments.nodes {
         Some(nodes) => kill(&mut out, nodes, &arguments),
-        None => all(&mut out, &arguments),
+        None => run_seeds(&mut out, &arguments),
     };
     match is_good {
         Ok(true) => Ok(ExitCode::SUCCESS),
@@ -84,36 +76,13 @@ fn main() -> io::Result<ExitCode> {
     }
 }
 
-/// Whether every promise was kept, on each level that is asked for.
-fn all(out: &mut impl Write, arguments: &Arguments) -> io::Result<bool> {
-    let mut is_good = true;
-    if !arguments.quinn {
-        for mode in [Mode::Safety, Mode::Liveness] {
-            if mode == Mode::Safety && arguments.liveness {
-                continue;
-            }
-            let name = match mode {
-                Mode::Safety => "the protocol, faults at any time",
-                Mode::Liveness => "the protocol, faults that stop",
-            };
-            let run = |seed| Report::of_pure(pure::run(seed, mode));
-            is_good &= level(out, arguments, (name, arguments.pure_seeds), run)?;
-        }
-    }
-    if !arguments.pure {
-        let level_of = ("shipped nodes", arguments.quinn_seeds);
-        is_good &= level(out, arguments, level_of, shipped::run)?;
-    }
-    Ok(is_good)
-}
-
-/// Runs one level and tells what came of it.
-fn level(
-    out: &mut impl Write,
-    arguments: &Arguments,
-    (name, seeds): (&str, u64),
-    run: impl Fn(u64) -> Report + Sync,
-) -> io::Result<bool> {
+/// Runs the seeds and prints a summary. Returns whether all of them passed.
+fn run_seeds(out: &mut impl Write, arguments: &Arguments) -> io::Result<bool> {
+    let seeds = arguments.quinn_seeds.unwrap_or(arguments.seeds);
+    let run = |seed: u64| match arguments.profile {
+        Some(profile) => shipped::run_profile(seed, profile),
+        None => shipped::run(seed),
+    };
     let threads = arguments.threads;
     let threads = threads.or_else(|| thread::available_parallelism().ok());
     let threads = threads.unwrap_or(NonZeroUsize::MIN);
@@ -129,7 +98,7 @@ fn level(
             // When standard error is closed, nobody wants to know.
             drop(writeln!(
                 io::stderr(),
-                "{name}: {done} of {seeds} seeds, {failed} broke a promise"
+                "{done} of {seeds} seeds, {failed} broke a promise"
             ));
         }
         if told.is_ok() && !report.is_good() {
@@ -140,7 +109,7 @@ fn level(
         }
     });
     told?;
-    summarize(out, name, &summary)?;
+    summarize(out, &summary)?;
     Ok(summary.failed.is_empty())
 }
 
@@ -206,7 +175,7 @@ const fn millis(at: Nanos) -> u64 {
     at.as_nanos() / 1_000_000
 }
 
-fn summarize(out: &mut impl Write, what: &str, summary: &Summary) -> io::Result<()> {
+fn summarize(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
     let Summary {
         seeds,
         faults,
@@ -218,7 +187,7 @@ fn summarize(out: &mut impl Write, what: &str, summary: &Summary) -> io::Result<
     } = summary;
     writeln!(
         out,
-        "{what}: {seeds} seeds, {checks} checks, {degraded} answered degraded"
+        "shipped nodes: {seeds} seeds, {checks} checks, {degraded} answered degraded"
     )?;
     writeln!(out, "  faults and changes:")?;
     for (kind, count) in faults {

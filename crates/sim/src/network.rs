@@ -14,8 +14,6 @@
 mod fabric;
 mod link;
 mod socket;
-#[cfg(test)]
-mod tests;
 mod trace;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

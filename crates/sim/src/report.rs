@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tollgate_limit::Nanos;
-
-use crate::{Over, Violation, history::History, pure, worst};
+use crate::{Over, Violation, history::History};
 
 /// One run.
 #[derive(Clone, Debug)]
@@ -52,42 +50,9 @@ impl Report {
         }
     }
 
-    /// What a run of the pure level came to.
-    #[must_use]
-    pub fn of_pure(run: pure::Report) -> Self {
-        let mut faults = BTreeMap::new();
-        let mut count = |kind, number| *faults.entry(kind).or_default() += number;
-        for fault in &run.history.faults {
-            count(fault.kind(), 1);
-        }
-        let changes = run.history.changes.iter();
-        let changes = number(changes.filter(|it| it.at > Nanos::ZERO).count());
-        if changes > 0 {
-            count("planned change", changes);
-        }
-        let degraded = run.history.answers.iter().filter(|it| it.degraded);
-        Self {
-            seed: run.seed,
-            command: run.command(),
-            faults,
-            checks: number(run.history.answers.len()),
-            degraded: number(degraded.count()),
-            violations: run.violations,
-            trouble: run.unsettled,
-            settled: None,
-            worst: worst(&run.history),
-            hash: run.trace,
-            history: Some(run.history),
-        }
-    }
-
     /// Whether it kept all promises.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.violations.is_empty() && self.trouble.is_empty()
     }
-}
-
-fn number(count: usize) -> u64 {
-    u64::try_from(count).unwrap_or(u64::MAX)
 }

@@ -15,20 +15,24 @@ mod written;
 
 use std::time::Duration;
 
+use clap::ValueEnum as _;
 use tokio::time::{sleep, timeout};
 use tollgate_limit::Nanos;
 use tollgate_node::Timeouts;
 
-pub use self::kill::{Killed, Progress, agreement_bound, kill};
 use self::{
     holders::Holders,
     plan::Plan,
     strike::{Done, Striker},
 };
+pub use self::{
+    kill::{Killed, Progress, agreement_bound, kill},
+    plan::Profile,
+};
 use crate::{
     Simulation, check,
     history::{End, History, MemberChange, Terms},
-    load::{Answered, Load},
+    load::{Answered, Load, LoadSpec},
     report::Report,
     rig::{Rig, RigError, Settings},
     worst,
@@ -62,11 +66,19 @@ struct Seen {
     trouble: Vec<String>,
 }
 
-/// Runs a seed.
+/// Runs a seed with its default fault profile.
 #[must_use]
 pub fn run(seed: u64) -> Report {
-    let plan = Plan::of(seed);
-    let command = format!("cargo run -p tollgate-sim --release -- --quinn --seed {seed}");
+    run_profile(seed, Profile::of(seed))
+}
+
+/// Runs a seed with a fault profile.
+#[must_use]
+pub fn run_profile(seed: u64, profile: Profile) -> Report {
+    let plan = Plan::of(seed, profile);
+    let name = profile.to_possible_value().unwrap_or_default();
+    let name = name.get_name();
+    let command = format!("cargo run -p tollgate-sim --release -- --seed {seed} --profile {name}");
     let run = Simulation::run_for(seed, LONGEST, async |simulation| {
         scenario(simulation, &plan).await
     });
@@ -97,7 +109,7 @@ pub fn run(seed: u64) -> Report {
 
 async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError> {
     let settings = Settings {
-        limits: load::limits(),
+        limits: load::limits(simulation.seed_of_part(0)),
         timeouts: Timeouts::default(),
         spans: None,
     };
@@ -105,14 +117,16 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     rig.start_all(plan.nodes)?;
     rig.settle(FORM).await?;
 
-    let counters = load::counters();
+    let specs = load::specs();
+    let counters = load::counters(&specs);
     let keys = counters.iter().filter_map(|(limit, value)| {
         let (key, _rule) = rig.counter(limit, value)?;
         Some((written::name(limit, value), key.slot()))
     });
     let holders = Holders::watch(&rig, keys.collect());
-    let spec = load::spec();
-    let clients = Load::start(&rig, simulation.seed(), 0, spec.clone());
+    let start =
+        |(number, spec): (u64, LoadSpec)| Load::start(&rig, simulation.seed(), number, spec);
+    let loads: Vec<Load> = (0..).zip(specs.clone()).map(start).collect();
     let striker = Striker::new(&rig, plan);
     striker.run(plan).await;
 
@@ -124,7 +138,14 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     sleep(CALM).await;
     let calm_from = rig.network().now();
     sleep(LOOK).await;
-    let answers = clients.stop().await;
+    let mut history = History::new(terms(&rig));
+    let mut answers: Vec<Answered> = Vec::new();
+    loads.iter().for_each(Load::signal_stop);
+    for (load, spec) in loads.into_iter().zip(&specs) {
+        let of_load = load.stop().await;
+        written::write(&mut history, spec, &of_load);
+        answers.extend(of_load);
+    }
     let late = answers
         .iter()
         .filter(|it| it.asked >= calm_from && it.is_degraded());
@@ -134,9 +155,7 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     }
     sleep(CALM).await;
 
-    let mut history = History::new(terms(&rig));
     written::rules(&mut history, &rig, &counters);
-    written::write(&mut history, &spec.topics, &answers);
     history.ends = ends(&rig, &counters, &mut trouble).await;
     (history.holds, history.copies) = holders.stop();
     let done = striker.done();
@@ -167,11 +186,11 @@ async fn settle(rig: &Rig) -> Option<Duration> {
         rig.settle(left).await.ok()?;
         let settled = passed();
         let steady = async {
-            while rig.is_settled() {
+            while rig.is_converged() {
                 sleep(GLANCE).await;
             }
         };
-        if timeout(STEADY, steady).await.is_err() {
+        if timeout(STEADY, steady).await.is_err() && rig.is_settled() {
             return Some(settled);
         }
     }
@@ -191,7 +210,7 @@ fn terms(rig: &Rig) -> Terms {
 /// What is counted of the keys of which nothing has expired; all nodes must tell the same.
 async fn ends(rig: &Rig, counters: &[(String, String)], trouble: &mut Vec<String>) -> Vec<End> {
     let mut ends = Vec::new();
-    for (limit, value) in counters.iter().filter(|it| it.0 == load::LASTING) {
+    for (limit, value) in counters.iter().filter(|it| it.0.starts_with(load::LASTING)) {
         let mut told = Vec::new();
         for seat in rig.entries() {
             let used = rig

@@ -4,7 +4,7 @@
 //! which the one that admitted last need not have known: those that were owners at the same time, and standbys. An owner
 //! that was cut off had told nothing since.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use tollgate_limit::{DecidedBy, Nanos, NodeId, SEND_AFTER};
 
@@ -65,16 +65,18 @@ fn dual(key: &OfKey<'_>, known: &[&Answer]) -> u64 {
     // What a standby was not told when it began to decide.
     let stands_in = |it: &&&Answer| it.boot == last.boot && it.by == DecidedBy::Standby;
     let since = known.iter().filter(stands_in).map(|it| it.earliest()).min();
-    let is_unheard = |answer: &Answer| {
+    let mut by_node: BTreeMap<NodeId, Nanos> = BTreeMap::new();
+    let mut is_unheard = |answer: &Answer| {
         since.is_some_and(|since| {
-            answer.latest() >= told_until(key, (&answer.node, &last.node), since)
+            let until = || told_until(key, (&answer.node, &last.node), since);
+            answer.latest() >= *by_node.entry(answer.node.clone()).or_insert_with(until)
         })
     };
     let others = known.iter().copied().filter(|it| it.boot != last.boot);
     if began_apart(key, last) {
         return sum(others);
     }
-    sum(others.filter(|answer| is_untold(key, answer) || is_unheard(answer)))
+    sum(others.filter(|answer| key.unreplicated.contains(&answer.check) || is_unheard(answer)))
 }
 
 /// Whether another may have decided for the key without knowing of this admission.
@@ -138,14 +140,16 @@ fn began_apart(key: &OfKey<'_>, answer: &Answer) -> bool {
 /// begun to decide with no copy at all.
 fn is_apart(key: &OfKey<'_>, node: &NodeId, at: Nanos) -> bool {
     let faults = key.history.faults.iter();
-    let others = faults.filter_map(|fault| match fault {
+    let mut others = faults.filter_map(|fault| match fault {
         Fault::Cut { from, to, .. } if key.is_felt(fault, at) && from == node => Some(to),
         Fault::Cut { from, to, .. } if key.is_felt(fault, at) && to == node => Some(from),
         Fault::Cut { .. } | Fault::Crash { .. } | Fault::Pause { .. } | Fault::Accused { .. } => {
             None
         }
     });
-    others.collect::<BTreeSet<_>>().len() > 1
+    others
+        .next()
+        .is_some_and(|first| others.any(|other| other != first))
 }
 
 /// Up to when one node had told the other all, when at `at` both began to decide.

@@ -1,6 +1,6 @@
 //! P1 and P2: no window holds more than the formula allows.
 //!
-//! `admitted <= a*L + X_crash + X_dual + X_open` (DESIGN 2), for every window that ends with an admission: a
+//! `admitted <= a*L + X_crash + X_dual + X_open`, for every window that ends with an admission: a
 //! window that holds too much can be moved until it does. Of an admission whose instant is not known only
 //! windows that hold all of its time count it.
 
@@ -8,7 +8,11 @@ use std::fmt;
 
 use tollgate_limit::{Algorithm, Alignment, Nanos, OldestSlice, SlidingWindow};
 
-use super::{allowance::Allowance, of_key::OfKey, violation::Violation};
+use super::{
+    allowance::{Allowance, sum},
+    of_key::OfKey,
+    violation::Violation,
+};
 use crate::history::Answer;
 
 /// A window that held more than its algorithm allows, and what the formula adds.
@@ -45,8 +49,13 @@ impl fmt::Display for Over {
 
 /// All windows of a key that hold more than the formula allows.
 pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
-    look(key, &mut |over: Over| {
-        if over.units() > over.allowance.sum() {
+    look(key, &mut |window: &Window<'_>, most: u64| {
+        // Most windows are explained by the term that is cheapest to compute.
+        let certain = window.admissions.iter().copied().filter(|it| !it.degraded);
+        if sum(certain) > most
+            && let Some(over) = window.over(most, 0)
+            && over.units() > over.allowance.sum()
+        {
             broken.push(over.into());
         }
     });
@@ -55,15 +64,12 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
 /// The window of a key that holds the most beyond what its algorithm allows.
 pub(super) fn worst(key: &OfKey<'_>) -> Option<Over> {
     let mut worst: Option<Over> = None;
-    look(key, &mut |over: Over| {
-        if worst
-            .as_ref()
-            .is_none_or(|worst| worst.units() < over.units())
-        {
+    look(key, &mut |window: &Window<'_>, most: u64| {
+        if let Some(over) = window.over(most, worst.as_ref().map_or(0, Over::units)) {
             worst = Some(over);
         }
     });
-    worst.filter(|worst| worst.units() > 0)
+    worst
 }
 
 impl From<Over> for Violation {
@@ -82,8 +88,8 @@ impl From<Over> for Violation {
     }
 }
 
-/// Finds the windows of a key that hold more than its algorithm allows.
-fn look(key: &OfKey<'_>, found: &mut dyn FnMut(Over)) {
+/// Visits each window of a key that may hold too much, with the most that its algorithm allows.
+fn look(key: &OfKey<'_>, found: &mut dyn FnMut(&Window<'_>, u64)) {
     match key.rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             for (length, most) in spans(&rule) {
@@ -103,8 +109,8 @@ fn look(key: &OfKey<'_>, found: &mut dyn FnMut(Over)) {
             let rate = (rule.limit, rule.window.span());
             bucket(key, rule.capacity(), rate, found);
         }
-        // Permits have no window; their count is the receipts' matter.
-        Algorithm::Concurrency(_) => {}
+        // A permit counts until it is released or expires, like an entry of a log.
+        Algorithm::Concurrency(rule) => sliding(key, rule.ttl.span(), rule.limit, found),
     }
 }
 
@@ -127,7 +133,7 @@ fn spans(rule: &SlidingWindow) -> Vec<(Nanos, u64)> {
 }
 
 /// Windows of one length, wherever they end.
-fn sliding(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(Over)) {
+fn sliding(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(&Window<'_>, u64)) {
     if length == Nanos::ZERO {
         return;
     }
@@ -136,16 +142,16 @@ fn sliding(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(Over
         let Some(from) = to.as_nanos().checked_sub(length.as_nanos()) else {
             // All that came so far.
             let window = Window::before(key, at, None, to);
-            window.check(most, found);
+            found(&window, most);
             continue;
         };
         let window = Window::before(key, at, Some(Nanos::new(from)), to);
-        window.check(most, found);
+        found(&window, most);
     }
 }
 
 /// Windows that start at whole multiples of their length.
-fn fixed(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(Over)) {
+fn fixed(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(&Window<'_>, u64)) {
     let origin = key.history.terms.unix_origin;
     let number = |at: Nanos| {
         let unix = origin.saturating_add(at).as_nanos();
@@ -156,12 +162,17 @@ fn fixed(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(Over))
         let start = number(to).saturating_mul(length.as_nanos());
         // The instant before its first.
         let from = start.checked_sub(origin.as_nanos().saturating_add(1));
-        Window::before(key, at, from.map(Nanos::new), to).check(most, found);
+        found(&Window::before(key, at, from.map(Nanos::new), to), most);
     }
 }
 
 /// A level that drains: at most the burst and what has drained since, in any time.
-fn bucket(key: &OfKey<'_>, burst: u64, rate: (u64, Nanos), found: &mut dyn FnMut(Over)) {
+fn bucket(
+    key: &OfKey<'_>,
+    burst: u64,
+    rate: (u64, Nanos),
+    found: &mut dyn FnMut(&Window<'_>, u64),
+) {
     let (limit, window) = rate;
     let drained = |span: Nanos| {
         let units = u128::from(limit) * u128::from(span.as_nanos());
@@ -177,7 +188,7 @@ fn bucket(key: &OfKey<'_>, burst: u64, rate: (u64, Nanos), found: &mut dyn FnMut
             let most = burst.saturating_add(drained(to.saturating_sub(from)));
             if sum > most {
                 let from = from.as_nanos().checked_sub(1).map(Nanos::new);
-                Window::before(key, at, from, to).check(most, found);
+                found(&Window::before(key, at, from, to), most);
             }
         }
     }
@@ -211,24 +222,24 @@ impl<'a> Window<'a> {
         }
     }
 
-    fn check(&self, most: u64, found: &mut dyn FnMut(Over)) {
-        let admitted = self.admissions.iter().map(|answer| answer.admitted());
-        let admitted = admitted.fold(0_u64, u64::saturating_add);
-        if admitted <= most {
-            return;
+    /// Describes the window if it exceeds `most` by more than `margin`.
+    fn over(&self, most: u64, margin: u64) -> Option<Over> {
+        let admitted = sum(self.admissions.iter().copied());
+        let threshold = most.saturating_add(margin);
+        if admitted <= threshold {
+            return None;
         }
         // Without a start all is inside: an amendment at the origin's instant too.
         let from = self.from.unwrap_or(Nanos::ZERO);
         let admitted =
             admitted.saturating_sub(self.key.given_back(&self.admissions, from, self.to));
-        let allowance = Allowance::of(self.key, &self.admissions, self.to, most);
-        found(Over {
+        (admitted > threshold).then(|| Over {
             key: self.key.name.to_owned(),
             from,
             to: self.to,
             admitted,
             most,
-            allowance,
-        });
+            allowance: Allowance::of(self.key, &self.admissions, self.to, most),
+        })
     }
 }

@@ -29,6 +29,22 @@ pub(super) fn crash(key: &OfKey<'_>, known: &[&Answer], to: Nanos, most: u64) ->
     lost
 }
 
+/// Whether a crash up to `to` may have lost state that the key's owner had by `written`.
+pub(super) fn may_lose(key: &OfKey<'_>, written: Nanos, to: Nanos) -> bool {
+    let lag = SEND_AFTER
+        .saturating_add(PUMP)
+        .saturating_add(key.history.terms.longest_delay);
+    key.history.faults.iter().any(|fault| {
+        let Fault::Crash { node, boot, at } = fault else {
+            return false;
+        };
+        let replicated = told_until(key, (node, *boot), *at);
+        written <= at.saturating_add(lag)
+            && *at <= to
+            && replicated.is_none_or(|until| until <= written.saturating_add(lag))
+    })
+}
+
 fn one_crash(key: &OfKey<'_>, known: &[&Answer], fault: &Fault, most: u64) -> u64 {
     let Fault::Crash { node, boot, at } = fault else {
         return 0;

@@ -11,7 +11,7 @@ use super::{of_key::OfKey, violation::Violation};
 use crate::history::{Amended, Answer, Said};
 
 /// Within which a refund or a reset is in force everywhere, and a known denial forgotten.
-const IN_FORCE: Nanos = Nanos::from_millis(1_000);
+pub(super) const IN_FORCE: Nanos = Nanos::from_millis(1_000);
 
 /// Within which what a refused check has charged is back, and nobody is refused for it from memory.
 const SETTLED: Nanos = PROVISIONAL_FOR.saturating_add(PROVISIONAL_FOR);
@@ -63,7 +63,7 @@ fn most_used(key: &OfKey<'_>, refused: &Answer) -> Option<u64> {
         Algorithm::LeakyBucket(rule) => {
             return Some(level(key, refused, (rule.limit, rule.window.span())));
         }
-        Algorithm::Concurrency(_) => return None,
+        Algorithm::Concurrency(rule) => rule.ttl.span(),
     };
     let from = refused.earliest().as_nanos().checked_sub(back.as_nanos());
     let charged = charged_before(key, refused);

@@ -1,6 +1,6 @@
 //! What a history says of one key, in order.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tollgate_limit::{Nanos, NodeId, Rule};
 
@@ -21,6 +21,12 @@ pub(super) struct OfKey<'a> {
     pub(super) amends: Vec<&'a Amend>,
     pub(super) holds: Vec<&'a Held>,
     pub(super) copies: Vec<&'a Copied>,
+    /// The checks for which [`is_untold`] holds. Computed once, since every window asks.
+    pub(super) unreplicated: BTreeSet<u64>,
+    /// The admissions by check.
+    by_check: BTreeMap<u64, &'a Answer>,
+    /// The answers whose charge was rolled back because another limit refused.
+    rolled_back: Vec<&'a Answer>,
 }
 
 impl<'a> OfKey<'a> {
@@ -36,7 +42,11 @@ impl<'a> OfKey<'a> {
         amends.sort_by_key(|amend| amend.asked);
         let holds = history.holds.iter().filter(|held| held.key == name);
         let copies = history.copies.iter().filter(|copied| copied.key == name);
-        Self {
+        let rolled_back = answers.iter().filter(|it| it.said == Said::Given);
+        let mut key = Self {
+            unreplicated: BTreeSet::new(),
+            by_check: admissions.iter().map(|it| (it.check, *it)).collect(),
+            rolled_back: rolled_back.copied().collect(),
             history,
             name,
             rule,
@@ -45,7 +55,11 @@ impl<'a> OfKey<'a> {
             amends,
             holds: holds.collect(),
             copies: copies.collect(),
-        }
+        };
+        let charges = key.admissions.iter().chain(&key.rolled_back);
+        let unreplicated = charges.filter(|it| is_untold(&key, it));
+        key.unreplicated = unreplicated.map(|it| it.check).collect();
+        key
     }
 
     /// Whether a fault was in force at an instant or so shortly before that copies may miss something.
@@ -76,7 +90,7 @@ impl<'a> OfKey<'a> {
     pub(super) fn given_back(&self, of_these: &[&Answer], from: Nanos, to: Nanos) -> u64 {
         let mut sum = 0_u64;
         let reset = self.reset_by(to);
-        for amend in &self.amends {
+        for amend in self.amends.iter().take_while(|it| it.asked <= to) {
             let Amended::Refund { units, of } = amend.what else {
                 continue;
             };
@@ -84,17 +98,16 @@ impl<'a> OfKey<'a> {
                 // Of a check that charged nothing here nothing goes back. What a reset has forgotten may be taken
                 // from what came after it.
                 Some(check) => {
-                    let named = |answer: &&&Answer| answer.check == check;
                     let is_after = amend.answered.is_none_or(|at| at > from);
-                    of_these.iter().any(|answer| named(&answer))
-                        || self.admissions.iter().find(named).is_some_and(|it| {
+                    of_these.iter().any(|answer| answer.check == check)
+                        || self.by_check.get(&check).is_some_and(|it| {
                             reset.is_some_and(|reset| it.earliest() <= reset)
                                 || (is_after && self.may_be_unknown(it, amend.answered))
                         })
                 }
                 None => amend.answered.is_none_or(|at| at > from),
             };
-            if counts && amend.asked <= to {
+            if counts {
                 sum = sum.saturating_add(units);
                 if self.may_be_done_twice(amend) {
                     sum = sum.saturating_add(units);
@@ -107,7 +120,7 @@ impl<'a> OfKey<'a> {
     }
 
     /// Whether a refund was done by an owner whose answer was lost, and again by the next one.
-    fn may_be_done_twice(&self, amend: &Amend) -> bool {
+    pub(super) fn may_be_done_twice(&self, amend: &Amend) -> bool {
         let in_time = amend.asked.saturating_add(self.history.terms.deadline);
         let loses = |fault: &Fault| {
             fault.loses_messages() && fault.since() <= in_time && amend.asked <= fault.until()
@@ -129,16 +142,16 @@ impl<'a> OfKey<'a> {
     /// What refused checks had charged and gave back within a window to who did not know of the charge.
     fn given_unheard(&self, from: Nanos, to: Nanos) -> u64 {
         let over = |it: &Answer| it.latest().saturating_add(self.history.terms.recovery);
-        let given = self.answers.iter().filter(|it| {
+        let given = self.rolled_back.iter().filter(|it| {
             let within = it.earliest() <= to && from <= over(it);
-            it.said == Said::Given && within && self.may_be_unknown(it, None)
+            within && self.may_be_unknown(it, None)
         });
         given.fold(0, |sum, it| sum.saturating_add(it.cost))
     }
 
     /// What refused checks may have charged before a reset and given back after it: of what came since.
     fn given_after(&self, reset: Nanos, to: Nanos) -> u64 {
-        let given = self.answers.iter().filter(|it| it.said == Said::Given);
+        let given = self.rolled_back.iter();
         let over = |it: &&&Answer| it.latest().saturating_add(self.history.terms.recovery);
         let given =
             given.filter(|it| it.earliest() <= reset && reset <= over(it) && it.asked <= to);
@@ -154,7 +167,7 @@ impl<'a> OfKey<'a> {
             }
             Fault::Cut { .. } | Fault::Pause { .. } | Fault::Accused { .. } => false,
         });
-        lost || is_untold(self, charge)
+        lost || self.unreplicated.contains(&charge.check)
     }
 
     /// The instant up to which nothing counts at `to`, for a reset.

@@ -1,9 +1,11 @@
 //! Who decides: one owner at a time unless something went wrong, and a standby only where it must.
 
+use std::ops::RangeInclusive;
+
 use tollgate_limit::{DecidedBy, Nanos, NodeId};
 
 use super::{of_key::OfKey, violation::Violation};
-use crate::history::{Answer, Fault, Held};
+use crate::history::{Answer, Fault, Held, SAMPLE_INTERVAL};
 
 /// Who held a key, and who decided; says nothing where the history tells no holders.
 pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
@@ -12,13 +14,15 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
     }
     two_owners(key, broken);
     for answer in &key.answers {
-        let Some(at) = answer.decided else { continue };
+        let Some(during) = decided_during(key, answer) else {
+            continue;
+        };
         if answer.degraded {
             continue;
         }
         match answer.by {
-            DecidedBy::Owner => no_owner(key, answer, at, broken),
-            DecidedBy::Standby => needless_standby(key, answer, at, broken),
+            DecidedBy::Owner => no_owner(key, answer, &during, broken),
+            DecidedBy::Standby => needless_standby(key, answer, &during, broken),
             DecidedBy::Cached | DecidedBy::Fallback | DecidedBy::Switch => {}
         }
     }
@@ -41,13 +45,30 @@ fn two_owners(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
     }
 }
 
-fn holds_at(held: &Held, at: Nanos) -> bool {
-    held.since <= at && at <= held.until
+/// When a check was decided, on the clock of the holds. `None` if the holds were inferred from the
+/// answers, as in a history without copies, and so cannot contradict them.
+fn decided_during(key: &OfKey<'_>, answer: &Answer) -> Option<RangeInclusive<Nanos>> {
+    if let Some(at) = answer.decided {
+        return Some(at..=at);
+    }
+    let sampled = answer.answered?.saturating_add(SAMPLE_INTERVAL);
+    (!key.copies.is_empty()).then_some(answer.asked..=sampled)
 }
 
-fn no_owner(key: &OfKey<'_>, answer: &Answer, at: Nanos, broken: &mut Vec<Violation>) {
-    let mut own = key.holds.iter().filter(|held| held.boot == answer.boot);
-    if !own.any(|held| holds_at(held, at)) {
+fn overlaps(held: &Held, during: &RangeInclusive<Nanos>) -> bool {
+    held.since <= *during.end() && *during.start() <= held.until
+}
+
+fn no_owner(
+    key: &OfKey<'_>,
+    answer: &Answer,
+    during: &RangeInclusive<Nanos>,
+    broken: &mut Vec<Violation>,
+) {
+    let at = *during.start();
+    // By name: until gossip reports a restart, an entry node labels replies with the previous boot.
+    let mut own = key.holds.iter().filter(|held| held.node == answer.node);
+    if !own.any(|held| overlaps(held, during)) {
         broken.push(Violation::NoOwner {
             key: key.name.to_owned(),
             check: answer.check,
@@ -57,13 +78,21 @@ fn no_owner(key: &OfKey<'_>, answer: &Answer, at: Nanos, broken: &mut Vec<Violat
     }
 }
 
-fn needless_standby(key: &OfKey<'_>, answer: &Answer, at: Nanos, broken: &mut Vec<Violation>) {
-    let holders = key.holds.iter().filter(|held| holds_at(held, at));
+fn needless_standby(
+    key: &OfKey<'_>,
+    answer: &Answer,
+    during: &RangeInclusive<Nanos>,
+    broken: &mut Vec<Violation>,
+) {
+    let (at, end) = (*during.start(), *during.end());
+    let holders = key.holds.iter().filter(|held| overlaps(held, during));
     let holders: Vec<_> = holders.collect();
     // Of two it goes by either.
     let Some(owner) = holders.first() else { return };
     let mut beside = holders.iter();
-    if beside.all(|held| is_needless_beside(key, answer, at, held)) {
+    if beside.all(|held| {
+        is_needless_beside(key, answer, at, held) && is_needless_beside(key, answer, end, held)
+    }) {
         broken.push(Violation::NeedlessStandby {
             key: key.name.to_owned(),
             check: answer.check,

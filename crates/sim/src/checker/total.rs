@@ -92,7 +92,7 @@ fn stays_in_a_bucket(key: &OfKey<'_>) -> u64 {
         Amended::Refund { units, of } => {
             by_standby().any(|it| Some(it.check) == of).then_some(units)
         }
-        Amended::Reset => None,
+        Amended::Reset | Amended::Failure => None,
     });
     refunded.fold(given, u64::saturating_add)
 }

@@ -91,6 +91,28 @@ pub enum Violation {
         /// Since when.
         at: Nanos,
     },
+    /// A banned key was not refused as banned.
+    #[error("{key}: check {check} at {at:?} ignored the ban that began by {since:?}")]
+    BanIgnored {
+        /// The key.
+        key: String,
+        /// The check.
+        check: u64,
+        /// When it was sent.
+        at: Nanos,
+        /// The latest start of the ban.
+        since: Nanos,
+    },
+    /// A key was banned before enough failures were reported.
+    #[error("{key}: check {check} was refused as banned after at most {failures} failures")]
+    BannedEarly {
+        /// The key.
+        key: String,
+        /// The check.
+        check: u64,
+        /// The most failures that may have been counted.
+        failures: u64,
+    },
     /// A standby decided although it could have asked the owner.
     #[error("{key}: standby {standby} decided check {check} at {at:?}, owner {owner} in its reach")]
     NeedlessStandby {

@@ -20,8 +20,8 @@ pub(super) const UNIX_SECONDS: u64 = 1_800_000_000;
 pub(super) const HASH_KEY: HashKey = HashKey::new(*b"sixteen of bytes");
 /// Addresses that a node is given to find others at.
 const MAX_SEEDS: usize = 3;
-/// Each node's memory for counters.
-const MEMORY_BYTES: u64 = 16 << 20;
+/// Each node's memory for counters: enough that no shard evicts a log of some hundred entries.
+const MEMORY_BYTES: u64 = 256 << 20;
 
 impl Rig {
     /// Starts the boot of a seat.

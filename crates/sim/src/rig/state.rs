@@ -16,18 +16,24 @@ impl Rig {
     /// the slots that it owns.
     #[must_use]
     pub fn is_settled(&self) -> bool {
+        self.is_converged() && self.nodes().iter().all(|(_, node)| node.is_settled())
+    }
+
+    /// [`is_settled`](Self::is_settled) without its scan of all slots. The cheapest tests come first.
+    pub(crate) fn is_converged(&self) -> bool {
         let nodes = self.nodes();
-        let is_settled = |node: &Arc<Node>| {
+        let knows_all =
+            |node: &Node| node.is_active() && node.view().placement.members().len() == nodes.len();
+        let agrees = |node: &Node| {
             let report = node.report();
             let placement = report.placement;
-            node.is_active()
+            report.replicas.incoming_slots + report.replicas.outgoing_slots == 0
                 && report.members.len() == nodes.len()
                 && report.members.iter().all(|member| {
                     member.is_reachable && member.slots > 0 && member.placement == Some(placement)
                 })
         };
-        nodes.iter().all(|(_, node)| is_settled(node))
-            && nodes.iter().all(|(_, node)| node.is_settled())
+        nodes.iter().all(|(_, node)| knows_all(node)) && nodes.iter().all(|(_, node)| agrees(node))
     }
 
     /// Waits until [`is_settled`](Self::is_settled); how long it took.

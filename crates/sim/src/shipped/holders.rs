@@ -1,106 +1,119 @@
-//! Who decides for the keys of a run, looked at often.
+//! Samples which node owns each key of a run, and which standby it replicates to.
 //!
-//! A hold lasts from when it was first seen to when it was first seen no more.
+//! An interval lasts from the first sample that shows it to the first that does not.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use tokio::time::sleep;
-use tollgate_limit::{Nanos, NodeId, SlotId};
-use tollgate_wire::identity::BootId;
+use tokio::{task::JoinHandle, time::sleep};
+use tollgate_limit::{Nanos, SlotId};
+use tollgate_node::Node;
 
 use crate::{
-    history::{Copied, Held},
+    history::{Copied, Held, SAMPLE_INTERVAL},
     rig::Rig,
-    spans::Spans,
 };
 
-/// How often it is looked.
-const LOOK: Duration = Duration::from_millis(5);
-
-/// Looks at a rig's nodes until it is dropped.
+/// Samples a rig's nodes until it is stopped.
 #[derive(Debug)]
 pub(super) struct Holders {
-    seen: Arc<Mutex<Seen>>,
-    looking: tokio::task::JoinHandle<()>,
+    intervals: Arc<Mutex<Intervals>>,
+    sampler: JoinHandle<()>,
 }
 
-/// By key, node and boot.
-type Holder = (String, NodeId, BootId);
-
 #[derive(Debug, Default)]
-struct Seen {
-    holding: Spans<Holder, ()>,
-    /// To whom.
-    copying: Spans<Holder, NodeId>,
+struct Intervals {
+    holds: Vec<Held>,
+    copies: Vec<Copied>,
+}
+
+/// The indices of the intervals of one node and key that have not ended.
+#[derive(Clone, Copy, Debug, Default)]
+struct Open {
+    hold: Option<usize>,
+    copy: Option<usize>,
 }
 
 impl Holders {
-    /// Watches these keys.
+    /// Starts to sample these keys.
     pub(super) fn watch(rig: &Rig, keys: Vec<(String, SlotId)>) -> Self {
-        let seen = Arc::<Mutex<Seen>>::default();
-        let looking = tokio::spawn(look(rig.clone(), keys, Arc::clone(&seen)));
-        Self { seen, looking }
+        let intervals = Arc::<Mutex<Intervals>>::default();
+        let sampler = tokio::spawn(sample(rig.clone(), keys, Arc::clone(&intervals)));
+        Self { intervals, sampler }
     }
 
-    /// All that was seen.
+    /// Returns all intervals. Those still open end at [`Nanos::MAX`].
     pub(super) fn stop(self) -> (Vec<Held>, Vec<Copied>) {
-        self.looking.abort();
-        let seen = std::mem::take(&mut *self.seen.lock());
-        let holds = seen.holding.close(Nanos::MAX).into_iter().map(|held| {
-            let (key, node, boot) = held.of;
-            let (since, until) = (held.since, held.until);
-            Held {
-                key,
-                node,
-                boot,
-                since,
-                until,
-            }
-        });
-        let copies = seen.copying.close(Nanos::MAX).into_iter().map(|copied| {
-            let (key, from, _boot) = copied.of;
-            Copied {
-                key,
-                from,
-                to: copied.value,
-                since: copied.since,
-                until: copied.until,
-            }
-        });
-        (holds.collect(), copies.collect())
+        self.sampler.abort();
+        let intervals = std::mem::take(&mut *self.intervals.lock());
+        (intervals.holds, intervals.copies)
     }
 }
 
-async fn look(rig: Rig, keys: Vec<(String, SlotId)>, seen: Arc<Mutex<Seen>>) {
+async fn sample(rig: Rig, keys: Vec<(String, SlotId)>, intervals: Arc<Mutex<Intervals>>) {
+    let mut by_boot: BTreeMap<u64, Vec<Open>> = BTreeMap::new();
     loop {
         let now = Nanos::from(rig.network().now());
-        let (mut holding, mut copying) = (BTreeMap::new(), BTreeMap::new());
+        let mut stopped = std::mem::take(&mut by_boot);
         for (_seat, node) in rig.heard() {
-            let view = node.view();
-            for (key, slot) in keys.iter().filter(|(_, slot)| node.holds(*slot)) {
-                let name = node.config().node.clone();
-                let holder = (key.clone(), name, view.identity.boot);
-                let standby = view.placement.standby(*slot);
-                if let Some(standby) = standby.and_then(|it| view.placement.member(it)) {
-                    copying.insert(holder.clone(), standby.clone());
-                }
-                holding.insert(holder, ());
-            }
+            let boot = node.view().identity.boot.0;
+            let mut open = stopped.remove(&boot).unwrap_or_default();
+            open.resize(keys.len(), Open::default());
+            intervals.lock().update(now, &node, &keys, &mut open);
+            by_boot.insert(boot, open);
         }
-        seen.lock().look(now, holding, copying);
-        sleep(LOOK).await;
+        for open in stopped.values_mut().flatten() {
+            intervals.lock().close(now, open);
+        }
+        sleep(SAMPLE_INTERVAL.into()).await;
     }
 }
 
-impl Seen {
-    fn look(
-        &mut self,
-        now: Nanos,
-        holding: BTreeMap<Holder, ()>,
-        copying: BTreeMap<Holder, NodeId>,
-    ) {
-        self.holding.see_all(now, holding);
-        self.copying.see_all(now, copying);
+impl Intervals {
+    fn update(&mut self, now: Nanos, node: &Node, keys: &[(String, SlotId)], open: &mut [Open]) {
+        let view = node.view();
+        for ((key, slot), open) in keys.iter().zip(open) {
+            if !node.holds(*slot) {
+                self.close(now, open);
+                continue;
+            }
+            if open.hold.is_none() {
+                open.hold = Some(self.holds.len());
+                self.holds.push(Held {
+                    key: key.clone(),
+                    node: view.identity.node.clone(),
+                    boot: view.identity.boot,
+                    since: now,
+                    until: Nanos::MAX,
+                });
+            }
+            let standby = view.placement.standby(*slot);
+            let standby = standby.and_then(|index| view.placement.member(index));
+            if let Some(copy) = open
+                .copy
+                .take_if(|it| Some(&self.copies[*it].to) != standby)
+            {
+                self.copies[copy].until = now;
+            }
+            if let (None, Some(standby)) = (open.copy, standby) {
+                open.copy = Some(self.copies.len());
+                self.copies.push(Copied {
+                    key: key.clone(),
+                    from: view.identity.node.clone(),
+                    to: standby.clone(),
+                    since: now,
+                    until: Nanos::MAX,
+                });
+            }
+        }
+    }
+
+    fn close(&mut self, now: Nanos, open: &mut Open) {
+        if let Some(hold) = open.hold.take() {
+            self.holds[hold].until = now;
+        }
+        if let Some(copy) = open.copy.take() {
+            self.copies[copy].until = now;
+        }
     }
 }

@@ -1,91 +1,148 @@
-//! What a run is asked: some twenty keys over most algorithms, one of them hot.
+//! The workload of a run: every algorithm and fallback, refunds, resets, permits and bans.
 
-use tollgate_limit::{AlgorithmSpec, LimitSpec, Nanos};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+use tollgate_limit::{AlgorithmSpec, BanSpec, Counted, Ending, Fallback, LimitSpec, Mode, Nanos};
 
 use crate::{
-    load::LoadSpec,
+    load::{FollowUp, LoadSpec},
     rig::ask::{limit, window},
 };
 
-/// A window of which nothing expires within a run.
-const HOUR: Nanos = Nanos::from_millis(3_600_000);
-/// The limit of that window.
+/// The prefix of the limits of which nothing expires within a run, so that their totals can be checked.
 pub(super) const LASTING: &str = "lasting";
-/// Clients of one run.
-const CLIENTS: u64 = 10;
-/// How long a client waits, in milliseconds.
-const PAUSE_MS: std::ops::Range<u64> = 1..60;
-/// Shares of the hot key among some twenty.
-const HOT: usize = 6;
-/// So many of a thousand checks are given back.
-const REFUNDS: u32 = 15;
+const HOUR: Nanos = seconds(3_600);
+const TEN_YEARS: Nanos = seconds(3_650 * 86_400);
 
-/// The limits of a run.
-pub(super) fn limits() -> Vec<LimitSpec> {
-    let seconds = |seconds: u64| Nanos::from_millis(seconds * 1_000);
-    let soft = AlgorithmSpec::SlidingWindow {
+/// The limits of a run, with fallbacks drawn from the seed.
+pub(super) fn limits(seed: u64) -> Vec<LimitSpec> {
+    use AlgorithmSpec::{
+        Concurrency, FixedWindow, LeakyBucket, SlidingLog, SlidingWindow, TokenBucket,
+    };
+    let soft = SlidingWindow {
         window: seconds(5),
         slices: 10,
         hard: false,
     };
-    let (log, fixed) = (seconds(6), seconds(5));
+    let token = |window: Nanos, burst: Option<u64>| TokenBucket { window, burst };
+    let leaky = |window: Nanos, queue: Option<u64>| LeakyBucket { window, queue };
+    let mut limits = vec![
+        limit("lasting", 400, window(HOUR)),
+        limit("lasting-log", 300, SlidingLog { window: HOUR }),
+        limit("lasting-fixed", 100_000, FixedWindow { window: HOUR }),
+        limit("lasting-token", 50_000, token(TEN_YEARS, Some(100_000))),
+        limit("lasting-permit", 30, Concurrency { ttl: HOUR }),
+        limit("quick", 10, window(seconds(1))),
+        limit("hard", 40, window(seconds(4))),
+        limit("soft", 40, soft),
+        limit("log", 50, SlidingLog { window: seconds(6) }),
+        limit("fixed", 40, FixedWindow { window: seconds(5) }),
+        limit("token", 60, token(seconds(10), Some(40))),
+        limit("leaky", 50, leaky(seconds(8), Some(30))),
+        limit("blocked", 0, window(seconds(3))),
+        limit("permit", 3, Concurrency { ttl: seconds(4) }),
+        LimitSpec {
+            count: Counted::Failures,
+            ban: Some(BanSpec {
+                length: HOUR,
+                escalate: 1.0,
+                longest: None,
+            }),
+            ..limit("login", 5, window(HOUR))
+        },
+    ];
+    let mut random = StdRng::seed_from_u64(seed);
+    for limit in &mut limits {
+        limit.fallback = match random.random_range(0..5) {
+            0 => Fallback::LocalFair,
+            1 => Fallback::Allow,
+            2 => Fallback::Deny,
+            _ => Fallback::LocalFull,
+        };
+    }
+    limits
+}
+
+/// The groups of clients of a run.
+pub(super) fn specs() -> Vec<LoadSpec> {
+    let hot = topic(&["lasting"], 0);
+    let mut rates = topics(
+        &["quick", "hard", "soft", "log", "fixed", "token", "leaky"],
+        2,
+    );
+    rates.extend(topics(
+        &["lasting-log", "lasting-fixed", "lasting-token"],
+        1,
+    ));
+    rates.extend(topics(&["lasting"], 4));
+    rates.extend(std::iter::repeat_n(hot.clone(), 5));
+    let pairs = [["lasting", "hard"], ["token", "fixed"], ["log", "blocked"]];
+    rates.extend(pairs.map(|limits| topic(&limits, 1)));
+    let endings = [(Ending::Failure, 300), (Ending::Success, 700)];
     vec![
-        limit(LASTING, 400, window(HOUR)),
-        limit("quick", 20, window(seconds(1))),
-        limit("hard", 60, window(seconds(4))),
-        limit("soft", 60, soft),
-        limit("log", 50, AlgorithmSpec::SlidingLog { window: log }),
-        limit("fixed", 60, AlgorithmSpec::FixedWindow { window: fixed }),
-        limit(
-            "token",
-            100,
-            AlgorithmSpec::TokenBucket {
-                window: seconds(10),
-                burst: Some(40),
-            },
-        ),
-        limit(
-            "leaky",
-            80,
-            AlgorithmSpec::LeakyBucket {
-                window: seconds(8),
-                queue: Some(30),
-            },
-        ),
+        LoadSpec {
+            pause_ms: 1..60,
+            cost: 1..4,
+            follow_ups: vec![(FollowUp::Refund, 30)],
+            ..clients(8, rates.clone())
+        },
+        LoadSpec {
+            mode: Mode::Peek,
+            ..clients(1, rates)
+        },
+        // Equal pauses make these clients send in bursts.
+        LoadSpec {
+            pause_ms: 2_000..2_001,
+            ..clients(12, vec![hot, topic(&["quick"], 0)])
+        },
+        LoadSpec {
+            follow_ups: vec![(FollowUp::Reset, 20)],
+            ..clients(1, topics(&["hard", "log", "token"], 1))
+        },
+        LoadSpec {
+            follow_ups: vec![(FollowUp::Release, 850)],
+            ..clients(5, topics(&["permit", "lasting-permit"], 2))
+        },
+        LoadSpec {
+            follow_ups: endings
+                .map(|(ending, share)| (FollowUp::Report(ending), share))
+                .into(),
+            ..clients(2, topics(&["login"], 4))
+        },
     ]
 }
 
-/// All counters of a run: (limit, value).
-pub(super) fn counters() -> Vec<(String, String)> {
-    let mut counters = Vec::new();
-    for limit in limits() {
-        let values = if limit.name == LASTING { 6 } else { 2 };
-        counters.extend((0..values).map(|value| (limit.name.clone(), format!("v{value}"))));
-    }
+/// The (limit, value) of every counter that these clients use.
+pub(super) fn counters(specs: &[LoadSpec]) -> Vec<(String, String)> {
+    let mut counters: Vec<_> = specs.iter().flat_map(|spec| spec.topics.concat()).collect();
+    counters.sort();
+    counters.dedup();
     counters
 }
 
-/// What is asked.
-pub(super) fn spec() -> LoadSpec {
-    let mut topics: Vec<Vec<(String, String)>> = counters()
-        .into_iter()
-        .map(|counter| vec![counter])
-        .collect();
-    let hot = vec![(LASTING.to_owned(), "v0".to_owned())];
-    topics.extend(std::iter::repeat_n(hot, HOT));
-    let both = |one: &str, other: &str| {
-        [one, other]
-            .map(|limit| (limit.to_owned(), "v1".to_owned()))
-            .to_vec()
-    };
-    topics.push(both(LASTING, "hard"));
-    topics.push(both("token", "fixed"));
+const fn clients(clients: u64, topics: Vec<Vec<(String, String)>>) -> LoadSpec {
     LoadSpec {
         topics,
-        clients: CLIENTS,
-        pause_ms: PAUSE_MS,
-        cost: 1..4,
-        refunds_per_mille: REFUNDS,
+        clients,
+        pause_ms: 1..250,
+        cost: 1..2,
+        mode: Mode::Consume,
+        follow_ups: Vec::new(),
         entries: Vec::new(),
     }
+}
+
+/// Single-limit checks for so many values of each limit.
+fn topics(limits: &[&str], values: u8) -> Vec<Vec<(String, String)>> {
+    let of_value = |value: u8| limits.iter().map(move |limit| topic(&[limit], value));
+    (0..values).flat_map(of_value).collect()
+}
+
+/// One check of all these limits.
+fn topic(limits: &[&str], value: u8) -> Vec<(String, String)> {
+    let attribute = |limit: &&str| ((*limit).to_owned(), format!("v{value}"));
+    limits.iter().map(attribute).collect()
+}
+
+const fn seconds(seconds: u64) -> Nanos {
+    Nanos::from_millis(seconds * 1_000)
 }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use clap::ValueEnum;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::rig::Seat;
 
 /// When faults may begin, after the cluster has formed.
 pub(super) const FAULTS_FROM: Duration = Duration::from_secs(3);
-/// All are over by then.
+/// All but a long partition are over by then.
 pub(super) const FAULTS_UNTIL: Duration = Duration::from_secs(20);
 /// The most of one run.
 const MAX_STEPS: u64 = 4;
@@ -20,9 +21,13 @@ pub(super) const SPARE_SEATS: u8 = 2;
 const SHORTEST: Duration = Duration::from_secs(1);
 /// The longest that one lasts, in milliseconds.
 const LONGEST: u64 = 6_000;
-/// Sorts of runs; each comes with and without a machine that stands still now and then.
-const SORTS: u64 = 6;
-/// How often it does.
+/// Length of a long partition in milliseconds. Relaying through a third node starts within 20 s.
+const LONG_PARTITION_MS: std::ops::Range<u64> = 22_000..35_000;
+/// Length of an isolation in milliseconds: from being suspected to well after being declared down.
+const ISOLATION_MS: std::ops::Range<u64> = 1_500..10_000;
+/// Consecutive seeds cycle through the profiles with this period.
+const CYCLE: u64 = 12;
+/// How often the whole host pauses in every fifth cycle.
 const STAND_STILLS: usize = 8;
 /// For how long, in milliseconds: about a check's deadline, and shorter than a suspicion.
 const STILL_MS: std::ops::Range<u64> = 20..200;
@@ -66,6 +71,12 @@ pub(super) enum What {
     Partition(Seat),
     /// The same, but only what is sent to the others is lost.
     PartitionOneWay(Seat),
+    /// Every packet that a node sends is lost.
+    DropOutbound(Seat),
+    /// Every packet sent to a node is lost.
+    DropInbound(Seat),
+    /// Both at once.
+    Isolate(Seat),
     /// A node dies, and comes back when it is over.
     Crash(Seat),
     /// A node does not run.
@@ -94,6 +105,8 @@ impl What {
             Self::Cut(..) => "link cut",
             Self::Partition(_) => "partition",
             Self::PartitionOneWay(_) => "partition one way",
+            Self::DropOutbound(_) | Self::DropInbound(_) => "isolation one way",
+            Self::Isolate(_) => "isolation",
             Self::Crash(_) => "crash",
             Self::Suspend(_) => "suspension",
             Self::Restart(_) => "restart",
@@ -105,56 +118,71 @@ impl What {
     }
 }
 
-/// The sort of a run: what its faults have in common.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sort {
-    /// None.
+/// The kind of faults that a run injects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Profile {
+    /// No faults.
     Calm,
-    /// Members come and go as they should, one change after the other.
+    /// Joins, graceful leaves and restarts, one at a time.
     Planned,
-    /// One node dies, and nothing else happens: what is lost is told exactly.
+    /// One crash and nothing else, for which the bound is tight.
     Crash,
-    /// The network is at fault.
+    /// Several crashes, which may overlap.
+    Crashes,
+    /// Loss, duplication, reordering, slow links and short partitions.
     Network,
-    /// Anything, at any time.
-    Any,
+    /// Suspended nodes and pauses of the whole host.
+    Pauses,
+    /// Running nodes are isolated until their peers suspect them or declare them down.
+    FalseSuspicion,
+    /// A partition or a broken link that lasts 22 to 35 s.
+    LongPartition,
+    /// Planned changes, crashes and network faults together.
+    Mixed,
 }
 
-impl Sort {
-    const fn of(seed: u64) -> Self {
-        match seed % SORTS {
+impl Profile {
+    /// The default profile of a seed.
+    pub(super) const fn of(seed: u64) -> Self {
+        match seed % CYCLE {
             0 => Self::Calm,
-            1 => Self::Planned,
+            1 | 7 => Self::Planned,
             2 => Self::Crash,
-            3 => Self::Network,
-            _ => Self::Any,
+            3 | 9 => Self::Network,
+            4 | 5 => Self::Mixed,
+            6 => Self::Pauses,
+            8 => Self::Crashes,
+            10 => Self::FalseSuspicion,
+            _ => Self::LongPartition,
         }
     }
 }
 
 impl Plan {
     /// The plan of a seed.
-    pub(super) fn of(seed: u64) -> Self {
+    pub(super) fn of(seed: u64, profile: Profile) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let nodes = random.random_range(3..=6);
         let mut at = |from: Duration| {
             let last = FAULTS_UNTIL.saturating_sub(SHORTEST);
             random.random_range(millis(from)..=millis(last))
         };
-        let begins = match Sort::of(seed) {
-            Sort::Calm => Vec::new(),
-            Sort::Planned => vec![millis(FAULTS_FROM), millis(FAULTS_FROM) + PLANNED_GAP],
-            Sort::Crash => vec![at(FAULTS_FROM)],
-            Sort::Network | Sort::Any => {
+        let begins = match profile {
+            Profile::Calm => Vec::new(),
+            Profile::Planned => vec![millis(FAULTS_FROM), millis(FAULTS_FROM) + PLANNED_GAP],
+            Profile::Crash => vec![at(FAULTS_FROM)],
+            Profile::LongPartition => vec![millis(FAULTS_FROM)],
+            Profile::Crashes => (0..MAX_STEPS).map(|_| at(FAULTS_FROM)).collect(),
+            Profile::Network | Profile::Pauses | Profile::FalseSuspicion | Profile::Mixed => {
                 let steps = 1 + at(Duration::ZERO) % MAX_STEPS;
                 (0..steps).map(|_| at(FAULTS_FROM)).collect()
             }
         };
         let mut steps: Vec<_> = begins
             .into_iter()
-            .map(|at| step(&mut random, Sort::of(seed), nodes, at))
+            .map(|at| step(&mut random, profile, nodes, at))
             .collect();
-        if seed / SORTS % 4 == 1 {
+        if profile == Profile::Pauses || seed / CYCLE % 5 == 4 {
             steps.extend((0..STAND_STILLS).map(|_| stand_still(&mut random)));
         }
         Self { nodes, steps }
@@ -173,25 +201,34 @@ fn stand_still(random: &mut StdRng) -> Step {
     }
 }
 
-fn step(random: &mut StdRng, sort: Sort, nodes: u8, at: u64) -> Step {
+fn step(random: &mut StdRng, profile: Profile, nodes: u8, at: u64) -> Step {
     let until = millis(FAULTS_UNTIL);
-    let over = (at + random.random_range(200..LONGEST)).min(until);
+    let over = if profile == Profile::LongPartition {
+        at + random.random_range(LONG_PARTITION_MS)
+    } else if profile == Profile::FalseSuspicion {
+        (at + random.random_range(ISOLATION_MS)).min(until)
+    } else {
+        (at + random.random_range(200..LONGEST)).min(until)
+    };
     Step {
         at: Duration::from_millis(at),
         over: Duration::from_millis(over),
-        what: what(random, sort, nodes),
+        what: what(random, profile, nodes),
     }
 }
 
-fn what(random: &mut StdRng, sort: Sort, nodes: u8) -> What {
+fn what(random: &mut StdRng, profile: Profile, nodes: u8) -> What {
     let one = random.random_range(1..=nodes);
     let other = (one + random.random_range(1..nodes) - 1) % nodes + 1;
     let (one, other) = (Seat(one), Seat(other));
-    let kind = match sort {
-        Sort::Calm | Sort::Any => random.random_range(0..14),
-        Sort::Network => random.random_range(0..9),
-        Sort::Crash => 9,
-        Sort::Planned => random.random_range(10..14),
+    let kind = match profile {
+        Profile::Calm | Profile::Mixed => random.random_range(0..14),
+        Profile::Network => random.random_range(0..9),
+        Profile::LongPartition => random.random_range(4..8),
+        Profile::Pauses => 8,
+        Profile::Crash | Profile::Crashes => 9,
+        Profile::FalseSuspicion => random.random_range(14..17),
+        Profile::Planned => random.random_range(10..14),
     };
     match kind {
         0 => What::Reorder,
@@ -207,7 +244,10 @@ fn what(random: &mut StdRng, sort: Sort, nodes: u8) -> What {
         10 => What::Restart(one),
         11 => What::Leave(one),
         12 => What::Join(Seat(nodes + random.random_range(1..=SPARE_SEATS))),
-        _ => What::RollingRestart,
+        13 => What::RollingRestart,
+        14 => What::DropOutbound(one),
+        15 => What::DropInbound(one),
+        _ => What::Isolate(one),
     }
 }
 

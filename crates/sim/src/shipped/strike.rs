@@ -112,7 +112,7 @@ impl Striker {
                 let loss = |is_on| if is_on { loss } else { 0 };
                 self.with(length, |it, is_on| it.loss_per_mille = loss(is_on))
                     .await;
-                self.cuts(&self.every_pair(), since);
+                self.cuts(&self.links(|_, _| true), since);
             }
             What::Slow(from, to, millis) => {
                 self.slow((from, to), Duration::from_millis(millis), length)
@@ -126,6 +126,9 @@ impl Striker {
                 self.cut(pairs, length).await;
             }
             What::PartitionOneWay(last) => self.cut(self.across(last), length).await,
+            What::DropOutbound(seat) => self.cut(self.links(|from, _| from == seat), length).await,
+            What::DropInbound(seat) => self.cut(self.links(|_, to| to == seat), length).await,
+            What::Isolate(seat) => self.cut(self.links_of(seat), length).await,
             What::Suspend(seat) => self.suspend(seat, length).await,
             What::Crash(seat) => {
                 self.crash(seat);
@@ -161,6 +164,9 @@ impl Striker {
             | What::Cut(..)
             | What::Partition(_)
             | What::PartitionOneWay(_)
+            | What::DropOutbound(_)
+            | What::DropInbound(_)
+            | What::Isolate(_)
             | What::StandStill => true,
         }
     }
@@ -212,9 +218,7 @@ impl Striker {
         sleep(length).await;
         self.rig.resume(seat);
         let until = self.now();
-        let mut others = self.every_pair();
-        others.retain(|(from, to)| *from == seat || *to == seat);
-        self.cuts(&others, since);
+        self.cuts(&self.links_of(seat), since);
         self.fault(seat, |node| Fault::Pause { node, since, until });
     }
 
@@ -268,15 +272,20 @@ impl Striker {
 
     /// All that is sent from one side to the other.
     fn across(&self, last: Seat) -> Vec<(Seat, Seat)> {
-        let mut pairs = self.every_pair();
-        pairs.retain(|(from, to)| *from <= last && *to > last);
-        pairs
+        self.links(|from, to| from <= last && to > last)
     }
 
-    fn every_pair(&self) -> Vec<(Seat, Seat)> {
+    fn links_of(&self, seat: Seat) -> Vec<(Seat, Seat)> {
+        self.links(|from, to| from == seat || to == seat)
+    }
+
+    /// The directed links that a predicate of sender and receiver selects.
+    fn links(&self, select: impl Fn(Seat, Seat) -> bool) -> Vec<(Seat, Seat)> {
         let seats = || (1..=self.last_seat).map(Seat);
         let pairs = seats().flat_map(|from| seats().map(move |to| (from, to)));
-        pairs.filter(|(from, to)| from != to).collect()
+        pairs
+            .filter(|(from, to)| from != to && select(*from, *to))
+            .collect()
     }
 
     fn now(&self) -> Nanos {

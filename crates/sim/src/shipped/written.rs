@@ -1,11 +1,11 @@
 //! The answers of clients, as a history has them.
 
-use tollgate_limit::{LimitDecision, Nanos, NodeId, Outcome};
+use tollgate_limit::{Ending, LimitDecision, Mode, Nanos, NodeId, Outcome};
 use tollgate_wire::identity::BootId;
 
 use crate::{
     history::{Amend, Amended, Answer, History, Said},
-    load::Answered,
+    load::{Answered, FollowUp, LoadSpec},
     rig::Rig,
 };
 
@@ -15,9 +15,10 @@ pub(super) fn name(limit: &str, value: &str) -> String {
 }
 
 /// Writes down what clients heard.
-pub(super) fn write(history: &mut History, topics: &[Vec<(String, String)>], all: &[Answered]) {
-    for (check, one) in (0..).zip(all) {
-        let Some(topic) = topics.get(one.topic) else {
+pub(super) fn write(history: &mut History, spec: &LoadSpec, all: &[Answered]) {
+    let first = history.answers.last().map_or(0, |last| last.check + 1);
+    for (check, one) in (first..).zip(all) {
+        let Some(topic) = spec.topics.get(one.topic) else {
             continue;
         };
         for (limit, value) in topic {
@@ -27,29 +28,39 @@ pub(super) fn write(history: &mut History, topics: &[Vec<(String, String)>], all
                 continue;
             }
             let key = name(limit, value);
-            if let Some(refund) = one.refund {
+            if let Some(sent) = one.follow_up {
+                let what = match sent.request {
+                    FollowUp::Refund | FollowUp::Release | FollowUp::Report(Ending::Success) => {
+                        Amended::Refund {
+                            units: one.cost,
+                            of: Some(check),
+                        }
+                    }
+                    FollowUp::Report(Ending::Failure) => Amended::Failure,
+                    FollowUp::Reset => Amended::Reset,
+                };
                 history.amends.push(Amend {
                     key: key.clone(),
-                    what: Amended::Refund {
-                        units: one.cost,
-                        of: Some(check),
-                    },
-                    asked: refund.asked.into(),
-                    answered: refund.answered.map(Nanos::from),
+                    what,
+                    asked: sent.asked.into(),
+                    answered: sent.answered.map(Nanos::from),
                 });
             }
-            history.answers.extend(answer((check, one), key, heard));
+            history
+                .answers
+                .extend(answer((check, one), spec.mode, key, heard));
         }
     }
 }
 
 fn answer(
     (check, one): (u64, &Answered),
+    mode: Mode,
     key: String,
     heard: Option<&LimitDecision>,
 ) -> Option<Answer> {
     let entry = NodeId::new(&one.entry.name())?;
-    let said = heard.map_or(Said::Nothing, |heard| said(one, heard));
+    let said = heard.map_or(Said::Nothing, |heard| said(one, mode, heard));
     Some(Answer {
         check,
         key,
@@ -66,9 +77,10 @@ fn answer(
     })
 }
 
-fn said(one: &Answered, heard: &LimitDecision) -> Said {
+fn said(one: &Answered, mode: Mode, heard: &LimitDecision) -> Said {
     match heard.verdict.outcome {
         Outcome::Refuse(reason) => Said::Refused(reason),
+        Outcome::Allow if mode == Mode::Peek => Said::Peeked,
         Outcome::Allow if one.is_admitted() => Said::Admitted,
         Outcome::Allow => Said::Given,
     }

@@ -93,6 +93,7 @@ fn a_refused_check_has_nothing_to_refund_and_that_is_no_fault() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_refund_by_question_takes_the_oldest_first_and_no_more_than_there_is() {
     run(22, &[limit("user", 100, window(MINUTE))], async |cluster| {
         let [entry, _, other] = &*cluster.nodes else {
@@ -239,6 +240,7 @@ fn of_a_thousand_guesses_at_once_just_the_limit_passes() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn failures_reported_anywhere_ban_everywhere_and_a_reset_lifts_the_ban_within_a_second() {
     run(28, &[log_ins()], async |cluster| {
         let account = cluster.value_at(OWNER, "account", 0);

@@ -99,6 +99,7 @@ fn amend_while_cut(cut: Cut, length: Duration) {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_change_that_does_not_arrive_is_sent_again_and_applied_once() {
     for cut in [Cut::There, Cut::Both] {
         amend_while_cut(cut, Duration::from_millis(300));

@@ -5,37 +5,17 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, AmendedLimit, Attributes, Call, Cost, Decision, KeyHash,
-    LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt, Rule, Settling, Subject, Verdict,
+    Mode, Nanos, Question, Receipt, Rule, Settling, Subject, Verdict,
 };
-use tollgate_node::{Clock as _, CounterUnreachable, Node};
+use tollgate_node::{CounterUnreachable, Node};
 
 use tollgate_sim::rig::POLICY;
+pub(crate) use tollgate_sim::rig::ask::{Values, limit, receipt, window};
 
 use crate::cluster::Cluster;
 
 /// A window that no scenario sees the end of by accident.
 pub(crate) const HOUR: Nanos = Nanos::from_millis(3_600_000);
-
-/// Attributes and their values.
-pub(crate) type Values<'a> = &'a [(&'a str, &'a str)];
-
-/// A limit that applies to checks with the attribute of its name, and counts by it.
-pub(crate) fn limit(name: &str, units: u64, algorithm: AlgorithmSpec) -> LimitSpec {
-    LimitSpec {
-        matches: vec![(name.to_owned(), vec!["*".to_owned()])],
-        key: vec![name.to_owned()],
-        ..LimitSpec::new(name, LimitNumber::One(units), algorithm)
-    }
-}
-
-/// A sliding window of ten slices.
-pub(crate) const fn window(window: Nanos) -> AlgorithmSpec {
-    AlgorithmSpec::SlidingWindow {
-        window,
-        slices: 10,
-        hard: true,
-    }
-}
 
 /// Permits that end after so long.
 pub(crate) const fn permits(ttl: Nanos) -> AlgorithmSpec {
@@ -73,11 +53,6 @@ pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> Dec
 pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
     let checked = node.check(node.now(), &question(Call::Acquire, values, 1));
     checked.unwrap().decision().await
-}
-
-/// What a decision of that node is known by to all nodes.
-pub(crate) fn receipt(entry: &Arc<Node>, decision: &Decision) -> Receipt {
-    Receipt::of(decision, entry.clock().unix_seconds(entry.now()))
 }
 
 /// What comes of an action.

@@ -63,6 +63,7 @@ fn what_is_asked_of_a_node_that_is_cut_off_is_done_later_and_once() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn an_id_used_at_all_nodes_in_a_moment_of_silence_counts_once() {
     let users = limit("user", 10_000, window(HOUR));
     run(61, &[users], async |simulation, cluster| {

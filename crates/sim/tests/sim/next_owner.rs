@@ -25,6 +25,7 @@ async fn give_up_the_owner(simulation: &Simulation, cluster: &Cluster) {
 
 /// The next owner has what the lost one charged, and gives back of it.
 #[test]
+#[ignore = "long tier"]
 fn an_old_receipt_is_good_at_the_next_owner() {
     let burst = None;
     for algorithm in [
@@ -73,6 +74,7 @@ fn an_old_receipt_is_good_at_the_next_owner() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn as_many_changes_as_there_is_room_for_outlive_their_owner() {
     let many = limit("user", 100_000, window(HOUR));
     let longest = Duration::from_secs(7_200);

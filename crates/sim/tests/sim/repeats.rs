@@ -25,6 +25,7 @@ const CHECKS_PER_NODE: u32 = 500;
 const KEYS: u32 = 40;
 
 #[test]
+#[ignore = "long tier"]
 fn one_seed_gives_one_trace_of_bare_quinn() {
     for loss in LOSSES_PER_MILLE {
         let (one, two) = (mesh::run(SEED, loss), mesh::run(SEED, loss));
@@ -45,6 +46,7 @@ fn one_seed_gives_one_trace_of_three_nodes() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn another_process_gives_the_same_traces() {
     let child = Command::new(std::env::current_exe().unwrap())
         .args([
@@ -75,6 +77,7 @@ fn print_trace_hashes() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn another_seed_gives_another_trace() {
     let quinn: Vec<u64> = (1..=3)
         .map(|seed| mesh::run(seed, 0).trace.hash())

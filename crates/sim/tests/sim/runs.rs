@@ -1,37 +1,106 @@
-//! Whole runs of shipped nodes with faults by seed.
+//! Whole runs with seeded faults, judged by the checker.
 
-use tollgate_sim::shipped;
-
-/// Calm ones, planned changes, crashes, bad networks, and all at once.
-#[test]
-fn ten_seeds_keep_every_promise() {
-    for seed in 0..10 {
-        keeps_every_promise(seed);
-    }
-}
-
-/// Runs that have found something: a log handed on by one that had counted nothing itself (43), two streams of one
-/// follower that came in the other order (97), charges of a standby that were given back at the owner (99, 261), a refund
-/// that waited until nothing was left of what it was for (57).
-#[test]
-fn seeds_that_have_found_something_keep_every_promise() {
-    for seed in [43, 57, 97, 99, 261] {
-        keeps_every_promise(seed);
-    }
-}
+use tollgate_limit::{Nanos, Reason};
+use tollgate_sim::{
+    Report,
+    history::{History, Said},
+    shipped::{self, Profile},
+};
 
 #[track_caller]
-fn keeps_every_promise(seed: u64) {
-    let report = shipped::run(seed);
-    let (broken, trouble) = (&report.violations, &report.trouble);
+fn assert_passes(report: Report) -> History {
+    let (command, violations, trouble) = (&report.command, &report.violations, &report.trouble);
+    assert!(report.is_good(), "{command}: {violations:#?} {trouble:#?}");
+    assert!(report.checks > 3_000, "{command}: {} checks", report.checks);
+    report.history.unwrap()
+}
+
+#[test]
+fn a_healthy_cluster_is_exact() {
+    let report = shipped::run_profile(0, Profile::Calm);
+    assert_eq!((report.degraded, &report.worst), (0, &None));
+    let history = assert_passes(report);
+    // The workload reaches the limits; otherwise the checker would have nothing to judge.
+    let refuses = |limit: &str, reason: Reason| {
+        let mut answers = history.answers.iter();
+        answers.any(|it| it.key.starts_with(limit) && it.said == Said::Refused(reason))
+    };
+    for limit in [
+        "lasting/", "quick", "hard", "soft", "log/", "fixed", "token", "permit",
+    ] {
+        assert!(refuses(limit, Reason::LimitExceeded), "{limit}");
+    }
+    assert!(refuses("leaky", Reason::QueueFull));
+    assert!(refuses("login", Reason::Banned));
+}
+
+#[test]
+fn planned_changes_lose_nothing() {
+    let history = assert_passes(shipped::run_profile(1, Profile::Planned));
+    assert!(history.faults.is_empty() && history.changes.len() > 1);
+}
+
+#[test]
+fn a_crash_stays_within_the_bound() {
+    assert_passes(shipped::run_profile(2, Profile::Crash));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn overlapping_crashes_stay_within_the_bound() {
+    assert_passes(shipped::run_profile(8, Profile::Crashes));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn network_faults_stay_within_the_bound() {
+    assert_passes(shipped::run_profile(3, Profile::Network));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn mixed_faults_stay_within_the_bound() {
+    assert_passes(shipped::run_profile(4, Profile::Mixed));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn pauses_stay_within_the_bound() {
+    assert_passes(shipped::run_profile(6, Profile::Pauses));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn false_suspicions_stay_within_the_bound() {
+    let history = assert_passes(shipped::run_profile(10, Profile::FalseSuspicion));
     assert!(
-        report.checks > 3_000,
-        "seed {seed}: {} checks",
-        report.checks
+        history.holds.len() > history.rules.len(),
+        "no key changed its owner"
     );
-    assert!(
-        report.is_good(),
-        "{}: {broken:#?} {trouble:#?}",
-        report.command
-    );
+}
+
+#[test]
+fn a_long_partition_stays_within_the_bound() {
+    let history = assert_passes(shipped::run_profile(11, Profile::LongPartition));
+    let fault = &history.faults[0];
+    assert!(fault.until().saturating_sub(fault.since()) > Nanos::from_millis(20_000));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn sixty_seeds_keep_every_guarantee() {
+    for seed in 0..60 {
+        assert_passes(shipped::run(seed));
+    }
+}
+
+/// Fault plans that exposed a bug: a log handed off by a node that had counted nothing itself (43), a refund
+/// that outlived its charge (57), reordered streams of one follower (97), and charges of a standby that were
+/// refunded at the owner (99, 261).
+#[test]
+#[ignore = "long tier"]
+fn fault_plans_that_exposed_a_bug_keep_every_guarantee() {
+    for seed in [43, 57, 97, 99, 261] {
+        assert_passes(shipped::run(seed));
+    }
 }

@@ -63,6 +63,7 @@ async fn used_when_healed(simulation: &Simulation, cluster: &Cluster, user: &str
 
 /// While the owner is away a standby's charge goes back at once, and nothing else goes when the owner is back.
 #[test]
+#[ignore = "long tier"]
 fn a_refund_of_what_a_standby_charged_is_not_taken_from_its_owner() {
     for algorithm in [
         window(HOUR),

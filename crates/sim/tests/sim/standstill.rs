@@ -23,6 +23,7 @@ const USERS: usize = 3_000;
 
 /// An owner that has not got the counts has nothing to take from: it must not say that it has done it.
 #[test]
+#[ignore = "long tier"]
 fn a_refund_right_after_a_common_standstill_is_not_lost() {
     let limits = [limit("user", LIMIT, window(HOUR))];
     run(80, &limits, async |simulation, cluster| {

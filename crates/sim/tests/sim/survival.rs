@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::sleep;
+use tollgate_limit::Mode;
 use tollgate_node::Timeouts;
 use tollgate_sim::{
     Simulation,
@@ -18,7 +19,7 @@ use crate::asking::HOUR;
 
 const NODES: u8 = 5;
 const UNITS: u64 = 1000;
-/// What an owner may have admitted and not sent on (design 2, `X_crash`).
+/// What an owner may have admitted and not sent on (`X_crash`).
 const UNSENT: u64 = UNITS / 32;
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The check deadline, and what the runtime's ticks may add.
@@ -49,7 +50,8 @@ fn spec(users: Vec<String>, clients: u64, pause_ms: u64) -> LoadSpec {
         clients,
         pause_ms: 1..pause_ms,
         cost: 1..2,
-        refunds_per_mille: 0,
+        mode: Mode::Consume,
+        follow_ups: Vec::new(),
         entries: Vec::new(),
     }
 }
@@ -108,6 +110,7 @@ fn split(seed: u64, owner: Seat, pause_ms: u64) -> (Vec<Answered>, Vec<Answered>
 }
 
 #[test]
+#[ignore = "long tier"]
 fn after_a_split_the_counts_of_both_sides_are_added_once() {
     for owner in [Seat(1), Seat(4)] {
         let (two, three, used) = split(100, owner, 200);
@@ -121,6 +124,7 @@ fn after_a_split_the_counts_of_both_sides_are_added_once() {
 
 /// What each side may admit beyond the limit is what was answered without all counts.
 #[test]
+#[ignore = "long tier"]
 fn in_a_split_each_side_keeps_the_limit() {
     for owner in [Seat(1), Seat(4)] {
         let (two, three, used) = split(101, owner, 8);
@@ -138,6 +142,7 @@ fn in_a_split_each_side_keeps_the_limit() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_join_under_load_keeps_every_count() {
     run(102, async |_simulation, rig| {
         let users: Vec<String> = (0..60).map(|user| format!("v{user}")).collect();
@@ -172,6 +177,7 @@ fn a_join_under_load_keeps_every_count() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_rolling_restart_of_all_nodes_keeps_every_count() {
     run(103, async |_simulation, rig| {
         let users: Vec<String> = (0..10).map(|user| format!("v{user}")).collect();
@@ -197,6 +203,7 @@ fn a_rolling_restart_of_all_nodes_keeps_every_count() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_crash_of_an_owner_loses_at_most_what_it_had_not_sent() {
     run(104, async |_simulation, rig| {
         let owner = Seat(2);
@@ -224,6 +231,7 @@ fn a_crash_of_an_owner_loses_at_most_what_it_had_not_sent() {
 
 /// Whoever decided in its stead keeps what it has.
 #[test]
+#[ignore = "long tier"]
 fn a_crash_right_after_a_return_loses_no_more() {
     for (seed, back_for_ms) in [(105, 0), (106, 100), (107, 2_000)] {
         run(seed, async |_simulation, rig| {
@@ -286,6 +294,7 @@ fn who_hears_nobody_is_given_up_alone() {
 
 /// It suspects the others meanwhile and they suspect it; all of them deny that, as soon as they hear of it.
 #[test]
+#[ignore = "long tier"]
 fn who_hears_nobody_for_a_moment_has_nobody_else_come_back() {
     run(109, async |_simulation, rig| {
         let seats = || (1..=NODES).map(Seat);

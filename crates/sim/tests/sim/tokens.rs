@@ -1,11 +1,12 @@
-//! Reserve and settle over real traffic: the tokens of a language model, an hour of it in virtual time.
+//! Reserve and settle over generated traffic that resembles the token usage of a language model.
 //!
 //! The independent model beside it knows fixed windows of a minute and nothing else: a reservation is
 //! admitted if what its minute has used leaves room for it; a settlement adds what was used beyond the
 //! reservation to the minute that it comes in, whether there is room or not.
 
-use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 use tollgate_limit::{ActionError, AlgorithmSpec, DecidedBy, Nanos, Receipt};
 use tollgate_node::{Clock as _, Timeouts};
@@ -63,8 +64,18 @@ impl Minutes {
 }
 
 #[test]
-fn settled_debts_of_an_hour_of_real_traffic_count_against_later_requests() {
-    let Some(requests) = requests() else { return };
+fn settled_debts_count_against_later_requests() {
+    run(Duration::from_secs(100));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn settled_debts_count_against_later_requests_for_an_hour() {
+    run(Duration::from_secs(3_600));
+}
+
+fn run(length: Duration) {
+    let requests = generate(length);
     let run = Simulation::run_for(30, LONGEST, async |simulation| {
         let algorithm = AlgorithmSpec::FixedWindow {
             window: Nanos::from_millis(60_000),
@@ -132,7 +143,7 @@ async fn replay(cluster: &Cluster, requests: &[Request]) {
     // That the traffic tests anything: minutes in debt, and requests that only debts refuse.
     assert!(model.used.values().any(|used| *used > LIMIT));
     assert!(refused > refused_for_debt && refused_for_debt > 0);
-    assert!(repeated > 1_000, "{repeated}");
+    assert!(repeated > requests.len() / (2 * REPEATED), "{repeated}");
 }
 
 /// Waits until so long after the start; where that is shortly before the edge of a minute, until after it.
@@ -166,36 +177,17 @@ fn events(requests: &[Request]) -> Vec<(Duration, Event)> {
     events
 }
 
-/// The requests of the file; `None`, with a word on it, if it is not there.
-#[expect(clippy::print_stdout, reason = "a test that is passed by must say so")]
-fn requests() -> Option<Vec<Request>> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let path = root.join("../shared/data/llm-tokens.csv");
-    let Ok(text) = fs::read_to_string(&path) else {
-        println!("passed by: {} is not there", path.display());
-        return None;
-    };
-    let mut requests: Vec<Request> = text.lines().skip(1).map(request).collect();
-    let first = requests.first()?.at;
-    for request in &mut requests {
-        request.at -= first;
+/// Five requests a second, whose reservations alone slightly exceed the limit.
+fn generate(length: Duration) -> Vec<Request> {
+    let mut random = StdRng::seed_from_u64(30);
+    let (mut requests, mut at) = (Vec::new(), Duration::ZERO);
+    while at < length {
+        requests.push(Request {
+            at,
+            context: random.random_range(10..4_000),
+            generated: random.random_range(1..800),
+        });
+        at += Duration::from_millis(random.random_range(0..400));
     }
-    Some(requests)
-}
-
-/// `2023-11-16 18:15:46.6805900,374,44`; all are of one day.
-fn request(line: &str) -> Request {
-    let [time, context, generated] = *line.trim().split(',').collect::<Vec<_>>() else {
-        panic!("{line}")
-    };
-    let (_day, time) = time.split_once(' ').unwrap();
-    let [hours, minutes, seconds] = *time.split(':').collect::<Vec<_>>() else {
-        panic!("{line}")
-    };
-    let minutes = hours.parse::<u32>().unwrap() * 60 + minutes.parse::<u32>().unwrap();
-    Request {
-        at: Duration::from_secs(60) * minutes + Duration::from_secs_f64(seconds.parse().unwrap()),
-        context: context.parse().unwrap(),
-        generated: generated.parse().unwrap(),
-    }
+    requests
 }

@@ -3,7 +3,7 @@
 use tollgate_limit::DecidedBy;
 
 use super::{Story, log};
-use crate::checker::Violation;
+use tollgate_sim::Violation;
 
 #[test]
 fn without_a_fault_there_is_one_owner() {

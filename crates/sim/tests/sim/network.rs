@@ -8,8 +8,7 @@ use quinn::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{BindError, Fate, LinkConditions, Network, SimSocket};
-use crate::Simulation;
+use tollgate_sim::{BindError, Fate, LinkConditions, Network, RunError, SimSocket, Simulation};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -224,7 +223,7 @@ fn an_unplugged_socket_neither_sends_nor_receives() {
 #[test]
 fn a_scenario_that_waits_for_ever_is_ended() {
     let run = Simulation::run(4, async |_simulation| std::future::pending::<()>().await);
-    assert!(matches!(run, Err(crate::RunError::Stuck { seed: 4, .. })));
+    assert!(matches!(run, Err(RunError::Stuck { seed: 4, .. })));
 }
 
 #[test]

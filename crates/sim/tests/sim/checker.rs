@@ -1,8 +1,10 @@
 //! Histories just inside and just outside of each promise.
 
+mod bans;
 mod buckets;
 mod crashes;
 mod owners;
+mod permits;
 mod unheard;
 
 use tollgate_limit::{
@@ -11,10 +13,10 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-use super::{Violation, check};
-use crate::history::{
+use tollgate_sim::history::{
     Amend, Amended, Answer, Copied, End, Fault, Held, History, MemberChange, Said, Terms,
 };
+use tollgate_sim::{Violation, check};
 
 const TERMS: Terms = Terms {
     deadline: at(50),

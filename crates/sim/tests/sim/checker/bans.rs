@@ -1,0 +1,61 @@
+//! Histories of a limit that bans for a minute after two failures.
+
+use tollgate_limit::{Ban, Reason};
+use tollgate_sim::{
+    Violation, check,
+    history::{Amended, Fault, Said},
+};
+use tollgate_wire::identity::BootId;
+
+use super::{Story, at, log, node};
+
+fn failures(count: u64) -> Story {
+    let mut rule = log(2, 5_000);
+    rule.ban = Some(Ban {
+        length: at(60_000),
+        escalation: 1_000,
+        longest: at(60_000),
+    });
+    (1..=count).fold(Story::of(rule), |story, number| {
+        story.amend(Amended::Failure, 100 * number, 100 * number + 2)
+    })
+}
+
+#[test]
+fn a_ban_needs_enough_failures() {
+    let banned = |story: Story| {
+        let story = story.admit(500, 1);
+        check(&story.but(|it| it.said = Said::Refused(Reason::Banned)).0)
+    };
+    assert_eq!(banned(failures(2)), []);
+    assert!(matches!(
+        *banned(failures(1)),
+        [Violation::BannedEarly { failures: 1, .. }]
+    ));
+}
+
+#[test]
+fn a_ban_holds_for_its_length() {
+    assert_eq!(check(&failures(1).admit(59_000, 1).0), []);
+    assert_eq!(check(&failures(2).admit(61_000, 1).0), []);
+    let found = check(&failures(2).admit(59_000, 1).0);
+    assert!(
+        matches!(*found, [Violation::BanIgnored { .. }]),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn a_crash_may_lose_a_ban_only_before_it_is_replicated() {
+    let crash_at = |millis: u64| {
+        let mut history = failures(2).admit(20_000, 1).0;
+        history.faults.push(Fault::Crash {
+            node: node(1),
+            boot: BootId(1),
+            at: at(millis),
+        });
+        check(&history)
+    };
+    assert_eq!(crash_at(400), []);
+    assert!(matches!(*crash_at(600), [Violation::BanIgnored { .. }]));
+}
