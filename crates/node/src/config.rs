@@ -9,8 +9,8 @@ use tollgate_limit::{HashKey, Nanos, NodeId};
 use crate::{
     clock::TokioClock,
     seeds::{Resolve, SystemResolver},
+    socket::{self, BindError},
     spans::Span,
-    transport::{self, BindError},
 };
 
 /// What is kept of a check's deadline for its answer, when nobody is waited for any more: a timer of the runtime
@@ -143,7 +143,7 @@ impl Surroundings {
     pub fn system(address: SocketAddr, seed: u64) -> Result<Self, BindError> {
         Ok(Self {
             clock: TokioClock::system(),
-            socket: transport::bind(address)?,
+            socket: socket::bind(address)?,
             runtime: Arc::new(quinn::TokioRuntime),
             seed,
             control: ControlHost::OwnThread,

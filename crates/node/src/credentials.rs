@@ -4,6 +4,7 @@
 //! start is refused at start and names the part that is wrong: a [`Credentials`] that exists has a key that
 //! belongs to its certificate, a chain to the authority, and the role of this node in this cluster.
 
+mod lifetime;
 use std::sync::Arc;
 
 use ring::hmac;
@@ -200,7 +201,7 @@ impl Credentials {
         let credentials = Self {
             cluster: holder.cluster.clone(),
             node: holder.node.clone(),
-            lifetime: tls::lifetime_of(&chain)?,
+            lifetime: lifetime::lifetime_of(&chain)?,
             roots: Arc::new(roots),
             chain,
             key: Arc::new(key),

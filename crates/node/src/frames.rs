@@ -3,9 +3,16 @@
 //! Knows nothing of messages. Invariant: the buffer never grows beyond one frame of the cap and one
 //! read.
 
-use quinn::{ReadError, RecvStream};
+use quinn::{Connection, ReadError, RecvStream};
 use thiserror::Error;
-use tollgate_wire::frame::{self, Frame, FrameError, MAX_PEER_FRAME};
+use tollgate_limit::NodeId;
+use tollgate_wire::{
+    CodecError,
+    frame::{self, Frame, FrameError, MAX_PEER_FRAME},
+};
+use tracing::{debug, warn};
+
+use crate::transport::close::CloseCode;
 
 /// Bytes asked of the stream at once.
 const READ_LENGTH: usize = 16 * 1024;
@@ -73,5 +80,47 @@ impl FrameReader {
             self.start += length;
             frame
         }))
+    }
+}
+
+/// Why a stream is not served on.
+#[derive(Debug)]
+pub(crate) enum StreamError {
+    /// The connection or the stream ended.
+    Ended,
+    /// The peer's bytes are not the protocol.
+    Malformed(String),
+    /// The peer is not who may ask, or belongs to another cluster.
+    Refused(&'static str),
+}
+
+impl StreamError {
+    pub(crate) fn close(self, connection: &Connection, peer: &NodeId) {
+        match self {
+            Self::Ended => debug!(%peer, "peer stream ended"),
+            Self::Malformed(problem) => {
+                warn!(%peer, problem, "closing peer connection: malformed frames");
+                CloseCode::Malformed.close(connection);
+            }
+            Self::Refused(reason) => {
+                warn!(%peer, reason, "closing peer connection: refused");
+                CloseCode::Refused.close(connection);
+            }
+        }
+    }
+}
+
+impl From<FramesError> for StreamError {
+    fn from(error: FramesError) -> Self {
+        match error {
+            FramesError::Read(_) => Self::Ended,
+            FramesError::Frame(error) => Self::Malformed(error.to_string()),
+        }
+    }
+}
+
+impl From<CodecError> for StreamError {
+    fn from(error: CodecError) -> Self {
+        Self::Malformed(error.to_string())
     }
 }

@@ -20,7 +20,6 @@ use tollgate_limit::{
 };
 
 use self::sketch::{Counted, Sketch};
-use crate::{clock::Clock as _, node::Node};
 
 /// How long is counted before counting starts anew.
 const PERIOD: Nanos = Nanos::from_millis(10_000);
@@ -213,12 +212,4 @@ fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
         }
     }
     name
-}
-
-impl Node {
-    /// The keys that this node was asked for most in the last ten to twenty seconds, whoever owns them.
-    #[must_use]
-    pub fn hot_keys(&self) -> HotReport {
-        self.hot.report(self.clock.now())
-    }
 }

@@ -7,8 +7,13 @@
 //! Two planes. *Control* (`gossip`): one task, on its own thread in production, owns foca, the
 //! membership and the joining phase, and publishes a [`View`]. *Data* (`link`, `serve`, `check`): only
 //! reads the published view; membership touches it in no other way.
+//!
+//! Imports run one way. From the top: `node` wires the parts together; `actions`; `check`, `adjuster`
+//! and `serve`; `replica`; `owner`; `routes`, `rebalancer` and `shares`; `link`; `transport`.
 
-mod act;
+mod actions;
+mod adjuster;
+mod adjustments;
 pub mod certificates;
 mod check;
 mod clients;
@@ -16,32 +21,36 @@ mod clock;
 mod config;
 mod counters;
 pub mod credentials;
-mod errands;
 mod frames;
 pub mod gossip;
 mod hot;
 mod link;
 mod node;
+mod owner;
+mod rebalancer;
 mod replica;
 mod routes;
 pub mod seeds;
 mod serve;
+mod shares;
+mod socket;
 mod spans;
+#[cfg(test)]
+mod tests;
 mod tls;
 pub mod transport;
 mod view;
 
 pub use self::{
+    adjuster::{CounterReading, CounterUnreachable},
     check::Checked,
     clients::ClientStream,
     clock::{Clock, TokioClock},
     config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     counters::{LATENCY_BOUNDS_MICROS, LatencyReading},
     hot::{HotKey, HotReport},
-    node::{
-        CounterReading, CounterUnreachable, FollowerReport, MemberReport, Node, NodeReport,
-        PeerReport, ReplicaReport, StartError,
-    },
+    node::{MemberReport, Node, NodeReport, PeerReport, StartError},
+    rebalancer::{FollowerReport, ReplicaReport},
     spans::{Did, MAX_SPANS, Span},
     tls::{RoleError, TlsError},
     view::View,

@@ -4,10 +4,10 @@
 //! to ask, when to give up and when to ask again are `cluster`'s. Four long-lived streams, the key
 //! picks one; all checks in flight share one timer.
 //!
-//! Invariants: an ask that was taken is told exactly one [`Heard`]; nothing waits for a peer whose
+//! Invariants: an ask that was taken is told exactly one [`Response`]; nothing waits for a peer whose
 //! breaker is open; numbers are dense and never used twice for different checks; an amendment that was
 //! taken is sent while the peer answers, repeated until the peer has it or its time is over, and goes back to
-//! the errands if the peer does not own the slot, has restarted or is no member any more (there a give-back
+//! the adjustments if the peer does not own the slot, has restarted or is no member any more (there a give-back
 //! becomes a refund: the slice that it names was the other owner's).
 
 mod charges;
@@ -35,8 +35,8 @@ use tollgate_wire::{
 };
 
 pub(crate) use self::{
-    charges::{Charges, Name},
-    connection::{Dialler, run},
+    charges::{Charges, RequestId},
+    connection::{Dialler, Replicate, run},
     shapes::MAX_SHAPES,
 };
 use self::{
@@ -44,9 +44,9 @@ use self::{
     late::LateReplies,
 };
 use crate::{
+    adjustments::{AdjustmentQueue, Reservation},
     clock::{Clock as _, TokioClock},
     counters::{Counter, Latencies},
-    errands::{Errands, Room},
 };
 
 /// Streams in each direction.
@@ -71,7 +71,7 @@ pub(crate) struct Link {
     /// Its number: see [`Hello`](tollgate_wire::peer::Hello).
     number: u64,
     clock: TokioClock,
-    errands: Arc<Errands>,
+    adjustments: Arc<AdjustmentQueue>,
     switches: Arc<SwitchBoard>,
     /// Whether the peer has yet to be told how they stand, since the stream took nothing.
     owes_switches: AtomicBool,
@@ -104,8 +104,8 @@ struct State {
     in_flight: InFlight<Waiter>,
     breaker: Breaker,
     next_number: u64,
-    /// Each with its room among the errands, if it has some: free again when the peer has it.
-    amendments: AmendQueue<Option<Room>>,
+    /// Each with its room among the adjustments, if it has some: free again when the peer has it.
+    amendments: AmendQueue<Option<Reservation>>,
     /// Whether the peer is no member any more: then nothing is taken.
     is_retired: bool,
     late: LateReplies,
@@ -123,7 +123,7 @@ pub(crate) struct Fingerprints {
 
 #[derive(Debug)]
 struct Waiter {
-    tell: oneshot::Sender<Heard>,
+    tell: oneshot::Sender<Response>,
 }
 
 /// Limits of one check that a peer is asked to decide in one step.
@@ -135,9 +135,20 @@ pub(crate) struct Group<'a> {
     pub(crate) is_provisional: bool,
 }
 
-/// What became of an ask.
+/// A group of limits as it is sent to a peer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerCheck<'a> {
+    pub(crate) group: Group<'a>,
+    pub(crate) deadline: Nanos,
+    pub(crate) way: Way,
+    /// The number of an earlier attempt, by which the peer deduplicates this one.
+    pub(crate) repeats: Option<u64>,
+    pub(crate) trace: Option<TraceContext>,
+}
+
+/// What became of a request.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Heard {
+pub(crate) enum Response {
     /// It was decided, by the peer as owner or by who is named; heard at this instant.
     Verdicts(Nanos, Option<Said>, SmallVec<[Verdict; 1]>),
     /// The owner told the state of a counter.
@@ -148,34 +159,36 @@ pub(crate) enum Heard {
 
 /// An ask that was taken.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct SentRequest {
     /// Its number: the same check is asked again by it.
     pub(crate) number: u64,
     /// The boot of the peer that it was for. A reply to a boot that is gone by then is no other's: the
     /// error is to give nothing back.
     pub(crate) boot: BootId,
     /// Tells what became of it.
-    pub(crate) heard: oneshot::Receiver<Heard>,
+    pub(crate) response: oneshot::Receiver<Response>,
 }
 
 /// A link did not take a change of a counter: too much is outstanding, or the peer is no member any more.
 /// Its room is given back.
 #[derive(Debug)]
-pub(crate) struct NotTaken(pub(crate) Option<Room>);
+pub(crate) struct NotTaken(pub(crate) Option<Reservation>);
 
 impl Link {
-    /// The way to this boot of a peer; what the peer does not take goes to the errands.
+    /// The way to this boot of a peer; what the peer does not take goes to the adjustments.
     pub(crate) fn new(
-        (peer, boot): (NodeId, BootId),
+        peer: NodeId,
+        boot: BootId,
         number: u64,
         clock: TokioClock,
-        (errands, switches): (Arc<Errands>, Arc<SwitchBoard>),
+        adjustments: Arc<AdjustmentQueue>,
+        switches: Arc<SwitchBoard>,
     ) -> Self {
         Self {
             peer,
             number,
             clock,
-            errands,
+            adjustments,
             switches,
             owes_switches: AtomicBool::new(false),
             lanes: Default::default(),
@@ -202,6 +215,14 @@ impl Link {
     /// The peer.
     pub(crate) const fn peer(&self) -> &NodeId {
         &self.peer
+    }
+
+    /// The id of the request with this number.
+    pub(crate) const fn request_id(&self, number: u64) -> RequestId {
+        RequestId {
+            link: self.number,
+            number,
+        }
     }
 
     /// Its number among this node's links.
@@ -249,23 +270,22 @@ impl Link {
         }
     }
 
-    /// Asks the peer to decide, under a new number or that of the same check asked before.
-    ///
-    /// Behind a trace the peer records what it does. `None` if the ask cannot be sent: the breaker is open, or too much waits.
-    pub(crate) fn ask(
-        &self,
-        (now, deadline): (Nanos, Nanos),
-        group: Group<'_>,
-        number: Option<u64>,
-        (way, trace): (Way, Option<TraceContext>),
-    ) -> Option<Asked> {
+    /// Sends a check. Returns `None` if the breaker is open or a queue is full.
+    pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
+        let PeerCheck {
+            group,
+            deadline,
+            way,
+            repeats,
+            trace,
+        } = check;
         let Group {
             asks,
             mode,
             is_provisional,
         } = group;
         let lane = self.lane_of(asks.first()?.key)?;
-        let (asked, was_first) = self.enter(now, deadline, number)?;
+        let (asked, was_first) = self.enter(now, deadline, repeats)?;
         let head = CheckHead {
             budget_micros: budget_micros(now, deadline),
             mode,
@@ -291,7 +311,7 @@ impl Link {
     }
 
     /// Asks the peer for the state of a counter.
-    pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<Asked> {
+    pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<SentRequest> {
         let lane = self.lane_of(ask.key)?;
         let (asked, was_first) = self.enter(now, deadline, None)?;
         let put = lane.put(|writer| {
@@ -308,8 +328,13 @@ impl Link {
     }
 
     /// Takes an ask into those in flight, with whether the timer must be set anew.
-    fn enter(&self, now: Nanos, deadline: Nanos, number: Option<u64>) -> Option<(Asked, bool)> {
-        let (tell, heard) = oneshot::channel();
+    fn enter(
+        &self,
+        now: Nanos,
+        deadline: Nanos,
+        number: Option<u64>,
+    ) -> Option<(SentRequest, bool)> {
+        let (tell, response) = oneshot::channel();
         let mut state = self.state.lock();
         if !self.is_usable() {
             return None;
@@ -325,15 +350,20 @@ impl Link {
             .insert(number, now, deadline, Waiter { tell })
             .ok()?;
         let is_first = timer.is_none_or(|timer| deadline < timer);
-        let asked = Asked {
+        let asked = SentRequest {
             number,
             boot: state.amendments.owner(),
-            heard,
+            response,
         };
         Some((asked, is_first))
     }
 
-    fn entered(&self, asked: Asked, was_first: bool, put: Result<(), LaneFull>) -> Option<Asked> {
+    fn entered(
+        &self,
+        asked: SentRequest,
+        was_first: bool,
+        put: Result<(), LaneFull>,
+    ) -> Option<SentRequest> {
         if put.is_err() {
             self.state.lock().in_flight.take(asked.number);
             return None;

@@ -4,10 +4,9 @@
 //! plane. A node that is started answers checks at once: while it is joining, by forwarding or by
 //! fallback.
 
-mod counter;
 mod leave;
-mod reach;
 mod report;
+mod router;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -17,39 +16,35 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use arc_swap::ArcSwap;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
-use tokio::sync::{Mutex, Notify, watch};
-use tollgate_cluster::{PauseWatch, ProvisionalCharges, Switch, cluster_fingerprint};
+use tokio::sync::{Mutex, watch};
+use tollgate_cluster::{Switch, cluster_fingerprint};
 use tollgate_limit::{
-    CheckError, Limit, LimitSpec, Nanos, NodeId, Policies, SlotId, SlotSet, SpecError, Store,
-    StoreConfig, Tally,
+    Action, ActionError, AmendedLimit, Ask, CheckError, Cost, KeyHash, Limit, LimitSpec, Nanos,
+    NodeId, Policies, Question, Receipt, Rule, SlotId, SpecError, StoreConfig, Tally,
 };
 use tollgate_wire::{
     identity::{BootId, Phase},
-    peer::{Hello, Switches},
+    peer::Switches,
 };
 
-pub use self::{
-    counter::{CounterReading, CounterUnreachable},
-    report::{FollowerReport, MemberReport, NodeReport, PeerReport, ReplicaReport},
-};
+pub use self::report::{MemberReport, NodeReport, PeerReport};
 use crate::{
-    act::once::Ids,
-    check::{KnownDenials, LocalShares},
+    actions::Actions,
+    adjuster::{Adjuster, CounterReading, CounterUnreachable},
+    check::{Checked, Checker, Forwarder, Pipeline, Purpose},
     clients::{ClientStream, ClientStreams},
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig, Surroundings},
-    counters::NodeCounters,
     credentials::Credentials,
-    errands::Errands,
     gossip::{Control, ControlError, ControlStart, first_identity},
-    hot::HotKeys,
-    link::Dialler,
-    replica::Mover,
-    routes::{Router, Routes},
-    serve::{Boots, Owner},
+    hot::HotReport,
+    owner::Owner,
+    replica::Pump,
+    routes::RouteTable,
+    serve::{Boots, PeerServer},
+    shares::LocalShares,
     spans::Spans,
     tls::TlsError,
     transport::{Transport, TransportError},
@@ -59,24 +54,20 @@ use crate::{
 /// A running node.
 #[derive(Debug)]
 pub struct Node {
-    pub(crate) config: NodeConfig,
-    pub(crate) boot: BootId,
-    pub(crate) clock: TokioClock,
-    pub(crate) policies: ArcSwap<Policies>,
-    pub(crate) owner: Arc<Owner>,
-    pub(crate) routes: Arc<ArcSwap<Routes>>,
-    pub(crate) routes_changed: Arc<Notify>,
-    pub(crate) shares: LocalShares,
-    pub(crate) known: KnownDenials,
-    pub(crate) control: Control,
-    pub(crate) next_check: AtomicU64,
-    pub(crate) inline_tally: Tally,
-    /// Say whether the id of a check was used.
-    pub(crate) ids: Ids,
-    pub(crate) errands: Arc<Errands>,
-    pub(crate) hot: HotKeys,
+    config: NodeConfig,
+    clock: TokioClock,
+    control: Control,
     pub(crate) transport: Arc<Transport>,
+    pub(crate) routes: Arc<RouteTable>,
+    pub(crate) owner: Arc<Owner>,
+    pub(crate) checker: Arc<Checker>,
+    pub(crate) server: Arc<PeerServer>,
+    adjuster: Arc<Adjuster>,
+    actions: Arc<Actions>,
+    pump: Arc<Pump>,
     clients: Mutex<ClientStreams>,
+    /// Leaked, once per start: the public accessor is `const`, so it cannot go through an `Arc`.
+    inline_tally: &'static Tally,
 }
 
 /// A node that cannot be started.
@@ -117,7 +108,7 @@ impl Node {
             &surroundings,
         )?;
         let identity = first_identity(&config, boot, clock);
-        let routes = Arc::new(ArcSwap::from_pointee(Routes::alone(identity.clone())));
+        let routes = Arc::new(RouteTable::new(identity.clone()));
         let last_heard = {
             let routes = Arc::clone(&routes);
             move |node: &NodeId| routes.load().last_heard(node)
@@ -133,45 +124,174 @@ impl Node {
             resolver: Arc::clone(&surroundings.resolver),
             last_heard: Arc::new(last_heard),
         })?;
-        let store = store_config(&config, clock, boot);
-        let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
-        let owner = Arc::new(owner(
-            (&config, boot, clock),
-            (control.views(), &routes),
-            (&policies, store),
-            spans,
-        ));
-        // A node that is alone decides from its first instant on.
-        owner.handle_view(&control.view());
-        let router = Router {
-            clock: clock.clone(),
-            dialler: dialler((&config, boot, *seed), &transport, &owner),
-            errands: Arc::default(),
-            routes: Arc::clone(&routes),
-            changed: Arc::default(),
-            links: 0,
-        };
-        let node = Arc::new(Self {
-            boot,
-            clock: clock.clone(),
-            routes_changed: Arc::clone(&router.changed),
-            policies: ArcSwap::new(policies),
-            owner,
-            routes,
-            shares: LocalShares::new(store),
-            known: KnownDenials::default(),
-            next_check: AtomicU64::new(1),
-            inline_tally: Tally::default(),
-            ids: Ids::new(&config.hash_key)?,
-            errands: Arc::clone(&router.errands),
-            hot: HotKeys::default(),
-            clients: Mutex::new(ClientStreams::start(accepted.clients)),
+        let clients = ClientStreams::start(accepted.clients);
+        let network = Network {
             transport,
             control,
+            routes,
+            clients,
+        };
+        let node = Arc::new(Self::assemble(
             config,
-        });
-        tasks::start(&node, router, accepted.peers);
+            boot,
+            policies,
+            network,
+            &surroundings,
+        )?);
+        tasks::start(&node, *seed, accepted.peers);
         Ok(node)
+    }
+
+    fn assemble(
+        config: NodeConfig,
+        boot: BootId,
+        policies: Arc<Policies>,
+        network: Network,
+        surroundings: &Surroundings,
+    ) -> Result<Self, SpecError> {
+        let (control, routes) = (network.control, network.routes);
+        let clock = surroundings.clock.clone();
+        let store = store_config(&config, &clock, boot);
+        let owner = Arc::new(Owner::new(&config, boot, &clock, &store));
+        // A node that is alone decides from its first instant on.
+        owner.handle_view(&control.view());
+        let shares = Arc::new(LocalShares::new(store));
+        let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
+        let server = Arc::new(PeerServer {
+            owner: Arc::clone(&owner),
+            cluster: config.cluster.clone(),
+            cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
+            policies_fingerprint: AtomicU64::new(policies.fingerprint()),
+            view: control.views(),
+            routes: Arc::clone(&routes),
+            switches: Arc::default(),
+            boots: Boots::new(config.timeouts.check_deadline.saturating_mul(2).into()),
+            spans: Arc::new(spans),
+        });
+        let adjuster = Arc::new(Adjuster {
+            queue: Arc::default(),
+            owner: Arc::clone(&owner),
+            routes: Arc::clone(&routes),
+            control: control.clone(),
+        });
+        let pump = Arc::new(Pump {
+            owner: Arc::clone(&owner),
+            shares: Arc::clone(&shares),
+            routes: Arc::clone(&routes),
+            control: control.clone(),
+        });
+        let forwarder = Forwarder {
+            owner: Arc::clone(&owner),
+            routes: Arc::clone(&routes),
+            control: control.clone(),
+            timeouts: config.timeouts,
+            cache: Arc::default(),
+            shares,
+        };
+        let inline_tally = &*Box::leak(Box::default());
+        let checker = Arc::new(Checker::new(
+            Pipeline::new(forwarder, Arc::clone(&adjuster.queue), inline_tally),
+            policies,
+            Arc::clone(&server.switches),
+            Arc::clone(&server.spans),
+        ));
+        Ok(Self {
+            actions: Arc::new(Actions::new(&config, &checker, &adjuster)?),
+            transport: network.transport,
+            clients: Mutex::new(network.clients),
+            config,
+            clock,
+            control,
+            routes,
+            owner,
+            checker,
+            server,
+            adjuster,
+            pump,
+            inline_tally,
+        })
+    }
+
+    /// Decides a check. `now` is a reading of [`Node::now`], one for each batch.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the request is invalid; nothing was counted.
+    pub fn check(
+        self: &Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<Checked, CheckError> {
+        self.checker.check(now, question, Purpose::Client)
+    }
+
+    /// Does something with what a check charged. It is done even if the asker goes away.
+    ///
+    /// # Errors
+    /// [`ActionError`]: nothing was changed.
+    pub async fn act(
+        self: &Arc<Self>,
+        now: Nanos,
+        receipt: Receipt,
+        action: Action,
+    ) -> Result<Vec<AmendedLimit>, ActionError> {
+        self.actions.act(now, receipt, action).await
+    }
+
+    /// Gives back what such a check would cost, the oldest first, on every limit that it meets but those
+    /// on concurrency; bans stay. The future says [`ActionError::Unreachable`] if nothing was changed.
+    ///
+    /// # Errors
+    /// [`CheckError`]: the asker's fault, nothing was changed.
+    pub fn refund(
+        self: Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<
+        impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
+        CheckError,
+    > {
+        Arc::clone(&self.actions).refund(now, question)
+    }
+
+    /// Forgets all that is counted for a key, its ban too, wherever its owner is. Sent again until the
+    /// check deadline and not after: a reset that comes late would forget what it was not asked to.
+    ///
+    /// # Errors
+    /// [`CounterUnreachable`] within the check deadline: whether it is reset is not known, ask again.
+    pub async fn reset(
+        self: &Arc<Self>,
+        key: KeyHash,
+        rule: Rule,
+    ) -> Result<(), CounterUnreachable> {
+        self.actions.reset(key, rule).await
+    }
+
+    /// Reads a counter at its owner.
+    ///
+    /// # Errors
+    /// [`CounterUnreachable`] within the check deadline.
+    pub async fn counter(
+        self: &Arc<Self>,
+        key: KeyHash,
+        rule: Rule,
+    ) -> Result<CounterReading, CounterUnreachable> {
+        let wait = self.config.timeouts.longest_wait();
+        let deadline = self.now().saturating_add(wait);
+        let (routes, cost) = (self.routes.load_full(), Cost::ONE);
+        let ask = Ask { key, rule, cost };
+        self.adjuster.read_counter(&routes, deadline, ask).await
+    }
+
+    /// The keys checked most often through this node in the last 10 to 20 seconds, whoever owns them.
+    #[must_use]
+    pub fn hot_keys(&self) -> HotReport {
+        self.checker.hot.report(self.now())
+    }
+
+    /// Waits until the keys have owners and all of them are reachable. Until then checks use their
+    /// fallback, each with a whole limit. A dead owner is awaited until it is declared down. Cancel safe.
+    pub async fn owners_reached(&self) {
+        self.routes.owners_reached().await;
     }
 
     /// A reading of this node's monotonic clock: one for each check or batch.
@@ -213,16 +333,16 @@ impl Node {
     /// The policies in force.
     #[must_use]
     pub fn policies(&self) -> Arc<Policies> {
-        self.policies.load_full()
+        self.checker.policies.load_full()
     }
 
     /// Puts other policies in force. Counters are kept, and so is the tally of each limit that keeps its
     /// name.
     pub fn replace_policies(&self, mut policies: Policies) {
-        policies.inherit(&self.policies.load());
+        policies.inherit(&self.checker.policies.load());
         let fingerprint = policies.fingerprint();
-        self.policies.store(Arc::new(policies));
-        let told = &self.owner.policies_fingerprint;
+        self.checker.policies.store(Arc::new(policies));
+        let told = &self.server.policies_fingerprint;
         told.store(fingerprint, Ordering::Relaxed);
     }
 
@@ -238,7 +358,7 @@ impl Node {
     /// What became of checks that brought their own limit.
     #[must_use]
     pub const fn inline_tally(&self) -> &Tally {
-        &self.inline_tally
+        self.inline_tally
     }
 
     /// Compiles a limit that came with a check.
@@ -256,23 +376,23 @@ impl Node {
     pub fn set_switch(&self, switch: Switch, on: bool) {
         let unix_millis = self.clock.unix_millis(self.now());
         let by = (&self.config.node, unix_millis);
-        self.owner.switches.set(by, switch, on);
-        self.owner.handle_switched();
+        self.checker.switches.set(by, switch, on);
+        self.routes.load().announce_switches(&self.checker.switches);
     }
 
     /// Whether a switch is on, as far as this node knows.
     #[must_use]
     pub fn is_switched(&self, switch: Switch) -> bool {
         match switch {
-            Switch::Kill => self.owner.switches.is_killed(),
-            Switch::Shadow => self.owner.switches.is_shadow(),
+            Switch::Kill => self.checker.switches.is_killed(),
+            Switch::Shadow => self.checker.switches.is_shadow(),
         }
     }
 
     /// The switches as this node knows them.
     #[must_use]
     pub fn switches(&self) -> Switches {
-        self.owner.switches.registers()
+        self.checker.switches.registers()
     }
 
     /// Whether this node decides in just the slots that it owns, and none is on its way.
@@ -281,7 +401,7 @@ impl Node {
         let view = self.view();
         let owns = |slot| view.own.is_some() && view.placement.owner(slot) == view.own;
         let mut slots = (0..=u16::MAX).map(SlotId::new);
-        self.owner.mover.moving() == (0, 0)
+        self.owner.rebalancer.moving() == (0, 0)
             && slots.all(|slot| self.owner.states.holds(slot) == owns(slot))
     }
 
@@ -297,6 +417,14 @@ impl Node {
     }
 }
 
+/// The parts that start before the data plane.
+struct Network {
+    transport: Arc<Transport>,
+    control: Control,
+    routes: Arc<RouteTable>,
+    clients: ClientStreams,
+}
+
 fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreConfig {
     StoreConfig {
         max_bytes: config.max_memory_bytes,
@@ -304,63 +432,5 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
         // A boot id is random, so the numbers of two boots never meet.
         writer: boot.0,
         first_permit: boot.0.max(1),
-    }
-}
-
-fn owner(
-    (config, boot, clock): (&NodeConfig, BootId, &TokioClock),
-    (view, routes): (Arc<ArcSwap<View>>, &Arc<ArcSwap<Routes>>),
-    (policies, store): (&Policies, StoreConfig),
-    spans: Spans,
-) -> Owner {
-    let (mover, states) = Mover::new();
-    let deadline: Nanos = config.timeouts.check_deadline.into();
-    let now = clock.now();
-    Owner {
-        node: config.node.clone(),
-        boot,
-        routes: Arc::clone(routes),
-        states,
-        mover,
-        switches: Arc::default(),
-        cluster: config.cluster.clone(),
-        cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
-        clock: clock.clone(),
-        store: closed_store(&store),
-        provisional: ProvisionalCharges::new(),
-        view,
-        policies_fingerprint: AtomicU64::new(policies.fingerprint()),
-        pause: PauseWatch::new(now, deadline),
-        // Verdicts are kept for two check deadlines.
-        boots: Boots::new(deadline.saturating_add(deadline)),
-        counters: NodeCounters::default(),
-        spans,
-    }
-}
-
-/// It decides nowhere until the mover opens what this node holds.
-fn closed_store(config: &StoreConfig) -> Store {
-    let store = Store::new(config);
-    store.close(&SlotSet::all());
-    store
-}
-
-fn dialler(
-    (config, boot, seed): (&NodeConfig, BootId, u64),
-    transport: &Arc<Transport>,
-    owner: &Arc<Owner>,
-) -> Dialler {
-    Dialler {
-        owner: Arc::clone(owner),
-        transport: Arc::clone(transport),
-        hello: Hello {
-            cluster: config.cluster.as_str().to_owned(),
-            cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
-            node: config.node.as_str().to_owned(),
-            boot,
-            link: 0,
-        },
-        seed,
-        answered_within: config.timeouts.check_deadline,
     }
 }

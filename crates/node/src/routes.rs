@@ -1,22 +1,97 @@
-//! The way to each owner: a published picture of the view with a link for each other member.
+//! Routing: a snapshot of the view with a link to each other member.
 //!
-//! One task turns every new view into routes: links are made for new members, told of changed ones and
-//! dropped with those that are gone. A check reads one picture and never sees half of a change.
+//! A check reads one snapshot and never sees half of a membership change.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use arc_swap::ArcSwap;
-use tokio::sync::{Notify, watch};
-use tollgate_cluster::{MemberIndex, Placement};
-use tollgate_limit::{Nanos, NodeId, SlotId};
+use arc_swap::{ArcSwap, Guard};
+use tokio::sync::{Notify, futures::Notified};
+use tollgate_cluster::{MemberIndex, Placement, SwitchBoard, stand_in};
+use tollgate_limit::{Ask, Nanos, NodeId, SlotId};
 use tollgate_wire::identity::Identity;
+use tracing::warn;
 
-use crate::{
-    clock::TokioClock,
-    errands::Errands,
-    link::{self, Dialler, Link},
-    view::View,
-};
+use crate::{link::Link, view::View};
+
+/// Publishes the current [`Routes`].
+#[derive(Debug)]
+pub(crate) struct RouteTable {
+    current: ArcSwap<Routes>,
+    changed: Notify,
+}
+
+impl RouteTable {
+    /// The table of a node that knows no members and owns nothing yet.
+    pub(crate) fn new(identity: Identity) -> Self {
+        let view = View {
+            placement: Arc::new(Placement::new(&[])),
+            own: None,
+            identity,
+            members: Arc::new([]),
+        };
+        Self {
+            current: ArcSwap::from_pointee(Routes::new(Arc::new(view), [])),
+            changed: Notify::new(),
+        }
+    }
+
+    pub(crate) fn load(&self) -> Guard<Arc<Routes>> {
+        self.current.load()
+    }
+
+    /// A snapshot that may be held across an `await`.
+    pub(crate) fn load_full(&self) -> Arc<Routes> {
+        self.current.load_full()
+    }
+
+    pub(crate) fn publish(&self, routes: Routes) {
+        self.current.store(Arc::new(routes));
+        self.changed.notify_waiters();
+    }
+
+    /// Completes at the first change after this call.
+    pub(crate) fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Waits until the keys have owners and all of them are reachable. Cancel safe.
+    pub(crate) async fn owners_reached(&self) {
+        loop {
+            let changed = self.changed();
+            let routes = self.load_full();
+            let owners = async {
+                for link in routes.owners() {
+                    link.usable().await;
+                }
+            };
+            let is_owned = !routes.view.placement.members().is_empty();
+            tokio::select! {
+                biased;
+                () = owners, if is_owned => return,
+                () = changed => {}
+            }
+        }
+    }
+}
+
+/// Where an operation on a slot is sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Target<'a> {
+    Local,
+    Peer(&'a Arc<Link>),
+    /// No node can take it now.
+    Nobody,
+}
+
+impl PartialEq for Target<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Peer(one), Self::Peer(other)) => Arc::ptr_eq(one, other),
+            (Self::Local, Self::Local) | (Self::Nobody, Self::Nobody) => true,
+            (Self::Local | Self::Peer(_) | Self::Nobody, _) => false,
+        }
+    }
+}
 
 /// One picture: who owns what, and how each owner is reached.
 #[derive(Debug)]
@@ -29,19 +104,19 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Those of a node that knows of nobody and owns nothing yet.
-    pub(crate) fn alone(identity: Identity) -> Self {
-        let placement = Arc::new(Placement::new(&[]));
-        let view = View {
-            placement,
-            own: None,
-            identity,
-            members: Arc::new([]),
-        };
+    pub(crate) fn new<'a>(view: Arc<View>, links: impl IntoIterator<Item = &'a Arc<Link>>) -> Self {
+        let by_node: BTreeMap<_, _> = links
+            .into_iter()
+            .map(|link| (link.peer().clone(), Arc::clone(link)))
+            .collect();
+        let members = view.placement.members().iter();
+        let links = members
+            .map(|member| by_node.get(&member.node).cloned())
+            .collect();
         Self {
-            view: Arc::new(view),
-            links: Vec::new(),
-            by_node: BTreeMap::new(),
+            view,
+            links,
+            by_node,
         }
     }
 
@@ -70,18 +145,52 @@ impl Routes {
         self.links.get(owner.index())?.as_ref()
     }
 
-    /// The same by its place in the placement.
-    pub(crate) fn link_at(&self, owner: usize) -> Option<&Arc<Link>> {
-        self.links.get(owner)?.as_ref()
+    /// The link to the peer that owns all of these keys, if one does.
+    pub(crate) fn common_owner(&self, asks: &[Ask]) -> Option<&Arc<Link>> {
+        let mut owners = asks.iter().map(|ask| self.owner(ask.key.slot()));
+        let first = owners.next()??;
+        self.link(first)
+            .filter(|_| owners.all(|owner| owner == Some(first)))
     }
 
-    /// The link to a member that can be asked and may reach an owner that lives out of this node's reach.
-    pub(crate) fn way_around(&self, owner: MemberIndex) -> Option<&Arc<Link>> {
-        let lives_out_of_reach = self.link(owner)?.lives_out_of_reach();
-        let mut owners = self.owners();
-        lives_out_of_reach
-            .then(|| owners.find(|link| link.is_usable()))
-            .flatten()
+    /// Where a slot fails over to: the first of its owner and standby that is reachable and has not `failed`.
+    pub(crate) fn failover(&self, slot: SlotId, failed: Option<&NodeId>) -> Target<'_> {
+        let placement = &self.view.placement;
+        let (owner, standby) = (placement.owner(slot), placement.standby(slot));
+        let Some(failed) = failed.and_then(|failed| placement.index_of(failed)) else {
+            return self.reachable(owner);
+        };
+        let is_partitioned = || {
+            self.link(failed)
+                .is_some_and(|link| link.lives_out_of_reach())
+        };
+        match self.reachable(stand_in(&failed, owner, standby)) {
+            Target::Nobody => self.reachable(stand_in(&failed, None, standby)),
+            // The owner is alive and counting. Relay through a third node, or both would count.
+            Target::Local if owner == Some(failed) && is_partitioned() => {
+                let relay = self.owners().find(|link| link.is_usable());
+                relay.map_or(Target::Local, Target::Peer)
+            }
+            target @ (Target::Local | Target::Peer(_)) => target,
+        }
+    }
+
+    fn reachable(&self, member: Option<MemberIndex>) -> Target<'_> {
+        if member.is_some() && member == self.view.own {
+            return Target::Local;
+        }
+        let link = member.and_then(|member| self.link(member));
+        link.filter(|link| link.is_usable())
+            .map_or(Target::Nobody, Target::Peer)
+    }
+
+    /// Logs a change of the switches and sends it to all peers.
+    pub(crate) fn announce_switches(&self, switches: &SwitchBoard) {
+        let (kill, shadow) = (switches.is_killed(), switches.is_shadow());
+        warn!(kill, shadow, "the switches of the cluster were set");
+        for link in self.links() {
+            link.tell_switches();
+        }
     }
 
     /// The links to all members that own something, but for this node.
@@ -102,90 +211,5 @@ impl Routes {
     /// When a datagram of a member came last.
     pub(crate) fn last_heard(&self, node: &NodeId) -> Option<Nanos> {
         self.link_to(node)?.last_heard()
-    }
-}
-
-/// Turns views into routes.
-#[derive(Debug)]
-pub(crate) struct Router {
-    pub(crate) clock: TokioClock,
-    pub(crate) dialler: Dialler,
-    pub(crate) errands: Arc<Errands>,
-    pub(crate) routes: Arc<ArcSwap<Routes>>,
-    /// Notified after each change.
-    pub(crate) changed: Arc<Notify>,
-    /// Links made so far: each has a number of its own, since each counts its asks from the start.
-    pub(crate) links: u64,
-}
-
-/// A link that is kept up, until this is dropped.
-#[derive(Debug)]
-struct Kept {
-    link: Arc<Link>,
-    identity: watch::Sender<Identity>,
-}
-
-impl Router {
-    /// Publishes routes for each new view, until control is gone.
-    pub(crate) async fn run(mut self, mut views: watch::Receiver<Arc<View>>) {
-        let mut kept = BTreeMap::new();
-        loop {
-            let view = Arc::clone(&views.borrow_and_update());
-            // Before anybody asks by the new routes.
-            self.dialler.owner.handle_view(&view);
-            self.keep(&mut kept, &view);
-            self.routes.store(Arc::new(routes_of(view, &kept)));
-            self.changed.notify_waiters();
-            if views.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
-    fn keep(&mut self, kept: &mut BTreeMap<NodeId, Kept>, view: &View) {
-        kept.retain(|node, _| view.members.iter().any(|member| member.node == *node));
-        for member in view.members.iter() {
-            match kept.get(&member.node) {
-                Some(known) => {
-                    known.identity.send_if_modified(|identity| {
-                        let is_new = identity != member;
-                        identity.clone_from(member);
-                        is_new
-                    });
-                }
-                None => {
-                    kept.insert(member.node.clone(), self.start(member));
-                }
-            }
-        }
-    }
-
-    fn start(&mut self, member: &Identity) -> Kept {
-        let (clock, errands) = (self.clock.clone(), Arc::clone(&self.errands));
-        let switches = Arc::clone(&self.dialler.owner.switches);
-        let peer = (member.node.clone(), member.boot);
-        let link = Arc::new(Link::new(peer, self.links, clock, (errands, switches)));
-        let mut dialler = self.dialler.clone();
-        dialler.hello.link = self.links;
-        self.links += 1;
-        let (identity, changes) = watch::channel(member.clone());
-        tokio::spawn(link::run(Arc::clone(&link), dialler, changes));
-        Kept { link, identity }
-    }
-}
-
-fn routes_of(view: Arc<View>, kept: &BTreeMap<NodeId, Kept>) -> Routes {
-    let by_node: BTreeMap<_, _> = kept
-        .iter()
-        .map(|(node, kept)| (node.clone(), Arc::clone(&kept.link)))
-        .collect();
-    let members = view.placement.members().iter();
-    let links = members
-        .map(|member| by_node.get(&member.node).map(Arc::clone))
-        .collect();
-    Routes {
-        view,
-        links,
-        by_node,
     }
 }

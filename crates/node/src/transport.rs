@@ -13,7 +13,7 @@ mod proof;
 mod refusal;
 mod runtime;
 mod settings;
-mod socket;
+mod tls;
 
 #[cfg(test)]
 mod tests;
@@ -31,8 +31,8 @@ use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::Identity;
 
-pub use self::socket::{BindError, SOCKET_BUFFER_BYTES, bind};
 use self::{accept::Gate, proof::Proof, refusal::role_of_connection};
+pub use crate::socket::{BindError, SOCKET_BUFFER_BYTES, bind};
 use crate::{
     clock::TokioClock,
     config::{Clients, Surroundings},

@@ -82,7 +82,7 @@ async fn keys_are_told_by_name_and_about_as_often_as_they_were_asked_for() {
     ask(node, now, &"x".repeat(100));
     let seldom = format!("user={}…", "x".repeat(64));
     let told = |now| {
-        let report = node.hot.report(now);
+        let report = node.checker.hot.report(now);
         let keys = report.keys.into_iter();
         let keys = keys.map(|key| (key.name, key.checks, key.refused));
         keys.collect::<Vec<_>>()

@@ -4,8 +4,9 @@
 //! and tells all in flight; a new one is pinged at once, and the answer closes the breaker. A connection that is too
 //! old is replaced without that: the next one is up before it goes, and what was asked on it is still heard.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Debug, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
@@ -21,16 +22,14 @@ use tollgate_wire::{
 use tracing::{debug, info, warn};
 
 use super::{
-    Heard, LANES, Link, State,
+    LANES, Link, Response, State,
     lane::{Lane, Outlet},
     timer,
 };
 use crate::{
+    adjustments::Reservation,
     clock::Clock as _,
-    errands::Room,
     frames::{Filled, FrameReader},
-    replica,
-    serve::Owner,
     transport::{Transport, age, close::CloseCode},
 };
 
@@ -41,10 +40,21 @@ const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
 /// Sets the randomness of ages apart from that of waits.
 const AGES: u64 = 0x6167_6573;
 
+/// Runs the replication stream, which shares a link's connection.
+pub(crate) trait Replicate: Debug + Send + Sync {
+    /// Replicates from the peer until the connection breaks.
+    fn follow(
+        self: Arc<Self>,
+        connection: Connection,
+        hello: Hello,
+        peer: watch::Receiver<Identity>,
+    ) -> BoxFuture<'static, ()>;
+}
+
 /// What a link needs to make connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialler {
-    pub(crate) owner: Arc<Owner>,
+    pub(crate) replica: Arc<dyn Replicate>,
     pub(crate) transport: Arc<Transport>,
     pub(crate) hello: Hello,
     pub(crate) seed: u64,
@@ -229,8 +239,7 @@ impl Talk {
             tasks.spawn(write(Arc::clone(link), (lane, outlet), send));
             tasks.spawn(read(Arc::clone(link), receive));
         }
-        let follower = tasks.spawn(replica::follow(
-            Arc::clone(&dialler.owner),
+        let follower = tasks.spawn(Arc::clone(&dialler.replica).follow(
             connection.clone(),
             dialler.hello.clone(),
             identity.clone(),
@@ -276,7 +285,7 @@ async fn read(link: Arc<Link>, receive: RecvStream) {
             match frames.next() {
                 Ok(None) => break,
                 Ok(Some(frame)) => {
-                    let handled = link.handle_reply(now, (frame.id, frame.body));
+                    let handled = link.handle_reply(now, frame.id, frame.body);
                     if let Err(error) = handled {
                         warn!(peer = %link.peer, %error, "closing peer connection: malformed reply");
                         return;
@@ -307,9 +316,9 @@ impl Link {
         self.hand_back(returned);
     }
 
-    fn hand_back(&self, returned: Vec<(Returned, Option<Room>)>) {
+    fn hand_back(&self, returned: Vec<(Returned, Option<Reservation>)>) {
         let now = self.clock.now();
-        self.errands.hand_back(now, &self.peer, returned);
+        self.adjustments.hand_back(now, &self.peer, returned);
     }
 
     /// All that is asked from now on leaves by the streams of this connection.
@@ -346,7 +355,7 @@ impl Link {
                 pending
                     .payload
                     .tell
-                    .send(Heard::Failed(Failure::ConnectionLost)),
+                    .send(Response::Failed(Failure::ConnectionLost)),
             );
         });
         match turn {

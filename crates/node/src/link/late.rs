@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tollgate_limit::{Nanos, Verdict};
 use tollgate_wire::peer::Said;
 
-use super::charges::{Charges, Name};
+use super::charges::{Charges, RequestId};
 
 /// The most checks whose late reply is remembered or awaited.
 const MAX_LATE: usize = 4096;
@@ -37,7 +37,7 @@ enum Record {
     /// The reply is known.
     Came(Late),
     /// The check was answered without it: what comes is to be given back.
-    Unwanted(Name, Arc<Charges>),
+    Unwanted(RequestId, Arc<Charges>),
     /// Somebody waits for it still.
     Awaited(oneshot::Sender<Late>),
 }
@@ -53,14 +53,14 @@ pub(super) struct Late {
 #[derive(Debug)]
 pub(super) struct Unwanted {
     pub(super) asked_at: Nanos,
-    pub(super) name: Name,
+    pub(super) name: RequestId,
     pub(super) charges: Arc<Charges>,
     pub(super) late: Late,
 }
 
 impl LateReplies {
     /// A check timed out that was asked at an instant.
-    pub(super) fn handle_timeout(&mut self, now: Nanos, (number, asked_at): (u64, Nanos)) {
+    pub(super) fn handle_timeout(&mut self, now: Nanos, number: u64, asked_at: Nanos) {
         while let Some((expires, oldest)) = self.order.front().copied() {
             if expires > now && self.order.len() < MAX_LATE {
                 break;
@@ -112,7 +112,8 @@ impl LateReplies {
     pub(super) fn handle_unused(
         &mut self,
         number: u64,
-        (name, charges): (Name, Arc<Charges>),
+        name: RequestId,
+        charges: Arc<Charges>,
     ) -> Option<Unwanted> {
         let (asked_at, record) = self.records.remove(&number)?;
         if let Record::Came(late) = record {
@@ -136,10 +137,10 @@ mod tests {
     use smallvec::smallvec;
     use tollgate_limit::Nanos;
 
-    use super::{Charges, Late, LateReplies, MAX_LATE, Name, PATIENCE};
+    use super::{Charges, Late, LateReplies, MAX_LATE, PATIENCE, RequestId};
 
-    fn answered() -> (Name, Arc<Charges>) {
-        ((0, 0), Arc::new(Charges::new(smallvec![], None)))
+    fn charges() -> Arc<Charges> {
+        Arc::new(Charges::new(smallvec![], None))
     }
 
     fn came() -> Late {
@@ -152,11 +153,17 @@ mod tests {
     #[test]
     fn reply_and_end_meet_in_either_order() {
         let mut late = LateReplies::default();
-        late.handle_timeout(Nanos::ZERO, (1, Nanos::ZERO));
-        late.handle_timeout(Nanos::ZERO, (2, Nanos::ZERO));
+        late.handle_timeout(Nanos::ZERO, 1, Nanos::ZERO);
+        late.handle_timeout(Nanos::ZERO, 2, Nanos::ZERO);
         assert!(late.handle_reply(1, came()).is_none());
-        assert!(late.handle_unused(1, answered()).is_some());
-        assert!(late.handle_unused(2, answered()).is_none());
+        assert!(
+            late.handle_unused(1, RequestId::default(), charges())
+                .is_some()
+        );
+        assert!(
+            late.handle_unused(2, RequestId::default(), charges())
+                .is_none()
+        );
         assert!(late.handle_reply(2, came()).is_some());
         assert!(late.handle_reply(2, came()).is_none(), "given back once");
     }
@@ -164,12 +171,12 @@ mod tests {
     #[test]
     fn who_waits_on_hears_what_comes_late() {
         let mut late = LateReplies::default();
-        late.handle_timeout(Nanos::ZERO, (1, Nanos::ZERO));
+        late.handle_timeout(Nanos::ZERO, 1, Nanos::ZERO);
         let mut heard = late.handle_awaited(1).unwrap();
         assert!(heard.try_recv().is_err());
         assert!(late.handle_reply(1, came()).is_none());
         assert!(heard.try_recv().is_ok());
-        late.handle_timeout(Nanos::ZERO, (2, Nanos::ZERO));
+        late.handle_timeout(Nanos::ZERO, 2, Nanos::ZERO);
         assert!(late.handle_reply(2, came()).is_none());
         assert!(late.handle_awaited(2).unwrap().try_recv().is_ok());
         assert!(late.handle_awaited(3).is_none());
@@ -179,15 +186,18 @@ mod tests {
     fn what_nobody_waits_for_is_nothing() {
         let mut late = LateReplies::default();
         assert!(late.handle_reply(1, came()).is_none());
-        assert!(late.handle_unused(1, answered()).is_none());
+        assert!(
+            late.handle_unused(1, RequestId::default(), charges())
+                .is_none()
+        );
     }
 
     #[test]
     fn it_is_bounded_in_number_and_time() {
         let mut late = LateReplies::default();
-        (0..10_000).for_each(|number| late.handle_timeout(Nanos::ZERO, (number, Nanos::ZERO)));
+        (0..10_000).for_each(|number| late.handle_timeout(Nanos::ZERO, number, Nanos::ZERO));
         assert_eq!(late.records.len(), MAX_LATE);
-        late.handle_timeout(PATIENCE, (10_000, Nanos::ZERO));
+        late.handle_timeout(PATIENCE, 10_000, Nanos::ZERO);
         assert_eq!(late.records.len(), 1);
     }
 }

@@ -13,11 +13,11 @@ use tollgate_wire::{
 use tracing::{debug, warn};
 
 use super::{
-    AMEND, Fingerprints, Heard, Link, NotTaken, PING,
-    charges::{Charges, Name},
+    AMEND, Fingerprints, Link, NotTaken, PING, Response,
+    charges::{Charges, RequestId},
     late::{Late, Unwanted},
 };
-use crate::{clock::Clock as _, errands::Room};
+use crate::{adjustments::Reservation, clock::Clock as _};
 
 /// How long who has passed a check on waits for an answer that is late already.
 const LATE_ANSWER: Duration = Duration::from_millis(200);
@@ -27,25 +27,26 @@ impl Link {
     pub(super) fn handle_reply(
         &self,
         now: Nanos,
-        (id, mut body): (u64, &[u8]),
+        id: u64,
+        mut body: &[u8],
     ) -> Result<(), CodecError> {
         let heard = match read_reply(&mut body)? {
             Reply::Verdicts(Verdicts { count, said }) => {
-                Heard::Verdicts(now, said, read_verdicts(count, &mut body)?)
+                Response::Verdicts(now, said, read_verdicts(count, &mut body)?)
             }
-            Reply::Counter(counter) => Heard::Counter(counter),
+            Reply::Counter(counter) => Response::Counter(counter),
             Reply::NotOwner { .. } if is_amendment(id) => {
                 let returned = self.state.lock().amendments.take_back(id & !AMEND);
-                self.errands.hand_back(now, &self.peer, returned);
+                self.adjustments.hand_back(now, &self.peer, returned);
                 return Ok(());
             }
-            Reply::NotOwner { .. } => Heard::Failed(Failure::NotOwner),
+            Reply::NotOwner { .. } => Response::Failed(Failure::NotOwner),
             Reply::TooLate if is_amendment(id) => {
                 let returned = self.state.lock().amendments.renew(now, id & !AMEND);
-                self.errands.hand_back(now, &self.peer, returned);
+                self.adjustments.hand_back(now, &self.peer, returned);
                 return Ok(());
             }
-            Reply::TooLate => Heard::Failed(Failure::TooLate),
+            Reply::TooLate => Response::Failed(Failure::TooLate),
             Reply::Done => {
                 if is_amendment(id) {
                     self.state.lock().amendments.acknowledge(id & !AMEND);
@@ -66,22 +67,22 @@ impl Link {
             }
             Reply::Fault(problem) => {
                 warn!(peer = %self.peer, problem, "peer does not understand");
-                Heard::Failed(Failure::Timeout)
+                Response::Failed(Failure::Timeout)
             }
-            Reply::NoAnswer => Heard::Failed(Failure::Timeout),
+            Reply::NoAnswer => Response::Failed(Failure::Timeout),
         };
         self.tell(now, id, heard);
         Ok(())
     }
 
-    fn tell(&self, now: Nanos, number: u64, heard: Heard) {
+    fn tell(&self, now: Nanos, number: u64, heard: Response) {
         let mut state = self.state.lock();
         match state.in_flight.take(number) {
             Some(pending) => {
                 state.breaker.handle_answer();
-                if heard == Heard::Failed(Failure::Timeout) {
+                if heard == Response::Failed(Failure::Timeout) {
                     // What the check was passed on to may still answer.
-                    state.late.handle_timeout(now, (number, pending.sent_at));
+                    state.late.handle_timeout(now, number, pending.sent_at);
                 }
                 drop(state);
                 self.counters
@@ -91,7 +92,7 @@ impl Link {
                 drop(pending.payload.tell.send(heard));
             }
             None => {
-                let Heard::Verdicts(_, said, verdicts) = heard else {
+                let Response::Verdicts(_, said, verdicts) = heard else {
                     return;
                 };
                 let unwanted = state.late.handle_reply(number, Late { said, verdicts });
@@ -102,8 +103,8 @@ impl Link {
     }
 
     /// A check that timed out here was answered: what is told late of other charges for it goes back.
-    pub(crate) fn handle_unused(&self, number: u64, answered: (Name, Arc<Charges>)) {
-        let unwanted = self.state.lock().late.handle_unused(number, answered);
+    pub(crate) fn handle_unused(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
+        let unwanted = self.state.lock().late.handle_unused(number, id, charges);
         self.undo(self.clock.now(), unwanted);
     }
 
@@ -136,12 +137,12 @@ impl Link {
         let is_own = said
             .as_ref()
             .is_none_or(|said| said.node == self.peer.as_str());
-        for amendment in charges_of((&charges.asks, age), &verdicts) {
+        for amendment in charges_of(&charges.asks, age, &verdicts) {
             if is_own {
-                self.give_back((now, age), amendment, said.as_ref().map(|said| said.boot));
+                self.give_back(now, age, amendment, said.as_ref().map(|said| said.boot));
             } else {
                 // The peer had passed the check on.
-                self.errands.give_back((now, age), amendment, boot);
+                self.adjustments.give_back(now, age, amendment, boot);
             }
         }
     }
@@ -151,7 +152,8 @@ impl Link {
     /// refuse.
     pub(crate) fn give_back(
         &self,
-        (now, age): (Nanos, Nanos),
+        now: Nanos,
+        age: Nanos,
         amendment: Amendment,
         boot: Option<BootId>,
     ) {
@@ -177,7 +179,7 @@ impl Link {
         &self,
         now: Nanos,
         change: Returned,
-        room: Option<Room>,
+        room: Option<Reservation>,
     ) -> Result<u64, NotTaken> {
         let mut state = self.state.lock();
         let Returned {
@@ -246,7 +248,7 @@ const fn is_amendment(id: u64) -> bool {
 }
 
 /// What an owner charged for a check that is so old: nothing if a limit refused that is enforced.
-fn charges_of((asks, age): (&[Ask], Nanos), verdicts: &[Verdict]) -> SmallVec<[Amendment; 2]> {
+fn charges_of(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Amendment; 2]> {
     let both = || asks.iter().zip(verdicts);
     if both().any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {
         return SmallVec::new();

@@ -7,7 +7,7 @@ use tollgate_limit::Nanos;
 use tollgate_wire::peer::{Request, put_request};
 use tracing::{debug, info, warn};
 
-use super::{Heard, Link, PING, SWITCHES, State};
+use super::{Link, PING, Response, SWITCHES, State};
 use crate::clock::Clock as _;
 
 /// How often a link looks for signs of life, pings a silent peer and sends give-backs again.
@@ -60,14 +60,19 @@ impl Link {
         let mut turns = Vec::new();
         in_flight.expire(now, |number, pending| {
             self.counters.timeouts.raise();
-            late.handle_timeout(now, (number, pending.sent_at));
+            late.handle_timeout(now, number, pending.sent_at);
             if now.saturating_sub(pending.deadline) > OWN_LATENESS {
                 breaker.handle_late_timeout();
             } else {
                 turns.extend(breaker.handle_timeout(pending.sent_at, last_heard));
             }
             // The asker may have gone away: then nobody needs to know.
-            drop(pending.payload.tell.send(Heard::Failed(Failure::Timeout)));
+            drop(
+                pending
+                    .payload
+                    .tell
+                    .send(Response::Failed(Failure::Timeout)),
+            );
         });
         let next = state.in_flight.next_deadline();
         for turn in turns {
@@ -189,9 +194,16 @@ mod tests {
     async fn a_switch_that_a_full_stream_did_not_take_is_told_once_there_is_room() {
         let peer = NodeId::new("n2").unwrap();
         let switches = Arc::new(SwitchBoard::default());
-        let told = (Arc::default(), Arc::clone(&switches));
+
         let clock = TokioClock::system();
-        let link = Arc::new(Link::new((peer, BootId(1)), 1, clock, told));
+        let link = Arc::new(Link::new(
+            peer,
+            BootId(1),
+            1,
+            clock,
+            Arc::default(),
+            Arc::clone(&switches),
+        ));
         let outlet = link.lanes[0].connect();
         let fill = || {
             link.lanes[0]

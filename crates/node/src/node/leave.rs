@@ -28,19 +28,19 @@ impl Node {
     /// Hands its slots over, and still answers whoever asks. Takes six seconds at most.
     pub async fn hand_over(&self) {
         self.control.leave().await;
-        let mover = &self.owner.mover;
-        mover.hurry();
+        let rebalancer = &self.owner.rebalancer;
+        rebalancer.hurry();
         let until = self.clock.now().saturating_add(DRAIN.into());
         let until = self.clock.instant(until);
         while !self.view().members.is_empty() {
-            let drained = mover.drained(|| self.view());
+            let drained = rebalancer.drained(|| self.view());
             let is_late = tokio::time::timeout_at(until, drained).await.is_err();
             if is_late {
                 warn!("leaving before all slots were handed over");
             }
             // Those who do not know yet still ask this node, or hand slots over to it.
             tokio::time::sleep(RELAY).await;
-            if is_late || mover.is_drained_for(&self.view()) {
+            if is_late || rebalancer.is_drained_for(&self.view()) {
                 break;
             }
         }
@@ -49,7 +49,7 @@ impl Node {
     /// Tells peers of the changes that still wait, that it goes, and closes all connections: no peer can be asked
     /// any more. Takes a second and the timeouts of control and transport at most.
     pub async fn depart(&self) {
-        self.owner.mover.hurry();
+        self.owner.rebalancer.hurry();
         let told = tokio::time::timeout(LAST_CHANGES, self.all_told());
         if told.await.is_err() {
             warn!("leaving before all changes of counters were told");
@@ -64,9 +64,9 @@ impl Node {
         let waits = || {
             let routes = self.routes.load();
             let is_alone = routes.view.members.is_empty();
-            self.errands.waiting() > 0
+            self.adjuster.queue.waiting() > 0
                 || routes.links().any(|link| link.is_amending())
-                || !is_alone && !self.owner.mover.is_told()
+                || !is_alone && !self.owner.rebalancer.is_told()
         };
         while waits() {
             tokio::time::sleep(LOOK_AGAIN).await;

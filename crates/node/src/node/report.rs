@@ -2,11 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use tollgate_limit::{Nanos, NodeId, StoreStats};
+use tollgate_limit::{NodeId, StoreStats};
 use tollgate_wire::identity::Identity;
 
 use super::Node;
-use crate::{counters::LatencyReading, link::Fingerprints};
+use crate::{
+    counters::LatencyReading,
+    link::Fingerprints,
+    rebalancer::{FollowerReport, ReplicaReport},
+};
 
 /// A node's numbers. Counters only grow; two of them may be one event apart.
 #[derive(Clone, Debug)]
@@ -77,40 +81,6 @@ pub struct PeerReport {
     pub follower: Option<FollowerReport>,
 }
 
-/// Counts on their way between this node and others.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaReport {
-    /// Slots that are to be its own and whose counts have not all come.
-    pub incoming_slots: usize,
-    /// Slots that it decides in and that another is to own.
-    pub outgoing_slots: usize,
-    /// While it joins: whether the counts of all slots to come are here.
-    pub is_warm: bool,
-    /// Series sent.
-    pub sent: u64,
-    /// Slots on which the last word was sent to their next owner.
-    pub handed_over_slots: u64,
-    /// Series taken in that were new here.
-    pub taken_in: u64,
-    /// Of these, those that others reported as counted without holding the slot.
-    pub reconciled: u64,
-    /// Series that came and could not be kept.
-    pub lost: u64,
-    /// Slots in which it counted what their owner has not confirmed.
-    pub owed_slots: usize,
-}
-
-/// What one follower is still to be told.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FollowerReport {
-    /// For how long the oldest change has waited.
-    pub lag: Nanos,
-    /// Series that wait.
-    pub waiting_series: usize,
-    /// Slots that are to be copied as a whole.
-    pub slots_to_copy: usize,
-}
-
 impl Node {
     /// Its numbers as of now.
     #[must_use]
@@ -122,7 +92,7 @@ impl Node {
                 .index_of(node)
                 .map_or(0, |index| placement.slots_owned(index))
         };
-        let policies = self.owner.policies_fingerprint.load(Ordering::Relaxed);
+        let policies = self.server.policies_fingerprint.load(Ordering::Relaxed);
         let this = MemberReport {
             identity: routes.view.identity.clone(),
             is_reachable: true,
@@ -147,10 +117,10 @@ impl Node {
             policies,
             members: std::iter::once(this).chain(others).collect(),
             peers: routes.links().map(|link| self.peer_report(link)).collect(),
-            replicas: self.owner.mover.report(),
-            known_denials: self.known.denials.len(),
+            replicas: self.owner.rebalancer.report(),
+            known_denials: self.checker.pipeline.cache.denials.len(),
             store: self.owner.store.stats(),
-            local_shares: self.shares.keys(),
+            local_shares: self.checker.pipeline.shares.keys(),
             decided_for_peers: counters.decided_for_peers.value(),
             repeated: counters.repeated.value(),
             not_owner: counters.not_owner.value(),
@@ -169,7 +139,7 @@ impl Node {
             timeouts: link.counters.timeouts.value(),
             openings: link.counters.openings.value(),
             connects: link.counters.connects.value(),
-            follower: self.owner.mover.behind(self.now(), link.peer()),
+            follower: self.owner.rebalancer.behind(self.now(), link.peer()),
         }
     }
 }

@@ -9,14 +9,16 @@ use std::{
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 use tollgate_cluster::HEARTBEAT;
 use tollgate_limit::Nanos;
+use tollgate_wire::peer::Hello;
 use tracing::{debug, warn};
 
-use super::Node;
+use super::{Node, router::Router};
 use crate::{
+    adjuster::Adjuster,
     clock::Clock as _,
-    errands, replica,
-    routes::Router,
-    serve::{Owner, serve_peer},
+    link::Dialler,
+    replica::Pump,
+    serve::{PeerServer, serve_peer},
     transport::NodeConnection,
 };
 
@@ -31,23 +33,44 @@ const SWEEPS_A_ROUND: u32 = 100;
 const PAUSES_QUIET: Nanos = Nanos::from_millis(60_000);
 
 /// Starts them all.
-pub(super) fn start(node: &Arc<Node>, router: Router, peers: mpsc::Receiver<NodeConnection>) {
+pub(super) fn start(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection>) {
+    let dialler = Dialler {
+        replica: node.owner.clone(),
+        transport: Arc::clone(&node.transport),
+        hello: Hello {
+            cluster: node.config.cluster.as_str().to_owned(),
+            cluster_fingerprint: node.server.cluster_fingerprint,
+            node: node.config.node.as_str().to_owned(),
+            boot: node.owner.boot,
+            link: 0,
+        },
+        seed,
+        answered_within: node.config.timeouts.check_deadline,
+    };
+    let router = Router {
+        owner: Arc::clone(&node.owner),
+        switches: Arc::clone(&node.checker.switches),
+        dialler,
+        adjustments: Arc::clone(&node.adjuster.queue),
+        routes: Arc::clone(&node.routes),
+        links: 0,
+    };
     tokio::spawn(router.run(node.control.changes()));
-    tokio::spawn(accept_peers(Arc::clone(&node.owner), peers));
-    tokio::spawn(errands::run(Arc::downgrade(node)));
+    tokio::spawn(accept_peers(Arc::clone(&node.server), peers));
+    tokio::spawn(Adjuster::run(Arc::downgrade(&node.adjuster)));
     tokio::spawn(heartbeat(Arc::downgrade(node)));
     tokio::spawn(sweep(Arc::downgrade(node)));
-    tokio::spawn(replica::pump(Arc::downgrade(node)));
-    tokio::spawn(replica::motion_timer(Arc::downgrade(node)));
+    tokio::spawn(Pump::run(Arc::downgrade(&node.pump)));
+    tokio::spawn(Pump::run_handoff_timer(Arc::downgrade(&node.pump)));
 }
 
-async fn accept_peers(owner: Arc<Owner>, mut peers: mpsc::Receiver<NodeConnection>) {
+async fn accept_peers(server: Arc<PeerServer>, mut peers: mpsc::Receiver<NodeConnection>) {
     while let Some(NodeConnection {
         connection,
         node: peer,
     }) = peers.recv().await
     {
-        tokio::spawn(serve_peer(Arc::clone(&owner), connection, peer));
+        tokio::spawn(serve_peer(Arc::clone(&server), connection, peer));
     }
 }
 
@@ -112,11 +135,11 @@ async fn sweep(node: Weak<Node>) {
         let Some(node) = node.upgrade() else { return };
         let now = node.clock.now();
         node.owner.store.sweep(now, SWEEP_SHARDS);
-        node.shares.sweep(now, SWEEP_SHARDS);
+        node.checker.pipeline.shares.sweep(now, SWEEP_SHARDS);
         if round % SWEEPS_A_ROUND == 0 {
-            node.owner.boots.sweep(now);
-            node.shares.sweep_answers(now);
-            node.known.denials.sweep(now);
+            node.server.boots.sweep(now);
+            node.checker.pipeline.shares.sweep_answers(now);
+            node.checker.pipeline.cache.denials.sweep(now);
         }
     }
 }

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::watch;
-use tollgate_limit::{NodeId, Series};
+use tollgate_limit::NodeId;
 use tollgate_wire::{
     frame,
     identity::{BootId, Identity},
@@ -13,16 +14,28 @@ use tollgate_wire::{
 };
 use tracing::{debug, warn};
 
-use super::orders::Orders;
 use crate::{
     clock::Clock as _,
     frames::{Filled, FrameReader},
-    serve::Owner,
+    link::Replicate,
+    owner::Owner,
+    rebalancer::Orders,
 };
+
+impl Replicate for Owner {
+    fn follow(
+        self: Arc<Self>,
+        connection: Connection,
+        hello: Hello,
+        peer: watch::Receiver<Identity>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(follow(self, connection, hello, peer))
+    }
+}
 
 /// Follows the peer at the other end of a connection until it breaks; with each new boot of the peer on a
 /// new stream, since what an earlier boot copied says nothing of this one.
-pub(crate) async fn follow(
+async fn follow(
     owner: Arc<Owner>,
     connection: Connection,
     hello: Hello,
@@ -62,7 +75,7 @@ async fn open(connection: &Connection, hello: &Hello) -> Option<(SendStream, Rec
     Some((send, receive))
 }
 
-/// A stream to a source, as the mover knows it.
+/// A stream to a source, as the rebalancer knows it.
 struct Connected<'a> {
     owner: &'a Owner,
     source: &'a NodeId,
@@ -71,9 +84,11 @@ struct Connected<'a> {
 
 impl Drop for Connected<'_> {
     fn drop(&mut self) {
-        let Owner { mover, store, .. } = self.owner;
+        let Owner {
+            rebalancer, store, ..
+        } = self.owner;
         let now = self.owner.clock.now();
-        mover.disconnect(store, now, (self.source, &self.orders));
+        rebalancer.disconnect(store, now, self.source, &self.orders);
     }
 }
 
@@ -83,7 +98,7 @@ async fn converse(
     (source, boot): (&NodeId, BootId),
 ) {
     let now = owner.clock.now();
-    let orders = owner.mover.connect(&owner.store, now, (source, boot));
+    let orders = owner.rebalancer.connect(&owner.store, now, source, boot);
     let connected = Connected {
         owner,
         source,
@@ -123,7 +138,7 @@ async fn read(owner: &Owner, source: &NodeId, receive: RecvStream) {
                 }
             };
             match delivery {
-                Ok(delivery) => owner.take_delivery(source, delivery),
+                Ok(delivery) => take_delivery(owner, source, delivery),
                 Err(error) => {
                     warn!(%source, %error, "closing peer connection: malformed delivery");
                     return;
@@ -134,33 +149,27 @@ async fn read(owner: &Owner, source: &NodeId, receive: RecvStream) {
     debug!(%source, "a replica stream ended");
 }
 
-impl Owner {
-    fn take_delivery(&self, source: &NodeId, delivery: Delivery) {
-        let now = self.clock.now();
-        let Self { mover, store, .. } = self;
-        match delivery {
-            Delivery::Batch(series) => {
-                self.take_series(&series);
-            }
-            Delivery::Copied(slots) => {
-                mover.handle(store, now, |motion| {
-                    motion.handle_copied(now, source, &slots);
-                });
-            }
-            Delivery::Final(slots) => {
-                mover.handle(store, now, |motion| {
-                    motion.handle_final(now, source, &slots);
-                });
-            }
-            Delivery::Reported(number) => {
-                mover.reports.lock().handle_reported(source, number);
-            }
+fn take_delivery(owner: &Owner, source: &NodeId, delivery: Delivery) {
+    let now = owner.clock.now();
+    let Owner {
+        rebalancer, store, ..
+    } = owner;
+    match delivery {
+        Delivery::Batch(series) => {
+            rebalancer.take_in(store, now, &series);
         }
-    }
-
-    /// Merges what another node has counted; who follows this node is told of what is new.
-    pub(super) fn take_series(&self, series: &[Series]) -> usize {
-        let now = self.clock.now();
-        self.mover.take_in(&self.store, now, series)
+        Delivery::Copied(slots) => {
+            rebalancer.handle(store, now, |motion| {
+                motion.handle_copied(now, source, &slots);
+            });
+        }
+        Delivery::Final(slots) => {
+            rebalancer.handle(store, now, |motion| {
+                motion.handle_final(now, source, &slots);
+            });
+        }
+        Delivery::Reported(number) => {
+            rebalancer.reports.lock().handle_reported(source, number);
+        }
     }
 }

@@ -5,72 +5,73 @@
 //! them when it is reported, so that it is not counted twice when the owner answers again.
 
 use tollgate_cluster::{Hold, Report, ReportTo, Reports};
-use tollgate_limit::{Nanos, Series, SlotId, SlotSet};
+use tollgate_limit::{Nanos, Series, SlotId};
 use tollgate_wire::replica::{BATCH_BYTES, MAX_BATCH, Order, size_of};
 
 use crate::{
-    node::Node,
-    routes::Routes,
-    serve::{Keeper, Owner},
+    owner::Owner,
+    routes::{Routes, Target},
+    shares::LocalShares,
 };
 
 /// Reports that are made in one turn; what is left waits for the next.
 const AT_ONCE: usize = 16;
 
-impl Node {
-    /// Makes the reports that are due.
-    pub(super) fn report_owed(&self, now: Nanos) {
-        let Owner { mover, .. } = &*self.owner;
-        let routes = self.routes.load();
-        let mut reports = mover.reports.lock();
-        for _ in 0..AT_ONCE {
-            let to = |slot| self.owner.owed_to(&routes, slot);
-            let Some(report) = reports.poll_report(now, to) else {
-                return;
-            };
-            self.make(now, &mut reports, report);
-        }
-    }
-
-    fn make(&self, now: Nanos, reports: &mut Reports, mut report: Report) {
-        let Owner { mover, store, .. } = &*self.owner;
-        let mut withdrawn = std::mem::take(&mut report.kept);
-        let left = self
-            .shares
-            .withdraw(now, (&report.slots, report.room), &mut withdrawn);
-        mover.owed.mark_all(&left);
-        let Some(to) = report.to.clone() else {
-            mover.take_in(store, now, &withdrawn);
-            reports.handle_sent(now, report, (0, Vec::new()));
+/// Makes the reports that are due.
+pub(super) fn report_owed(owner: &Owner, shares: &LocalShares, routes: &Routes, now: Nanos) {
+    let Owner { rebalancer, .. } = owner;
+    let mut reports = rebalancer.reports.lock();
+    for _ in 0..AT_ONCE {
+        let to = |slot| owed_to(owner, routes, slot);
+        let Some(report) = reports.poll_report(now, to) else {
             return;
         };
-        let Some(orders) = mover.orders_to(&to) else {
-            reports.handle_unsent(now, &report, withdrawn);
-            return;
-        };
-        let mut series = withdrawn.clone();
-        store.export_own(now, &report.slots, &mut series);
-        let frames = frames_of(series);
-        let count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
-        let numbers = reports.handle_sent(now, report, (count, withdrawn));
-        for (number, series) in numbers.zip(frames) {
-            orders.push(Order::Report { number, series });
-        }
+        make(owner, shares, now, &mut reports, report);
     }
 }
 
-impl Owner {
-    fn owed_to(&self, routes: &Routes, slot: SlotId) -> ReportTo {
-        match self.keeper(routes, slot) {
-            // Until its counts come, or it turns out that another one holds it.
-            Keeper::Here if self.states.hold(slot) == Hold::Overdue => ReportTo::Later,
-            Keeper::Here => ReportTo::Here,
-            // A share that is taken out for an owner that does not answer would start anew.
-            Keeper::Peer(link) if link.is_usable() && self.mover.can_order(link.peer()) => {
-                ReportTo::Peer(link.peer().clone())
-            }
-            Keeper::Peer(_) | Keeper::Nobody => ReportTo::Later,
+fn make(
+    owner: &Owner,
+    shares: &LocalShares,
+    now: Nanos,
+    reports: &mut Reports,
+    mut report: Report,
+) {
+    let Owner {
+        rebalancer, store, ..
+    } = owner;
+    let mut withdrawn = std::mem::take(&mut report.kept);
+    let left = shares.withdraw(now, &report.slots, report.room, &mut withdrawn);
+    rebalancer.owed.mark_all(&left);
+    let Some(to) = report.to.clone() else {
+        rebalancer.take_in(store, now, &withdrawn);
+        reports.handle_sent(now, report, (0, Vec::new()));
+        return;
+    };
+    let Some(orders) = rebalancer.orders_to(&to) else {
+        reports.handle_unsent(now, &report, withdrawn);
+        return;
+    };
+    let mut series = withdrawn.clone();
+    store.export_own(now, &report.slots, &mut series);
+    let frames = frames_of(series);
+    let count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
+    let numbers = reports.handle_sent(now, report, (count, withdrawn));
+    for (number, series) in numbers.zip(frames) {
+        orders.push(Order::Report { number, series });
+    }
+}
+
+fn owed_to(owner: &Owner, routes: &Routes, slot: SlotId) -> ReportTo {
+    match owner.target(routes, slot) {
+        // Until its counts come, or it turns out that another one holds it.
+        Target::Local if owner.states.hold(slot) == Hold::Overdue => ReportTo::Later,
+        Target::Local => ReportTo::Here,
+        // A share that is taken out for an owner that does not answer would start anew.
+        Target::Peer(link) if link.is_usable() && owner.rebalancer.can_order(link.peer()) => {
+            ReportTo::Peer(link.peer().clone())
         }
+        Target::Peer(_) | Target::Nobody => ReportTo::Later,
     }
 }
 
@@ -91,13 +92,4 @@ fn frames_of(series: Vec<Series>) -> Vec<Vec<Series>> {
         frames.push(frame);
     }
     frames
-}
-
-/// All slots that are owed.
-pub(super) fn owed_slots(reports: &Reports) -> SlotSet {
-    if reports.is_settled() {
-        return SlotSet::new();
-    }
-    let all = (0..=u16::MAX).map(SlotId::new);
-    all.filter(|slot| reports.is_owed(*slot)).collect()
 }

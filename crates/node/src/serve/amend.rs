@@ -8,26 +8,28 @@ use tollgate_cluster::{Acceptance, AmendWindow, Amendment, Hold};
 use tollgate_limit::{Change, Nanos};
 use tollgate_wire::peer::Reply;
 
-use super::Owner;
+use super::PeerServer;
 
-impl Owner {
+impl PeerServer {
     /// Makes a change that a caller has numbered; `amended` is what is remembered of that one.
     pub(super) fn amend_for(
         &self,
         amended: &Mutex<AmendWindow>,
-        (now, is_late): (Nanos, bool),
-        (sequence, amendment): (u64, &Amendment),
+        now: Nanos,
+        is_late: bool,
+        sequence: u64,
+        amendment: &Amendment,
     ) -> Reply {
         let Amendment { ask, change } = amendment;
         let slot = ask.key.slot();
-        let hold = self.hold(std::slice::from_ref(ask));
+        let hold = self.owner.hold(std::slice::from_ref(ask));
         // Until a slot's counts come there is just what this node has charged.
         let is_own = !amendment.outlives_owner();
         let holds = hold == Hold::Yes || hold == Hold::Overdue && is_own;
         let is_back = matches!(change, Change::GiveBack { .. });
         // What is to be this node's need not be here until its counts come.
         let is_another_s = matches!(hold, Hold::No | Hold::Given(_));
-        let stood_in = is_another_s && is_back && self.mover.has_stood_in(slot);
+        let stood_in = is_another_s && is_back && self.owner.rebalancer.has_stood_in(slot);
         // Held until it is done, so that nobody is told of it before.
         let mut amended = amended.lock();
         // What waited through a pause has been done by another, if this node was taken for dead.
@@ -45,14 +47,14 @@ impl Owner {
         }
         if stood_in {
             // Only this node writes its series: the owner is told of it.
-            self.amend_copy(now, amendment);
-        } else if !self.store.try_amend(now, ask, *change) {
+            self.owner.amend_replica(now, amendment);
+        } else if !self.owner.store.try_amend(now, ask, *change) {
             // It was handed over this instant.
             amended.take_back(sequence);
             return self.not_owner();
         }
         if is_back {
-            self.counters.given_back.raise();
+            self.owner.counters.given_back.raise();
         }
         Reply::Done
     }

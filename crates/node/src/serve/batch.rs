@@ -15,13 +15,13 @@ use tollgate_wire::{
 };
 
 use super::{
-    Owner, Problem,
+    PeerServer,
     boots::{Boot, Caller},
     later::{Answer, Later},
     outbox::Outbox,
 };
 use crate::{
-    frames::{FrameReader, FramesError},
+    frames::{FrameReader, FramesError, StreamError},
     link::{Group, MAX_SHAPES},
     spans::Begun,
 };
@@ -44,17 +44,17 @@ pub(super) struct Stream {
 
 /// What a stream is from here on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Goes {
+pub(super) enum StreamKind {
     /// One of checks.
-    On,
+    Requests,
     /// A replica stream.
-    Follow,
+    Replication,
 }
 
 /// The circumstances of one batch.
 #[derive(Clone, Copy)]
 struct Batch<'a> {
-    owner: &'a Arc<Owner>,
+    server: &'a Arc<PeerServer>,
     now: Nanos,
     is_late: bool,
 }
@@ -75,8 +75,7 @@ impl Stream {
 
     /// The caller's boot.
     pub(super) const fn boot_id(&self) -> BootId {
-        let (boot, _link) = self.caller;
-        boot
+        self.caller.boot
     }
 
     /// Where answers that had to wait are; `None` if none had to.
@@ -87,15 +86,15 @@ impl Stream {
     /// Answers all whole frames that were read, into `out`.
     pub(super) fn answer(
         &mut self,
-        owner: &Arc<Owner>,
+        server: &Arc<PeerServer>,
         now: Nanos,
         frames: &mut FrameReader,
         out: &mut Vec<u8>,
-    ) -> Result<Goes, Problem> {
+    ) -> Result<StreamKind, StreamError> {
         let batch = Batch {
-            owner,
+            server,
             now,
-            is_late: owner.pause.is_late(now),
+            is_late: server.owner.pause.is_late(now),
         };
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
             let known = (OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&frame.version);
@@ -104,21 +103,22 @@ impl Stream {
                 put(out, frame.id, &Reply::Fault(problem))?;
                 continue;
             }
-            if self.answer_frame(batch, (frame.id, frame.body), out)? == Goes::Follow {
-                return Ok(Goes::Follow);
+            if self.answer_frame(batch, frame.id, frame.body, out)? == StreamKind::Replication {
+                return Ok(StreamKind::Replication);
             }
         }
-        Ok(Goes::On)
+        Ok(StreamKind::Requests)
     }
 
     fn answer_frame(
         &mut self,
         batch: Batch<'_>,
-        (id, mut body): (u64, &[u8]),
+        id: u64,
+        mut body: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<Goes, Problem> {
-        match read_request(&mut body).map_err(malformed)? {
-            Request::Check(head) => self.check(batch, (id, head, body), out)?,
+    ) -> Result<StreamKind, StreamError> {
+        match read_request(&mut body)? {
+            Request::Check(head) => self.check(batch, id, head, body, out)?,
             Request::Shape { number, rule } => self.learn(number, rule)?,
             Request::Amend(amend) => {
                 let reply = self.amend(batch, &amend)?;
@@ -126,17 +126,17 @@ impl Stream {
             }
             Request::Read(ask) => {
                 let ask = self.resolve(&ask)?;
-                let reply = match batch.owner.hold(&[ask]) {
+                let reply = match batch.server.owner.hold(&[ask]) {
                     Hold::Yes | Hold::Overdue => {
-                        Reply::Counter(batch.owner.store.read(batch.now, ask.key, &ask.rule))
+                        Reply::Counter(batch.server.owner.store.read(batch.now, ask.key, &ask.rule))
                     }
-                    Hold::Awaiting | Hold::Given(_) | Hold::No => batch.owner.not_owner(),
+                    Hold::Awaiting | Hold::Given(_) | Hold::No => batch.server.not_owner(),
                 };
                 put(out, id, &reply)?;
             }
             Request::Ping => {
-                let placement = batch.owner.view.load().placement.fingerprint();
-                let policies = batch.owner.policies_fingerprint.load(Ordering::Relaxed);
+                let placement = batch.server.view.load().placement.fingerprint();
+                let policies = batch.server.policies_fingerprint.load(Ordering::Relaxed);
                 put(
                     out,
                     id,
@@ -147,54 +147,55 @@ impl Stream {
                 )?;
             }
             Request::Switches(switches) => {
-                if batch.owner.switches.merge(&switches) {
-                    batch.owner.handle_switched();
+                if batch.server.switches.merge(&switches) {
+                    batch
+                        .server
+                        .routes
+                        .load()
+                        .announce_switches(&batch.server.switches);
                 }
                 put(out, id, &Reply::Done)?;
             }
             Request::Trace(trace) => self.traced = Some((id, trace)),
-            Request::Follow => return Ok(Goes::Follow),
-            Request::Hello(_) => return Err(Problem::Malformed("a second hello".to_owned())),
+            Request::Follow => return Ok(StreamKind::Replication),
+            Request::Hello(_) => return Err(StreamError::Malformed("a second hello".to_owned())),
         }
-        Ok(Goes::On)
+        Ok(StreamKind::Requests)
     }
 
     fn check(
         &mut self,
         batch: Batch<'_>,
-        (id, head, body): (u64, CheckHead, &[u8]),
+        id: u64,
+        head: CheckHead,
+        body: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), StreamError> {
         self.read_asks(head.asks, body)?;
-        let owner = batch.owner;
-        let (boot, name) = match head.way {
-            Way::Owner | Way::Standby { number: 0, .. } => (&self.boot, (self.caller, id)),
-            // Whom the caller asked first may have passed it on to this node, which knows it by that name.
-            Way::Standby { link, number } => {
-                named(&mut self.relayed, owner, ((self.caller.0, link), number))
-            }
-            Way::Relayed { boot, link, number } => {
-                named(&mut self.relayed, owner, ((boot, link), number))
-            }
+        let server = batch.server;
+        let (caller, number) = self.origin(id, head.way);
+        let boot = match &mut self.relayed {
+            _ if caller == self.caller => &self.boot,
+            Some((known, boot)) if *known == caller => &*boot,
+            relayed => &relayed.insert((caller, server.boots.of(caller))).1,
         };
-        let (_caller, number) = name;
-        let hold = owner.hold(&self.asks);
+        let hold = server.owner.hold(&self.asks);
         let is_relayed = matches!(head.way, Way::Relayed { .. });
         if matches!(hold, Hold::Yes | Hold::Overdue) || (hold == Hold::No && is_relayed) {
             let mut decided = boot.decided.lock();
             // What was decided here before the slot went away, too.
             if let Some(verdicts) = decided.verdicts(number) {
-                owner.counters.repeated.raise();
+                server.owner.counters.repeated.raise();
                 let is_degraded = decided.is_degraded(number);
-                let said = owner.said_again(DecidedBy::Owner, is_degraded);
-                return put_all(out, id, (Some(&said), verdicts));
+                let said = server.owner.said_again(DecidedBy::Owner, is_degraded);
+                return put_all(out, id, Some(&said), verdicts);
             }
             if hold == Hold::No {
-                owner.counters.not_owner.raise();
-                return put(out, id, &owner.not_owner());
+                server.owner.counters.not_owner.raise();
+                return put(out, id, &server.not_owner());
             }
             if decided.is_too_late(batch.now, number, batch.is_late) {
-                owner.counters.too_late.raise();
+                server.owner.counters.too_late.raise();
                 return put(out, id, &Reply::TooLate);
             }
             self.verdicts.clear();
@@ -204,60 +205,80 @@ impl Stream {
                 mode: head.mode,
                 is_provisional: head.is_provisional,
             };
-            if owner.try_decide(batch.now, group, verdicts) {
-                owner.counters.decided_for_peers.raise();
+            if server.owner.try_decide(batch.now, group, verdicts) {
+                server.owner.counters.decided_for_peers.raise();
                 decided.record(batch.now, number, verdicts);
                 let is_overdue = hold == Hold::Overdue;
                 if is_overdue {
                     decided.mark_degraded(number);
                 }
-                if let Some(begun) = begin_span(&mut self.traced, owner, (id, batch.now)) {
-                    owner.spans.decided(begun, false, verdicts);
+                if let Some(begun) = begin_span(&mut self.traced, server, id, batch.now) {
+                    server.spans.decided(begun, false, verdicts);
                 }
-                let said = owner.said_as_owner((batch.now, is_overdue), &self.asks, verdicts);
-                return put_all(out, id, (said.as_ref(), verdicts));
+                let said = server
+                    .owner
+                    .said_as_owner(batch.now, is_overdue, &self.asks, verdicts);
+                return put_all(out, id, said.as_ref(), verdicts);
             }
         }
         let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
         let later = Later {
-            owner: Arc::clone(owner),
+            server: Arc::clone(server),
             asks: self.asks.as_slice().into(),
             mode: head.mode,
             is_provisional: head.is_provisional,
             way: head.way,
             boot: Arc::clone(boot),
-            name,
+            caller,
+            number,
             deadline: batch.now.saturating_add(budget),
-            span: begin_span(&mut self.traced, owner, (id, batch.now)),
+            span: begin_span(&mut self.traced, server, id, batch.now),
         };
-        self.answer_later((id, batch.now), later, out)
+        self.answer_later(id, batch.now, later, out)
     }
 
-    fn read_asks(&mut self, count: u8, mut body: &[u8]) -> Result<(), Problem> {
+    /// The caller and number under which a check was first sent: its deduplication key.
+    const fn origin(&self, id: u64, way: Way) -> (Caller, u64) {
+        match way {
+            Way::Owner | Way::Standby { number: 0, .. } => (self.caller, id),
+            // The first recipient may already have relayed it to this node.
+            Way::Standby { link, number } => (
+                Caller {
+                    link,
+                    ..self.caller
+                },
+                number,
+            ),
+            Way::Relayed { boot, link, number } => (Caller { boot, link }, number),
+        }
+    }
+
+    fn read_asks(&mut self, count: u8, mut body: &[u8]) -> Result<(), StreamError> {
         self.asks.clear();
         for _ in 0..count {
-            let ask = read_ask(&mut body).map_err(malformed)?;
+            let ask = read_ask(&mut body)?;
             let ask = self.resolve(&ask)?;
             self.asks.push(ask);
         }
         if body.is_empty() {
             Ok(())
         } else {
-            Err(malformed(CodecError::TrailingBytes))
+            Err(StreamError::from(CodecError::TrailingBytes))
         }
     }
 
     fn answer_later(
         &mut self,
-        (id, now): (u64, Nanos),
+        id: u64,
+        now: Nanos,
         later: Later,
         out: &mut Vec<u8>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), StreamError> {
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
         let Some(place) = outbox.reserve() else {
-            let (_caller, number) = later.name;
+            let number = later.number;
             later.boot.decided.lock().is_too_late(now, number, true);
-            later.owner.counters.too_late.raise();
+            later.server.owner.counters.too_late.raise();
             return put(out, id, &Reply::TooLate);
         };
         let outbox = Arc::clone(outbox);
@@ -284,20 +305,23 @@ impl Stream {
         Ok(())
     }
 
-    fn amend(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, Problem> {
+    fn amend(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, StreamError> {
         let amendment = Amendment {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
         };
-        let when = (batch.now, batch.is_late);
         let amended = &self.boot.amended;
-        Ok(batch
-            .owner
-            .amend_for(amended, when, (amend.sequence, &amendment)))
+        Ok(batch.server.amend_for(
+            amended,
+            batch.now,
+            batch.is_late,
+            amend.sequence,
+            &amendment,
+        ))
     }
 
     /// A number is the next free one, or one that is given again.
-    fn learn(&mut self, number: u16, rule: Rule) -> Result<(), Problem> {
+    fn learn(&mut self, number: u16, rule: Rule) -> Result<(), StreamError> {
         let place = usize::from(number);
         if place == self.shapes.len() && number < MAX_SHAPES {
             self.shapes.push(rule);
@@ -305,18 +329,19 @@ impl Stream {
         }
         match self.shapes.get_mut(place) {
             Some(known) => *known = rule,
-            None => return Err(Problem::Malformed(format!("shape number {number}"))),
+            None => return Err(StreamError::Malformed(format!("shape number {number}"))),
         }
         Ok(())
     }
 
-    fn resolve(&self, ask: &PeerAsk) -> Result<Ask, Problem> {
+    fn resolve(&self, ask: &PeerAsk) -> Result<Ask, StreamError> {
         let rule = self.shapes.get(usize::from(ask.shape));
-        let rule = *rule.ok_or_else(|| Problem::Malformed(format!("no shape {}", ask.shape)))?;
+        let rule =
+            *rule.ok_or_else(|| StreamError::Malformed(format!("no shape {}", ask.shape)))?;
         Ok(Ask {
             key: ask.key(),
             rule,
-            cost: ask.cost().map_err(malformed)?,
+            cost: ask.cost()?,
         })
     }
 }
@@ -324,39 +349,23 @@ impl Stream {
 /// Begins the span of a check, if it is part of a recorded trace.
 fn begin_span(
     traced: &mut Option<(u64, TraceContext)>,
-    owner: &Owner,
-    (id, now): (u64, Nanos),
+    server: &PeerServer,
+    id: u64,
+    now: Nanos,
 ) -> Option<Begun> {
     let (traced, trace) = traced.take()?;
-    (traced == id).then(|| owner.spans.begin(trace, now))?
-}
-
-/// What is remembered of the caller that a check is named by, and that name.
-fn named<'a>(
-    known: &'a mut Option<(Caller, Arc<Boot>)>,
-    owner: &Owner,
-    name: (Caller, u64),
-) -> (&'a Arc<Boot>, (Caller, u64)) {
-    let (caller, _number) = name;
-    if known.as_ref().is_some_and(|(known, _)| *known != caller) {
-        *known = None;
-    }
-    let (_caller, boot) = known.get_or_insert_with(|| (caller, owner.boots.of(caller)));
-    (boot, name)
+    (traced == id).then(|| server.spans.begin(trace, now))?
 }
 
 fn put_all(
     out: &mut Vec<u8>,
     id: u64,
-    (said, verdicts): (Option<&Said>, &[Verdict]),
-) -> Result<(), Problem> {
-    frame::put(out, id, |body| put_verdicts(body, said, verdicts)).map_err(malformed)
+    said: Option<&Said>,
+    verdicts: &[Verdict],
+) -> Result<(), StreamError> {
+    frame::put(out, id, |body| put_verdicts(body, said, verdicts)).map_err(StreamError::from)
 }
 
-fn put(out: &mut Vec<u8>, id: u64, reply: &Reply) -> Result<(), Problem> {
-    frame::put(out, id, |body| put_reply(body, reply)).map_err(malformed)
-}
-
-fn malformed(error: CodecError) -> Problem {
-    Problem::Malformed(error.to_string())
+fn put(out: &mut Vec<u8>, id: u64, reply: &Reply) -> Result<(), StreamError> {
+    frame::put(out, id, |body| put_reply(body, reply)).map_err(StreamError::from)
 }

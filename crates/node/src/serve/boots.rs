@@ -16,7 +16,11 @@ use tollgate_wire::identity::BootId;
 const MAX_CALLERS: usize = 1_024;
 
 /// A caller: its boot and the number of its link.
-pub(super) type Caller = (BootId, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Caller {
+    pub(super) boot: BootId,
+    pub(super) link: u64,
+}
 
 /// All callers.
 #[derive(Debug)]
@@ -114,12 +118,19 @@ mod tests {
     use tollgate_limit::Nanos;
     use tollgate_wire::identity::BootId;
 
-    use super::{Boots, MAX_CALLERS};
+    use super::{Boots, Caller, MAX_CALLERS};
 
     const KEEP: Nanos = Nanos::from_millis(100);
 
+    fn on_link(link: u64) -> Caller {
+        Caller {
+            boot: BootId(1),
+            link,
+        }
+    }
+
     fn accept(boots: &Boots, caller: u64, sequence: u64) -> Acceptance {
-        let boot = boots.of((BootId(1), caller));
+        let boot = boots.of(on_link(caller));
         let mut amended = boot.amended.lock();
         amended.accept(sequence)
     }
@@ -128,7 +139,7 @@ mod tests {
     fn an_amendment_is_remembered_when_verdicts_are_not() {
         let boots = Boots::new(KEEP);
         let decided = |boots: &Boots| {
-            let boot = boots.of((BootId(1), 7));
+            let boot = boots.of(on_link(7));
             let mut decided = boot.decided.lock();
             let known = decided.is_too_late(Nanos::ZERO, 1, false);
             decided.is_too_late(Nanos::ZERO, 1, true);
@@ -146,7 +157,7 @@ mod tests {
     #[test]
     fn callers_are_bounded_and_the_one_without_a_stream_for_longest_goes() {
         let boots = Boots::new(KEEP);
-        let speaking = boots.of((BootId(1), 0));
+        let speaking = boots.of(on_link(0));
         for caller in 1..=u64::try_from(MAX_CALLERS).unwrap() {
             assert_eq!(accept(&boots, caller, 0), Acceptance::Fresh);
         }

@@ -16,13 +16,12 @@ use tollgate_wire::{
 };
 
 use super::{
-    Owner,
+    PeerServer,
     boots::{Boot, Caller},
 };
 use crate::{
     clock::Clock as _,
-    link::{Asked, Charges, Group, Heard, Link},
-    routes::Routes,
+    link::{Charges, Group, Link, PeerCheck, Response, SentRequest},
     spans::Begun,
 };
 
@@ -32,7 +31,7 @@ pub(super) type Verdicts = SmallVec<[Verdict; 1]>;
 /// One check that is answered later.
 #[derive(Debug)]
 pub(super) struct Later {
-    pub(super) owner: Arc<Owner>,
+    pub(super) server: Arc<PeerServer>,
     pub(super) asks: SmallVec<[Ask; 2]>,
     pub(super) mode: Mode,
     /// Whether the caller asks others for the rest of the check.
@@ -41,7 +40,8 @@ pub(super) struct Later {
     /// What is remembered of the caller that the check is named by.
     pub(super) boot: Arc<Boot>,
     /// That caller, and the check's number with it.
-    pub(super) name: (Caller, u64),
+    pub(super) caller: Caller,
+    pub(super) number: u64,
     /// When nobody waits for an answer any more.
     pub(super) deadline: Nanos,
     /// If it is part of a recorded trace.
@@ -61,16 +61,16 @@ impl Later {
     pub(super) async fn answer(self, say_none: impl Fn() -> Option<()>) -> Option<Answer> {
         let answer = self.find_answer(say_none).await;
         if let (Some(begun), Some(Answer::Verdicts(said, verdicts))) = (self.span, &answer) {
-            let is_own = |said: &Said| said.boot == self.owner.boot;
+            let is_own = |said: &Said| said.boot == self.server.owner.boot;
             let is_relayed = !said.as_ref().is_none_or(is_own);
-            self.owner.spans.decided(begun, is_relayed, verdicts);
+            self.server.spans.decided(begun, is_relayed, verdicts);
         }
         answer
     }
 
     async fn find_answer(&self, say_none: impl Fn() -> Option<()>) -> Option<Answer> {
         loop {
-            let now = self.owner.clock.now();
+            let now = self.server.owner.clock.now();
             if now >= self.deadline {
                 return None;
             }
@@ -78,20 +78,25 @@ impl Later {
                 Course::Decide { degraded } => match self.decide(now, degraded) {
                     Some(answer) => return Some(answer),
                     // A slot was closed this instant.
-                    None => self.owner.await_moved(self.deadline).await,
+                    None => self.server.owner.await_moved(self.deadline).await,
                 },
-                Course::Hold => self.owner.await_slots(&self.asks, self.deadline).await,
-                Course::Relay(to, until) => {
-                    return self.relay((now, until), &to, say_none).await;
+                Course::Hold => {
+                    self.server
+                        .owner
+                        .await_slots(&self.asks, self.deadline)
+                        .await;
                 }
-                Course::DecideOnCopy { degraded } => return self.decide_on_copy(degraded),
+                Course::Relay(to, until) => {
+                    return self.relay(now, until, &to, say_none).await;
+                }
+                Course::DecideOnCopy { degraded } => return self.decide_on_replica(degraded),
                 Course::NotOwner => return Some(self.not_owner()),
             }
         }
     }
 
     fn course(&self, now: Nanos) -> Course {
-        let hold = self.owner.hold(&self.asks);
+        let hold = self.server.owner.hold(&self.asks);
         let behind = self.behind();
         Course::of(
             self.asked_as(),
@@ -111,46 +116,51 @@ impl Later {
 
     /// The owner of all keys, if it is another.
     fn behind(&self) -> Option<Behind> {
-        let routes = self.owner.routes.load();
-        let link = owner_of(&routes, &self.asks)?;
+        let routes = self.server.routes.load();
+        let link = routes.common_owner(&self.asks)?;
         Some(Behind {
             owner: link.peer().clone(),
             is_usable: link.is_usable(),
-            has_copy: self.owner.has_copy(&routes, &self.asks),
+            has_copy: self.server.owner.has_copy(&routes, &self.asks),
         })
     }
 
     fn not_owner(&self) -> Answer {
-        self.owner.counters.not_owner.raise();
-        Answer::Other(self.owner.not_owner())
+        self.server.owner.counters.not_owner.raise();
+        Answer::Other(self.server.not_owner())
     }
 
     /// Decides in slots that this node holds; `None` if one was closed meanwhile.
     fn decide(&self, now: Nanos, is_overdue: bool) -> Option<Answer> {
-        let (_caller, number) = self.name;
+        let number = self.number;
         let mut decided = self.boot.decided.lock();
         if let Some(verdicts) = decided.verdicts(number) {
-            self.owner.counters.repeated.raise();
+            self.server.owner.counters.repeated.raise();
             let is_degraded = decided.is_degraded(number);
-            let said = self.owner.said_again(DecidedBy::Owner, is_degraded);
+            let said = self.server.owner.said_again(DecidedBy::Owner, is_degraded);
             return Some(Answer::Verdicts(Some(said), verdicts.into()));
         }
-        if decided.is_too_late(now, number, self.owner.pause.is_late(now)) {
-            self.owner.counters.too_late.raise();
+        if decided.is_too_late(now, number, self.server.owner.pause.is_late(now)) {
+            self.server.owner.counters.too_late.raise();
             return Some(Answer::Other(Reply::TooLate));
         }
         let mut verdicts = Verdicts::new();
-        if !self.owner.try_decide(now, self.group(), &mut verdicts) {
+        if !self
+            .server
+            .owner
+            .try_decide(now, self.group(), &mut verdicts)
+        {
             return None;
         }
         decided.record(now, number, &verdicts);
         if is_overdue {
             decided.mark_degraded(number);
         }
-        self.owner.counters.decided_for_peers.raise();
+        self.server.owner.counters.decided_for_peers.raise();
         let said = self
+            .server
             .owner
-            .said_as_owner((now, is_overdue), &self.asks, &verdicts);
+            .said_as_owner(now, is_overdue, &self.asks, &verdicts);
         Some(Answer::Verdicts(said, verdicts))
     }
 
@@ -165,14 +175,15 @@ impl Later {
     /// Another node decides. What becomes of it is said, or nothing where it is not known.
     async fn relay(
         &self,
-        (now, until): (Nanos, Nanos),
+        now: Nanos,
+        until: Nanos,
         to: &NodeId,
         say_none: impl Fn() -> Option<()>,
     ) -> Option<Answer> {
         if let Some(answer) = self.decided_before() {
             return Some(answer);
         }
-        let routes = self.owner.routes.load_full();
+        let routes = self.server.routes.load_full();
         let link = routes.link_to(to);
         let asked = link.and_then(|link| Some((link, self.ask(now, until, link)?)));
         let Some((link, asked)) = asked else {
@@ -188,13 +199,13 @@ impl Later {
                     // This node lives, and decides for its other keys.
                     say_none();
                     let (said, verdicts) = link.hear_late(asked_as).await?;
-                    Some(passed_on((link, boot), said, verdicts))
+                    Some(passed_on(link, boot, said, verdicts))
                 }
                 AskedAs::Standby | AskedAs::Relayed => {
                     let answer = self.after_relay(Failure::Timeout);
-                    let name = (link.number(), asked_as);
+                    let name = link.request_id(asked_as);
                     let charges = Charges::new(self.asks.clone(), None);
-                    link.handle_unused(asked_as, (name, Arc::new(charges)));
+                    link.handle_unused(asked_as, name, Arc::new(charges));
                     answer
                 }
             },
@@ -204,15 +215,15 @@ impl Later {
 
     /// What was said to this check when it came before.
     fn decided_before(&self) -> Option<Answer> {
-        let (_caller, number) = self.name;
+        let number = self.number;
         let decided = self.boot.decided.lock();
         let verdicts = decided.verdicts(number)?;
-        self.owner.counters.repeated.raise();
+        self.server.owner.counters.repeated.raise();
         let (by, degraded) = match self.asked_as() {
             AskedAs::Standby => (DecidedBy::Standby, true),
             AskedAs::Owner | AskedAs::Relayed => (DecidedBy::Owner, decided.is_degraded(number)),
         };
-        let said = self.owner.said_again(by, degraded);
+        let said = self.server.owner.said_again(by, degraded);
         Some(Answer::Verdicts(Some(said), verdicts.into()))
     }
 
@@ -220,7 +231,7 @@ impl Later {
         match Course::after_relay(self.asked_as(), self.behind().as_ref()) {
             // If who was asked does not decide, somebody else does.
             Course::DecideOnCopy { degraded } => {
-                self.decide_on_copy(degraded || failure == Failure::NotOwner)
+                self.decide_on_replica(degraded || failure == Failure::NotOwner)
             }
             Course::Decide { .. } | Course::Hold | Course::Relay(..) | Course::NotOwner => {
                 match failure {
@@ -235,60 +246,64 @@ impl Later {
         }
     }
 
-    fn ask(&self, now: Nanos, until: Nanos, link: &Link) -> Option<Asked> {
-        let ((boot, own_link), own_number) = self.name;
-        let (link_number, number) = match self.way {
-            // The owner knows it by that name.
-            Way::Standby { link, number } if number != 0 => (link, number),
-            Way::Standby { .. } | Way::Owner | Way::Relayed { .. } => (own_link, own_number),
-        };
+    fn ask(&self, now: Nanos, until: Nanos, link: &Link) -> Option<SentRequest> {
         let way = Way::Relayed {
-            boot,
-            link: link_number,
-            number,
+            boot: self.caller.boot,
+            link: self.caller.link,
+            number: self.number,
         };
-        self.owner.counters.relayed.raise();
+        self.server.owner.counters.relayed.raise();
         let trace = self.span.map(|begun| begun.context);
-        link.ask((now, until), self.group(), None, (way, trace))
+        link.send(
+            now,
+            PeerCheck {
+                group: self.group(),
+                deadline: until,
+                way,
+                repeats: None,
+                trace,
+            },
+        )
     }
 
-    async fn hear(&self, link: &Link, asked: Asked) -> Result<Answer, Failure> {
-        match asked.heard.await {
-            Ok(Heard::Verdicts(_, said, verdicts)) if verdicts.len() == self.asks.len() => {
-                Ok(passed_on((link, asked.boot), said, verdicts))
+    async fn hear(&self, link: &Link, asked: SentRequest) -> Result<Answer, Failure> {
+        match asked.response.await {
+            Ok(Response::Verdicts(_, said, verdicts)) if verdicts.len() == self.asks.len() => {
+                Ok(passed_on(link, asked.boot, said, verdicts))
             }
             // An answer to another question: the peer is broken.
-            Ok(Heard::Verdicts(..) | Heard::Counter(_)) => Err(Failure::Timeout),
-            Ok(Heard::Failed(failure)) => Err(failure),
+            Ok(Response::Verdicts(..) | Response::Counter(_)) => Err(Failure::Timeout),
+            Ok(Response::Failed(failure)) => Err(failure),
             Err(_link_is_gone) => Err(Failure::ConnectionLost),
         }
     }
 
-    fn decide_on_copy(&self, is_degraded: bool) -> Option<Answer> {
-        let now = self.owner.clock.now();
+    fn decide_on_replica(&self, is_degraded: bool) -> Option<Answer> {
+        let now = self.server.owner.clock.now();
         if now >= self.deadline {
             return None;
         }
         // Meanwhile it may have become the holder.
-        if self.owner.hold(&self.asks) == Hold::Yes
+        if self.server.owner.hold(&self.asks) == Hold::Yes
             && let Some(answer) = self.decide(now, false)
         {
             return Some(answer);
         }
-        let (_caller, number) = self.name;
+        let number = self.number;
         let mut decided = self.boot.decided.lock();
         let known = decided.verdicts(number).map(Verdicts::from);
         let repeated = known.is_some();
         let verdicts = match known {
             Some(verdicts) => verdicts,
-            None if decided.is_too_late(now, number, self.owner.pause.is_late(now)) => {
-                self.owner.counters.too_late.raise();
+            None if decided.is_too_late(now, number, self.server.owner.pause.is_late(now)) => {
+                self.server.owner.counters.too_late.raise();
                 return Some(Answer::Other(Reply::TooLate));
             }
             None => {
                 let mut verdicts = Verdicts::new();
-                self.owner
-                    .decide_on_copy(now, &self.asks, self.mode, &mut verdicts);
+                self.server
+                    .owner
+                    .decide_on_replica(now, &self.asks, self.mode, &mut verdicts);
                 decided.record(now, number, &verdicts);
                 if is_degraded {
                     decided.mark_degraded(number);
@@ -298,14 +313,14 @@ impl Later {
         };
         let said = Said {
             repeated,
-            ..self.owner.said(DecidedBy::Standby, is_degraded)
+            ..self.server.owner.said(DecidedBy::Standby, is_degraded)
         };
         Some(Answer::Verdicts(Some(said), verdicts))
     }
 }
 
 /// What this boot of a peer has said, for who asked here.
-fn passed_on((link, boot): (&Link, BootId), said: Option<Said>, verdicts: Verdicts) -> Answer {
+fn passed_on(link: &Link, boot: BootId, said: Option<Said>, verdicts: Verdicts) -> Answer {
     let said = said.unwrap_or_else(|| Said {
         node: link.peer().as_str().to_owned(),
         boot,
@@ -315,15 +330,4 @@ fn passed_on((link, boot): (&Link, BootId), said: Option<Said>, verdicts: Verdic
         provisional: false,
     });
     Answer::Verdicts(Some(said), verdicts)
-}
-
-/// The link to the owner of all of these keys.
-fn owner_of<'a>(routes: &'a Routes, asks: &[Ask]) -> Option<&'a Arc<Link>> {
-    let mut owners = asks.iter().map(|ask| routes.owner(ask.key.slot()));
-    let first = owners.next()??;
-    if owners.all(|owner| owner == Some(first)) {
-        routes.link(first)
-    } else {
-        None
-    }
 }

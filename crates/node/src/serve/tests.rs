@@ -65,9 +65,9 @@ fn hello(cluster: &Cluster) -> Hello {
     };
     Hello {
         cluster: "test".to_owned(),
-        cluster_fingerprint: owner.owner.cluster_fingerprint,
+        cluster_fingerprint: owner.server.cluster_fingerprint,
         node: caller.config().node.as_str().to_owned(),
-        boot: caller.boot,
+        boot: caller.owner.boot,
         link: 99,
     }
 }

@@ -11,13 +11,8 @@ use quinn::{ClientConfig, Endpoint, ServerConfig};
 use ring::hkdf;
 use tollgate_wire::{ALPN_GOSSIP, ALPN_PEER};
 
-use super::{keys, settings};
-use crate::{
-    clock::TokioClock,
-    config::Clients,
-    credentials::Credentials,
-    tls::{self, TlsError},
-};
+use super::{keys, settings, tls};
+use crate::{clock::TokioClock, config::Clients, credentials::Credentials, tls::TlsError};
 
 /// The credentials in force.
 #[derive(Debug)]

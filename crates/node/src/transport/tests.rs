@@ -256,7 +256,7 @@ async fn a_certified_client_is_known_by_name_and_turned_away_when_clients_are_of
     let node = NodeId::new("billing").unwrap();
     let client = Credentials::unchecked(&pem, &site.cluster, &node);
     let clock = TokioClock::system();
-    let tls = crate::tls::client(&client, ALPN_CLIENT, &clock).unwrap();
+    let tls = super::tls::client(&client, ALPN_CLIENT, &clock).unwrap();
     let mut endpoint = quinn::Endpoint::client(anywhere()).unwrap();
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
     let (n1, mut accepted) = start(&site.credentials("n1"), Clients::Certificate, anywhere());

@@ -136,7 +136,7 @@ async fn a_permit_is_released_at_any_node() {
 #[tokio::test]
 async fn what_another_boot_charged_is_refunded() {
     let cluster = Cluster::start(3, vec![user(100)]).await;
-    let owner = cluster.nodes[1].boot.0;
+    let owner = cluster.nodes[1].owner.boot.0;
     let user = cluster.owned_by(1, "user", 0);
     for node in &cluster.nodes {
         for (action, less) in [(Action::Refund, 5), (settling(1), 4)] {
@@ -239,7 +239,11 @@ async fn ids_are_in_no_tally_and_take_no_place_of_the_last_answers() {
     let policies = entry.policies();
     let limit = policies.policy("default").unwrap().limit("user").unwrap();
     assert_eq!(limit.tally().allowed(DecidedBy::Owner), 30);
-    assert_eq!(entry.shares.last_answers(), 1, "that of the user");
+    assert_eq!(
+        entry.checker.pipeline.shares.last_answers(),
+        1,
+        "that of the user"
+    );
 }
 
 /// A change of the user's counter, as one for whoever owns it.
@@ -292,7 +296,8 @@ async fn a_change_told_to_a_node_that_is_not_the_owner_reaches_the_owner_once() 
         },
     ));
     await_that("nothing is on its way", || {
-        sent.iter().all(|sequence| link.has_amended(*sequence)) && entry.errands.waiting() == 0
+        sent.iter().all(|sequence| link.has_amended(*sequence))
+            && entry.adjuster.queue.waiting() == 0
     })
     .await;
     // Behind all that was sent to the owner.

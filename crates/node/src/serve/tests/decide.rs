@@ -15,12 +15,9 @@ use tollgate_wire::{
 };
 
 use super::{Got, hello, reply, request};
-use crate::{
-    clock::Clock as _,
-    node::{
-        Node,
-        tests::cluster::{Cluster, limit},
-    },
+use crate::node::{
+    Node,
+    tests::cluster::{Cluster, limit},
 };
 
 fn rule(limit: u64) -> Rule {
@@ -78,7 +75,7 @@ fn shape() -> Vec<u8> {
 }
 
 fn used(node: &Arc<Node>, key: KeyHash) -> u64 {
-    let verdict = node.owner.store.read(node.clock.now(), key, &rule(5));
+    let verdict = node.owner.store.read(node.now(), key, &rule(5));
     verdict.map_or(0, |verdict| verdict.used)
 }
 
@@ -111,7 +108,7 @@ async fn inv_one_owner_a_key_of_another_is_not_decided() {
     let key = key(asked, false);
     // What was passed on once is not passed on again.
     let way = Way::Relayed {
-        boot: other.boot,
+        boot: other.owner.boot,
         link: 7,
         number: 7,
     };
@@ -132,7 +129,7 @@ async fn inv_one_owner_a_key_of_another_is_not_decided() {
         assert_eq!(said.node, other.config().node.as_str());
         assert_eq!(
             (said.boot, said.by, said.degraded),
-            (other.boot, DecidedBy::Owner, false)
+            (other.owner.boot, DecidedBy::Owner, false)
         );
     }
     assert_eq!(used(other, key), 2);
@@ -176,7 +173,7 @@ async fn inv_given_back_once_a_sequence_of_one_link_is_given_back_once() {
         let verdict = owner
             .owner
             .store
-            .decide(owner.clock.now(), &charge, Mode::Consume);
+            .decide(owner.now(), &charge, Mode::Consume);
         slice = verdict.charged_slice;
     }
     let twice = [give_back(0, key, slice), give_back(0, key, slice)];
@@ -220,7 +217,7 @@ async fn inv_late_counts_nothing_what_waited_through_a_pause_is_too_late() {
     let owner = &cluster.nodes[1];
     let key = key(owner, true);
     // As if this process had not run for ten seconds.
-    let now = owner.clock.now();
+    let now = owner.now();
     owner
         .owner
         .pause

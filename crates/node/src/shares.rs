@@ -6,14 +6,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Amendment, Answer, LastAnswers, Step, Substitute, substitute_for};
+use tollgate_cluster::{Amendment, LastAnswers, Substitute, substitute_for};
 use tollgate_limit::{
-    Ask, Change, DecidedBy, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet, Store,
+    Applied, Ask, Change, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet, Store,
     StoreConfig, Verdict,
 };
-
-use super::Ongoing;
-use crate::{node::Node, routes::Routes};
 
 /// The memory of local shares, in bytes.
 const SHARES_BYTES: u64 = 16 * 1024 * 1024;
@@ -68,7 +65,8 @@ impl LocalShares {
     pub(crate) fn withdraw(
         &self,
         now: Nanos,
-        (slots, most): (&SlotSet, usize),
+        slots: &SlotSet,
+        most: usize,
         out: &mut Vec<Series>,
     ) -> SlotSet {
         let mut left = SlotSet::new();
@@ -136,31 +134,24 @@ impl LocalShares {
         }
         verdict
     }
-}
 
-impl Node {
-    /// Decides these limits by their fallbacks, in one step.
-    pub(super) fn fall_back(
+    /// Decides `limits` by their fallbacks in one step, in a cluster of `members` active nodes.
+    pub(crate) fn fall_back(
         &self,
         now: Nanos,
-        routes: &Routes,
-        check: &mut Ongoing,
-        limits: &[usize],
-    ) {
-        let members = routes.view.placement.members().len();
+        limits: &[&Applied],
+        mode: Mode,
+        members: usize,
+    ) -> FallbackVerdicts {
         let substitutes: SmallVec<[Substitute; 2]> = limits
             .iter()
-            .filter_map(|limit| check.applied.get(*limit))
             .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
             .collect();
-        let places = || {
-            let applied = limits.iter().map(|limit| check.applied.get(*limit));
-            applied.flatten().zip(&substitutes)
-        };
+        let places = || limits.iter().zip(&substitutes);
         // A refusal consumes nothing, also where it is the fallback that refuses.
         let mode = match substitutes.iter().any(denies) {
             true => Mode::Peek,
-            false => check.plan.mode(),
+            false => mode,
         };
         let mut asks = SmallVec::<[Ask; 2]>::new();
         for (applied, substitute) in places() {
@@ -172,13 +163,13 @@ impl Node {
                 ..applied.ask()
             };
             if applied.limit.fallback() == Fallback::LocalFull {
-                self.shares.start_from_last_answer(now, &ask);
+                self.start_from_last_answer(now, &ask);
             }
             asks.push(ask);
         }
         let mut decided = SmallVec::<[Verdict; 2]>::new();
         if !asks.is_empty() {
-            self.shares.decide(now, &asks, mode, &mut decided);
+            self.decide(now, &asks, mode, &mut decided);
         }
         let refuses =
             |(ask, verdict): (&Ask, &Verdict)| ask.rule.is_enforced() && !verdict.is_allowed();
@@ -196,27 +187,25 @@ impl Node {
                             rule: *rule,
                             ..applied.ask()
                         };
-                        Some(self.shares.count(now, &ask, mode))
+                        Some(self.count(now, &ask, mode))
                     }
                     Substitute::Say(_) => None,
                 };
                 substitute.said(decided)
             })
             .collect();
-        if mode == Mode::Consume {
-            self.owner
-                .mover
-                .owe_shares(places().map(|(applied, _)| applied.key.slot()));
+        FallbackVerdicts {
+            verdicts,
+            is_charged: mode == Mode::Consume,
         }
-        let answers = verdicts.into_iter().map(|verdict| Answer {
-            verdict,
-            decided_by: DecidedBy::Fallback,
-            node: self.config.node.clone(),
-            boot: self.boot.0,
-            degraded: true,
-        });
-        check.settlement.record(Step::Fallback, limits, answers);
     }
+}
+
+/// The result of [`LocalShares::fall_back`].
+pub(crate) struct FallbackVerdicts {
+    pub(crate) verdicts: SmallVec<[Verdict; 2]>,
+    /// Whether the shares now hold counts that must be reported to the owners.
+    pub(crate) is_charged: bool,
 }
 
 fn denies(substitute: &Substitute) -> bool {

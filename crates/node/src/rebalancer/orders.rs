@@ -1,4 +1,4 @@
-//! What this node orders from one source: written by the mover, sent by the stream's task.
+//! What this node orders from one source: written by the rebalancer, sent by the stream's task.
 //!
 //! Bounded: above [`MAX_ORDERS`] the stream is given up and made anew, and the motion orders all that it
 //! still wants again.
@@ -14,7 +14,7 @@ const MAX_ORDERS: usize = 1_024;
 
 /// Orders on their way to one source.
 #[derive(Debug, Default)]
-pub(super) struct Orders {
+pub(crate) struct Orders {
     waiting: Mutex<Waiting>,
     ready: Notify,
 }
@@ -28,7 +28,7 @@ struct Waiting {
 
 impl Orders {
     /// Adds an order behind the others.
-    pub(super) fn push(&self, order: Order) {
+    pub(crate) fn push(&self, order: Order) {
         let mut waiting = self.waiting.lock();
         let has_room = waiting.orders.len() < MAX_ORDERS;
         match (waiting.orders.back_mut(), order) {
@@ -44,12 +44,12 @@ impl Orders {
     }
 
     /// Whether another order finds room.
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.waiting.lock().orders.len() < MAX_ORDERS / 2
     }
 
     /// Waits for the next; `None` if there were too many. Cancel safe.
-    pub(super) async fn next(&self) -> Option<Order> {
+    pub(crate) async fn next(&self) -> Option<Order> {
         loop {
             {
                 let mut waiting = self.waiting.lock();

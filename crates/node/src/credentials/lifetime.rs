@@ -5,14 +5,14 @@
 use rustls::pki_types::CertificateDer;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-use super::role::RoleError;
-use crate::credentials::Lifetime;
+use super::Lifetime;
+use crate::tls::RoleError;
 
 /// When all certificates of a chain are valid.
 ///
 /// # Errors
 /// [`RoleError`]: it is no chain.
-pub(crate) fn lifetime_of(chain: &[CertificateDer<'_>]) -> Result<Lifetime, RoleError> {
+pub(super) fn lifetime_of(chain: &[CertificateDer<'_>]) -> Result<Lifetime, RoleError> {
     if chain.is_empty() {
         return Err(RoleError::NoCertificate);
     }

@@ -1,20 +1,68 @@
-//! How this node stands to the slots of a check, and waiting for slots that are on their way.
+//! The counters on this node, and decisions on them as their owner or standby.
 
 use std::sync::Arc;
 
 use tokio::time::timeout_at;
-use tollgate_cluster::{Amendment, HOLD, Hold};
-use tollgate_limit::{Ask, DecidedBy, MIN_REPLICATED_WINDOW, Mode, Nanos, SlotId, Verdict};
-use tollgate_wire::peer::{Reply, Said};
+use tollgate_cluster::{Amendment, HOLD, Hold, PauseWatch, ProvisionalCharges, SlotStates};
+use tollgate_limit::{
+    Ask, DecidedBy, MIN_REPLICATED_WINDOW, Mode, Nanos, NodeId, SlotId, SlotSet, Store,
+    StoreConfig, Verdict,
+};
+use tollgate_wire::{identity::BootId, peer::Said};
 
-use super::Owner;
 use crate::{
-    clock::Clock as _,
-    link::{Group, Link},
-    routes::Routes,
+    clock::{Clock as _, TokioClock},
+    config::NodeConfig,
+    counters::NodeCounters,
+    link::Group,
+    rebalancer::Rebalancer,
+    routes::{Routes, Target},
+    view::View,
 };
 
+/// This node's store, and the state that says in which slots it may decide.
+#[derive(Debug)]
+pub(crate) struct Owner {
+    pub(crate) node: NodeId,
+    pub(crate) boot: BootId,
+    pub(crate) clock: TokioClock,
+    pub(crate) store: Store,
+    pub(crate) states: Arc<SlotStates>,
+    pub(crate) rebalancer: Rebalancer,
+    pub(crate) pause: PauseWatch,
+    pub(crate) counters: NodeCounters,
+    provisional: ProvisionalCharges,
+}
+
 impl Owner {
+    /// All slots are closed until a view assigns them to this node.
+    pub(crate) fn new(
+        config: &NodeConfig,
+        boot: BootId,
+        clock: &TokioClock,
+        store: &StoreConfig,
+    ) -> Self {
+        let (rebalancer, states) = Rebalancer::new();
+        let store = Store::new(store);
+        store.close(&SlotSet::all());
+        Self {
+            node: config.node.clone(),
+            boot,
+            clock: clock.clone(),
+            store,
+            states,
+            rebalancer,
+            pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into()),
+            counters: NodeCounters::default(),
+            provisional: ProvisionalCharges::new(),
+        }
+    }
+
+    pub(crate) fn handle_view(&self, view: &View) {
+        self.rebalancer
+            .handle_view(&self.store, self.clock.now(), view);
+    }
+
     /// How this node holds the slots of these asks together. One atomic read for each, if it does.
     pub(crate) fn hold(&self, asks: &[Ask]) -> Hold {
         if asks.iter().all(|ask| self.states.holds(ask.key.slot())) {
@@ -29,7 +77,7 @@ impl Owner {
         let overdue = self.clock.now().saturating_add(HOLD);
         let until = self.clock.instant(overdue.min(deadline));
         loop {
-            let moved = self.mover.moved();
+            let moved = self.rebalancer.moved();
             if self.hold(asks) != Hold::Awaiting {
                 return;
             }
@@ -41,7 +89,7 @@ impl Owner {
             return;
         }
         let slots = asks.iter().map(|ask| ask.key.slot()).collect();
-        self.mover
+        self.rebalancer
             .handle_overdue(&self.store, self.clock.now(), &slots);
     }
 
@@ -49,13 +97,10 @@ impl Owner {
     /// the deadline of who waits.
     pub(crate) async fn await_moved(&self, deadline: Nanos) {
         let until = self.clock.now().saturating_add(HOLD).min(deadline);
-        let moved = timeout_at(self.clock.instant(until), self.mover.moved());
+        let moved = timeout_at(self.clock.instant(until), self.rebalancer.moved());
         drop(moved.await);
     }
-}
 
-/// What a node does that holds the slots.
-impl Owner {
     /// Decides in one step; false if a slot was closed this instant: nothing was done.
     pub(crate) fn try_decide<V>(&self, now: Nanos, group: Group<'_>, verdicts: &mut V) -> bool
     where
@@ -66,21 +111,31 @@ impl Owner {
             mode,
             is_provisional,
         } = group;
+        let decide = |verdicts: &mut V| match asks {
+            // One key needs neither lock ordering nor a dry run.
+            [ask] => {
+                let verdict = self.store.try_decide(now, ask, mode);
+                verdicts.extend(verdict);
+                verdict.is_some()
+            }
+            _ => self.store.try_decide_all(now, asks, mode, verdicts),
+        };
         if !is_provisional {
-            return self.store.try_decide_all(now, asks, mode, verdicts);
+            return decide(verdicts);
         }
         let mut is_decided = false;
         self.provisional.charge(now, asks, || {
-            is_decided = self.store.try_decide_all(now, asks, mode, verdicts);
+            is_decided = decide(verdicts);
             is_decided && refusing(asks, verdicts.as_ref()).next().is_none()
         });
         is_decided
     }
 
     /// What is said of who has decided so; `None` where that is simply this node.
-    pub(super) fn said_as_owner(
+    pub(crate) fn said_as_owner(
         &self,
-        (now, is_overdue): (Nanos, bool),
+        now: Nanos,
+        is_overdue: bool,
         asks: &[Ask],
         verdicts: &[Verdict],
     ) -> Option<Said> {
@@ -91,31 +146,11 @@ impl Owner {
             ..self.said(DecidedBy::Owner, is_overdue)
         })
     }
-}
 
-/// The limits that have refused a check.
-fn refusing<'a>(asks: &'a [Ask], verdicts: &'a [Verdict]) -> impl Iterator<Item = &'a Ask> {
-    let each = asks.iter().zip(verdicts);
-    let refuses =
-        |(ask, verdict): &(&Ask, &Verdict)| ask.rule.is_enforced() && !verdict.is_allowed();
-    each.filter(refuses).map(|(ask, _verdict)| ask)
-}
-
-/// Who changes and tells the counters of a slot.
-pub(crate) enum Keeper<'a> {
-    /// This node.
-    Here,
-    /// A peer.
-    Peer(&'a Arc<Link>),
-    /// Nobody that is known, or this node in a moment.
-    Nobody,
-}
-
-impl Owner {
     /// Who keeps the counters of a slot.
-    pub(crate) fn keeper<'a>(&self, routes: &'a Routes, slot: SlotId) -> Keeper<'a> {
+    pub(crate) fn target<'a>(&self, routes: &'a Routes, slot: SlotId) -> Target<'a> {
         let link = match self.states.hold(slot) {
-            Hold::Yes | Hold::Overdue => return Keeper::Here,
+            Hold::Yes | Hold::Overdue => return Target::Local,
             Hold::Awaiting => None,
             Hold::Given(to) => routes.link_given(slot, &to),
             Hold::No => {
@@ -123,14 +158,11 @@ impl Owner {
                 owner.and_then(|owner| routes.link(owner))
             }
         };
-        link.map_or(Keeper::Nobody, Keeper::Peer)
+        link.map_or(Target::Nobody, Target::Peer)
     }
-}
 
-/// What a node does that does not hold the slots.
-impl Owner {
     /// Decides on this node's copy: as standby, or without anybody else. What it counts is owed to the owner.
-    pub(crate) fn decide_on_copy(
+    pub(crate) fn decide_on_replica(
         &self,
         now: Nanos,
         asks: &[Ask],
@@ -140,14 +172,14 @@ impl Owner {
         self.store.decide_all(now, asks, mode, out);
         self.counters.stood_by.raise();
         if mode == Mode::Consume {
-            self.mover.owe(asks.iter().map(|ask| ask.key.slot()));
+            self.rebalancer.owe(asks.iter().map(|ask| ask.key.slot()));
         }
     }
 
     /// Changes what this node has counted for another, who is told of it at once.
-    pub(crate) fn amend_copy(&self, now: Nanos, Amendment { ask, change }: &Amendment) {
+    pub(crate) fn amend_replica(&self, now: Nanos, Amendment { ask, change }: &Amendment) {
         self.store.amend(now, ask, *change);
-        self.mover.owe_soon(ask.key.slot());
+        self.rebalancer.owe_soon(ask.key.slot());
     }
 
     /// Whether this node's copy of these counters is complete since the present boot of their owner. Of short
@@ -179,17 +211,18 @@ impl Owner {
     }
 
     /// That this node decided, as it has said before.
-    pub(super) fn said_again(&self, by: DecidedBy, degraded: bool) -> Said {
+    pub(crate) fn said_again(&self, by: DecidedBy, degraded: bool) -> Said {
         Said {
             repeated: true,
             ..self.said(by, degraded)
         }
     }
+}
 
-    /// That this node does not decide.
-    pub(super) fn not_owner(&self) -> Reply {
-        Reply::NotOwner {
-            placement: self.view.load().placement.fingerprint(),
-        }
-    }
+/// The limits that have refused a check.
+fn refusing<'a>(asks: &'a [Ask], verdicts: &'a [Verdict]) -> impl Iterator<Item = &'a Ask> {
+    let each = asks.iter().zip(verdicts);
+    let refuses =
+        |(ask, verdict): &(&Ask, &Verdict)| ask.rule.is_enforced() && !verdict.is_allowed();
+    each.filter(refuses).map(|(ask, _verdict)| ask)
 }

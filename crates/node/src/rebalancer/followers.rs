@@ -20,9 +20,9 @@ const MAX_STREAMS: usize = 4;
 
 /// One stream of a follower.
 #[derive(Debug, Default)]
-pub(super) struct Follower {
-    pub(super) source: Mutex<Source>,
-    pub(super) ready: Notify,
+pub(crate) struct Follower {
+    pub(crate) source: Mutex<Source>,
+    pub(crate) ready: Notify,
 }
 
 /// The streams of each peer, the latest last.

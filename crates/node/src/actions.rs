@@ -6,7 +6,7 @@
 //! is in force when this is answered.
 //!
 //! Before an id is claimed, room is reserved for all that its owners will have to be told (see
-//! `errands`): where there is none the action is refused as unreachable, its id is good still. So after
+//! `adjustments`): where there is none the action is refused as unreachable, its id is good still. So after
 //! the claim nothing is lost but with this node: what an owner could not be told in time keeps its room and
 //! is sent again, to whoever owns the slot by then, until it is acknowledged or its window has passed.
 //! Give-backs name a slice of the boot that charged, which the receipt names; to another that has its counts
@@ -15,38 +15,57 @@
 //!
 //! Invariant: an action is answered within the check deadline.
 
-mod later;
-pub(crate) mod once;
-mod tell;
+mod claims;
+mod pending;
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Amendment, Returned};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, Change, ChargedAt, CheckError, Cost, Counted, Ending,
-    KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, Settling,
+    KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, Settling, SpecError,
 };
 use tollgate_wire::identity::BootId;
 
+use self::{
+    claims::{Claim, Claims},
+    pending::Pending,
+};
 use crate::{
-    clock::Clock as _,
-    errands::give_back_of,
-    node::{CounterUnreachable, Node},
+    adjuster::{Adjuster, CounterUnreachable},
+    adjustments::{OF_A_SHARE, Reservation, rollback_of},
+    check::Checker,
+    clock::{Clock as _, TokioClock},
+    config::NodeConfig,
 };
 
-use self::{
-    later::Pending,
-    once::Claim,
-    tell::{Telling, When},
-};
+/// Turns actions on receipts and keys into adjustments of counters.
+#[derive(Debug)]
+pub(crate) struct Actions {
+    checker: Arc<Checker>,
+    adjuster: Arc<Adjuster>,
+    claims: Claims,
+    clock: TokioClock,
+    longest_wait: Nanos,
+}
+
+/// When an action was asked for, and when it must be answered.
+#[derive(Clone, Copy, Debug)]
+struct Timing {
+    now: Nanos,
+    deadline: Nanos,
+    /// How old the charge is at least that is given back.
+    age: Nanos,
+}
 
 /// What one counter is told.
-type Changes = SmallVec<[Told; 2]>;
+type Updates = SmallVec<[Update; 2]>;
 
 /// A change of one counter, and the name of its limit.
 #[derive(Clone, Debug)]
-struct Told {
+struct Update {
     limit: Arc<str>,
     at: ChargedAt,
     amendment: Option<Amendment>,
@@ -57,71 +76,78 @@ struct Told {
     given_by: Option<BootId>,
 }
 
-impl Told {
+impl Update {
     fn is_failure(&self) -> bool {
         let change = self.amendment.map(|amendment| amendment.change);
         change == Some(Change::Failure)
     }
 }
 
-impl Node {
-    /// Does something with what a check charged. It is done even if the asker goes away.
-    ///
-    /// # Errors
-    /// [`ActionError`]: nothing was changed.
-    pub async fn act(
+impl Actions {
+    pub(crate) fn new(
+        config: &NodeConfig,
+        checker: &Arc<Checker>,
+        adjuster: &Arc<Adjuster>,
+    ) -> Result<Self, SpecError> {
+        Ok(Self {
+            checker: Arc::clone(checker),
+            adjuster: Arc::clone(adjuster),
+            claims: Claims::new(Arc::clone(checker), Arc::clone(adjuster), &config.hash_key)?,
+            clock: adjuster.owner.clock.clone(),
+            longest_wait: config.timeouts.longest_wait(),
+        })
+    }
+
+    /// Refunds, settles, reports on or releases a receipt.
+    pub(crate) async fn act(
         self: &Arc<Self>,
         now: Nanos,
         receipt: Receipt,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
         // Nothing was counted, or is to be.
-        if self.owner.switches.is_killed() {
+        if self.checker.switches.is_killed() {
             return Ok(Vec::new());
         }
-        let mut told = changes_of(&receipt, &action)?;
-        if told.is_empty() {
+        let mut updates = changes_of(&receipt, &action)?;
+        if updates.is_empty() {
             return Ok(Vec::new());
         }
-        if receipt.id.boot != self.boot.0 {
-            leave_out_its_shares(&mut told)?;
+        if receipt.id.boot != self.adjuster.owner.boot.0 {
+            leave_out_its_shares(&mut updates)?;
         }
-        let room = self.errands.reserve(told.len());
+        let room = self.adjuster.queue.reserve(updates.len());
         let room = room.ok_or(ActionError::Unreachable)?;
         let when = self.when_made(now, &receipt);
         // A permit is gone when it is released: there is nothing to do twice.
         if action == Action::Release {
-            return Ok(self.tell_all(when, told, room).await);
+            return Ok(self.apply_all(when, updates, room).await);
         }
         if when.age > receipt.life() {
             return Err(ActionError::Unknown);
         }
-        let node = Arc::clone(self);
+        let actions = Arc::clone(self);
         // Between the claim and the telling nothing may be lost.
         let acting = tokio::spawn(async move {
-            if node.claim(now, &receipt).await? == Claim::First {
-                return Ok(node.tell_all(when, told, room).await);
+            if actions.claims.claim(now, &receipt).await? == Claim::First {
+                return Ok(actions.apply_all(when, updates, room).await);
             }
             let pending = Pending {
-                asked: (now, when.age),
+                asked: when,
                 receipt,
-                told,
+                updates,
                 room,
             };
             let limits = pending.limits();
-            tokio::spawn(pending.act(Arc::downgrade(&node)));
+            tokio::spawn(pending.act(Arc::downgrade(&actions)));
             Ok(limits)
         });
         // It ends without an answer only when the runtime does.
         acting.await.unwrap_or(Err(ActionError::Unreachable))
     }
 
-    /// Gives back what such a check would cost, the oldest first, on every limit that it meets but those
-    /// on concurrency; bans stay. The future says [`ActionError::Unreachable`] if nothing was changed.
-    ///
-    /// # Errors
-    /// [`CheckError`]: the asker's fault, nothing was changed.
-    pub fn refund(
+    /// Refunds the cost of a request without a receipt.
+    pub(crate) fn refund(
         self: Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
@@ -129,14 +155,14 @@ impl Node {
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        let applied = self.applied(question, question.cost)?;
-        let told: Changes = applied
+        let applied = self.checker.applied(question, question.cost)?;
+        let updates: Updates = applied
             .iter()
             .filter(|applied| !applied.limit.is_concurrency())
             .map(|applied| {
                 let ask = applied.ask();
                 let change = Change::Refund;
-                Told {
+                Update {
                     limit: applied.limit.name().into(),
                     at: ChargedAt::Owner,
                     amendment: (ask.cost > Cost::ZERO).then_some(Amendment { ask, change }),
@@ -147,22 +173,14 @@ impl Node {
             })
             .collect();
         Ok(async move {
-            let room = self.errands.reserve(told.len());
+            let room = self.adjuster.queue.reserve(updates.len());
             let room = room.ok_or(ActionError::Unreachable)?;
-            Ok(self.tell_all(self.when(now), told, room).await)
+            Ok(self.apply_all(self.when(now), updates, room).await)
         })
     }
 
-    /// Forgets all that is counted for a key, its ban too, wherever its owner is. Sent again until the
-    /// check deadline and not after: a reset that comes late would forget what it was not asked to.
-    ///
-    /// # Errors
-    /// [`CounterUnreachable`] within the check deadline: whether it is reset is not known, ask again.
-    pub async fn reset(
-        self: &Arc<Self>,
-        key: KeyHash,
-        rule: Rule,
-    ) -> Result<(), CounterUnreachable> {
+    /// Resets a counter at its owner.
+    pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
         let ask = Ask {
             key,
             rule,
@@ -172,21 +190,103 @@ impl Node {
             ask,
             change: Change::Reset,
         };
-        self.shares.reset(key);
-        self.known.forget(key);
-        let when = self.when(self.now());
+        self.checker.pipeline.shares.reset(key);
+        self.checker.pipeline.cache.forget(key);
+        let when = self.when(self.clock.now());
         let change = Some(Returned {
             amendment,
             expires: when.deadline,
             boot: None,
         });
-        let telling = Telling { ask, change };
-        self.tell(when, &telling, None).await.map(drop)
+        self.adjuster
+            .apply(when.now, when.deadline, ask, change, None)
+            .await
+            .map(drop)
     }
 
-    fn when(&self, now: Nanos) -> When {
-        let deadline = now.saturating_add(self.config.timeouts.longest_wait());
-        When {
+    /// Tells all owners at once. `room` has place for all of it.
+    async fn apply_all(
+        &self,
+        when: Timing,
+        updates: Updates,
+        mut room: Reservation,
+    ) -> Vec<AmendedLimit> {
+        let applying = updates
+            .into_iter()
+            .map(|update| self.apply_one(when, update, room.split()));
+        join_all(applying.collect::<Vec<_>>()).await
+    }
+
+    async fn apply_one(
+        &self,
+        when: Timing,
+        update: Update,
+        room: Option<Reservation>,
+    ) -> AmendedLimit {
+        // A failure counts wherever the check was decided: the owner bans.
+        let mut is_for_owner = update.at != ChargedAt::Local || update.is_failure();
+        let Update {
+            limit,
+            at,
+            amendment,
+            ask,
+            mut boot,
+            given_by,
+        } = update;
+        if amendment.is_some() {
+            self.checker.pipeline.cache.forget(ask.key);
+        }
+        if at == ChargedAt::Local
+            && let Some(amendment) = &amendment
+            && amendment.life_left(when.age) > Nanos::ZERO
+            && !self.checker.pipeline.shares.amend(when.now, amendment)
+        {
+            // It was reported to the owner since.
+            (is_for_owner, boot) = (true, Some(OF_A_SHARE));
+        }
+        if let (true, Some(given_by), Some(release)) = (at != ChargedAt::Local, given_by, amendment)
+        {
+            self.adjuster
+                .release_at_standby(when.now, given_by, release);
+        }
+        let reading = if is_for_owner {
+            let change = amendment.map(|amendment| Returned {
+                amendment,
+                // By then the charge has left the window: a later rollback would remove another one.
+                expires: when.now.saturating_add(amendment.life_left(when.age)),
+                boot,
+            });
+            let is_permit = given_by.is_some();
+            match (change, room) {
+                // The standby tells the owner, later.
+                (Some(change), Some(room))
+                    if at == ChargedAt::Standby
+                        && !is_permit
+                        && self.adjuster.has_charger(&change) =>
+                {
+                    self.adjuster.queue.put(when.now, room, change);
+                    None
+                }
+                (_, room) => self
+                    .adjuster
+                    .apply(when.now, when.deadline, ask, change, room)
+                    .await
+                    .ok(),
+            }
+        } else {
+            None
+        };
+        AmendedLimit {
+            limit,
+            rule: ask.rule,
+            now: reading.as_ref().map(|reading| reading.verdict),
+            node: reading.map(|reading| reading.owner),
+        }
+    }
+
+    fn when(&self, now: Nanos) -> Timing {
+        let deadline = now.saturating_add(self.longest_wait);
+        Timing {
             now,
             deadline,
             age: Nanos::ZERO,
@@ -194,9 +294,9 @@ impl Node {
     }
 
     /// The same for what a receipt was made for. It is so old at least: it tells whole seconds only.
-    fn when_made(&self, now: Nanos, receipt: &Receipt) -> When {
+    fn when_made(&self, now: Nanos, receipt: &Receipt) -> Timing {
         let seconds = self.clock.unix_seconds(now).saturating_sub(receipt.made);
-        When {
+        Timing {
             age: Nanos::from_millis(seconds.saturating_sub(1).saturating_mul(1000)),
             ..self.when(now)
         }
@@ -205,24 +305,27 @@ impl Node {
 
 /// The receipt is another node's, or of another boot: what was charged to the local shares there can be
 /// changed there only. But failures are for the owner, too.
-fn leave_out_its_shares(told: &mut Changes) -> Result<(), ActionError> {
-    for told in told.iter_mut().filter(|told| told.at == ChargedAt::Local) {
-        if !told.is_failure() {
+fn leave_out_its_shares(updates: &mut Updates) -> Result<(), ActionError> {
+    for update in updates
+        .iter_mut()
+        .filter(|update| update.at == ChargedAt::Local)
+    {
+        if !update.is_failure() {
             return Err(ActionError::Unknown);
         }
-        told.at = ChargedAt::Owner;
+        update.at = ChargedAt::Owner;
     }
     Ok(())
 }
 
 /// What the counters are told.
-fn changes_of(receipt: &Receipt, action: &Action) -> Result<Changes, ActionError> {
-    let mut told = Changes::new();
+fn changes_of(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
+    let mut updates = Updates::new();
     for item in &receipt.items {
         let change = match action {
             Action::Refund if item.is_permit() => continue,
-            Action::Refund => Some(give_back_of(&item.charge, Nanos::MAX)),
-            Action::Release if item.is_permit() => Some(give_back_of(&item.charge, Nanos::MAX)),
+            Action::Refund => Some(rollback_of(&item.charge, Nanos::MAX)),
+            Action::Release if item.is_permit() => Some(rollback_of(&item.charge, Nanos::MAX)),
             Action::Release => continue,
             Action::Settle(_) if item.is_permit() => continue,
             Action::Settle(settling) => match settled(item, settling) {
@@ -230,13 +333,13 @@ fn changes_of(receipt: &Receipt, action: &Action) -> Result<Changes, ActionError
                 Some(cost) => difference(item, cost),
             },
             Action::Report(_) if item.counted == Counted::Requests => continue,
-            Action::Report(Ending::Success) => Some(give_back_of(&item.charge, Nanos::MAX)),
+            Action::Report(Ending::Success) => Some(rollback_of(&item.charge, Nanos::MAX)),
             Action::Report(Ending::Failure) => Some(Amendment {
                 ask: ask_of(item, item.charge.cost),
                 change: Change::Failure,
             }),
         };
-        told.push(Told {
+        updates.push(Update {
             limit: item.limit.as_str().into(),
             at: item.at,
             amendment: change,
@@ -249,16 +352,16 @@ fn changes_of(receipt: &Receipt, action: &Action) -> Result<Changes, ActionError
     }
     let name = match action {
         // A check that was refused has nothing to give back, which is no fault.
-        Action::Refund => return Ok(told),
+        Action::Refund => return Ok(updates),
         Action::Settle(_) => "settle",
         Action::Report(_) => "report on",
         Action::Release => "release",
     };
     // A check that met no limit has nothing either, and whoever settles it need not know.
-    if told.is_empty() && !receipt.items.is_empty() {
+    if updates.is_empty() && !receipt.items.is_empty() {
         return Err(ActionError::Nothing { action: name });
     }
-    Ok(told)
+    Ok(updates)
 }
 
 /// The real cost of a charge; `None` if it is not told.

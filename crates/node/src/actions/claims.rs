@@ -17,7 +17,11 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-use crate::{errands::give_back_of, node::Node};
+use crate::{
+    adjuster::Adjuster,
+    adjustments::rollback_of,
+    check::{Checker, Purpose},
+};
 
 /// Lives of ids, rounded up so that there are few counters of one id's: one.
 const LIVES: [Nanos; 3] = [
@@ -41,25 +45,28 @@ pub(super) enum Claim {
 
 /// The limits that say whether an id is used, one for each of [`LIVES`].
 #[derive(Debug)]
-pub(crate) struct Ids {
+pub(super) struct Claims {
+    checker: Arc<Checker>,
+    adjuster: Arc<Adjuster>,
     limits: [Arc<Limit>; LIVES.len()],
 }
 
-impl Ids {
-    pub(crate) fn new(hash_key: &HashKey) -> Result<Self, SpecError> {
+impl Claims {
+    pub(super) fn new(
+        checker: Arc<Checker>,
+        adjuster: Arc<Adjuster>,
+        hash_key: &HashKey,
+    ) -> Result<Self, SpecError> {
         let [short, middle, long] = LIVES;
         Ok(Self {
+            checker,
+            adjuster,
             limits: [
                 limit(short, hash_key)?,
                 limit(middle, hash_key)?,
                 limit(long, hash_key)?,
             ],
         })
-    }
-
-    /// Whether it is one of them.
-    pub(crate) fn contains(&self, limit: &Arc<Limit>) -> bool {
-        self.limits.iter().any(|one| Arc::ptr_eq(one, limit))
     }
 
     /// The limit for the ids of that life.
@@ -74,36 +81,15 @@ impl Ids {
             long
         }
     }
-}
 
-fn limit(life: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
-    let algorithm = AlgorithmSpec::SlidingWindow {
-        window: life.saturating_add(SKEW),
-        slices: 1,
-        hard: false,
-    };
-    let spec = LimitSpec {
-        key: vec![ID.to_owned()],
-        fallback: Fallback::Deny,
-        ..LimitSpec::new("ids", LimitNumber::One(1), algorithm)
-    };
-    // No policy and no check can name this limit: the space is not legal in either.
-    Limit::internal("used once", spec, hash_key).map(Arc::new)
-}
-
-impl Node {
     /// Uses the id of a receipt up.
-    pub(super) async fn claim(
-        self: &Arc<Self>,
-        now: Nanos,
-        receipt: &Receipt,
-    ) -> Result<Claim, ActionError> {
+    pub(super) async fn claim(&self, now: Nanos, receipt: &Receipt) -> Result<Claim, ActionError> {
         let mut key = Attributes::new();
         key.insert(ID, receipt.id.to_string())
             .map_err(|_never| ActionError::Unknown)?;
         let question = Question {
             subject: Subject::Inline {
-                limit: Arc::clone(self.ids.of(receipt.life())),
+                limit: Arc::clone(self.of(receipt.life())),
                 key,
             },
             cost: Cost::ONE,
@@ -112,7 +98,8 @@ impl Node {
             trace: None,
         };
         let checked = self
-            .check_at_owner(now, &question)
+            .checker
+            .check(now, &question, Purpose::Claim)
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.decision().await;
         let by_nobody = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;
@@ -133,13 +120,31 @@ impl Node {
     fn unclaim(&self, now: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, 0);
         for (item, limit) in receipt.items.iter().zip(&decision.limits) {
-            let amendment = give_back_of(&item.charge, Nanos::ZERO);
+            let amendment = rollback_of(&item.charge, Nanos::ZERO);
             let boot = BootId(item.charge.boot);
-            let routes = self.routes.load();
+            let routes = self.adjuster.routes.load();
             match routes.link_to(&limit.node) {
-                Some(link) => link.give_back((now, Nanos::ZERO), amendment, Some(boot)),
-                None => self.errands.give_back((now, Nanos::ZERO), amendment, boot),
+                Some(link) => link.give_back(now, Nanos::ZERO, amendment, Some(boot)),
+                None => self
+                    .adjuster
+                    .queue
+                    .give_back(now, Nanos::ZERO, amendment, boot),
             }
         }
     }
+}
+
+fn limit(life: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
+    let algorithm = AlgorithmSpec::SlidingWindow {
+        window: life.saturating_add(SKEW),
+        slices: 1,
+        hard: false,
+    };
+    let spec = LimitSpec {
+        key: vec![ID.to_owned()],
+        fallback: Fallback::Deny,
+        ..LimitSpec::new("ids", LimitNumber::One(1), algorithm)
+    };
+    // No policy and no check can name this limit: the space is not legal in either.
+    Limit::internal("used once", spec, hash_key).map(Arc::new)
 }

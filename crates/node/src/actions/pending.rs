@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use tollgate_limit::{ActionError, AmendedLimit, Nanos, Receipt};
+use tollgate_limit::{ActionError, AmendedLimit, Receipt};
 use tracing::debug;
 
-use super::{Changes, Told, once::Claim};
-use crate::{clock::Clock as _, errands::Room, node::Node};
+use super::{Actions, Timing, Update, Updates, claims::Claim};
+use crate::{adjustments::Reservation, clock::Clock as _};
 
 /// How long it waits until it asks again: by then what an owner counted too late has gone back.
 const CLAIM_AGAIN: Duration = Duration::from_secs(1);
@@ -21,43 +21,44 @@ const CLAIM_AGAIN: Duration = Duration::from_secs(1);
 /// What is to be done once the id is claimed.
 pub(super) struct Pending {
     /// When it was asked for, and how old the receipt was then at least.
-    pub(super) asked: (Nanos, Nanos),
+    pub(super) asked: Timing,
     pub(super) receipt: Receipt,
-    pub(super) told: Changes,
-    pub(super) room: Room,
+    pub(super) updates: Updates,
+    pub(super) room: Reservation,
 }
 
 impl Pending {
     /// What the asker is told meanwhile.
     pub(super) fn limits(&self) -> Vec<AmendedLimit> {
-        let pending = |told: &Told| AmendedLimit {
-            limit: Arc::clone(&told.limit),
-            rule: told.ask.rule,
+        let pending = |update: &Update| AmendedLimit {
+            limit: Arc::clone(&update.limit),
+            rule: update.ask.rule,
             now: None,
             node: None,
         };
-        self.told.iter().map(pending).collect()
+        self.updates.iter().map(pending).collect()
     }
 
     /// Does it as soon as the id can be claimed.
-    pub(super) async fn act(self, node: Weak<Node>) {
+    pub(super) async fn act(self, actions: Weak<Actions>) {
         loop {
             tokio::time::sleep(CLAIM_AGAIN).await;
-            let Some(node) = node.upgrade() else { return };
-            let now = node.clock.now();
-            let (asked, age) = self.asked;
-            let mut when = node.when_made(now, &self.receipt);
+            let Some(actions) = actions.upgrade() else {
+                return;
+            };
+            let now = actions.clock.now();
+            let mut when = actions.when_made(now, &self.receipt);
             // A receipt tells whole seconds: of a short window nothing is left by then, and what went back would be
             // another's.
-            let waited = now.saturating_sub(asked);
-            when.age = when.age.max(age.saturating_add(waited));
+            let waited = now.saturating_sub(self.asked.now);
+            when.age = when.age.max(self.asked.age.saturating_add(waited));
             if when.age >= self.receipt.life() {
                 debug!("an id has expired before it could be claimed");
                 return;
             }
-            match node.claim(now, &self.receipt).await {
+            match actions.claims.claim(now, &self.receipt).await {
                 Ok(Claim::First) => {
-                    drop(node.tell_all(when, self.told, self.room).await);
+                    drop(actions.apply_all(when, self.updates, self.room).await);
                     return;
                 }
                 Ok(Claim::Undecided) => {}

@@ -1,7 +1,13 @@
-//! Carries out what the motion says, and knows the streams by which it is said.
+//! Rebalancing: executes the handoff state machine's actions and tracks the replication streams.
 //!
-//! Every event goes in under one lock, and what follows from it is done before the lock is free again: so no slot is
-//! opened here before what was closed elsewhere has come, whoever tells of it. Nothing in here waits.
+//! Each event is handled, and its actions executed in order, under one lock. So a slot is never
+//! opened here before its final delta has arrived. Nothing waits while holding that lock.
+
+mod followers;
+mod orders;
+mod owing;
+mod seen;
+mod shared;
 
 use std::{
     collections::BTreeMap,
@@ -19,20 +25,20 @@ use tollgate_limit::{Nanos, NodeId, Series, SlotSet, Store};
 use tollgate_wire::{identity::BootId, replica::Order};
 use tracing::debug;
 
-use super::{
-    followers::{Follower, Followers},
-    orders::Orders,
+pub(crate) use self::{followers::Follower, orders::Orders};
+use self::{
+    followers::Followers,
     seen::{Seen, motion_view},
     shared::Shared,
 };
-use crate::{FollowerReport, ReplicaReport, view::View};
+use crate::view::View;
 
 /// How often is looked whether all is told.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// What moves slots and counts between this node and the others.
 #[derive(Debug)]
-pub(crate) struct Mover {
+pub(crate) struct Rebalancer {
     motion: Mutex<Motion>,
     /// The view that the motion goes by.
     seen: Mutex<Seen>,
@@ -44,24 +50,24 @@ pub(crate) struct Mover {
     /// last word would come first.
     changing: Mutex<()>,
     /// Slots in which this node counted without holding them.
-    pub(super) owed: Arc<OwedSlots>,
+    pub(crate) owed: Arc<OwedSlots>,
     /// Those in which it gave back.
-    pub(super) hurried: Arc<OwedSlots>,
+    hurried: Arc<OwedSlots>,
     /// Those in which it ever did, and has not forgotten it.
-    pub(super) stood_in: Mutex<SlotSet>,
+    stood_in: Mutex<SlotSet>,
     /// The same of the local shares, which are reported when they have rested.
-    pub(super) shared: Mutex<Shared>,
-    pub(super) reports: Mutex<Reports>,
+    shared: Mutex<Shared>,
+    pub(crate) reports: Mutex<Reports>,
     /// What the motion knows of that.
-    pub(super) told_owed: Mutex<SlotSet>,
+    told_owed: Mutex<SlotSet>,
     moved: Notify,
     timer: Notify,
-    pub(crate) counters: MoverCounters,
+    pub(crate) counters: RebalancerCounters,
 }
 
 /// What the moving of counts counts.
 #[derive(Debug, Default)]
-pub(crate) struct MoverCounters {
+pub(crate) struct RebalancerCounters {
     /// Series sent to followers.
     pub(crate) sent: AtomicU64,
     /// Slots handed over: the last word on them was sent.
@@ -74,13 +80,13 @@ pub(crate) struct MoverCounters {
     pub(crate) refused: AtomicU64,
 }
 
-impl Mover {
+impl Rebalancer {
     /// Nothing is held, nobody follows. Also where readers see how each slot is held.
     pub(crate) fn new() -> (Self, Arc<SlotStates>) {
         let motion = Motion::new();
         let reports = Reports::new();
         let states = motion.states();
-        let mover = Self {
+        let rebalancer = Self {
             motion: Mutex::new(motion),
             seen: Mutex::default(),
             sources: Mutex::default(),
@@ -94,9 +100,9 @@ impl Mover {
             told_owed: Mutex::default(),
             moved: Notify::new(),
             timer: Notify::new(),
-            counters: MoverCounters::default(),
+            counters: RebalancerCounters::default(),
         };
-        (mover, states)
+        (rebalancer, states)
     }
 
     /// Tells of the next change; of those after this call at the latest.
@@ -115,7 +121,7 @@ impl Mover {
     }
 
     /// Lets the motion take an event, and does what it says.
-    pub(super) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Motion)) {
+    pub(crate) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Motion)) {
         let mut motion = self.motion.lock();
         event(&mut motion);
         while let Some(action) = motion.poll_action() {
@@ -152,12 +158,12 @@ impl Mover {
     }
 
     /// What is ordered from a source, if there is a stream to it.
-    pub(super) fn orders_to(&self, source: &NodeId) -> Option<Arc<Orders>> {
+    pub(crate) fn orders_to(&self, source: &NodeId) -> Option<Arc<Orders>> {
         self.sources.lock().get(source).cloned()
     }
 
     /// Whether there is one that takes more.
-    pub(super) fn can_order(&self, source: &NodeId) -> bool {
+    pub(crate) fn can_order(&self, source: &NodeId) -> bool {
         let sources = self.sources.lock();
         sources.get(source).is_some_and(|orders| orders.has_room())
     }
@@ -177,11 +183,12 @@ impl Mover {
     }
 
     /// A stream to a source is up.
-    pub(super) fn connect(
+    pub(crate) fn connect(
         &self,
         store: &Store,
         now: Nanos,
-        (source, boot): (&NodeId, BootId),
+        source: &NodeId,
+        boot: BootId,
     ) -> Arc<Orders> {
         let orders = Arc::new(Orders::default());
         let mut sources = self.sources.lock();
@@ -198,11 +205,12 @@ impl Mover {
     }
 
     /// That stream is gone.
-    pub(super) fn disconnect(
+    pub(crate) fn disconnect(
         &self,
         store: &Store,
         now: Nanos,
-        (source, orders): (&NodeId, &Arc<Orders>),
+        source: &NodeId,
+        orders: &Arc<Orders>,
     ) {
         let mut sources = self.sources.lock();
         let is_latest = sources
@@ -219,11 +227,12 @@ impl Mover {
     }
 
     /// A follower's stream is up; it takes the place of an older one.
-    pub(super) fn admit(
+    pub(crate) fn admit(
         &self,
         store: &Store,
         now: Nanos,
-        (follower, boot): (&NodeId, BootId),
+        follower: &NodeId,
+        boot: BootId,
     ) -> Arc<Follower> {
         let mut admitted = None;
         self.handle(store, now, |motion| {
@@ -235,11 +244,12 @@ impl Mover {
     }
 
     /// That stream is gone. Another one that lives takes its place: what was given by this one is given again.
-    pub(super) fn dismiss(
+    pub(crate) fn dismiss(
         &self,
         store: &Store,
         now: Nanos,
-        (follower, admitted): (&NodeId, &Arc<Follower>),
+        follower: &NodeId,
+        admitted: &Arc<Follower>,
     ) {
         self.handle(store, now, |motion| {
             if let Some(boot) = self.followers.lock().remove(follower, admitted) {
@@ -249,11 +259,12 @@ impl Mover {
     }
 
     /// Sends what is due to those who follow its slots; whether there may be more.
-    pub(super) fn send_due(
+    pub(crate) fn send_due(
         &self,
         store: &Store,
         now: Nanos,
-        (most, series): (usize, &mut Vec<Series>),
+        most: usize,
+        series: &mut Vec<Series>,
     ) -> bool {
         let changing = self.changing.lock();
         let has_more = store.take_due(now, most, series);
@@ -263,7 +274,7 @@ impl Mover {
     }
 
     /// Merges what another node has counted; who follows this node is told of what is new. How much that is.
-    pub(super) fn take_in(&self, store: &Store, now: Nanos, series: &[Series]) -> usize {
+    pub(crate) fn take_in(&self, store: &Store, now: Nanos, series: &[Series]) -> usize {
         let changing = self.changing.lock();
         let mut taken = Vec::new();
         for one in series {
@@ -298,12 +309,12 @@ impl Mover {
     }
 
     /// When the motion wants to be told of the time, if it does.
-    pub(super) fn poll_timeout(&self) -> Option<Nanos> {
+    pub(crate) fn poll_timeout(&self) -> Option<Nanos> {
         self.motion.lock().poll_timeout()
     }
 
     /// Waits until that may be another instant. Cancel safe.
-    pub(super) async fn timer_changed(&self) {
+    pub(crate) async fn timer_changed(&self) {
         self.timer.notified().await;
     }
 
@@ -367,4 +378,38 @@ impl Mover {
     pub(crate) fn moving(&self) -> (usize, usize) {
         self.motion.lock().moving()
     }
+}
+
+/// Counts on their way between this node and others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaReport {
+    /// Slots that are to be its own and whose counts have not all come.
+    pub incoming_slots: usize,
+    /// Slots that it decides in and that another is to own.
+    pub outgoing_slots: usize,
+    /// While it joins: whether the counts of all slots to come are here.
+    pub is_warm: bool,
+    /// Series sent.
+    pub sent: u64,
+    /// Slots on which the last word was sent to their next owner.
+    pub handed_over_slots: u64,
+    /// Series taken in that were new here.
+    pub taken_in: u64,
+    /// Of these, those that others reported as counted without holding the slot.
+    pub reconciled: u64,
+    /// Series that came and could not be kept.
+    pub lost: u64,
+    /// Slots in which it counted what their owner has not confirmed.
+    pub owed_slots: usize,
+}
+
+/// What one follower is still to be told.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FollowerReport {
+    /// For how long the oldest change has waited.
+    pub lag: Nanos,
+    /// Series that wait.
+    pub waiting_series: usize,
+    /// Slots that are to be copied as a whole.
+    pub slots_to_copy: usize,
 }

@@ -4,11 +4,12 @@
 //! `report`'s. Invariant: a slot is marked before the first charge in it is answered, and stays so until the
 //! report of it was acknowledged or the slot has come to this node.
 
+use tollgate_cluster::Reports;
 use tollgate_limit::{Nanos, SlotId, SlotSet, Store};
 
-use super::{Mover, report::owed_slots};
+use super::Rebalancer;
 
-impl Mover {
+impl Rebalancer {
     /// This node has counted in these slots without holding them.
     pub(crate) fn owe(&self, slots: impl IntoIterator<Item = SlotId>) {
         let mut stood_in = self.stood_in.lock();
@@ -44,7 +45,7 @@ impl Mover {
     }
 
     /// What the shares have counted has rested for once more.
-    pub(super) fn rest_shares(&self) {
+    pub(crate) fn rest_shares(&self) {
         let mut shared = self.shared.lock();
         // With its lock held: nobody finds them neither here nor there.
         self.owed.mark_all(&shared.rest());
@@ -65,7 +66,7 @@ impl Mover {
     }
 
     /// The slots in which this node has counted for others what they may not know.
-    pub(super) fn untold(&self) -> SlotSet {
+    pub(crate) fn untold(&self) -> SlotSet {
         // In this order: what rests meanwhile is seen twice, not missed.
         let mut untold = self.shared.lock().slots();
         untold.extend(&owed_slots(&self.reports.lock()));
@@ -73,7 +74,7 @@ impl Mover {
     }
 
     /// Tells the motion what is still to be reported, if there is or was something.
-    pub(super) fn tell_owed(&self, store: &Store, now: Nanos) {
+    pub(crate) fn tell_owed(&self, store: &Store, now: Nanos) {
         let owed = owed_slots(&self.reports.lock());
         let mut told = self.told_owed.lock();
         if *told != owed {
@@ -82,4 +83,13 @@ impl Mover {
             self.handle(store, now, |motion| motion.handle_owed(now, &owed));
         }
     }
+}
+
+/// All slots that are owed.
+fn owed_slots(reports: &Reports) -> SlotSet {
+    if reports.is_settled() {
+        return SlotSet::new();
+    }
+    let all = (0..=u16::MAX).map(SlotId::new);
+    all.filter(|slot| reports.is_owed(*slot)).collect()
 }

@@ -1,0 +1,355 @@
+//! Forwards one group of limits to a peer, with retries and failover.
+//!
+//! [`next_step`] chooses what follows a failure; each step is taken at most once per limit. The
+//! first attempt is sent before anything is awaited, so checks of one key keep their order. Charges
+//! in late responses are rolled back, except the one that the check was answered with.
+
+use std::sync::Arc;
+
+use futures_util::future::{BoxFuture, join_all};
+use smallvec::SmallVec;
+use tokio::time::timeout;
+use tollgate_cluster::{Answer, Attempts, Failure, Hold, NewestOwner, NextStep, Step, next_step};
+use tollgate_limit::{DecidedBy, Mode, Nanos, NodeId};
+use tollgate_wire::{identity::BootId, peer::Way};
+
+use super::{
+    local,
+    negative_cache::NegativeCache,
+    state::{Asks, Outcome, Purpose, Request},
+};
+use crate::{
+    clock::Clock as _,
+    config::Timeouts,
+    gossip::Control,
+    link::{Charges, Group, Link, PeerCheck, RequestId, Response, SentRequest},
+    owner::Owner,
+    routes::{RouteTable, Routes, Target},
+    shares::LocalShares,
+};
+
+/// Sends groups of limits to peers and caches their responses.
+#[derive(Debug)]
+pub(crate) struct Forwarder {
+    pub(crate) owner: Arc<Owner>,
+    pub(crate) routes: Arc<RouteTable>,
+    pub(crate) control: Control,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) cache: Arc<NegativeCache>,
+    pub(crate) shares: Arc<LocalShares>,
+}
+
+/// A group of limits and its current destination.
+pub(super) struct Forward {
+    pub(super) request: Request,
+    pub(super) link: Arc<Link>,
+    pub(super) way: Way,
+    pub(super) asks: Asks,
+    /// Whether other limits of the check are in flight elsewhere.
+    pub(super) is_partial: bool,
+}
+
+impl Forward {
+    fn group(&self) -> Group<'_> {
+        self.request.group(&self.asks, self.is_partial)
+    }
+
+    /// The id by which peers deduplicate the attempt with this number.
+    fn id(&self, attempt: u64) -> RequestId {
+        match self.way {
+            Way::Standby { link, number } if number != 0 => RequestId { link, number },
+            Way::Standby { .. } | Way::Owner | Way::Relayed { .. } => self.link.request_id(attempt),
+        }
+    }
+}
+
+impl Forwarder {
+    /// Sends one attempt. Returns `None` if the link does not accept it, or if no time is left: the
+    /// peer would be blamed for the timeout.
+    pub(super) fn send(
+        &self,
+        now: Nanos,
+        forward: &Forward,
+        repeats: Option<u64>,
+    ) -> Option<SentRequest> {
+        if now >= forward.request.deadline {
+            return None;
+        }
+        let timeout = match forward.way {
+            Way::Owner | Way::Relayed { .. } => self.timeouts.forward,
+            Way::Standby { .. } => self.timeouts.standby,
+        };
+        let check = PeerCheck {
+            group: forward.group(),
+            deadline: now
+                .saturating_add(timeout.into())
+                .min(forward.request.deadline),
+            way: forward.way,
+            repeats,
+            trace: forward.request.trace,
+        };
+        forward.link.send(now, check)
+    }
+
+    /// Waits until a node has decided or nothing is left to try.
+    pub(super) async fn complete(&self, forward: &mut Forward, sent: &mut SentRequest) -> Outcome {
+        let failure = match self.receive(forward, sent).await {
+            Ok(outcome) => return outcome,
+            Err(failure) => failure,
+        };
+        let attempts = Attempts {
+            standby: matches!(forward.way, Way::Standby { .. }),
+            ..Attempts::default()
+        };
+        let mut retry = Retry::new(self, forward, failure, attempts);
+        retry.record_failure(failure, sent.number);
+        retry.run(None).await
+    }
+
+    async fn receive(&self, forward: &Forward, sent: &mut SentRequest) -> Result<Outcome, Failure> {
+        let Forward { request, asks, .. } = forward;
+        let (now, said, verdicts) = match (&mut sent.response).await {
+            Ok(Response::Verdicts(now, said, verdicts)) if verdicts.len() == asks.len() => {
+                (now, said, verdicts)
+            }
+            // The response does not match the request: the peer is faulty.
+            Ok(Response::Verdicts(..) | Response::Counter(_)) => return Err(Failure::Timeout),
+            Ok(Response::Failed(failure)) => return Err(failure),
+            Err(_no_longer_a_member) => return Err(Failure::BreakerOpen),
+        };
+        // Unless the response names a node, the peer decided as owner with complete counts.
+        let node = said.as_ref().and_then(|said| NodeId::new(&said.node));
+        let said = said.as_ref().filter(|_| node.is_some());
+        let decided_by = said.map_or(DecidedBy::Owner, |said| said.by);
+        let degraded = said.is_some_and(|said| said.degraded);
+        if request.purpose == Purpose::Client {
+            if decided_by == DecidedBy::Owner && !degraded {
+                let is_provisional = said.is_some_and(|said| said.provisional);
+                let denials = &self.cache.denials;
+                denials.handle_answers(request.now, now, (asks, &verdicts), is_provisional);
+            }
+            for (ask, verdict) in asks.iter().zip(&verdicts) {
+                self.shares
+                    .handle_answer(now, ask.key, &ask.rule, verdict.used);
+            }
+        }
+        let answers = verdicts.iter().map(|verdict| Answer {
+            verdict: *verdict,
+            decided_by,
+            node: node.as_ref().unwrap_or_else(|| forward.link.peer()).clone(),
+            boot: said.map_or(sent.boot, |said| said.boot).0,
+            degraded,
+        });
+        Ok(Outcome::Decided {
+            step: Step::Peer,
+            answers: answers.collect(),
+        })
+    }
+}
+
+/// A forwarded group after its first failure.
+struct Retry<'a> {
+    forwarder: &'a Forwarder,
+    forward: &'a mut Forward,
+    attempts: Attempts,
+    failure: Failure,
+    /// The number of the latest attempt on its link.
+    number: u64,
+    in_doubt: SmallVec<[InDoubt; 1]>,
+}
+
+/// An attempt without a response, which the peer may have charged.
+struct InDoubt {
+    link: Arc<Link>,
+    number: u64,
+    id: RequestId,
+}
+
+impl<'a> Retry<'a> {
+    fn new(
+        forwarder: &'a Forwarder,
+        forward: &'a mut Forward,
+        failure: Failure,
+        mut attempts: Attempts,
+    ) -> Self {
+        attempts.apart = forward.asks.len() == 1;
+        Self {
+            forwarder,
+            forward,
+            attempts,
+            failure,
+            number: 0,
+            in_doubt: SmallVec::new(),
+        }
+    }
+
+    /// Boxed because it is recursive, large and rarely needed.
+    fn run(mut self, mut first: Option<NextStep>) -> BoxFuture<'a, Outcome> {
+        Box::pin(async move {
+            loop {
+                if let Some(outcome) = self.step(first.take()).await {
+                    self.roll_back_late_charges(&outcome);
+                    return outcome;
+                }
+            }
+        })
+    }
+
+    /// Takes the given step, or else the next one. Returns `None` if another must follow.
+    async fn step(&mut self, step: Option<NextStep>) -> Option<Outcome> {
+        let Forwarder {
+            owner,
+            routes: table,
+            control,
+            timeouts,
+            ..
+        } = self.forwarder;
+        let (now, deadline) = (owner.clock.now(), self.forward.request.deadline);
+        let left = deadline.saturating_sub(now);
+        let wait = timeouts.forward.min(left.into());
+        let routes = table.load_full();
+        let target = self.current_owner(&routes);
+        let newest = match target {
+            Target::Peer(link) if link.peer() == self.forward.link.peer() => NewestOwner::Same,
+            Target::Local | Target::Peer(_) => NewestOwner::Other,
+            Target::Nobody => NewestOwner::None,
+        };
+        let step = step.unwrap_or_else(|| next_step(self.failure, self.attempts, left, newest));
+        match step {
+            NextStep::AskAgain => {
+                self.attempts.repeated = true;
+                if timeout(wait, self.forward.link.usable()).await.is_err() {
+                    self.failure = Failure::BreakerOpen;
+                    return None;
+                }
+                self.attempt(Some(self.number)).await
+            }
+            NextStep::AskApart if !self.attempts.apart => Some(self.split(step).await),
+            NextStep::AskNewOwner | NextStep::AskApart => {
+                self.attempts.redirected |= step == NextStep::AskNewOwner;
+                match target {
+                    Target::Local => {
+                        let outcome = local::decide_as_owner(owner, now, self.forward.group());
+                        if outcome.is_none() {
+                            owner.await_moved(deadline).await;
+                        }
+                        return outcome;
+                    }
+                    Target::Peer(link) => self.forward.link = Arc::clone(link),
+                    Target::Nobody => {}
+                }
+                self.attempt(None).await
+            }
+            NextStep::PullMembers => {
+                self.attempts.pulled = true;
+                let changed = table.changed();
+                control.pull(self.forward.link.peer());
+                // A timeout means that the peer knows of no other owner either.
+                drop(timeout(wait, changed).await);
+                None
+            }
+            NextStep::AskStandby if self.forward.request.purpose == Purpose::Client => {
+                self.fail_over(now, &routes).await
+            }
+            NextStep::AskStandby | NextStep::FallBack => Some(Outcome::Undecided),
+        }
+    }
+
+    /// The node that now decides all keys of the group.
+    fn current_owner<'r>(&self, routes: &'r Routes) -> Target<'r> {
+        let asks = &self.forward.asks;
+        let link = match self.forwarder.owner.hold(asks) {
+            Hold::Yes | Hold::Overdue => return Target::Local,
+            Hold::Given(to) => asks
+                .first()
+                .and_then(|ask| routes.link_given(ask.key.slot(), &to)),
+            Hold::Awaiting | Hold::No => routes.common_owner(asks),
+        };
+        link.map_or(Target::Nobody, Target::Peer)
+    }
+
+    async fn fail_over(&mut self, now: Nanos, routes: &Routes) -> Option<Outcome> {
+        self.attempts.standby = true;
+        let Forward { asks, link, .. } = &*self.forward;
+        let common = asks
+            .iter()
+            .map(|ask| routes.failover(ask.key.slot(), Some(link.peer())))
+            .reduce(|all, one| if all == one { all } else { Target::Nobody });
+        match common.unwrap_or(Target::Nobody) {
+            Target::Local => {
+                let (owner, group) = (&self.forwarder.owner, self.forward.group());
+                let is_stale = self.failure == Failure::NotOwner;
+                Some(local::decide_as_standby(
+                    owner, now, routes, group, is_stale,
+                ))
+            }
+            Target::Peer(standby) => {
+                let last = self.in_doubt.last().map(|attempt| attempt.id);
+                let RequestId { link, number } = last.unwrap_or_default();
+                self.forward.link = Arc::clone(standby);
+                self.forward.way = Way::Standby { link, number };
+                self.attempt(None).await
+            }
+            Target::Nobody if self.attempts.apart => Some(Outcome::Undecided),
+            Target::Nobody => Some(self.split(NextStep::AskStandby).await),
+        }
+    }
+
+    /// Retries each limit separately, starting with `step`.
+    async fn split(&self, step: NextStep) -> Outcome {
+        let parts = self.forward.asks.iter().map(|ask| async move {
+            let mut part = Forward {
+                link: Arc::clone(&self.forward.link),
+                asks: Asks::from_slice(&[*ask]),
+                is_partial: true,
+                ..*self.forward
+            };
+            let retry = Retry::new(self.forwarder, &mut part, self.failure, self.attempts);
+            retry.run(Some(step)).await
+        });
+        Outcome::Split(join_all(parts).await)
+    }
+
+    async fn attempt(&mut self, repeats: Option<u64>) -> Option<Outcome> {
+        let now = self.forwarder.owner.clock.now();
+        let Some(mut sent) = self.forwarder.send(now, self.forward, repeats) else {
+            self.failure = Failure::BreakerOpen;
+            return None;
+        };
+        self.number = sent.number;
+        let received = self.forwarder.receive(self.forward, &mut sent).await;
+        received
+            .map_err(|failure| self.record_failure(failure, sent.number))
+            .ok()
+    }
+
+    fn record_failure(&mut self, failure: Failure, number: u64) {
+        (self.failure, self.number) = (failure, number);
+        let link = &self.forward.link;
+        let is_same = |known: &InDoubt| known.number == number && Arc::ptr_eq(&known.link, link);
+        if matches!(failure, Failure::Timeout | Failure::ConnectionLost)
+            && !self.in_doubt.iter().any(is_same)
+        {
+            self.in_doubt.push(InDoubt {
+                link: Arc::clone(link),
+                number,
+                id: self.forward.id(number),
+            });
+        }
+    }
+
+    fn roll_back_late_charges(self, outcome: &Outcome) {
+        if self.forward.request.mode == Mode::Peek || self.in_doubt.is_empty() {
+            return;
+        }
+        let used = match outcome {
+            Outcome::Decided { step, answers } if *step == Step::Peer => answers.first(),
+            Outcome::Decided { .. } | Outcome::Undecided | Outcome::Split(_) => None,
+        };
+        let used = used.map(|answer| (BootId(answer.boot), self.forward.id(self.number)));
+        let charges = Arc::new(Charges::new(self.forward.asks.clone(), used));
+        for InDoubt { link, number, id } in self.in_doubt {
+            link.handle_unused(number, id, Arc::clone(&charges));
+        }
+    }
+}

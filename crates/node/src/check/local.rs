@@ -1,0 +1,70 @@
+//! Decisions on this node's counters, for first attempts and retries alike.
+
+use smallvec::SmallVec;
+use tollgate_cluster::{Answer, Step};
+use tollgate_limit::{DecidedBy, Nanos, Verdict};
+
+use super::state::Outcome;
+use crate::{link::Group, owner::Owner, routes::Routes};
+
+/// Decides in slots that this node holds. Returns `None`, with nothing charged, if a handoff has
+/// just closed one of them.
+pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Option<Outcome> {
+    if owner.pause.may_be_replaced(now) {
+        return Some(Outcome::Undecided);
+    }
+    // Read first: counts that arrive after the decision do not make it exact.
+    let slots = group.asks.iter().map(|ask| ask.key.slot());
+    let degraded: SmallVec<[bool; 16]> = slots.map(|slot| !owner.states.holds(slot)).collect();
+    let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+    if !owner.try_decide(now, group, &mut verdicts) {
+        return None;
+    }
+    let answers = verdicts
+        .iter()
+        .zip(&degraded)
+        .map(|(verdict, degraded)| answer(owner, *verdict, DecidedBy::Owner, *degraded));
+    Some(Outcome::Decided {
+        step: Step::Owner,
+        answers: answers.collect(),
+    })
+}
+
+/// Decides on this node's replica, which `is_stale` if another node is known to be counting.
+pub(super) fn decide_as_standby(
+    owner: &Owner,
+    now: Nanos,
+    routes: &Routes,
+    group: Group<'_>,
+    is_stale: bool,
+) -> Outcome {
+    if owner.pause.is_late(now) {
+        return Outcome::Undecided;
+    }
+    let degraded = is_stale || !owner.has_copy(routes, group.asks);
+    let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+    owner.decide_on_replica(now, group.asks, group.mode, &mut verdicts);
+    let answers = verdicts
+        .iter()
+        .map(|verdict| answer(owner, *verdict, DecidedBy::Standby, degraded));
+    Outcome::Decided {
+        step: Step::Owner,
+        answers: answers.collect(),
+    }
+}
+
+/// Attributes a verdict to this node.
+pub(super) fn answer(
+    owner: &Owner,
+    verdict: Verdict,
+    decided_by: DecidedBy,
+    degraded: bool,
+) -> Answer {
+    Answer {
+        verdict,
+        decided_by,
+        node: owner.node.clone(),
+        boot: owner.boot.0,
+        degraded,
+    }
+}

@@ -1,0 +1,84 @@
+//! The negative cache: denials by owners, which this node repeats without forwarding.
+//!
+//! The caching rules are in [`Denials`]. When an entry expires, one check probes the owner while
+//! the others of its key wait; this module wakes them.
+
+use std::sync::Arc;
+
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
+use tollgate_cluster::{Denials, ProbeTicket};
+use tollgate_limit::{KeyHash, Nanos};
+
+/// Keys that share a wait list wake each other spuriously.
+const WAIT_LISTS: usize = 64;
+
+#[derive(Debug)]
+pub(crate) struct NegativeCache {
+    pub(crate) denials: Denials,
+    waiters: [Notify; WAIT_LISTS],
+}
+
+impl Default for NegativeCache {
+    fn default() -> Self {
+        Self {
+            denials: Denials::new(),
+            waiters: std::array::from_fn(|_| Notify::new()),
+        }
+    }
+}
+
+impl NegativeCache {
+    /// Invalidates a key after a refund or reset.
+    pub(crate) fn forget(&self, key: KeyHash) {
+        self.denials.forget(key);
+        self.waiters(key).notify_waiters();
+    }
+
+    /// Waits for the key's probe to end. May return early.
+    pub(super) async fn await_probe(&self, now: Nanos, key: KeyHash, until: Instant) {
+        // Subscribe first, so that no wake-up is missed.
+        let ended = self.waiters(key).notified();
+        if self.denials.is_probed(now, key) {
+            drop(timeout_at(until, ended).await);
+        }
+    }
+
+    fn waiters(&self, key: KeyHash) -> &Notify {
+        &self.waiters[usize::try_from(key.low() % (WAIT_LISTS as u64)).unwrap_or(0)]
+    }
+}
+
+/// Held by the check that tests whether a denial is over. Dropping it wakes the waiting checks.
+pub(super) struct Probe {
+    cache: Arc<NegativeCache>,
+    ticket: ProbeTicket,
+    is_answered: bool,
+}
+
+impl Probe {
+    pub(super) fn new(cache: &Arc<NegativeCache>, ticket: ProbeTicket) -> Self {
+        Self {
+            cache: Arc::clone(cache),
+            ticket,
+            is_answered: false,
+        }
+    }
+
+    pub(super) fn answered(mut self) {
+        self.is_answered = true;
+    }
+}
+
+impl Drop for Probe {
+    fn drop(&mut self) {
+        if self.is_answered {
+            self.cache.denials.handle_done(self.ticket);
+        } else {
+            self.cache.denials.handle_gone(self.ticket);
+        }
+        self.cache.waiters(self.ticket.key).notify_waiters();
+    }
+}

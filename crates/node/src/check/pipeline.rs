@@ -1,0 +1,495 @@
+//! The check pipeline: plan, decide locally, consult the negative cache, route, forward, combine.
+//!
+//! Local limits come first: if one denies, no peer is contacted. A check that needs no peer is
+//! decided without a future. Every check is answered within its deadline, and a denied check has
+//! all of its charges rolled back.
+
+use std::{fmt, future::Future, pin::Pin, sync::Arc};
+
+use futures_util::future::join_all;
+use smallvec::SmallVec;
+use tollgate_cluster::{
+    Amendment, GiveBackTo, Hold, Indices, Known, Place, Plan, Settled, Settlement, Step,
+};
+use tollgate_limit::{
+    Applied, AppliedLimits, DecidedBy, Decision, KeyHash, Mode, Nanos, Tally, Verdict,
+};
+use tollgate_wire::{identity::BootId, peer::Way};
+use tracing::error;
+
+use super::{
+    forward::{Forward, Forwarder},
+    local,
+    negative_cache::{NegativeCache, Probe},
+    state::{Asks, Check, Outcome, Purpose, Request},
+};
+use crate::{
+    adjustments::{AdjustmentQueue, OF_A_SHARE, rollback_of},
+    clock::Clock as _,
+    link::{Link, SentRequest},
+    owner::Owner,
+    routes::{RouteTable, Routes, Target},
+    shares::LocalShares,
+};
+
+/// What became of a question.
+pub enum Checked {
+    /// It is decided.
+    Now(Decision),
+    /// A peer must be asked. The future ends within the check's deadline.
+    Later(Pin<Box<dyn Future<Output = Decision> + Send>>),
+}
+
+impl fmt::Debug for Checked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Now(decision) => f.debug_tuple("Now").field(decision).finish(),
+            Self::Later(_) => f.write_str("Later"),
+        }
+    }
+}
+
+impl Checked {
+    /// The decision, whenever it comes.
+    pub async fn decision(self) -> Decision {
+        match self {
+            Self::Now(decision) => decision,
+            Self::Later(decision) => decision.await,
+        }
+    }
+}
+
+/// Decides the limits of a check, wherever their counters are.
+#[derive(Debug)]
+pub(crate) struct Pipeline {
+    owner: Arc<Owner>,
+    routes: Arc<RouteTable>,
+    adjustments: Arc<AdjustmentQueue>,
+    pub(super) forwarder: Forwarder,
+    pub(crate) cache: Arc<NegativeCache>,
+    pub(crate) shares: Arc<LocalShares>,
+    /// Shared by all inline limits, whose number is unbounded.
+    inline_tally: &'static Tally,
+}
+
+/// The peers that a [`Plan`] refers to by index; `None` for one that has left the cluster.
+type Peers<'a> = SmallVec<[Option<&'a Arc<Link>>; 2]>;
+
+/// A group of limits to send to one peer.
+struct Hop<'a> {
+    link: &'a Arc<Link>,
+    way: Way,
+    limits: Indices,
+}
+
+/// A group of limits whose first attempt has been sent.
+struct InFlight {
+    limits: Indices,
+    forward: Forward,
+    sent: SentRequest,
+}
+
+/// What a check waits for before it starts again.
+enum Wait {
+    Handoff,
+    Probe { key: KeyHash, until: Nanos },
+}
+
+impl Pipeline {
+    pub(crate) fn new(
+        forwarder: Forwarder,
+        adjustments: Arc<AdjustmentQueue>,
+        inline_tally: &'static Tally,
+    ) -> Self {
+        Self {
+            owner: Arc::clone(&forwarder.owner),
+            routes: Arc::clone(&forwarder.routes),
+            cache: Arc::clone(&forwarder.cache),
+            shares: Arc::clone(&forwarder.shares),
+            adjustments,
+            forwarder,
+            inline_tally,
+        }
+    }
+
+    pub(super) fn run(self: &Arc<Self>, request: Request, applied: AppliedLimits) -> Checked {
+        let routes = self.routes.load();
+        let mut check = Check {
+            request,
+            settlement: Settlement::new(&applied),
+            applied,
+        };
+        let mut peers = Peers::new();
+        let Some(plan) = self.plan(&routes, &check, &mut peers) else {
+            return self.restart_after(Wait::Handoff, check);
+        };
+        if let Err(wait) = self.decide_local(&mut check, &plan) {
+            return self.restart_after(wait, check);
+        }
+        if check.settlement.is_refused() || plan.remote().is_empty() {
+            return Checked::Now(self.combine(request.now, check));
+        }
+        let probe = match self.consult_cache(&mut check, &plan) {
+            Ok(probe) => probe,
+            Err(wait) => return self.restart_after(wait, check),
+        };
+        let hops = self.route(&routes, &mut check, &plan, &peers);
+        if check.settlement.is_refused() {
+            return Checked::Now(self.combine(request.now, check));
+        }
+        self.forward(check, hops, probe)
+    }
+
+    /// Admits a check without counting it, as the kill switch requires.
+    pub(super) fn bypass(&self, request: Request, applied: AppliedLimits) -> Decision {
+        let mut settlement = Settlement::new(&applied);
+        for (limit, applied) in applied.iter().enumerate() {
+            let answer = local::answer(&self.owner, admitted(applied), DecidedBy::Switch, false);
+            settlement.record(Step::Nowhere, &[limit], [answer]);
+        }
+        self.combine(
+            request.now,
+            Check {
+                request,
+                applied,
+                settlement,
+            },
+        )
+    }
+
+    /// Groups the limits by owner. Returns `None` if the check should wait for a handoff first.
+    fn plan<'a>(&self, routes: &'a Routes, check: &Check, peers: &mut Peers<'a>) -> Option<Plan> {
+        let mut must_wait = false;
+        let plan = Plan::new(&check.applied, check.request.mode, |slot| {
+            let link = match self.owner.states.hold(slot) {
+                Hold::Yes | Hold::Overdue => return Place::Here,
+                Hold::Awaiting => {
+                    must_wait = !check.request.awaited_handoff;
+                    return Place::Here;
+                }
+                Hold::Given(to) => routes.link_given(slot, &to),
+                Hold::No => match routes.owner(slot) {
+                    Some(owner) if routes.view.own != Some(owner) => routes.link(owner),
+                    Some(_) | None => return Place::Nobody,
+                },
+            };
+            let known = peers
+                .iter()
+                .position(|peer| peer.map(Arc::as_ptr) == link.map(Arc::as_ptr));
+            Place::At(known.unwrap_or_else(|| {
+                peers.push(link);
+                peers.len() - 1
+            }))
+        });
+        (!must_wait).then_some(plan)
+    }
+
+    /// Decides the limits that this node owns, then those that no node owns.
+    fn decide_local(&self, check: &mut Check, plan: &Plan) -> Result<(), Wait> {
+        let now = check.request.now;
+        if !plan.local().is_empty() {
+            let asks = check.asks(plan.local());
+            let group = check.request.group(&asks, !plan.remote().is_empty());
+            match local::decide_as_owner(&self.owner, now, group) {
+                Some(outcome) => self.record(now, check, plan.local(), outcome),
+                None if check.request.awaited_handoff => self.fall_back(now, check, plan.local()),
+                None => return Err(Wait::Handoff),
+            }
+        }
+        if !plan.ownerless().is_empty() && !check.settlement.is_refused() {
+            self.fall_back(now, check, plan.ownerless());
+        }
+        Ok(())
+    }
+
+    /// Records the first cached denial of a remote limit.
+    fn consult_cache(&self, check: &mut Check, plan: &Plan) -> Result<Option<Probe>, Wait> {
+        let Request { now, deadline, .. } = check.request;
+        // A check with other limits may already hold charges, so it cannot wait and start again.
+        let may_wait = check.applied.len() == 1 && now < deadline;
+        for &limit in plan.remote().iter().flat_map(|group| &group.limits) {
+            let ask = check.applied[limit].ask();
+            match self.cache.denials.ask(now, deadline, &ask) {
+                Known::Denied(verdict) => {
+                    let answer = local::answer(&self.owner, verdict, DecidedBy::Cached, false);
+                    check.settlement.record(Step::Nowhere, &[limit], [answer]);
+                    break;
+                }
+                Known::Probe(ticket) if may_wait => {
+                    return Ok(Some(Probe::new(&self.cache, ticket)));
+                }
+                Known::Probe(ticket) => self.cache.denials.handle_gone(ticket),
+                Known::Wait(until) if may_wait => {
+                    return Err(Wait::Probe {
+                        key: ask.key,
+                        until,
+                    });
+                }
+                Known::Wait(_) | Known::Nothing => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Chooses a peer for each remote group. Groups of unreachable owners fail over without waiting.
+    fn route<'a>(
+        &self,
+        routes: &'a Routes,
+        check: &mut Check,
+        plan: &Plan,
+        peers: &Peers<'a>,
+    ) -> SmallVec<[Hop<'a>; 2]> {
+        let mut hops = SmallVec::new();
+        for group in plan.remote() {
+            match peers[group.owner] {
+                _ if check.settlement.is_refused() => break,
+                Some(link) if link.is_usable() => hops.push(Hop {
+                    link,
+                    way: Way::Owner,
+                    limits: group.limits.clone(),
+                }),
+                failed => hops.extend(self.fail_over(routes, check, &group.limits, failed)),
+            }
+        }
+        hops
+    }
+
+    /// Decides limits on the local replica or by fallback, and returns those with a remote standby.
+    fn fail_over<'a>(
+        &self,
+        routes: &'a Routes,
+        check: &mut Check,
+        limits: &[usize],
+        failed: Option<&Arc<Link>>,
+    ) -> SmallVec<[Hop<'a>; 2]> {
+        let Request { now, purpose, .. } = check.request;
+        let (mut replicated, mut unreachable) = (Indices::new(), Indices::new());
+        let mut hops = SmallVec::<[Hop<'a>; 2]>::new();
+        for &limit in limits {
+            let slot = check.applied[limit].key.slot();
+            match routes.failover(slot, failed.map(|link| link.peer())) {
+                _ if purpose == Purpose::Claim => unreachable.push(limit),
+                Target::Nobody => unreachable.push(limit),
+                Target::Local => replicated.push(limit),
+                Target::Peer(link) => match hops.iter_mut().find(|hop| Arc::ptr_eq(hop.link, link))
+                {
+                    Some(hop) => hop.limits.push(limit),
+                    None => hops.push(Hop {
+                        link,
+                        way: Way::Standby { link: 0, number: 0 },
+                        limits: Indices::from_slice(&[limit]),
+                    }),
+                },
+            }
+        }
+        if !replicated.is_empty() {
+            let asks = check.asks(&replicated);
+            let group = check.request.group(&asks, false);
+            match local::decide_as_standby(&self.owner, now, routes, group, false) {
+                Outcome::Undecided => unreachable.append(&mut replicated),
+                outcome @ (Outcome::Decided { .. } | Outcome::Split(_)) => {
+                    self.record(now, check, &replicated, outcome);
+                }
+            }
+        }
+        if !unreachable.is_empty() && !check.settlement.is_refused() {
+            self.fall_back(now, check, &unreachable);
+        }
+        hops
+    }
+
+    /// Sends all groups at once and combines their outcomes.
+    fn forward(
+        self: &Arc<Self>,
+        mut check: Check,
+        hops: SmallVec<[Hop<'_>; 2]>,
+        probe: Option<Probe>,
+    ) -> Checked {
+        let request = check.request;
+        let is_partial = hops.len() > 1;
+        let mut in_flight = SmallVec::<[InFlight; 1]>::new();
+        for Hop { link, way, limits } in hops {
+            let forward = Forward {
+                request,
+                link: Arc::clone(link),
+                way,
+                asks: check.asks(&limits),
+                is_partial,
+            };
+            match self.forwarder.send(request.now, &forward, None) {
+                Some(sent) => in_flight.push(InFlight {
+                    limits,
+                    forward,
+                    sent,
+                }),
+                None => self.fall_back(request.now, &mut check, &limits),
+            }
+        }
+        if in_flight.is_empty() {
+            return Checked::Now(self.combine(request.now, check));
+        }
+        if check.applied.len() == 1 {
+            return Checked::Later(Box::pin(self.gather(check, in_flight, probe)));
+        }
+        // One limit's denial must roll back the others even if the caller goes away.
+        let forwarded: Indices = in_flight
+            .iter()
+            .flat_map(|group| &group.limits)
+            .copied()
+            .collect();
+        let task = tokio::spawn(self.gather(check.clone(), in_flight, probe));
+        let pipeline = Arc::clone(self);
+        Checked::Later(Box::pin(async move {
+            task.await.unwrap_or_else(|error| {
+                error!(%error, "a check was not settled");
+                let now = pipeline.owner.clock.now();
+                pipeline.fall_back(now, &mut check, &forwarded);
+                pipeline.combine(now, check)
+            })
+        }))
+    }
+
+    /// Waits for the forwarded groups. Not an `async fn`, whose future would hold its arguments twice.
+    fn gather(
+        self: &Arc<Self>,
+        mut check: Check,
+        mut in_flight: SmallVec<[InFlight; 1]>,
+        probe: Option<Probe>,
+    ) -> impl Future<Output = Decision> + use<> {
+        let pipeline = Arc::clone(self);
+        async move {
+            let forwarder = &pipeline.forwarder;
+            let outcomes: SmallVec<[Outcome; 1]> = match in_flight.as_mut_slice() {
+                // `join_all` would allocate.
+                [only] => [forwarder.complete(&mut only.forward, &mut only.sent).await].into(),
+                all => {
+                    let all = all
+                        .iter_mut()
+                        .map(|group| forwarder.complete(&mut group.forward, &mut group.sent));
+                    join_all(all).await.into()
+                }
+            };
+            if let (Some(probe), [Outcome::Decided { .. }]) = (probe, outcomes.as_slice()) {
+                probe.answered();
+            }
+            let now = pipeline.owner.clock.now();
+            for (group, outcome) in in_flight.iter().zip(outcomes) {
+                pipeline.record(now, &mut check, &group.limits, outcome);
+            }
+            pipeline.combine(now, check)
+        }
+    }
+
+    /// Runs a check again after a wait. It must not have charged anything.
+    fn restart_after(self: &Arc<Self>, wait: Wait, check: Check) -> Checked {
+        let (mut request, applied) = (check.request, check.applied);
+        let pipeline = Arc::clone(self);
+        Checked::Later(Box::pin(async move {
+            let Self { owner, cache, .. } = &*pipeline;
+            match wait {
+                Wait::Handoff => {
+                    request.awaited_handoff = true;
+                    let asks: Asks = applied.iter().map(Applied::ask).collect();
+                    if owner.hold(&asks) == Hold::Awaiting {
+                        owner.await_slots(&asks, request.deadline).await;
+                    } else {
+                        owner.await_moved(request.deadline).await;
+                    }
+                }
+                Wait::Probe { key, until } => {
+                    let until = owner.clock.instant(until.min(request.deadline));
+                    cache.await_probe(request.now, key, until).await;
+                }
+            }
+            request.now = owner.clock.now();
+            pipeline.run(request, applied).decision().await
+        }))
+    }
+
+    fn record(&self, now: Nanos, check: &mut Check, limits: &[usize], outcome: Outcome) {
+        match outcome {
+            Outcome::Decided { step, answers } => check.settlement.record(step, limits, answers),
+            Outcome::Undecided => self.fall_back(now, check, limits),
+            Outcome::Split(outcomes) => {
+                for (limit, outcome) in limits.iter().zip(outcomes) {
+                    self.record(now, check, &[*limit], outcome);
+                }
+            }
+        }
+    }
+
+    fn fall_back(&self, now: Nanos, check: &mut Check, limits: &[usize]) {
+        let Self { owner, shares, .. } = self;
+        let members = self.routes.load().view.placement.members().len();
+        let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
+        let fallback = shares.fall_back(now, &applied, check.request.mode, members);
+        if fallback.is_charged {
+            let slots = applied.iter().map(|applied| applied.key.slot());
+            owner.rebalancer.owe_shares(slots);
+        }
+        let verdicts = fallback.verdicts.into_iter();
+        let answers =
+            verdicts.map(|verdict| local::answer(owner, verdict, DecidedBy::Fallback, true));
+        check.settlement.record(Step::Fallback, limits, answers);
+    }
+
+    /// Builds the decision, rolls back the charges of a denied check and updates the metrics.
+    fn combine(&self, now: Nanos, check: Check) -> Decision {
+        let Request { id, mode, .. } = check.request;
+        let Settled { limits, give_back } = check.settlement.finish(mode, &check.applied);
+        for charge in &give_back {
+            self.roll_back(now, now.saturating_sub(check.request.now), charge);
+        }
+        for limit in limits.iter().filter(|_| mode == Mode::Consume) {
+            let tally = match limit.limit.is_inline() {
+                true => self.inline_tally,
+                false => limit.limit.tally(),
+            };
+            tally.count(&limit.verdict, limit.decided_by);
+            if limit.degraded && limit.verdict.is_allowed() {
+                self.owner.counters.degraded_admissions.raise();
+            }
+        }
+        Decision { id, limits }
+    }
+
+    fn roll_back(&self, now: Nanos, age: Nanos, charge: &GiveBackTo) {
+        match charge {
+            GiveBackTo::Owner(charge) => {
+                let Amendment { ask, change } = rollback_of(charge, age);
+                self.owner.store.amend(now, &ask, change);
+                // A charge made as standby may already have been reported to the owner.
+                if !self.owner.states.holds(ask.key.slot()) {
+                    self.owner.rebalancer.owe_soon(ask.key.slot());
+                }
+            }
+            GiveBackTo::Fallback(charge) => {
+                let amendment = rollback_of(charge, age);
+                // Once a share has been reported, its counts are at the owner.
+                if !self.shares.amend(now, &amendment) {
+                    self.adjustments.give_back(now, age, amendment, OF_A_SHARE);
+                }
+            }
+            GiveBackTo::Peer(node, charge) => {
+                self.cache.forget(charge.key);
+                if let Some(link) = self.routes.load().link_to(node) {
+                    let amendment = rollback_of(charge, age);
+                    link.give_back(now, age, amendment, Some(BootId(charge.boot)));
+                }
+            }
+        }
+    }
+}
+
+fn admitted(applied: &Applied) -> Verdict {
+    Verdict {
+        outcome: tollgate_limit::Outcome::Allow,
+        used: 0,
+        remaining: applied.rule.open_capacity(),
+        retry_after: Some(Nanos::ZERO),
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: 0,
+    }
+}

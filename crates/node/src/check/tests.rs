@@ -1,0 +1,86 @@
+//! Rare paths of the pipeline, on real nodes.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use tollgate_cluster::Step;
+use tollgate_limit::{Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
+use tollgate_wire::peer::Way;
+
+use super::{
+    forward::Forward,
+    state::{Asks, Outcome, Purpose, Request},
+};
+use crate::node::tests::cluster::{Cluster, key_of, limit};
+
+#[tokio::test]
+async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
+    let cluster = Cluster::start(2, vec![limit("user", 1, Fallback::Deny)]).await;
+    let node = &cluster.nodes[0];
+    let forwarder = &node.checker.pipeline.forwarder;
+    let policies = node.policies();
+    let limit = &policies.policy("default").unwrap().limits()[0];
+    for (number, is_partial) in [(1_u16, false), (1_000, true)] {
+        let user = cluster.owned_by(0, "user", usize::from(number));
+        let ask = Ask {
+            key: key_of(limit, "user", &user),
+            rule: *limit.usual_rule().unwrap(),
+            cost: Cost::ONE,
+        };
+        let (now, number) = (node.now(), u64::from(number));
+        let mut forward = Forward {
+            request: Request {
+                id: CheckId { boot: 0, number },
+                now,
+                deadline: Nanos::MAX,
+                mode: Mode::Consume,
+                purpose: Purpose::Client,
+                awaited_handoff: false,
+                trace: None,
+            },
+            link: Arc::clone(node.routes.load().links().next().unwrap()),
+            // The peer may not relay this again, so it responds "not the owner", as after a handoff.
+            way: Way::Relayed {
+                boot: node.owner.boot,
+                link: 99,
+                number,
+            },
+            asks: Asks::from_slice(&[ask]),
+            is_partial,
+        };
+        let mut sent = forwarder.send(now, &forward, None).unwrap();
+        let outcome = forwarder.complete(&mut forward, &mut sent).await;
+        assert!(matches!(outcome, Outcome::Decided { step, .. } if step == Step::Owner));
+        let denial = node.owner.store.decide(node.now(), &ask, Mode::Peek);
+        assert!(!denial.is_allowed());
+        let response = node.owner.said_as_owner(now, false, &[ask], &[denial]);
+        assert_eq!(response.is_some_and(|said| said.provisional), is_partial);
+    }
+}
+
+#[tokio::test]
+async fn a_check_whose_task_fails_uses_the_fallback() {
+    let limits = vec![
+        limit("local", 9, Fallback::Deny),
+        limit("deny", 9, Fallback::Deny),
+        limit("allow", 9, Fallback::Allow),
+    ];
+    let cluster = Cluster::start(2, limits).await;
+    let local = cluster.owned_by(0, "local", 0);
+    // A runtime that has shut down cancels every task spawned on it.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    let stopped = runtime.handle().clone();
+    runtime.shutdown_background();
+    for (name, is_allowed) in [("deny", false), ("allow", true)] {
+        let remote = cluster.owned_by(1, name, 0);
+        let keys = [("local", &*local), (name, &*remote)];
+        let _entered = stopped.enter();
+        let decision = cluster.check(0, &keys).now_or_never().unwrap();
+        assert_eq!(decision.is_allowed(), is_allowed, "{decision:?}");
+        assert!(decision.is_degraded());
+        assert_eq!(decision.limits[1].decided_by, DecidedBy::Fallback);
+        assert_eq!(cluster.used(0, "local", &local), u64::from(is_allowed));
+    }
+}

@@ -1,0 +1,88 @@
+//! Turns each new view into routes: starts links to new members and drops those to former ones.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tokio::sync::watch;
+use tollgate_cluster::SwitchBoard;
+use tollgate_limit::NodeId;
+use tollgate_wire::identity::Identity;
+
+use crate::{
+    adjustments::AdjustmentQueue,
+    link::{self, Dialler, Link},
+    owner::Owner,
+    routes::{RouteTable, Routes},
+    view::View,
+};
+
+/// Turns views into routes.
+#[derive(Debug)]
+pub(super) struct Router {
+    pub(super) owner: Arc<Owner>,
+    pub(super) switches: Arc<SwitchBoard>,
+    pub(super) dialler: Dialler,
+    pub(super) adjustments: Arc<AdjustmentQueue>,
+    pub(super) routes: Arc<RouteTable>,
+    /// Links made so far: each has a number of its own, since each counts its asks from the start.
+    pub(super) links: u64,
+}
+
+/// A link that is kept up, until this is dropped.
+#[derive(Debug)]
+struct Kept {
+    link: Arc<Link>,
+    identity: watch::Sender<Identity>,
+}
+
+impl Router {
+    /// Publishes routes for each new view, until control is gone.
+    pub(super) async fn run(mut self, mut views: watch::Receiver<Arc<View>>) {
+        let mut kept = BTreeMap::new();
+        loop {
+            let view = Arc::clone(&views.borrow_and_update());
+            // Before anybody asks by the new routes.
+            self.owner.handle_view(&view);
+            self.keep(&mut kept, &view);
+            self.routes
+                .publish(Routes::new(view, kept.values().map(|kept| &kept.link)));
+            if views.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn keep(&mut self, kept: &mut BTreeMap<NodeId, Kept>, view: &View) {
+        kept.retain(|node, _| view.members.iter().any(|member| member.node == *node));
+        for member in view.members.iter() {
+            match kept.get(&member.node) {
+                Some(known) => {
+                    known.identity.send_if_modified(|identity| {
+                        let is_new = identity != member;
+                        identity.clone_from(member);
+                        is_new
+                    });
+                }
+                None => {
+                    kept.insert(member.node.clone(), self.start(member));
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, member: &Identity) -> Kept {
+        let link = Arc::new(Link::new(
+            member.node.clone(),
+            member.boot,
+            self.links,
+            self.owner.clock.clone(),
+            Arc::clone(&self.adjustments),
+            Arc::clone(&self.switches),
+        ));
+        let mut dialler = self.dialler.clone();
+        dialler.hello.link = self.links;
+        self.links += 1;
+        let (identity, changes) = watch::channel(member.clone());
+        tokio::spawn(link::run(Arc::clone(&link), dialler, changes));
+        Kept { link, identity }
+    }
+}
