@@ -15,34 +15,34 @@ use crate::{access_log::Form, http_client::NodeUrl};
     about = "A distributed, exact rate limiter with no central store"
 )]
 pub struct Arguments {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The subcommand to run.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a cluster of node processes on this machine, to try things out
+    /// Run a local cluster for development
     Dev(DevArguments),
     /// Run one node
     Node(NodeArguments),
-    /// Ask one check; exits with 0 if it is admitted, 1 if it is refused, 2 on an error
+    /// Send one check; exit with 0 if admitted, 1 if refused, 2 on error
     Check(CheckArguments),
     /// Send a real access log to a running cluster and report what it refuses
     Replay(ReplayArguments),
     /// Test limits against a log in virtual time, on no cluster, and propose numbers; exits with 1 if a
     /// limit refuses more than it may
     Backtest(BacktestArguments),
-    /// Show the cluster as one node sees it
+    /// Show one node's view of the cluster
     Status(StatusArguments),
-    /// Show members, checks a second and the hottest keys, live, until Ctrl-C
+    /// Show live cluster traffic and the busiest keys
     Top(TopArguments),
-    /// Exit with 0 if a node is ready, with 1 if it is not
+    /// Probe a node; exit with 0 if it is ready, 1 otherwise
     Health(HealthArguments),
-    /// Put load on a running cluster and report latencies
+    /// Load-test a running cluster and report throughput and latency
     Bench(BenchArguments),
-    /// Make a cluster's certificates
+    /// Create a cluster's CA and issue certificates
     #[command(subcommand)]
     Certs(CertsCommand),
     /// Work on policies
@@ -53,22 +53,22 @@ pub enum Command {
 /// Arguments of `tollgate dev`.
 #[derive(Debug, Args)]
 pub struct DevArguments {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
     pub nodes: u16,
-    /// Policies to use instead of the sample
+    /// Policy file to copy and use instead of the sample
     #[arg(long, value_name = "FILE")]
     pub policies: Option<PathBuf>,
-    /// How long a check may take
+    /// Maximum time for a check (default: 50ms)
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub check_deadline: Option<Duration>,
-    /// How long a node waits for the owner of a key
+    /// Time to wait for a key's owner before failing over (default: 20ms)
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub forward_timeout: Option<Duration>,
-    /// Memory for the counters of each node, in MiB
+    /// Counter memory per node, in MiB (default: 256)
     #[arg(long, value_name = "MIB")]
     pub max_memory_mb: Option<u64>,
-    /// HTTP port of the first node; 0 takes free ports
+    /// HTTP port of the first node; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 7600)]
     pub base_port: u16,
     /// Print one line of JSON instead of text
@@ -79,10 +79,10 @@ pub struct DevArguments {
 /// Arguments of `tollgate node`.
 #[derive(Debug, Args)]
 pub struct NodeArguments {
-    /// The node's configuration
+    /// Path of node.toml
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Leave when standard input ends: `tollgate dev` holds the other end
+    /// Shut down when standard input closes; used by `tollgate dev`
     #[arg(long, hide = true)]
     pub until_stdin_ends: bool,
 }
@@ -90,16 +90,16 @@ pub struct NodeArguments {
 /// Arguments of `tollgate check`.
 #[derive(Debug, Args)]
 pub struct CheckArguments {
-    /// The node to ask
+    /// URL of the node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
     pub to: NodeUrl,
     /// The policy to check
     #[arg(long, default_value = "default")]
     pub policy: String,
-    /// What the check costs
+    /// Units to charge (default: 1)
     #[arg(long)]
     pub cost: Option<u64>,
-    /// Ask without consuming
+    /// Report the decision without consuming quota
     #[arg(long)]
     pub peek: bool,
     /// Attributes of the request
@@ -164,40 +164,40 @@ pub struct BacktestArguments {
 /// Arguments of `tollgate bench`.
 #[derive(Debug, Args)]
 pub struct BenchArguments {
-    /// The node to load over HTTP
+    /// URL of the node to test over HTTP
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
     pub to: NodeUrl,
-    /// The node to load over QUIC instead
+    /// Test this QUIC address instead of HTTP
     #[arg(long, value_name = "ADDRESS", requires = "authority")]
     pub quic: Option<SocketAddr>,
-    /// For QUIC: the authority's certificate
+    /// CA certificate (QUIC only)
     #[arg(long, value_name = "FILE")]
     pub authority: Option<PathBuf>,
-    /// For QUIC: a client's certificate
+    /// Client certificate (QUIC only)
     #[arg(long, value_name = "FILE", requires = "key")]
     pub certificate: Option<PathBuf>,
-    /// For QUIC: the client's key
+    /// Client private key (QUIC only)
     #[arg(long, value_name = "FILE", requires = "certificate")]
     pub key: Option<PathBuf>,
-    /// For QUIC: the cluster's name
+    /// Cluster name (QUIC only)
     #[arg(long, value_name = "NAME", default_value = "dev")]
     pub cluster: String,
-    /// The policy to check; its limits count by `ip`
+    /// Policy to check; its limits should be keyed by `ip`
     #[arg(long, default_value = "default")]
     pub policy: String,
-    /// How many clients ask in turn
+    /// Number of distinct `ip` values to cycle through
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub clients: u32,
-    /// Connections; 32 over HTTP, 1 over QUIC
+    /// Number of connections (default: 32 for HTTP, 1 for QUIC)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub connections: Option<u16>,
-    /// For QUIC: checks in flight on each connection
+    /// Concurrent checks per connection (QUIC only)
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub in_flight: u16,
-    /// Over HTTP: checks a second; without it as many as are answered
+    /// Checks per second (HTTP only; default: as fast as the node responds)
     #[arg(long, conflicts_with = "quic", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: Option<u32>,
-    /// How long
+    /// Test duration in seconds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub seconds: u16,
     /// Print one line of JSON instead of a table
@@ -208,10 +208,10 @@ pub struct BenchArguments {
 /// Arguments of `tollgate status`.
 #[derive(Debug, Args)]
 pub struct StatusArguments {
-    /// The node to ask
+    /// URL of the node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
     pub to: NodeUrl,
-    /// The file with the operators' token
+    /// File containing the operator token
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Print the node's JSON instead of a table
@@ -222,50 +222,50 @@ pub struct StatusArguments {
 /// Arguments of `tollgate top`.
 #[derive(Debug, Args)]
 pub struct TopArguments {
-    /// The node that names the others
+    /// URL of the node to get the member list from
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
     pub to: NodeUrl,
-    /// The file with the operators' token, the same on all nodes
+    /// File containing the operator token, which must be the same on all nodes
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// How often to ask
+    /// Refresh interval, at least 100ms
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = pause)]
     pub interval: Duration,
-    /// End after so many pictures; the first has no rates yet
-    #[arg(long, value_name = "PICTURES")]
+    /// Exit after N refreshes; the first shows no rates
+    #[arg(long, value_name = "N")]
     pub count: Option<u32>,
 }
 
 /// Arguments of `tollgate health`.
 #[derive(Debug, Args)]
 pub struct HealthArguments {
-    /// The node to ask
+    /// URL of the node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
     pub to: NodeUrl,
 }
 
-/// What to make.
+/// Subcommands of `tollgate certs`.
 #[derive(Debug, Subcommand)]
 pub enum CertsCommand {
-    /// Make a cluster's certificate authority, its hash key and its cluster.toml
+    /// Create a cluster's certificate authority (CA), hash key and cluster.toml
     Init(CertsInitArguments),
-    /// Make the certificates of nodes, or that of a client
+    /// Issue node certificates or a client certificate
     Issue(CertsIssueArguments),
 }
 
 /// Arguments of `tollgate certs init`.
 #[derive(Debug, Args)]
 pub struct CertsInitArguments {
-    /// The cluster's name
+    /// Cluster name
     #[arg(long, value_name = "NAME")]
     pub cluster: String,
-    /// The folder to write to
-    #[arg(long, value_name = "FOLDER", default_value = ".")]
+    /// Output directory
+    #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,
-    /// How long the authority is valid
+    /// Validity period of the CA (default: 3653d)
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub valid_for: Option<Duration>,
-    /// Do nothing if all files are there already: a container may start more than once
+    /// Succeed without changes if all files already exist
     #[arg(long)]
     pub keep: bool,
 }
@@ -274,22 +274,22 @@ pub struct CertsInitArguments {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("holder").required(true).args(["node", "client"]))]
 pub struct CertsIssueArguments {
-    /// The node's id, or those of several
+    /// Issue a node certificate for each of these ids
     #[arg(long, value_name = "ID[,ID..]", value_delimiter = ',')]
     pub node: Vec<String>,
-    /// The client's name
+    /// Issue a client certificate with this name
     #[arg(long, value_name = "NAME")]
     pub client: Option<String>,
-    /// The folder with the authority, as `certs init` wrote it
-    #[arg(long, value_name = "FOLDER", default_value = ".")]
+    /// Directory containing the CA created by `certs init`
+    #[arg(long, value_name = "DIR", default_value = ".")]
     pub authority: PathBuf,
-    /// The folder to write to
-    #[arg(long, value_name = "FOLDER", default_value = ".")]
+    /// Output directory
+    #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,
-    /// How long the certificate is valid
+    /// Validity period of the certificate (default: 366d)
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub valid_for: Option<Duration>,
-    /// Put the new files in the place of those that are there: a container may start more than once
+    /// Overwrite existing certificate and key files
     #[arg(long)]
     pub replace: bool,
 }
@@ -325,7 +325,7 @@ fn span(text: &str) -> Result<Duration, String> {
 fn pause(text: &str) -> Result<Duration, String> {
     let pause = span(text)?;
     if pause < Duration::from_millis(100) {
-        return Err("100ms is the least".to_owned());
+        return Err("must be at least 100ms".to_owned());
     }
     Ok(pause)
 }
@@ -335,13 +335,13 @@ fn share(text: &str) -> Result<f64, String> {
         .parse()
         .ok()
         .filter(|share| (0.0..=1.0).contains(share));
-    share.ok_or_else(|| "a share is a number from 0 to 1".to_owned())
+    share.ok_or_else(|| "expected a number from 0 to 1".to_owned())
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("write name=value")?;
+    let (name, value) = text.split_once('=').ok_or("expected name=value")?;
     if name.is_empty() {
-        return Err("write name=value".to_owned());
+        return Err("expected name=value".to_owned());
     }
     Ok((name.to_owned(), value.to_owned()))
 }

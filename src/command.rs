@@ -63,7 +63,7 @@ pub enum Failure {
     #[error("{0}")]
     Runtime(String),
     /// The program's output is gone.
-    #[error("the output cannot be written: {0}")]
+    #[error("cannot write output: {0}")]
     Output(#[from] io::Error),
 }
 

@@ -51,7 +51,7 @@ async fn http_load(arguments: &BenchArguments) -> Result<HttpLoad, Failure> {
     Ok(HttpLoad {
         address: addresses
             .next()
-            .ok_or_else(|| unknown(&"the name has no address"))?,
+            .ok_or_else(|| unknown(&"the host name did not resolve to an address"))?,
         requests: requests.collect::<Vec<Bytes>>().into(),
         connections: arguments.connections.unwrap_or(32),
         per_second: arguments.rate,

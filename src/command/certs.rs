@@ -40,7 +40,7 @@ const MIN_SPAN: Duration = Duration::from_secs(1);
 
 pub(super) fn init(arguments: &CertsInitArguments) -> Result<Exit, Failure> {
     let cluster = ClusterName::new(&arguments.cluster).ok_or_else(|| {
-        let form = "1 to 63 characters of a-z, 0-9 and '-'";
+        let form = "expected 1 to 63 characters of a-z, 0-9 and '-'";
         Failure::Usage(format!(
             "{:?} is not a cluster name; {form}",
             arguments.cluster
@@ -49,7 +49,7 @@ pub(super) fn init(arguments: &CertsInitArguments) -> Result<Exit, Failure> {
     check_span(arguments.valid_for)?;
     let is_there = |name: &&str| arguments.out.join(name).is_file();
     if arguments.keep && CLUSTER_FILES.iter().all(is_there) {
-        output::note("all files are there already, and stay as they are");
+        output::note("all files already exist; nothing was changed");
         return Ok(Exit::Done);
     }
     make_cluster(&arguments.out, &cluster, arguments.valid_for)?;
@@ -57,7 +57,8 @@ pub(super) fn init(arguments: &CertsInitArguments) -> Result<Exit, Failure> {
         output::line(arguments.out.join(name).display())?;
     }
     output::note(
-        "authority.key makes members: keep it off the nodes. authority.pem, hash.key and cluster.toml go to every node.",
+        "authority.key can issue node certificates: keep it off the nodes. Copy authority.pem, \
+         hash.key and cluster.toml to every node.",
     );
     Ok(Exit::Done)
 }
@@ -136,7 +137,7 @@ pub(super) fn make_client(authority: &Authority, folder: &Path, name: &str) -> R
 
 fn issue_node(authority: &Authority, name: &str, validity: Validity) -> Result<Pem, Failure> {
     let node = NodeId::new(name).ok_or_else(|| {
-        let form = "1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
+        let form = "expected 1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
         Failure::Usage(format!("{name:?} is not a node id; {form}"))
     })?;
     authority
@@ -162,7 +163,7 @@ fn pem_files(folder: &Path, name: &str) -> [PathBuf; 2] {
 fn check_span(valid_for: Option<Duration>) -> Result<(), Failure> {
     match valid_for {
         Some(span) if span < MIN_SPAN => Err(Failure::Usage(format!(
-            "--valid-for: a certificate is valid for whole seconds; write {} s or longer, such as 90d",
+            "--valid-for must be at least {} s, for example 90d",
             MIN_SPAN.as_secs()
         ))),
         Some(_) | None => Ok(()),
@@ -177,7 +178,7 @@ fn validity(span: Duration) -> Validity {
 fn hash_key() -> Result<String, Failure> {
     let mut bytes = [0; 16];
     let filled = SysRng.try_fill_bytes(&mut bytes);
-    filled.map_err(|error| Failure::Runtime(format!("the system has no randomness: {error}")))?;
+    filled.map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))?;
     Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
 }
 

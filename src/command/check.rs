@@ -18,8 +18,10 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     let mut names = HashSet::new();
     for (name, _) in &arguments.attributes {
         if !names.insert(name.as_str()) {
-            let right = "write each attribute once";
-            return Err(Failure::Usage(format!("{name:?} stands twice; {right}")));
+            let right = "pass each attribute once";
+            return Err(Failure::Usage(format!(
+                "duplicate attribute {name:?}; {right}"
+            )));
         }
     }
     let mut body = CheckBody::new(&arguments.policy, arguments.attributes);

@@ -94,10 +94,10 @@ async fn watch(layout: Layout, mut children: Children, mut stop: Stop) -> Result
         tokio::select! {
             ended = children.next_ended() => match ended {
                 Some(ended) => output::note(&ended),
-                None => return Err(failed(layout, "no node is left")),
+                None => return Err(failed(layout, "all nodes have exited")),
             },
             () = stop.asked() => {
-                output::note("ending all nodes: each looks for who takes its keys, for up to ten seconds");
+                output::note("stopping all nodes; handoff can take up to ten seconds");
                 children.end().await;
                 keep_if_used(layout);
                 return Ok(Exit::Done);
@@ -111,7 +111,7 @@ async fn watch(layout: Layout, mut children: Children, mut stop: Stop) -> Result
 fn keep_if_used(layout: Layout) {
     let running = layout.still_running().join(", ");
     let reason = if !running.is_empty() {
-        format!("started by hand and still running: {running}")
+        format!("manually started nodes are still running: {running}")
     } else if layout.has_new_policies() {
         "policies.toml was changed".to_owned()
     } else {
@@ -119,7 +119,7 @@ fn keep_if_used(layout: Layout) {
     };
     let folder = layout.keep();
     output::note(format_args!(
-        "{reason}: the files stay in {}",
+        "{reason}: keeping the files in {}",
         folder.display()
     ));
 }

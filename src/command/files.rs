@@ -40,7 +40,7 @@ pub(super) fn refuse_existing(
         // A link that leads nowhere is in the way too.
         if path.symlink_metadata().is_ok() {
             return Err(Failure::Usage(format!(
-                "{}: is there already; nothing is overwritten",
+                "{}: already exists; refusing to overwrite it",
                 path.display()
             )));
         }

@@ -45,7 +45,7 @@ const ANSWERS_END: Duration = Duration::from_secs(7);
 const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Without control a node would go on, and know nothing of the others: a new one is better.
 const NO_CONTROL: &str =
-    "the node no longer sees its cluster: this is a fault of Tollgate, see the log";
+    "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
 /// Connections that wait to be accepted.
 const LISTEN_BACKLOG: i32 = 1024;
 
@@ -261,7 +261,7 @@ fn bind(address: std::net::SocketAddr) -> std::io::Result<Socket> {
 /// The seed of all randomness of this run.
 fn seed() -> Result<u64, Failure> {
     let random = SysRng.try_next_u64();
-    random.map_err(|error| Failure::Runtime(format!("the system has no randomness: {error}")))
+    random.map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))
 }
 
 fn unusable(error: &DataDirError) -> Failure {

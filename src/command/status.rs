@@ -31,9 +31,8 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
         output::line(text.trim())?;
         return Ok(Exit::Done);
     }
-    let cluster: ClusterAnswer = serde_json::from_slice(&answer.body).map_err(|error| {
-        Failure::Runtime(format!("the node's answer is not understood: {error}"))
-    })?;
+    let cluster: ClusterAnswer = serde_json::from_slice(&answer.body)
+        .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))?;
     output::line(format_args!(
         "as {} sees it: {} active, placement {}, policies {}",
         cluster.this,

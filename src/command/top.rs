@@ -87,7 +87,7 @@ pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
             Ok(cluster) => cluster,
             // A node that is gone for a while comes back; one that never answered is named wrongly.
             Err(error) if before.is_some() => {
-                show(is_live, &format!("{error}; asking again"))?;
+                show(is_live, &format!("{error}; retrying"))?;
                 continue;
             }
             Err(error) => return Err(Failure::Runtime(error)),
@@ -179,12 +179,12 @@ async fn ask<T: DeserializeOwned>(
 ) -> Result<T, String> {
     let call = Call::read(path).with_token(token);
     let answer = timeout(PATIENCE, node.call(call)).await;
-    let answer = answer.map_err(|_elapsed| "the node does not answer".to_owned())?;
+    let answer = answer.map_err(|_elapsed| "the node did not respond".to_owned())?;
     let answer = answer.map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&answer.body);
     if !answer.status.is_success() {
         return Err(format!("{}: {}", answer.status, text.trim()));
     }
     let understood = serde_json::from_slice(&answer.body);
-    understood.map_err(|error| format!("the node's answer is not understood: {error}"))
+    understood.map_err(|error| format!("invalid response from the node: {error}"))
 }

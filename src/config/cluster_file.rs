@@ -38,14 +38,14 @@ impl ClusterFile {
         let raw: RawCluster = source.parse()?;
         let name = ClusterName::new(raw.name.get_ref()).ok_or_else(|| {
             let wrong = format!("{:?} is not a cluster name", raw.name.get_ref());
-            let right = "1 to 63 characters of a-z, 0-9 and '-'";
+            let right = "expected 1 to 63 characters of a-z, 0-9 and '-'";
             source.mistake(&raw.name.span(), "name", wrong, right)
         })?;
         let path = source.resolve(raw.hash_key_file.get_ref());
         let text = read_text(&path)?;
         let hash_key = parse_hash_key(text.trim()).ok_or_else(|| {
-            let wrong = format!("{} does not hold a hash key", path.display());
-            let right = "32 hexadecimal digits, as `tollgate certs init` writes them";
+            let wrong = format!("{} does not contain a valid hash key", path.display());
+            let right = "expected 32 hexadecimal digits, as written by `tollgate certs init`";
             source.mistake(&raw.hash_key_file.span(), "hash_key_file", wrong, right)
         })?;
         Ok(Self { name, hash_key })

@@ -23,7 +23,7 @@ pub struct DataDir {
 #[derive(Debug, Error)]
 pub enum DataDirError {
     /// The system refuses.
-    #[error("data folder {}: {step} failed: {source}", path.display())]
+    #[error("data directory {}: {step} failed: {source}", path.display())]
     Io {
         /// The file or folder.
         path: PathBuf,
@@ -33,13 +33,13 @@ pub enum DataDirError {
         source: io::Error,
     },
     /// Another process has it.
-    #[error("data folder {}: another node is running on it", path.display())]
+    #[error("data directory {}: in use by another node", path.display())]
     InUse {
         /// The folder.
         path: PathBuf,
     },
     /// A file in it does not hold what it should.
-    #[error("{}: {wrong}; remove the file if the node may start anew", path.display())]
+    #[error("{}: {wrong}; delete the file to have it regenerated", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -61,9 +61,9 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError`]; the folder may have been made.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
-        fs::create_dir_all(path).map_err(|error| failed(path, "making it", error))?;
+        fs::create_dir_all(path).map_err(|error| failed(path, "create", error))?;
         let file = path.join(LOCK);
-        let lock = File::create(&file).map_err(|error| failed(&file, "opening it", error))?;
+        let lock = File::create(&file).map_err(|error| failed(&file, "open", error))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self {
                 path: path.to_owned(),
@@ -72,7 +72,7 @@ impl DataDir {
             Err(TryLockError::WouldBlock) => Err(DataDirError::InUse {
                 path: path.to_owned(),
             }),
-            Err(TryLockError::Error(error)) => Err(failed(&file, "locking it", error)),
+            Err(TryLockError::Error(error)) => Err(failed(&file, "lock", error)),
         }
     }
 
@@ -90,7 +90,7 @@ impl DataDir {
     pub fn node_id(&self, random: u64) -> Result<NodeId, DataDirError> {
         let damaged = || DataDirError::Damaged {
             path: self.path.join(NODE_ID),
-            wrong: "does not hold a node id",
+            wrong: "invalid node id",
         };
         if let Some(text) = self.read(NODE_ID)? {
             return NodeId::new(text.trim()).ok_or_else(damaged);
@@ -112,7 +112,7 @@ impl DataDir {
         let possible = generation.filter(|generation| *generation <= MAX_GENERATION);
         possible.ok_or_else(|| DataDirError::Damaged {
             path: self.path.join(GENERATION),
-            wrong: "does not hold a generation",
+            wrong: "invalid generation number",
         })
     }
 
@@ -129,7 +129,7 @@ impl DataDir {
         match fs::read_to_string(&path) {
             Ok(text) => Ok(Some(text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(&path, "reading it", error)),
+            Err(error) => Err(failed(&path, "read", error)),
         }
     }
 
@@ -144,7 +144,7 @@ impl DataDir {
             fs::rename(&beside, &path)?;
             File::open(&self.path)?.sync_all()
         };
-        write().map_err(|error| failed(&path, "writing it", error))
+        write().map_err(|error| failed(&path, "write", error))
     }
 }
 

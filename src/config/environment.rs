@@ -87,7 +87,7 @@ fn node_id(name: &str) -> Result<NodeId, ConfigError> {
     NodeId::new(name).ok_or_else(|| ConfigError::Environment {
         name: NODE_ID,
         wrong: format!("{name:?} is not a node id"),
-        right: "1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'".to_owned(),
+        right: "expected 1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'".to_owned(),
     })
 }
 
@@ -95,9 +95,9 @@ fn quic_advertise(text: &str) -> Result<Advertised, ConfigError> {
     text.parse()
         .map_err(|NotReachable| ConfigError::Environment {
             name: QUIC_ADVERTISE,
-            wrong: format!("{text:?} is no address that other nodes reach this one by"),
+            wrong: format!("{text:?} is not an address that peers can reach"),
             right:
-                "an IP address, with or without a port, such as \"10.0.0.1\" or \"10.0.0.1:7601\""
+                "expected an IP address with an optional port, such as \"10.0.0.1\" or \"10.0.0.1:7601\""
                     .to_owned(),
         })
 }
@@ -121,6 +121,6 @@ fn variable(name: &'static str) -> Result<Option<String>, ConfigError> {
         .map_err(|_value| ConfigError::Environment {
             name,
             wrong: "is not UTF-8".to_owned(),
-            right: "write it as UTF-8".to_owned(),
+            right: "use UTF-8 encoding".to_owned(),
         })
 }

@@ -17,7 +17,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// A file is longer than any configuration.
-    #[error("{}: longer than {max_bytes} bytes", file.display())]
+    #[error("{}: file is larger than {max_bytes} bytes", file.display())]
     TooLong {
         /// The file.
         file: PathBuf,
@@ -26,7 +26,8 @@ pub enum ConfigError {
     },
     /// A file of policies that has no limit any more, which a running node takes for an accident.
     #[error(
-        "{}: has no limit any more; to admit everything use the kill switch, to run without limits restart the node",
+        "{}: contains no limits; use the kill switch to admit everything, or restart the node \
+         to run without limits",
         file.display()
     )]
     Emptied {

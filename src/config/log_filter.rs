@@ -6,8 +6,8 @@
 use tracing_subscriber::EnvFilter;
 
 /// What a filter must look like.
-pub(super) const RIGHT_FORM: &str = "write \"off\", \"error\", \"warn\", \"info\", \"debug\" or \"trace\", \
-     or with targets \"info,tollgate_node=debug\"";
+pub(super) const RIGHT_FORM: &str = "expected \"off\", \"error\", \"warn\", \"info\", \"debug\", \"trace\", or directives \
+         such as \"info,tollgate_node=debug\"";
 /// The names of levels.
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -17,12 +17,12 @@ pub(super) fn check(text: &str) -> Result<(), String> {
         let (target, level) = directive.rsplit_once('=').unwrap_or(("-", directive));
         let is_level = LEVELS.iter().any(|name| name.eq_ignore_ascii_case(level));
         if target.is_empty() || !is_level {
-            return Err(format!("{directive:?} is not a level"));
+            return Err(format!("{directive:?} is not a log level"));
         }
     }
     match text.parse::<EnvFilter>() {
         Ok(_) => Ok(()),
-        Err(error) => Err(format!("{text:?} is not a level: {error}")),
+        Err(error) => Err(format!("{text:?} is not a log level: {error}")),
     }
 }
 

@@ -176,8 +176,8 @@ fn quic_settings(
     };
     let own = |name, path| -> Result<PathBuf, ConfigError> {
         let path = parts::own_path(path, node_id).ok_or_else(|| {
-            let wrong = format!("{path:?} asks for a node id, and there is none");
-            let right = "with node_id or TOLLGATE_NODE_ID".to_owned();
+            let wrong = format!("{path:?} uses the node id, but none is configured");
+            let right = "set node_id or TOLLGATE_NODE_ID".to_owned();
             source.mistake(&raw.quic_span(), name, wrong, right)
         })?;
         Ok(source.resolve(&path))
@@ -213,7 +213,7 @@ fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
             "{} ms is longer than check_deadline_ms",
             timeout.as_millis()
         );
-        let right = format!("at most {}", check_deadline.as_millis());
+        let right = format!("the maximum is {}", check_deadline.as_millis());
         Err(source.mistake(&span, name, wrong, right))
     };
     let forward = raw.forward_timeout_ms.as_ref();

@@ -122,7 +122,7 @@ impl<'de> Visitor<'de> for TextsVisitor {
     type Value = Texts;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a text such as \"/v1/*\", a number, true or false, or a list of these")
+        f.write_str("a string such as \"/v1/*\", a number, true or false, or a list of these")
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Texts, E> {
@@ -148,7 +148,7 @@ impl<'de> Visitor<'de> for TextsVisitor {
         }
         if texts.is_empty() {
             return Err(A::Error::custom(
-                "an empty list matches nothing; name one value at least",
+                "an empty list matches nothing; list at least one value",
             ));
         }
         Ok(Texts(texts))
@@ -174,13 +174,13 @@ impl Visitor<'_> for TextVisitor {
     type Value = Text;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a text such as \"/v1/*\", a number, true or false")
+        f.write_str("a string such as \"/v1/*\", a number, true or false")
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Text, E> {
         if text.is_empty() {
             return Err(E::custom(
-                "an empty text matches nothing, since an empty attribute is an absent one; write \
+                "an empty string matches nothing, because empty attributes count as absent; use \
                  \"*\" for any value",
             ));
         }
@@ -199,7 +199,7 @@ impl Visitor<'_> for TextVisitor {
     fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<Text, E> {
         if number.abs() >= EXACT || number.is_nan() {
             return Err(E::custom(format!(
-                "{number:e} is not exact; write a number below 2^53, or a text"
+                "{number:e} is not exact; use a number below 2^53, or a string"
             )));
         }
         Ok(Text(match number {

@@ -63,7 +63,7 @@ impl Source {
             mistake.wrong = match error.message().trim_end() {
                 // What the parser calls every word that begins like `true` or `false`.
                 word if word.starts_with("invalid boolean") => {
-                    "neither a number nor `true` or `false`; a text needs quotes".to_owned()
+                    "expected a number, `true` or `false`; strings need quotes".to_owned()
                 }
                 wrong => wrong.replace('\n', "; "),
             };
@@ -138,7 +138,7 @@ pub fn check_no_pipe(file: &Path) -> Result<(), ConfigError> {
     if fs::metadata(file).is_ok_and(|found| found.file_type().is_fifo()) {
         return Err(ConfigError::Unreadable {
             file: file.to_owned(),
-            reason: "it is a pipe; put a file in its place".to_owned(),
+            reason: "it is a pipe; use a regular file".to_owned(),
         });
     }
     Ok(())

@@ -205,14 +205,14 @@ fn wrong_certificates_change_nothing_and_are_told() {
     cut.certificate.truncate(cut.certificate.len() / 2);
     for (pem, words) in [
         // The first: a later one may be seen with the key of the one before it.
-        (mixed, "does not belong to the node's certificate"),
-        (cut, "it breaks off"),
+        (mixed, "does not match its certificate"),
+        (cut, "PEM data is truncated"),
         (issued(&authority, "n1", (10, 9)), "has expired"),
         (
             issued(&stranger, "n1", (0, 366)),
-            "not issued by this authority",
+            "not issued by the configured CA",
         ),
-        (issued(&authority, "n2", (0, 366)), "that of the node 'n2'"),
+        (issued(&authority, "n2", (0, 366)), "is for node 'n2'"),
     ] {
         put(&cluster, &pem);
         until_refused(&cluster, words);

@@ -132,7 +132,7 @@ fn certs_leave_no_half_set_of_files() {
         let told = text(&output.stderr);
         assert!(
             told.contains(&format!(
-                "{there}: is there already; nothing is overwritten"
+                "{there}: already exists; refusing to overwrite it"
             )),
             "{told}"
         );
@@ -158,7 +158,7 @@ fn a_certificate_that_is_never_valid_is_refused() {
 fn an_attribute_that_stands_twice_is_refused_before_anyone_is_asked() {
     let output = run(&["check", "--to", NOBODY, "ip=1", "ip=2"]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(text(&output.stderr).contains("\"ip\" stands twice"));
+    assert!(text(&output.stderr).contains("duplicate attribute \"ip\""));
 }
 
 #[test]

@@ -69,10 +69,10 @@ fn the_samples_are_valid() {
 
 #[test]
 fn the_limits_of_the_documentation_are_valid() {
-    let file = limits_shown_in("docs/configuration.md");
+    let file = limits_shown_in("docs/policies.md");
     assert!(file.policies.policy("login").is_some());
     assert_eq!(file.settings.of("login").deny_status, 403);
-    let file = limits_shown_in("README.md");
+    let file = limits_shown_in("docs/algorithms.md");
     for policy in ["api", "login", "jobs"] {
         assert!(file.policies.policy(policy).is_some(), "{policy}");
     }
@@ -212,12 +212,12 @@ fn a_mistake_in_node_toml_names_line_field_and_right_form() {
         (
             "max_wait_ms = 5000",
             "max_wait_ms = 60001",
-            "http.max_wait_ms: 60001 is out of range; a whole number from 1 to 60000",
+            "http.max_wait_ms: 60001 is out of range; expected a whole number from 1 to 60000",
         ),
         (
             "\"::1/128\"",
             "\"::1/129\"",
-            "http.trusted_proxies: \"::1/129\" is not a network; an address and a prefix length",
+            "http.trusted_proxies: \"::1/129\" is not a network; expected CIDR notation",
         ),
         (
             "\"127.0.0.0/8\"",
@@ -225,7 +225,7 @@ fn a_mistake_in_node_toml_names_line_field_and_right_form() {
             "http.trusted_proxies: \"127.0.0.1/8\" is not a network",
         ),
         ("level = \"info\"", "level = \"a=b=c\"", "debug"),
-        ("level = \"info\"", "level = \"loud\"", "write \"off\""),
+        ("level = \"info\"", "level = \"loud\"", "expected \"off\""),
     ] {
         assert!(right.contains(sound), "the sample has no {sound}");
         fs::write(&file, right.replace(sound, mistaken)).unwrap();
@@ -287,7 +287,7 @@ fn a_word_that_is_no_level_does_not_silence_the_log() {
     let told = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2));
     assert!(
-        told.contains("TOLLGATE_LOG: \"loud\" is not a level; write \"off\""),
+        told.contains("TOLLGATE_LOG: \"loud\" is not a log level; expected \"off\""),
         "{told}"
     );
 }

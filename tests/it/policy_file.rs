@@ -105,7 +105,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 30\nwindow = \"1m\"",
         wrong: "limit = thirty\nwindow = \"1m\"",
-        told: "p.toml:3:9: limit: neither a number nor `true` or `false`; a text needs quotes",
+        told: "p.toml:3:9: limit: expected a number, `true` or `false`; strings need quotes",
     },
     Example {
         right: "limit = 5\nwindow = \"3660d\"",
@@ -255,7 +255,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\nset_aside = { by = \"priority\", values = 1, share = 1 }",
         wrong: "limit = 5\nwindow = \"1m\"\nset_aside = { by = \"priority\", values = [], share = 0.2 }",
-        told: "p.toml:5:41: set_aside: an empty list matches nothing; name one value at least",
+        told: "p.toml:5:41: set_aside: an empty list matches nothing; list at least one value",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nset_aside = { by = \"paid\", values = true, share = 0.000001 }",
@@ -275,22 +275,22 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\nmatch = { plan = \"free\", tier = [1, \"2\"], beta = true, rate = 0.5 }",
         wrong: "limit = 5\nwindow = \"1m\"\nmatch = { plan = [] }",
-        told: "p.toml:5:18: match: an empty list matches nothing; name one value at least",
+        told: "p.toml:5:18: match: an empty list matches nothing; list at least one value",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nmatch = { plan = \"*\" }",
         wrong: "limit = 5\nwindow = \"1m\"\nmatch = { plan = \"\" }",
-        told: "p.toml:5:18: match: an empty text matches nothing, since an empty attribute is an absent one; write \"*\" for any value",
+        told: "p.toml:5:18: match: an empty string matches nothing, because empty attributes count as absent; use \"*\" for any value",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nmatch = { n = 9007199254740991.0 }",
         wrong: "limit = 5\nwindow = \"1m\"\nmatch = { n = 1e300 }",
-        told: "p.toml:5:15: match: 1e300 is not exact; write a number below 2^53, or a text",
+        told: "p.toml:5:15: match: 1e300 is not exact; use a number below 2^53, or a string",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nmatch = { n = \"1979-05-27\" }",
         wrong: "limit = 5\nwindow = \"1m\"\nmatch = { n = 1979-05-27 }",
-        told: "p.toml:5:15: match: invalid type: map, expected a text such as \"/v1/*\", a number, true or false, or a list of these; quote a name that contains a dot: \"header.x-api-key\" = \"*\"",
+        told: "p.toml:5:15: match: invalid type: map, expected a string such as \"/v1/*\", a number, true or false, or a list of these; quote a name that contains a dot: \"header.x-api-key\" = \"*\"",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nkey = [\"ip\", \"user\"]",

@@ -192,7 +192,7 @@ fn a_bad_file_leaves_the_last_good_one_in_force_and_is_told() {
     fs::remove_file(policies(&cluster)).unwrap();
     rejected(&mut node, 5, "policies.toml: cannot be read: No such file");
     fs::write(policies(&cluster), "# nothing\n").unwrap();
-    rejected(&mut node, 6, "policies.toml: has no limit any more; ");
+    rejected(&mut node, 6, "policies.toml: contains no limits; ");
     fs::write(policies(&cluster), per_ip(4)).unwrap();
     until_limit_is(&mut node, 4);
     assert_eq!(node.metric("tollgate_policies_rejected"), 0);

@@ -74,7 +74,7 @@ fn top_shows_it(cluster: &Dev) {
         shown.contains("ip=192.0.2.9") && !shown.contains('\u{1b}'),
         "{shown}"
     );
-    assert!(!shown.contains("does not answer"), "{shown}");
+    assert!(!shown.contains("unreachable over HTTP"), "{shown}");
 }
 
 /// Every metric that the dashboard asks for is one that a node has.

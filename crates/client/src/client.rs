@@ -91,7 +91,7 @@ impl Client {
         let (reply, end) = oneshot::channel();
         self.shared.send(check, reply)?;
         end.await.unwrap_or_else(|_dropped| {
-            let cause = "the client has ended".into();
+            let cause = "the client has shut down".into();
             Err(CheckError::ConnectionLost { cause })
         })
     }

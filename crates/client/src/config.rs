@@ -80,13 +80,13 @@ impl ClientConfig {
 #[derive(Debug, Error)]
 pub enum ConfigError {
     /// No server, or too many.
-    #[error("servers: give 1 to {MAX_SERVERS} addresses")]
+    #[error("servers: expected 1 to {MAX_SERVERS} addresses")]
     Servers,
     /// The deadline is out of range.
-    #[error("deadline: give 1 ms to 60 s")]
+    #[error("deadline: must be between 1 ms and 60 s")]
     Deadline,
     /// The bound on checks in flight is out of range.
-    #[error("max_in_flight: give 1 to {MAX_IN_FLIGHT}")]
+    #[error("max_in_flight: must be between 1 and {MAX_IN_FLIGHT}")]
     InFlight,
     /// The server name is no DNS name.
     #[error("server_name: {name:?} is not a DNS name")]

@@ -70,9 +70,9 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum PemError {
     /// No certificate, or a broken one.
-    #[error("no certificate in the file, or a broken one")]
+    #[error("missing or invalid PEM certificate")]
     NoCertificate,
     /// No private key, or a broken one.
-    #[error("no private key in the file, or a broken one")]
+    #[error("missing or invalid PEM private key")]
     NoKey,
 }

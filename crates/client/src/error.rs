@@ -24,7 +24,7 @@ pub enum CheckError {
         cause: Arc<str>,
     },
     /// No answer came in time; it may have been counted.
-    #[error("no answer within {} ms", deadline.as_millis())]
+    #[error("the check timed out after {} ms", deadline.as_millis())]
     DeadlineExceeded {
         /// The time that it had.
         deadline: Duration,
@@ -39,7 +39,7 @@ pub enum CheckError {
     #[error("the check cannot be sent: {0}")]
     Unsendable(CodecError),
     /// The node says what is wrong; nothing was counted.
-    #[error("the node refuses the check as faulty: {0}")]
+    #[error("the node rejected the check: {0}")]
     Fault(Fault),
 }
 

@@ -120,7 +120,7 @@ impl Dialler {
     async fn dial(&mut self) -> Result<Connection, Arc<str>> {
         let Some(&server) = self.servers.get(self.next) else {
             self.next = 0;
-            return Err("no server".into());
+            return Err("no server is configured".into());
         };
         self.next = self.next.saturating_add(1) % self.servers.len().max(1);
         let endpoint = if server.is_ipv4() { &self.v4 } else { &self.v6 };
@@ -129,7 +129,7 @@ impl Dialler {
         let connecting = dialled.map_err(|error| describe(&error))?;
         match time::timeout(DIAL_TIMEOUT, connecting).await {
             Ok(connected) => connected.map_err(|error| describe(&error)),
-            Err(_elapsed) => Err(format!("{server} does not answer").into()),
+            Err(_elapsed) => Err(format!("connection to {server} timed out").into()),
         }
     }
 }
@@ -229,7 +229,7 @@ async fn expire(shared: &Shared) -> Lost {
             Expiry::Silent => {
                 return Lost {
                     code: CLOSE_SILENT,
-                    cause: "the node does not answer".into(),
+                    cause: "the node stopped responding".into(),
                 };
             }
         }
@@ -242,7 +242,7 @@ struct DownWhenDropped(Arc<Shared>);
 
 impl Drop for DownWhenDropped {
     fn drop(&mut self) {
-        self.0.down(&"the client has ended".into());
+        self.0.down(&"the client has shut down".into());
     }
 }
 

@@ -68,7 +68,7 @@ pub enum Part {
 impl std::fmt::Display for Part {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Authority => "the authority's certificate",
+            Self::Authority => "the CA certificate",
             Self::Certificate => "the node's certificate",
             Self::Key => "the node's key",
         })
@@ -87,34 +87,34 @@ pub enum CredentialsError {
         reason: String,
     },
     /// More certificates than any chain has.
-    #[error("{part} holds more than {MAX_CERTIFICATES} certificates")]
+    #[error("{part} file contains more than {MAX_CERTIFICATES} certificates")]
     TooMany {
         /// Which file.
         part: Part,
     },
     /// The key is another certificate's.
-    #[error("the node's key does not belong to the node's certificate")]
+    #[error("the node's key does not match its certificate")]
     KeyMismatch,
     /// The certificate's time is over: issue a new one.
-    #[error("the node's certificate has expired: `tollgate certs issue` makes another")]
+    #[error("the node's certificate has expired; renew it with `tollgate certs issue --replace`")]
     Expired,
     /// The certificate's time has not come: the clock is wrong.
-    #[error("the node's certificate is not valid yet (is the clock right?)")]
+    #[error("the node's certificate is not valid yet; check the system clock")]
     NotValidYet,
     /// The authority did not issue the certificate.
     #[error(
-        "the node's certificate was not issued by this authority ({reason}): `tollgate certs issue` makes one with \
-         the authority's key"
+        "the node's certificate was not issued by the configured CA ({reason}); issue one with \
+         `tollgate certs issue --node`"
     )]
     NotIssued {
         /// What the verifier says.
         reason: String,
     },
     /// The certificate gives no role.
-    #[error("the node's certificate is no node's: {0}")]
+    #[error("not a node certificate: {0}")]
     Role(#[from] RoleError),
     /// The certificate is of another cluster.
-    #[error("the node's certificate is of the cluster '{found}', this node's is '{expected}'")]
+    #[error("the certificate is for cluster '{found}', but this node is in cluster '{expected}'")]
     OtherCluster {
         /// The certificate's.
         found: ClusterName,
@@ -122,13 +122,16 @@ pub enum CredentialsError {
         expected: ClusterName,
     },
     /// The certificate is a client's.
-    #[error("the node's certificate is that of the client '{name}'")]
+    #[error(
+        "this is a client certificate for '{name}'; issue a node certificate with `tollgate \
+         certs issue --node`"
+    )]
     Client {
         /// The client.
         name: String,
     },
     /// The certificate is another node's.
-    #[error("the node's certificate is that of the node '{found}', this node is '{expected}'")]
+    #[error("the certificate is for node '{found}', but this node's id is '{expected}'")]
     OtherNode {
         /// The certificate's.
         found: NodeId,
@@ -345,7 +348,9 @@ fn unreadable(part: Part, error: &impl std::fmt::Display) -> CredentialsError {
         part,
         reason: match error.to_string() {
             // What the parser says goes on with the bytes that it expected.
-            cut if cut.starts_with("missing section end marker") => "it breaks off".to_owned(),
+            cut if cut.starts_with("missing section end marker") => {
+                "the PEM data is truncated".to_owned()
+            }
             reason => reason,
         },
     }

@@ -68,8 +68,8 @@ fn text(announcement: &Announcement<'_>, first_check: &str) -> String {
         "{table}\n\nThe cluster is ready. Ask it:\n\n  \
          curl -i {first}/v1/check -H 'content-type: application/json' \
          -d '{first_check}'\n\n\
-         The limits are in {dir}/policies.toml: what is changed there is in force within two seconds.\n\
-         The nodes' logs are {dir}/*.log. Ctrl-C ends all nodes.",
+         Edit {dir}/policies.toml to change the limits; nodes reload it within two seconds.\n\
+         Logs are in {dir}/*.log. Press Ctrl-C to stop all nodes.",
         dir = announcement.dir
     )
 }

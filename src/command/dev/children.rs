@@ -44,7 +44,7 @@ pub(super) struct Ended {
 
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (process {}) has ended", self.id, self.process_id)?;
+        write!(f, "{} (process {}) terminated", self.id, self.process_id)?;
         match self.status {
             Some(status) => write!(f, ": {status}"),
             None => Ok(()),
@@ -146,6 +146,7 @@ fn start(node: &NodePlan) -> Result<(Child, ChildStdin), Failure> {
         .kill_on_drop(true)
         .spawn()?;
     let stdin = child.stdin.take();
-    let stdin = stdin.ok_or_else(|| Failure::Runtime("a node has no standard input".to_owned()))?;
+    let stdin = stdin
+        .ok_or_else(|| Failure::Runtime("cannot open the node's standard input".to_owned()))?;
     Ok((child, stdin))
 }

@@ -37,7 +37,7 @@ pub(super) fn choose(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
     match ports.iter().find(|ports| !are_free(**ports)) {
         None => Ok(ports),
         Some(Ports { http, quic }) => Err(Failure::Runtime(format!(
-            "port {} or {} is taken, by another cluster perhaps; `--base-port 0` takes any that are free",
+            "port {} or {} is in use, possibly by another cluster; use `--base-port 0` to pick free ports",
             http.port(),
             quic.port()
         ))),
@@ -56,18 +56,14 @@ fn from(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
             })
         })
         .collect::<Option<_>>()
-        .ok_or_else(|| {
-            Failure::Usage(format!(
-                "--base-port {base} leaves no ports for {nodes} nodes"
-            ))
-        })
+        .ok_or_else(|| Failure::Usage(format!("--base-port {base} is too high for {nodes} nodes")))
 }
 
 fn free(nodes: u16) -> Result<Vec<Ports>, Failure> {
     let mut chosen: Vec<Ports> = Vec::new();
     let random = StdRng::try_from_rng(&mut SysRng);
     let mut random = random
-        .map_err(|error| Failure::Runtime(format!("the system has no randomness: {error}")))?;
+        .map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))?;
     for _ in 0..MAX_TRIES * usize::from(nodes) {
         if chosen.len() == usize::from(nodes) {
             return Ok(chosen);

@@ -20,10 +20,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(super) enum NotSettled {
     /// A URL of ours is not one: a bug.
-    #[error("{0} cannot be asked")]
+    #[error("invalid node URL {0}")]
     Url(String),
     /// It takes too long.
-    #[error("the nodes did not report one placement within {} s", SETTLE_TIMEOUT.as_secs())]
+    #[error("the nodes did not agree on a placement within {} s", SETTLE_TIMEOUT.as_secs())]
     Timeout,
 }
 

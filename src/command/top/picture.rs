@@ -53,7 +53,7 @@ impl Picture {
         if !now.silent.is_empty() {
             let silent = now.silent.join(", ");
             summary.push(format!(
-                "not counted, since it does not answer here: {silent}"
+                "unreachable over HTTP and excluded from the totals: {silent}"
             ));
         }
         Self {

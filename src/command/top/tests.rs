@@ -54,6 +54,6 @@ fn rates_are_what_came_between_two_rounds_on_all_members_together() {
     ] {
         assert!(rows.iter().any(|seen| seen == row), "{row:?} in\n{picture}");
     }
-    assert!(picture.contains("does not answer here: n3"));
+    assert!(picture.contains("excluded from the totals: n3"));
     assert!(!picture.contains('\u{1b}'));
 }

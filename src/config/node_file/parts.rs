@@ -40,9 +40,10 @@ const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 /// The longest deadline of a check, in milliseconds.
 const MAX_DEADLINE_MS: u64 = 60_000;
 /// What a name in a file must look like.
-const NAME_FORM: &str = "1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
+const NAME_FORM: &str = "expected 1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
 /// What an address in a file must look like.
-const ADDRESS_FORM: &str = "an IP address and a port, such as \"127.0.0.1:7601\" or \"[::1]:7601\"";
+const ADDRESS_FORM: &str =
+    "expected an IP address and a port, such as \"127.0.0.1:7601\" or \"[::1]:7601\"";
 
 pub(super) fn node_id(
     source: &Source,
@@ -105,7 +106,7 @@ pub(super) fn advertised(
     };
     if told.ip().is_unspecified() {
         let span = raw.map_or(table, Spanned::span);
-        let right = "write the address that the other nodes reach this one by";
+        let right = "set it to the address that peers use to connect to this node";
         let wrong = format!("{} cannot be reached by the other nodes", told.ip());
         return Err(source.mistake(&span, "quic.advertise", wrong, right));
     }
@@ -152,7 +153,7 @@ fn trusted_proxies(
         return Ok(DEFAULTS.trusted_proxies.to_vec());
     };
     if let Some(extra) = raw.get(MAX_TRUSTED_PROXIES) {
-        let right = format!("at most {MAX_TRUSTED_PROXIES}");
+        let right = format!("the maximum is {MAX_TRUSTED_PROXIES}");
         let wrong = "too many networks";
         return Err(source.mistake(&extra.span(), "http.trusted_proxies", wrong, right));
     }
@@ -165,7 +166,7 @@ fn trusted_proxies(
             Ok(network) if network == IpNet::trunc(&network) => Ok(network),
             Ok(_) | Err(_) => {
                 let wrong = format!("{written:?} is not a network");
-                let right = "an address and a prefix length, such as \"10.0.0.0/8\" or \"::1/128\"";
+                let right = "expected CIDR notation without host bits, such as \"10.0.0.0/8\" or \"::1/128\"";
                 Err(source.mistake(&text.span(), "http.trusted_proxies", wrong, right))
             }
         }
@@ -181,7 +182,7 @@ fn token(source: &Source, path: &Spanned<String>) -> Result<Token, ConfigError> 
 
 pub(super) fn seeds(source: &Source, raw: &[Spanned<String>]) -> Result<Vec<Seed>, ConfigError> {
     if let Some(extra) = raw.get(MAX_SEEDS) {
-        let right = format!("at most {MAX_SEEDS}");
+        let right = format!("the maximum is {MAX_SEEDS}");
         return Err(source.mistake(&extra.span(), "seeds", "too many seeds", right));
     }
     raw.iter().map(|seed| self::seed(source, seed)).collect()
@@ -200,7 +201,7 @@ fn seed(source: &Source, raw: &Spanned<String>) -> Result<Seed, ConfigError> {
         None => text.parse().ok().map(Seed::Address),
     };
     parsed.ok_or_else(|| {
-        let right = "\"10.0.0.1:7601\", or \"dns:host:7601\" for a name";
+        let right = "expected an address such as \"10.0.0.1:7601\" or \"dns:host:7601\"";
         source.mistake(
             &raw.span(),
             "seeds",
@@ -219,11 +220,11 @@ pub(super) fn clients(
         Some(("off", _)) => Ok(Clients::Off),
         Some(("open", _)) => Ok(Clients::Open),
         Some((other, span)) => {
-            let right = "write \"off\", \"certificate\" or \"open\"";
+            let right = "expected \"off\", \"certificate\" or \"open\"";
             Err(source.mistake(
                 &span,
                 "quic.clients",
-                format!("{other:?} is not known"),
+                format!("unknown value {other:?}"),
                 right,
             ))
         }
@@ -241,8 +242,8 @@ pub(super) fn log_settings(
         None | Some(("text", _)) => LogFormat::Text,
         Some(("json", _)) => LogFormat::Json,
         Some((other, span)) => {
-            let right = "write \"text\" or \"json\"";
-            let wrong = format!("{other:?} is not a format");
+            let right = "expected \"text\" or \"json\"";
+            let wrong = format!("unknown log format {other:?}");
             return Err(source.mistake(&span, "log.format", wrong, right));
         }
     };
@@ -288,7 +289,7 @@ pub(super) fn weight(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u8
                 &weight.span(),
                 "weight",
                 wrong,
-                "a whole number from 1 to 255",
+                "expected a whole number from 1 to 255",
             )
         })
 }
@@ -302,7 +303,7 @@ pub(super) fn max_memory_bytes(
         return Ok(megabytes << 20);
     }
     let span = raw.map_or(0..0, Spanned::span);
-    let right = format!("a whole number from {MIN_MEMORY_MB} to {MAX_MEMORY_MB}");
+    let right = format!("expected a whole number from {MIN_MEMORY_MB} to {MAX_MEMORY_MB}");
     Err(source.mistake(
         &span,
         "max_memory_mb",
@@ -322,7 +323,7 @@ pub(super) fn millis(
         return Ok(Duration::from_millis(millis));
     }
     let span = raw.map_or(0..0, Spanned::span);
-    let right = format!("a whole number from 1 to {MAX_DEADLINE_MS}");
+    let right = format!("expected a whole number from 1 to {MAX_DEADLINE_MS}");
     Err(source.mistake(&span, field, format!("{millis} is out of range"), right))
 }
 
@@ -335,5 +336,10 @@ pub(super) fn connection_age(source: &Source, raw: &RawNode) -> Result<Duration,
         return Ok(span);
     }
     let wrong = format!("{} ms is too short", span.as_millis());
-    Err(source.mistake(&age.span(), "max_connection_age", wrong, "\"1s\" or longer"))
+    Err(source.mistake(
+        &age.span(),
+        "max_connection_age",
+        wrong,
+        "the minimum is \"1s\"",
+    ))
 }

@@ -25,7 +25,7 @@ pub(super) async fn read(mut stream: RecvStream, shared: &Shared, proved: &Atomi
         };
         match stream.read(room).await {
             Ok(Some(read)) => filled = filled.saturating_add(read).min(BUFFER),
-            Ok(None) => return Lost::by_nonsense("the end of the stream"),
+            Ok(None) => return Lost::by_nonsense("an unexpected end of stream"),
             Err(error) => return Lost::by_network(&error),
         }
         let used = match route(buffer.get(..filled).unwrap_or_default(), shared) {
@@ -58,14 +58,15 @@ fn route(mut bytes: &[u8], shared: &Shared) -> Result<usize, Lost> {
 
 fn give(frame: &Frame<'_>, shared: &Shared) -> Result<(), Lost> {
     if !(OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&frame.version) {
-        return Err(Lost::by_nonsense("a version that is not spoken here"));
+        return Err(Lost::by_nonsense("an unsupported protocol version"));
     }
-    let reply = read_answer(frame.body).map_err(|_error| Lost::by_nonsense("a malformed reply"))?;
+    let reply =
+        read_answer(frame.body).map_err(|_error| Lost::by_nonsense("a malformed response"))?;
     // What is wrong with the stream itself is told without a request.
     if let (0, Err(fault)) = (frame.id, &reply) {
         return Err(Lost::by_nonsense(&format!("a fault: {fault}")));
     }
     shared
         .complete(frame.id, reply)
-        .map_err(|_never| Lost::by_nonsense("a reply to what was never asked"))
+        .map_err(|_never| Lost::by_nonsense("a response with an unknown request id"))
 }

@@ -39,7 +39,7 @@ enum RoleError {
     Unreadable,
     #[error("the certificate has no tollgate:// name, or more than one")]
     NotOneRole,
-    #[error("the certificate is not of a node of this cluster")]
+    #[error("the certificate does not identify a node of this cluster")]
     NotANode,
 }
 
@@ -61,7 +61,7 @@ impl NodeVerifier {
             roots.add(authority.clone())?;
         }
         if roots.is_empty() {
-            return Err(Error::General("no authority is trusted".to_owned()));
+            return Err(Error::General("no trusted CA is configured".to_owned()));
         }
         Ok(Self {
             role: format!("{SCHEME}{cluster}/node/"),

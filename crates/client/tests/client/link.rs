@@ -156,18 +156,18 @@ async fn a_client_that_is_dropped_closes_its_connection() {
 async fn a_malformed_reply_ends_the_connection_and_all_calls() {
     let frames = [
         (
-            "a malformed reply",
+            "a malformed response",
             vec![10, 0, 0, 0, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0xff],
         ),
         ("above the cap", vec![0xff, 0xff, 0xff, 0xff]),
         ("shorter than its header", vec![0, 0, 0, 0]),
         (
-            "a version that",
+            "unsupported protocol version",
             vec![9, 0, 0, 0, 9, 1, 0, 0, 0, 0, 0, 0, 0],
         ),
         // A fault, well written: to what was never asked, and to the stream itself.
         (
-            "never asked",
+            "unknown request id",
             vec![13, 0, 0, 0, 1, 77, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0],
         ),
         (
@@ -178,7 +178,7 @@ async fn a_malformed_reply_ends_the_connection_and_all_calls() {
     for (what, bytes) in frames {
         malformed(what, Behaviour::Raw(bytes), 1).await;
     }
-    malformed("the end of the stream", Behaviour::Finish, 1).await;
+    malformed("unexpected end of stream", Behaviour::Finish, 1).await;
 }
 
 async fn malformed(what: &str, behaviour: Behaviour, code: u32) {

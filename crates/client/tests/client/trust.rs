@@ -35,7 +35,7 @@ async fn a_node_of_another_authority_is_refused() {
 async fn a_certificate_of_another_role_is_refused() {
     let authority = Authority::new();
     let (not_a_node, not_one) = (
-        "not of a node of this cluster",
+        "does not identify a node of this cluster",
         "no tollgate:// name, or more",
     );
     let roles: [(&str, &[&str]); 6] = [
