@@ -30,6 +30,8 @@ use crate::{
 const SEND_JSON: &str = "send the body as `Content-Type: application/json`";
 pub(super) const EXAMPLE: &str =
     "a JSON object such as {\"policy\": \"default\", \"attributes\": {\"ip\": \"203.0.113.7\"}}";
+const LIST_EXAMPLE: &str =
+    "a JSON object such as {\"checks\": [{\"attributes\": {\"ip\": \"203.0.113.7\"}}]}";
 
 /// What bounds a check.
 #[derive(Clone, Copy)]
@@ -97,8 +99,8 @@ pub(super) async fn many<C: Checker, B: Body<Data = Bytes>>(
     posted: Posted<B>,
 ) -> Result<Response<Whole>, Problem> {
     let trace = posted.trace;
-    let body = json_body(config, posted, EXAMPLE).await?;
-    let asks = Ask::read_list(&body).map_err(|error| not_json(&body, &error, EXAMPLE))??;
+    let body = json_body(config, posted, LIST_EXAMPLE).await?;
+    let asks = Ask::read_list(&body).map_err(|error| not_json(&body, &error, LIST_EXAMPLE))??;
     let mut turns = Turns::new(checker);
     let mut items = Vec::with_capacity(asks.len());
     let mut waiting = Vec::new();

@@ -54,6 +54,9 @@ impl<'a> Deserialize<'a> for Value<'a> {
 
 /// What an object's members, or an array's elements, are read into.
 pub(super) trait Members<'a> {
+    /// Whether an object is valid here. If not, even an empty one is reported as the wrong type.
+    const ACCEPTS_OBJECT: bool = true;
+
     /// Reads the value of one member. Errors are serde's own: not JSON.
     fn member<A: MapAccess<'a>>(&mut self, name: Cow<'a, str>, map: &mut A)
     -> Result<(), A::Error>;
@@ -133,6 +136,9 @@ impl<'a, M: Members<'a>> Visitor<'a> for ObjectVisitor<'_, 'a, M> {
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        if !M::ACCEPTS_OBJECT {
+            return ValueVisitor.visit_map(map).map(Err);
+        }
         while let Some(name) = map.next_key::<Value<'a>>()? {
             let Value::Text(name) = name else { continue };
             self.0.member(name, &mut map)?;

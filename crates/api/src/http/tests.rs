@@ -9,6 +9,7 @@ mod guarded;
 mod headers;
 mod ids;
 mod inline;
+mod json_types;
 mod metrics;
 mod permits;
 mod proxies;

@@ -75,13 +75,10 @@ struct Elements<'a> {
 }
 
 impl<'a> Members<'a> for Elements<'a> {
+    const ACCEPTS_OBJECT: bool = false;
+
     fn member<A: MapAccess<'a>>(&mut self, _: Cow<'a, str>, map: &mut A) -> Result<(), A::Error> {
-        map.next_value::<IgnoredAny>()?;
-        keep(
-            &mut self.fault,
-            Err(Fault::new("checks", "an object", LIST)),
-        );
-        Ok(())
+        map.next_value::<IgnoredAny>().map(drop)
     }
 
     fn elements<A: SeqAccess<'a>>(
