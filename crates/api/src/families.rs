@@ -4,7 +4,7 @@
 
 use thiserror::Error;
 
-/// A family of rate limit headers.
+/// A family of rate limit headers. Revisions after 10 are selected with [`HeaderFamilies::with_name`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Family {
     /// `X-RateLimit-Limit`, `-Remaining` and `-Reset`, the last in epoch seconds.
@@ -52,6 +52,7 @@ pub(crate) enum Draft {
     Six,
     Seven,
     Ten,
+    Twelve,
 }
 
 /// Two families that cannot be in one set. The writer's fault; the set was not changed.
@@ -64,6 +65,18 @@ pub struct FamiliesCollide {
     pub second: Family,
 }
 
+/// A name that cannot be added to a set of families. The set is unchanged.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FamilyNameError {
+    /// No family has this name.
+    #[error("unknown header family {0:?}")]
+    Unknown(String),
+    /// The set already has another revision of the draft: that one, then the new one.
+    #[error("{0} and {1} use the same header names")]
+    Conflict(&'static str, &'static str),
+}
+
 impl HeaderFamilies {
     /// No rate limit headers at all. `Retry-After` is none of them: it is always sent.
     pub const NONE: Self = Self {
@@ -72,37 +85,45 @@ impl HeaderFamilies {
     };
 
     /// How many sets there are.
-    pub(crate) const SETS: usize = 8;
+    pub(crate) const SETS: usize = 2 * (Draft::ALL.len() + 1);
 
     /// All sets, each at its index.
     pub(crate) fn all() -> [Self; Self::SETS] {
-        const DRAFTS: [Option<Draft>; 4] =
-            [None, Some(Draft::Six), Some(Draft::Seven), Some(Draft::Ten)];
-        let sets = |x_rate_limit| {
-            DRAFTS.map(|draft| Self {
-                x_rate_limit,
-                draft,
-            })
-        };
-        let ([a, b, c, d], [e, f, g, h]) = (sets(false), sets(true));
-        [a, b, c, d, e, f, g, h]
+        std::array::from_fn(|index| Self {
+            x_rate_limit: index % 2 == 1,
+            draft: Draft::ALL.get(index / 2).copied(),
+        })
     }
 
     /// The number of the set, below [`Self::SETS`].
-    pub(crate) const fn index(self) -> usize {
-        let draft = match self.draft {
-            None => 0,
-            Some(Draft::Six) => 1,
-            Some(Draft::Seven) => 2,
-            Some(Draft::Ten) => 3,
-        };
-        if self.x_rate_limit { draft + 4 } else { draft }
+    pub(crate) fn index(self) -> usize {
+        let draft = self.draft.map_or(Draft::ALL.len(), |draft| draft as usize);
+        2 * draft + usize::from(self.x_rate_limit)
+    }
+
+    /// Adds a family by its name in a policy file: `x-ratelimit`, `draft-6`, `draft-7`, `draft-10` or
+    /// `draft-12`.
+    ///
+    /// # Errors
+    /// [`FamilyNameError`] if the name is unknown or the set has another revision of the draft.
+    pub fn with_name(mut self, name: &str) -> Result<Self, FamilyNameError> {
+        if name == Family::XRateLimit.name() {
+            self.x_rate_limit = true;
+            return Ok(self);
+        }
+        let draft = Draft::ALL.into_iter().find(|draft| draft.name() == name);
+        let draft = draft.ok_or_else(|| FamilyNameError::Unknown(name.to_owned()))?;
+        match self.draft.replace(draft) {
+            Some(old) if old != draft => Err(FamilyNameError::Conflict(old.name(), draft.name())),
+            Some(_) | None => Ok(self),
+        }
     }
 
     /// The set with `family` in it too.
     ///
     /// # Errors
-    /// [`FamiliesCollide`] if another revision of the draft is in it.
+    /// [`FamiliesCollide`] if another revision of the draft is in it. Revision 12 is reported as
+    /// [`Family::Draft10`], which has the same header names.
     pub fn with(self, family: Family) -> Result<Self, FamiliesCollide> {
         let draft = match family {
             Family::XRateLimit => {
@@ -145,11 +166,21 @@ impl HeaderFamilies {
 }
 
 impl Draft {
-    const fn family(self) -> Family {
+    const ALL: [Self; 4] = [Self::Six, Self::Seven, Self::Ten, Self::Twelve];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Six | Self::Seven | Self::Ten => self.family().name(),
+            Self::Twelve => "draft-12",
+        }
+    }
+
+    /// The family that has this revision's header names.
+    pub(crate) const fn family(self) -> Family {
         match self {
             Self::Six => Family::Draft6,
             Self::Seven => Family::Draft7,
-            Self::Ten => Family::Draft10,
+            Self::Ten | Self::Twelve => Family::Draft10,
         }
     }
 }
@@ -190,6 +221,23 @@ mod tests {
             "draft-10 and draft-6 use the same header names"
         );
         assert_eq!(Family::from_name("none"), None);
+    }
+
+    #[test]
+    fn families_are_selected_by_name() {
+        let none = HeaderFamilies::NONE;
+        for family in Family::ALL {
+            assert_eq!(none.with_name(family.name()).ok(), none.with(family).ok());
+        }
+        let newest = none.with_name("draft-12").unwrap();
+        assert_eq!(newest.with_name("draft-12"), Ok(newest));
+        assert!(newest.with(Family::Draft10).is_err());
+        let error = |name| newest.with_name(name).unwrap_err().to_string();
+        assert_eq!(
+            error("draft-10"),
+            "draft-12 and draft-10 use the same header names"
+        );
+        assert_eq!(error("draft-3"), "unknown header family \"draft-3\"");
     }
 
     #[test]

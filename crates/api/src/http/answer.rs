@@ -142,6 +142,7 @@ fn render<C: Checker>(
             Some(Draft::Six) => rates::write_draft_6(cuts, &decision.limits, headline),
             Some(Draft::Seven) => rates::write_draft_7(cuts, &decision.limits, headline),
             Some(Draft::Ten) => rates::write_draft_10(cuts, &decision.limits),
+            Some(Draft::Twelve) => rates::write_draft_12(cuts, &decision.limits, headline),
             None => {}
         }
     });

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::JSON;
-use crate::families::{Family, HeaderFamilies};
+use crate::families::{Draft, Family, HeaderFamilies};
 
 /// Bytes that the usual answer fits in, header values included.
 const USUAL_LENGTH: usize = 768;
@@ -44,11 +44,11 @@ static TEMPLATES: LazyLock<[HeaderMap; HeaderFamilies::SETS]> =
 fn template(families: HeaderFamilies) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(12);
     headers.insert(header::CONTENT_TYPE, JSON);
-    for name in Family::ALL
-        .into_iter()
-        .filter(|family| families.contains(*family))
-        .flat_map(names_of)
-    {
+    let x_rate_limit = families
+        .contains(Family::XRateLimit)
+        .then_some(Family::XRateLimit);
+    let draft = families.draft().map(Draft::family);
+    for name in x_rate_limit.into_iter().chain(draft).flat_map(names_of) {
         headers.insert(name, HeaderValue::from_static(""));
     }
     headers
@@ -82,12 +82,18 @@ pub(super) fn cut(families: HeaderFamilies, write: impl FnOnce(&mut Cuts)) -> (B
     let values = headers.values_mut().skip(1);
     let ends = cuts.ends.iter().take(cuts.count).skip(1);
     debug_assert_eq!(values.size_hint().0, ends.len(), "a value for each name");
+    let mut has_empty_value = false;
     for (value, end) in values.zip(ends) {
+        has_empty_value |= start == *end;
         match HeaderValue::from_maybe_shared(bytes.slice(start..*end)) {
             Ok(written) => *value = written,
             Err(error) => debug_assert!(false, "{error}"),
         }
         start = *end;
+    }
+    if has_empty_value {
+        // Only this list can be empty, and an empty structured list is not sent (RFC 9651, 4.1).
+        headers.remove(DRAFT_POLICY);
     }
     (body, headers)
 }

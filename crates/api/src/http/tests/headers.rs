@@ -5,7 +5,7 @@ use tollgate_limit::{DecidedBy, LimitSpec, Nanos, Verdict};
 use super::Tester;
 use crate::{
     fakes::{ALLOWED, FakeChecker, REFUSED, spec},
-    families::{Family, HeaderFamilies},
+    families::{Draft, Family, HeaderFamilies},
     http::HttpConfig,
 };
 
@@ -170,7 +170,7 @@ async fn families_are_chosen_and_a_wait_is_always_told() {
         let answer = tester.check(API).await;
         let mut right = vec!["content-type", "retry-after"];
         for (family, names) in HEADERS {
-            if families.contains(family) {
+            if families.contains(family) || families.draft().map(Draft::family) == Some(family) {
                 right.extend(names);
             }
         }
@@ -214,7 +214,7 @@ async fn draft_6_has_a_header_for_each_number() {
     assert_eq!(answer.header("ratelimit-reset"), Some("2"));
     assert_eq!(answer.header("retry-after"), Some("2"));
     let answer = tester.check(BOTH).await;
-    let policies = Some("10, 100;w=86400");
+    let policies = Some("100;w=86400");
     assert_eq!(answer.header("ratelimit-policy"), policies);
     assert_eq!(answer.header("ratelimit-limit"), Some("10"));
 }
@@ -232,11 +232,10 @@ async fn draft_7_has_the_numbers_in_one_header() {
     let numbers = Some("limit=100, remaining=0, reset=2");
     assert_eq!(answer.header("ratelimit"), numbers);
     let answer = tester.check(BOTH).await;
-    let policies = Some("10, 100;w=86400");
+    let policies = Some("100;w=86400");
     assert_eq!(answer.header("ratelimit-policy"), policies);
 }
 
-/// Rule 10.
 #[tokio::test]
 async fn a_limit_in_shadow_is_in_no_header() {
     for family in Family::ALL {
@@ -256,4 +255,59 @@ async fn a_limit_in_shadow_is_in_no_header() {
     let tester = Tester::with(HttpConfig::default(), checker);
     let answer = tester.check("{\"policy\":\"shadowed\",\"attributes\":{\"api_key\":1}}");
     assert_eq!(answer.await.headers.len(), 1);
+}
+
+/// A policy `p` with one header family and these limits: name, quota, window in milliseconds.
+fn policy_with(family: &str, limits: &[(&str, u64, u64)]) -> Tester {
+    let mut checker = FakeChecker::with_families(HeaderFamilies::NONE.with_name(family).unwrap());
+    for &(name, quota, window) in limits {
+        checker = checker.and("p", spec(name, quota, window, &["ip"]));
+    }
+    Tester::with(HttpConfig::default(), checker)
+}
+
+const CHECK_P: &str = r#"{"policy": "p", "attributes": {"ip": "192.0.2.1"}}"#;
+
+#[tokio::test]
+async fn drafts_6_and_7_list_only_distinct_quotas_with_windows() {
+    let limits = [
+        ("second", 10, 1000),
+        ("minute", 10, 60_000),
+        ("half", 5, 500),
+    ];
+    for family in ["draft-6", "draft-7"] {
+        for (headline, expected) in [("half", "10;w=1"), ("minute", "10;w=60")] {
+            let tester = policy_with(family, &limits);
+            tester.checker.can(headline, REFUSED, DecidedBy::Owner);
+            let response = tester.check(CHECK_P).await;
+            assert_eq!(response.header("ratelimit-policy"), Some(expected));
+        }
+        let response = policy_with(family, &limits[2..]).check(CHECK_P).await;
+        assert_eq!(response.header("ratelimit-policy"), None);
+        let numbers = response
+            .header("ratelimit")
+            .xor(response.header("ratelimit-limit"));
+        assert!(numbers.unwrap().contains('5'));
+    }
+}
+
+#[tokio::test]
+async fn draft_12_has_available_quota_and_effective_window() {
+    let limits = [
+        ("day", 100, 86_400_000),
+        ("burst", 10, 1000),
+        ("BURST", 5, 500),
+    ];
+    let tester = policy_with("draft-12", &limits);
+    tester.checker.can("day", ALLOWED, DecidedBy::Owner);
+    tester.checker.can("BURST", REFUSED, DecidedBy::Owner);
+    let response = tester.check(CHECK_P).await;
+    assert_eq!(
+        response.header("ratelimit-policy"),
+        Some(r#""day";q=100;w=86400, "BURST";q=5"#)
+    );
+    assert_eq!(
+        response.header("ratelimit"),
+        Some(r#""day";a=99;w=7, "BURST";a=0;w=2"#)
+    );
 }
