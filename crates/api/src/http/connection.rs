@@ -40,7 +40,10 @@ use crate::{
 /// The most requests of one HTTP/2 connection at once.
 const MAX_STREAMS: u32 = 128;
 /// The most bytes of a request's head.
-const MAX_HEAD: usize = 1 << 16;
+const MAX_HEAD: u32 = 1 << 16;
+/// The most header lines of an HTTP/1 request. Proxies pass on their clients' headers and add their own,
+/// which can exceed hyper's default of 100.
+const MAX_HEADERS: usize = 1024;
 
 /// How long a connection waits for its last request once the server drains: one that is closed under a request looks
 /// like a fault. Who asks more seldom than this may still meet it, as with every server of HTTP/1.
@@ -106,7 +109,8 @@ pub(super) async fn serve<C: Checker, O: Operator>(
             // parse. Not `writev`: an answer is short enough to be copied behind its head.
             // A client may have nothing more to say, and listen.
             builder
-                .max_buf_size(MAX_HEAD)
+                .max_buf_size(MAX_HEAD as usize)
+                .max_headers(MAX_HEADERS)
                 .writev(false)
                 .half_close(true);
             let connection = builder.serve_connection(TokioIo::new(stream), service);
@@ -125,7 +129,9 @@ pub(super) async fn serve<C: Checker, O: Operator>(
                 }
             });
             let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder.max_concurrent_streams(MAX_STREAMS);
+            builder
+                .max_concurrent_streams(MAX_STREAMS)
+                .max_header_list_size(MAX_HEAD);
             let connection = builder.serve_connection(TokioIo::new(stream), service);
             drive(connection, ends).await;
         }

@@ -345,3 +345,14 @@ fn random_bytes_break_nothing() {
     });
     assert!(alive.starts_with("HTTP/1.1 200 OK"));
 }
+
+#[tokio::test]
+async fn a_request_may_have_1024_headers() {
+    let server = Server::start(HttpConfig::default()).await;
+    for (count, status) in [(101, "200"), (1024, "200"), (1025, "431")] {
+        // `post` adds three.
+        let headers = "a: b\r\n".repeat(count - 4) + "Connection: close\r\n";
+        let response = server.exchange(post(&headers).as_bytes()).await;
+        assert_eq!(response.split(' ').nth(1), Some(status), "{count} headers");
+    }
+}

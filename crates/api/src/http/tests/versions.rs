@@ -124,3 +124,16 @@ async fn answers_that_are_not_read_hold_up_their_connection_alone() {
     assert!(body.unwrap().to_bytes().len() > 100_000);
     connection.abort();
 }
+
+#[tokio::test]
+async fn http_2_accepts_headers_as_large_as_http_1_does() {
+    let server = Server::start(HttpConfig::default()).await;
+    let io = TokioIo::new(server.connect().await);
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
+    tokio::spawn(connection);
+    let request = Request::get("http://localhost/v1/forward-auth/api")
+        .header("cookie", "a".repeat(60_000))
+        .body(Full::<Bytes>::default());
+    let response = timeout(DEADLINE, sender.send_request(request.unwrap())).await;
+    assert_eq!(response.unwrap().unwrap().status(), 200);
+}
