@@ -1,25 +1,22 @@
-//! Metrics as OpenMetrics text.
+//! Metrics in the OpenMetrics and Prometheus text formats.
 //!
 //! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Labels come
 //! from policies, members and enums alone.
 
+mod format;
 mod replicas;
 
 use std::fmt;
 
-use http::HeaderValue;
 use prometheus_client::{
     collector::Collector,
-    encoding::{DescriptorEncoder, NoLabelSet, text},
+    encoding::{DescriptorEncoder, NoLabelSet, prometheus_text, text},
     metrics::MetricType,
     registry::Registry,
 };
 
+pub(super) use self::format::Format;
 use crate::operator::{Breaker, LimitMetrics, MetricsSnapshot, PeerMetrics};
-
-/// The media type of the text.
-pub(super) const MEDIA: HeaderValue =
-    HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
 /// Name, help and number of one counter of a peer.
 type PeerCounter = (&'static str, &'static str, fn(&PeerMetrics) -> u64);
@@ -75,11 +72,14 @@ const CERTIFICATES_HELP: [&str; 3] = [
 type Requests = Vec<(&'static str, String, u64)>;
 
 /// Renders all metrics.
-pub(super) fn render(node: MetricsSnapshot, requests: Requests) -> String {
+pub(super) fn render(format: Format, node: MetricsSnapshot, requests: Requests) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape { node, requests }));
     let mut out = String::new();
-    let written = text::encode(&mut out, &registry);
+    let written = match format {
+        Format::OpenMetrics => text::encode(&mut out, &registry),
+        Format::Prometheus => prometheus_text::encode(&mut out, &registry),
+    };
     debug_assert!(written.is_ok(), "a String takes all that is written");
     out
 }

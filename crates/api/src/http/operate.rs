@@ -8,7 +8,7 @@ use axum::{
     response::Response,
 };
 use bytes::BytesMut;
-use http::{HeaderValue, Request, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header};
 use serde::Serialize;
 use tollgate_limit::Outcome;
 
@@ -46,11 +46,19 @@ pub(super) async fn readyz<C: Checker, O: Operator>(
 /// `GET /metrics`.
 pub(super) async fn metrics<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    headers: HeaderMap,
 ) -> Response {
+    let format = exposition::Format::negotiate(&headers);
     let gathered = Arc::clone(&shared);
-    let gather = move || exposition::render(gathered.operator.metrics(), gathered.tally.read());
-    match shared.scrapes.text(gather).await {
-        Some(text) => respond(StatusCode::OK, exposition::MEDIA, text),
+    let gather =
+        move || exposition::render(format, gathered.operator.metrics(), gathered.tally.read());
+    match shared.scrapes.text(format, gather).await {
+        Some(text) => {
+            let mut response = respond(StatusCode::OK, format.content_type(), text);
+            let vary = HeaderValue::from_static("accept");
+            response.headers_mut().insert(header::VARY, vary);
+            response
+        }
         None => {
             let problem = Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "no metrics");
             boxed(problem.into_response())

@@ -49,8 +49,8 @@ pub(super) enum Answers {
     Proxy,
     /// JSON of the schema of this name.
     Json(String),
-    /// Text of this media type.
-    Text(&'static str),
+    /// Text of one of these media types.
+    Text(&'static [&'static str]),
     /// Any JSON object.
     Object,
     /// No body.
@@ -196,22 +196,22 @@ fn watching() -> Vec<Call> {
         },
         get(
             "/livez",
-            Answers::Text(PLAIN),
+            Answers::Text(&[PLAIN]),
             "200 while the process answers.",
         ),
         Call {
             problems: &[503],
             ..get(
                 "/readyz",
-                Answers::Text(PLAIN),
+                Answers::Text(&[PLAIN]),
                 "Whether checks should be sent here.",
             )
         },
-        get("/metrics", Answers::Text(OPEN_METRICS), metrics),
+        get("/metrics", Answers::Text(&[OPEN_METRICS, PLAIN]), metrics),
         get("/openapi.json", Answers::Object, "This document."),
         get(
             "/",
-            Answers::Text(HTML),
+            Answers::Text(&[HTML]),
             "The cluster and its traffic, live, for people.",
         ),
     ]

@@ -60,8 +60,8 @@ pub(in crate::http) fn to_the_document(method: &Method, path: &str, parts: &Part
         return;
     };
     let essence = media.map(|media| media.split(';').next().unwrap());
-    let (told, content) = contents.iter().next().unwrap();
-    assert_eq!(essence, Some(told.as_str()), "{method} {path} {status}");
+    let content = essence.and_then(|essence| contents.get(essence));
+    let content = content.unwrap_or_else(|| panic!("{method} {path} {status}: {media:?}"));
     let Some(schema) = content["schema"]["$ref"].as_str() else {
         return;
     };

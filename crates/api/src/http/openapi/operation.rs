@@ -150,7 +150,12 @@ fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
             let content = Content::new(Some(Ref::from_schema_name(schema)));
             vec![("200", done().content(JSON, content).build())]
         }
-        Answers::Text(media) => vec![("200", done().content(*media, text()).build())],
+        Answers::Text(media) => {
+            let response = media
+                .iter()
+                .fold(done(), |response, media| response.content(*media, text()));
+            vec![("200", response.build())]
+        }
         Answers::Object => {
             let any = Content::new(Some(ObjectBuilder::new()));
             vec![("200", done().content(JSON, any).build())]

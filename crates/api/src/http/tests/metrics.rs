@@ -330,3 +330,47 @@ async fn no_request_adds_a_series() {
     // Answered metrics, checks of status 200 and unknown paths, one series each.
     assert_eq!(after, before + 3);
 }
+
+#[tokio::test]
+async fn accept_selects_the_format() {
+    let tester = Tester::new();
+    let cases = [
+        ("*/*", false),
+        ("text/plain", true),
+        ("TEXT/Plain; version=0.0.4", true),
+        ("text/plain, */*", true),
+        ("text/*", true),
+        ("text/plain;q=0", false),
+        ("text/plain;q=high", false),
+        ("application/json", false),
+        ("application/openmetrics-text;q=0, */*", true),
+        (
+            "application/openmetrics-text;q=0.2, text/plain; Q=0.3",
+            true,
+        ),
+        (
+            "application/openmetrics-text;version=1.0.0,text/plain;q=0.5,*/*;q=0.1",
+            false,
+        ),
+    ];
+    // Concurrent scrapes share a rendering, but only within one format.
+    let responses = join_all(cases.map(|(accept, _)| {
+        let request = http::Request::get("/metrics").header("accept", accept);
+        tester.send(request.body(http_body_util::Full::default()).unwrap())
+    }));
+    for ((accept, is_plain), response) in cases.into_iter().zip(responses.await) {
+        let media = response.header("content-type").unwrap();
+        assert_eq!(
+            media.starts_with("text/plain; version=0.0.4"),
+            is_plain,
+            "{accept}"
+        );
+        assert_eq!(response.text.ends_with("# EOF\n"), !is_plain, "{accept}");
+        assert_eq!(
+            response.text.contains("_total counter\n"),
+            is_plain,
+            "{accept}"
+        );
+        assert_eq!(response.header("vary"), Some("accept"));
+    }
+}
