@@ -11,6 +11,7 @@
 mod answers;
 mod bodies;
 mod calls;
+mod constraints;
 #[cfg(test)]
 pub(super) mod held;
 mod operation;
@@ -22,11 +23,12 @@ use std::sync::LazyLock;
 use axum::response::Response;
 use bytes::Bytes;
 use http::header;
+use serde_json::{Value, json};
 use utoipa::{
     ToSchema,
     openapi::{
-        Components, ComponentsBuilder, InfoBuilder, LicenseBuilder, OpenApi, OpenApiBuilder, Paths,
-        RefOr, Schema,
+        Components, ComponentsBuilder, InfoBuilder, LicenseBuilder, OpenApiBuilder, Paths, RefOr,
+        Schema,
         security::{Http, HttpAuthScheme, SecurityScheme},
     },
 };
@@ -36,11 +38,7 @@ use super::answer::JSON;
 /// The name of the operators' token in the document.
 const TOKEN: &str = "token";
 
-static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
-    let written = document().to_json();
-    debug_assert!(written.is_ok(), "plain structs always serialize");
-    Bytes::from(written.unwrap_or_default())
-});
+static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
 
 /// `GET /openapi.json`.
 pub(super) async fn openapi() -> Response {
@@ -49,7 +47,7 @@ pub(super) async fn openapi() -> Response {
     std::future::ready(response).await
 }
 
-fn document() -> OpenApi {
+fn document() -> Value {
     let info = InfoBuilder::new()
         .title("Tollgate")
         .version(env!("CARGO_PKG_VERSION"))
@@ -62,11 +60,14 @@ fn document() -> OpenApi {
                 .identifier(Some("MIT OR Apache-2.0"))
                 .build(),
         ));
-    OpenApiBuilder::new()
+    let derived = OpenApiBuilder::new()
         .info(info.build())
         .paths(paths())
         .components(Some(components()))
-        .build()
+        .build();
+    let mut document = json!(derived);
+    constraints::add(&mut document["components"]["schemas"]);
+    document
 }
 
 fn paths() -> Paths {

@@ -16,7 +16,7 @@ use utoipa::{
 #[schema(example = json!({"policy": "api", "attributes": {"ip": "203.0.113.7", "api_key": "k1"}, "cost": 3}))]
 pub(super) struct Check {
     /// The name of a configured policy. Not beside `limit`.
-    #[schema(required = false, default = "default")]
+    #[schema(required = false)]
     policy: String,
     /// What is known of the request; at most 64. Not beside `limit`.
     #[schema(required = false)]
@@ -63,16 +63,16 @@ pub(super) struct Limit {
     #[schema(required = false)]
     calendar: Calendar,
     /// For `calendar`.
-    #[schema(required = false, default = "UTC", example = "Europe/Berlin")]
+    #[schema(required = false, example = "Europe/Berlin")]
     time_zone: String,
     /// For `sliding-window`.
-    #[schema(required = false, default = 10, minimum = 1, maximum = 60)]
+    #[schema(required = false, minimum = 1, maximum = 60)]
     slices: u8,
     /// For `sliding-window` with `slices` of 2 or more: never more than `limit` in any window.
-    #[schema(required = false, default = false)]
+    #[schema(required = false)]
     hard: bool,
     /// For `token-bucket`; `limit` if left out.
-    #[schema(required = false, maximum = 9007199254740992u64)]
+    #[schema(required = false, minimum = 1, maximum = 9007199254740992u64)]
     burst: u64,
     /// For `leaky-bucket`; one less than `limit` if left out.
     #[schema(required = false, maximum = 9007199254740992u64)]
@@ -122,7 +122,7 @@ enum Fallback {
 }
 
 #[derive(ToSchema)]
-#[schema(rename_all = "lowercase", default = "full")]
+#[schema(rename_all = "lowercase")]
 enum Share {
     Full,
     Fair,

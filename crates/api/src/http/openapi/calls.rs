@@ -130,7 +130,7 @@ fn acting() -> Vec<Call> {
         post::<bodies::Release>("/v1/release", amended(), release),
     ];
     for call in &mut calls {
-        call.problems = &[400, 401, 403, 404, 408, 409, 413, 415];
+        call.problems = &[400, 401, 403, 404, 408, 409, 413, 415, 503];
     }
     calls
 }

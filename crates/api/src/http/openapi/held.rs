@@ -9,8 +9,7 @@ use serde_json::{Value, json};
 use super::document;
 
 /// The document, as it is served.
-pub(super) static SAID: LazyLock<Value> =
-    LazyLock::new(|| serde_json::to_value(document()).unwrap());
+pub(super) static SAID: LazyLock<Value> = LazyLock::new(document);
 
 /// For each schema, what holds instances to it; members that it does not name are none of it.
 static CLOSED: LazyLock<HashMap<String, Validator>> = LazyLock::new(|| {

@@ -368,3 +368,68 @@ async fn every_told_member_of_an_answer_is_written() {
         &names(told) | &properties("LimitState")
     );
 }
+
+/// Every object that consists of `base` and at most three of the fields of `extra`.
+fn combinations(base: &Value, extra: &Value) -> Vec<Value> {
+    let extra = extra.as_object().unwrap();
+    let masks = (0_u32..1 << extra.len()).filter(|mask| mask.count_ones() <= 3);
+    let combine = |mask: u32| {
+        let mut object = base.clone();
+        for (bit, (name, value)) in extra.iter().enumerate() {
+            if mask & (1 << bit) != 0 {
+                object[name] = value.clone();
+            }
+        }
+        object
+    };
+    masks.map(combine).collect()
+}
+
+/// Fills in what a generated client sends unasked.
+fn add_defaults(schema: &str, object: &mut Value) {
+    let fields = &SAID["components"]["schemas"][schema]["properties"];
+    for (name, field) in fields.as_object().unwrap() {
+        let target = field["$ref"].as_str().and_then(|to| SAID.pointer(&to[1..]));
+        let default = field.get("default").or_else(|| target?.get("default"));
+        if let (None, Some(default)) = (object.get(name), default) {
+            object[name] = default.clone();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_schema_and_the_server_accept_the_same_combinations_of_fields() {
+    let fields = json!({"policy": "api", "attributes": {}, "limit": limits()[0], "key": {"a": 1}});
+    let mut bodies = combinations(&json!({}), &fields);
+    let fields = json!({"window": "1m", "calendar": "day", "time_zone": "UTC", "slices": 1,
+        "hard": true, "burst": 9, "queue": 9, "ttl": "1s", "fallback": "deny", "share": "fair",
+        "limit": 10_001});
+    let algorithms = SAID["components"]["schemas"]["Algorithm"]["enum"].as_array();
+    let bases = algorithms
+        .unwrap()
+        .iter()
+        .map(|name| json!({"name": "l", "limit": 5, "algorithm": name}));
+    for base in bases.chain([json!({"name": "l", "limit": 5})]) {
+        let limits = combinations(&base, &fields).into_iter();
+        bodies.extend(limits.map(|limit| json!({"limit": limit, "key": {"a": 1}})));
+    }
+    let tester = Tester::new();
+    for mut body in bodies {
+        let is_valid = faults("Check", &body).is_empty();
+        let response = tester.post("/v1/acquire", body.to_string()).await;
+        assert_eq!(
+            response.status != 400,
+            is_valid,
+            "{body}: {}",
+            response.text
+        );
+        if is_valid {
+            add_defaults("Check", &mut body);
+            if let Some(limit) = body.get_mut("limit") {
+                add_defaults("Limit", limit);
+            }
+            let response = tester.post("/v1/acquire", body.to_string()).await;
+            assert_ne!(response.status, 400, "{body}: {}", response.text);
+        }
+    }
+}
