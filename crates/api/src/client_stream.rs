@@ -35,10 +35,10 @@ pub enum StreamError {
     #[error("the client's stream failed")]
     Transport(#[from] io::Error),
     /// What came is no frame; the client was told so. Its fault.
-    #[error("the client's stream has no frame where one must begin")]
+    #[error("invalid frame header on the client stream")]
     Frame(#[from] FrameError),
     /// It ended within a frame. The client's fault.
-    #[error("the client's stream ended within a frame")]
+    #[error("the client stream ended in the middle of a frame")]
     Truncated,
 }
 

@@ -8,11 +8,10 @@ use tollgate_limit::{AttributeError, CheckError};
 
 /// What an attribute's value must be.
 const ATTRIBUTE: &str = "text without control characters, at most 1024 bytes, each name once";
-const VALUE: &str = "a value that is not empty";
+const VALUE: &str = "a non-empty value";
 
 /// What gives out permits, and takes them back.
-pub(crate) const ACQUIRE: &str =
-    "`POST /v1/acquire` for permits, `POST /v1/release` to give them back";
+pub(crate) const ACQUIRE: &str = "`POST /v1/acquire` and `POST /v1/release` for concurrency limits";
 
 /// A field that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +66,7 @@ impl Fault {
                 (Blame::UnknownPolicy, Self::new("policy", wrong, right))
             }
             CheckError::InlineOff => {
-                let right = "name a configured `policy` instead";
+                let right = "a configured `policy` instead";
                 (Blame::InlineOff, Self::new("limit", wrong, right))
             }
             CheckError::Attribute(error) => (Blame::Field, Self::attribute("attributes", &error)),

@@ -202,7 +202,11 @@ impl<C: Checker, O: Operator> Http<C, O> {
         // All of them are whole in memory already.
         match body.collect().await {
             Ok(body) => Response::from_parts(parts, Whole::new(body.to_bytes())),
-            Err(_) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "no answer").into_response(),
+            Err(_) => Problem::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "failed to build the response",
+            )
+            .into_response(),
         }
     }
 }

@@ -167,13 +167,13 @@ pub enum CounterError {
         name: String,
     },
     /// The limit is unlimited for these attributes, so it counts nothing.
-    #[error("limit `{name}` is unlimited for these attributes: it counts nothing")]
+    #[error("limit `{name}` is unlimited for these attributes, so it has no counter")]
     Unlimited {
         /// The limit.
         name: String,
     },
     /// A key attribute of the limit has no value.
-    #[error("the limit counts by attribute `{attribute}`, which has no value")]
+    #[error("key attribute `{attribute}` is missing")]
     MissingAttribute {
         /// The attribute.
         attribute: String,
@@ -182,7 +182,7 @@ pub enum CounterError {
     #[error(transparent)]
     Attribute(#[from] AttributeError),
     /// Neither the owner nor the standby answered in time; nobody's fault, ask again.
-    #[error("neither the owner nor the standby of the key answered in time")]
+    #[error("the request to the key's owner timed out")]
     Unreachable,
 }
 

@@ -18,7 +18,7 @@ use crate::{
 };
 
 const KEY: &str = "at least one attribute";
-const NO_PERMITS: &str = "another algorithm; permits are asked for with `POST /v1/acquire`";
+const NO_PERMITS: &str = "another algorithm; acquire permits with `POST /v1/acquire`";
 /// The longest text of a fault, in bytes: what a client sent is quoted in it, and must not make it longer
 /// than a frame.
 const MAX_FAULT_TEXT: usize = 1024;
@@ -74,7 +74,7 @@ impl Batch {
 pub(super) fn answer(output: &mut Vec<u8>, id: u64, decision: &Decision) {
     let put = frame::put(output, id, |body| client::put_decision(body, decision));
     if let Err(CodecError::TooLarge | CodecError::Malformed | CodecError::TrailingBytes) = put {
-        let message = "the answer does not fit into a frame".to_owned();
+        let message = "the response exceeds the maximum frame size".to_owned();
         put_fault(output, id, &fault(FaultKind::TooLarge, None, message));
     }
 }
@@ -164,7 +164,7 @@ pub(super) fn spec_of(
         return Err(told(Fault::new("key", "empty", KEY)));
     }
     if let InlineAlgorithm::Concurrency { .. } = limit.algorithm {
-        let wrong = "is `concurrency`, and nothing of this protocol releases a permit";
+        let wrong = "`concurrency` is not supported, because this protocol cannot release permits";
         return Err(told(Fault::new("limit.algorithm", wrong, NO_PERMITS)));
     }
     let mut names: Vec<String> = key.iter().map(|(name, _)| name.to_owned()).collect();
@@ -208,7 +208,7 @@ fn fault_of_check(error: CheckError) -> client::Fault {
 }
 
 fn told(found: Fault) -> client::Fault {
-    let message = format!("{}; right is: {}", cut(found.wrong), found.right);
+    let message = format!("{}; expected: {}", cut(found.wrong), found.right);
     fault(FaultKind::BadRequest, Some(cut(found.field)), message)
 }
 

@@ -139,7 +139,7 @@ fn problem_of(act: Act, error: ActionError) -> Problem {
     let wrong = error.to_string();
     match error {
         ActionError::Used => {
-            let right = "an id that nothing was done with before";
+            let right = "an id that has not been settled, refunded or reported";
             Problem::of(StatusCode::CONFLICT, Fault::new(act.id(), wrong, right))
         }
         ActionError::Unknown => unknown(act, wrong),
@@ -150,6 +150,6 @@ fn problem_of(act: Act, error: ActionError) -> Problem {
 
 fn unknown(act: Act, wrong: String) -> Problem {
     let right =
-        "the id of an answer of this cluster, as long as the window of its limits, at most an hour";
+        "an unexpired id from this cluster; ids last for their longest window, at most an hour";
     Problem::of(StatusCode::NOT_FOUND, Fault::new(act.id(), wrong, right))
 }

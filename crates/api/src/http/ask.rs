@@ -112,7 +112,7 @@ impl<'a> Ask<'a> {
         now: Nanos,
     ) -> Result<Result<Acted, CheckError>, Fault> {
         if self.mode == Mode::Peek {
-            let right = "no `peek` beside a refund";
+            let right = "a refund without `peek`";
             return Err(Fault::new("peek", "true", right));
         }
         Ok(
@@ -183,7 +183,7 @@ fn of_inline(error: CheckError) -> CheckError {
     }
     CheckError::Spec(SpecError {
         field: "algorithm".to_owned(),
-        wrong: "\"concurrency\" gives out permits, which only an acquisition takes".to_owned(),
+        wrong: "\"concurrency\" limits cannot be used in a plain check".to_owned(),
         right: ACQUIRE.to_owned(),
     })
 }

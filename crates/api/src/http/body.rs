@@ -24,13 +24,13 @@ const MAX_DRAINED: usize = 4 * MAX_BODY;
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(super) enum BodyError {
     /// Above [`MAX_BODY`].
-    #[error("the body must have at most 1 MiB")]
+    #[error("the request body exceeds 1 MiB")]
     TooLarge,
     /// It did not come in time.
-    #[error("the body did not come in time")]
+    #[error("timed out reading the request body")]
     TooSlow,
     /// The connection failed, or what came is no HTTP.
-    #[error("the body ended early")]
+    #[error("the request body is incomplete")]
     Broken,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct NoTruth;
 
 impl From<NoTruth> for Problem {
     fn from(_: NoTruth) -> Self {
-        Fault::new("wait", "neither true nor false", "`wait=true`, or nothing").into()
+        Fault::new("wait", "invalid boolean", "`true` or `false`").into()
     }
 }
 

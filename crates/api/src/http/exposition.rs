@@ -25,22 +25,22 @@ type PeerCounter = (&'static str, &'static str, fn(&PeerMetrics) -> u64);
 const PEER_COUNTERS: [PeerCounter; 4] = [
     (
         "tollgate_peer_forwarded",
-        "Checks sent to a peer, by peer",
+        "Checks forwarded, by peer",
         |peer| peer.forwarded,
     ),
     (
         "tollgate_peer_timeouts",
-        "Checks that a peer did not answer in time, by peer",
+        "Forwarded checks that timed out, by peer",
         |peer| peer.timeouts,
     ),
     (
         "tollgate_peer_breaker_openings",
-        "Times that the breaker of a peer opened, by peer",
+        "Times the circuit breaker opened, by peer",
         |peer| peer.openings,
     ),
     (
         "tollgate_peer_connects",
-        "Connections made to a peer, by peer",
+        "Outgoing connections established, by peer",
         |peer| peer.connects,
     ),
 ];
@@ -52,9 +52,9 @@ const POLICIES: [&str; 3] = [
     "tollgate_policies_rejected",
 ];
 const POLICIES_HELP: [&str; 3] = [
-    "Changed policies that were put in force",
-    "Changed policies that were refused",
-    "Whether the newest policies are refused: 1 if older ones are in force",
+    "Successful policy reloads",
+    "Failed policy reloads",
+    "1 if the last policy reload failed and the previous policies are still active",
 ];
 /// The same of certificates.
 const CERTIFICATES: [&str; 3] = [
@@ -63,9 +63,9 @@ const CERTIFICATES: [&str; 3] = [
     "tollgate_certificates_rejected",
 ];
 const CERTIFICATES_HELP: [&str; 3] = [
-    "Changed certificates that were put in force",
-    "Changed certificates that were refused",
-    "Whether the newest certificates are refused: 1 if older ones are in force",
+    "Successful certificate reloads",
+    "Failed certificate reloads",
+    "1 if the last certificate reload failed and the previous certificates are still active",
 ];
 
 /// Requests by call, status and count.
@@ -104,7 +104,7 @@ impl Collector for Scrape {
         let mut requests = Family::counter(
             &mut encoder,
             "tollgate_http_requests",
-            "Requests answered over HTTP, by call and status",
+            "HTTP responses, by endpoint (call) and status",
         )?;
         for (call, status, count) in &self.requests {
             requests.value(&[("call", *call), ("status", status)], *count)?;
@@ -112,7 +112,7 @@ impl Collector for Scrape {
         let mut build = Family::gauge(
             &mut encoder,
             "tollgate_build_info",
-            "The program's version, the value is always 1",
+            "Always 1; the label holds the Tollgate version",
         )?;
         build.value(&[("version", self.node.version)], 1)
     }
@@ -123,7 +123,7 @@ impl Scrape {
         let mut checks = Family::counter(
             encoder,
             "tollgate_limit_checks",
-            "Verdicts of limits, by policy, limit, outcome and who decided",
+            "Limit decisions, by policy, limit, outcome and source of the decision",
         )?;
         for limit in &self.node.limits {
             let outcomes = [("allowed", &limit.allowed), ("refused", &limit.refused)];
@@ -138,7 +138,7 @@ impl Scrape {
         let mut refusals = Family::counter(
             encoder,
             "tollgate_limit_refusals",
-            "Refusals of limits, by policy, limit and reason",
+            "Refused checks, by policy, limit and reason",
         )?;
         for limit in &self.node.limits {
             for (reason, count) in &limit.reasons {
@@ -149,7 +149,7 @@ impl Scrape {
         let mut skipped = Family::counter(
             encoder,
             "tollgate_limit_skipped",
-            "Checks that a limit did not apply to since a key attribute was absent",
+            "Checks that skipped a limit because a key attribute was absent",
         )?;
         for limit in &self.node.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
@@ -160,15 +160,15 @@ impl Scrape {
     fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let store = &self.node.store;
         for (name, help, value) in [
-            ("tollgate_store_keys", "Counters held", store.keys),
+            ("tollgate_store_keys", "Counters in the store", store.keys),
             (
                 "tollgate_store_used_bytes",
-                "Bytes that counters take",
+                "Memory used by counters",
                 store.bytes,
             ),
             (
                 "tollgate_store_limit_bytes",
-                "The most bytes that counters may take",
+                "Memory budget for counters",
                 store.bytes_max,
             ),
         ] {
@@ -177,7 +177,7 @@ impl Scrape {
         let mut dropped = Family::counter(
             encoder,
             "tollgate_store_evictions",
-            "Counters dropped, by kind: expired, live under pressure, at_limit under pressure",
+            "Counters evicted, by kind: expired, or under memory pressure live and at_limit",
         )?;
         dropped.value(&[("kind", "expired")], store.expired)?;
         dropped.value(&[("kind", "live")], store.evicted_live)?;
@@ -188,14 +188,14 @@ impl Scrape {
         let mut members = Family::gauge(
             encoder,
             "tollgate_cluster_members",
-            "Members of the cluster as this node sees it, by phase",
+            "Cluster members known to this node, by phase",
         )?;
         members.value(&[("phase", "joining")], self.node.members_joining)?;
         members.value(&[("phase", "active")], self.node.members_active)?;
         members.value(&[("phase", "leaving")], self.node.members_leaving)?;
         let switches = self.node.switches;
         let name = "tollgate_switch_on";
-        let help = "Whether a switch of the cluster is on, by switch: 1 is on";
+        let help = "1 if the cluster-wide switch is on, by switch";
         let mut on = Family::gauge(encoder, name, help)?;
         on.value(&[("switch", "kill")], switches.kill.into())?;
         on.value(&[("switch", "shadow")], switches.shadow.into())
@@ -212,7 +212,7 @@ impl Scrape {
             Family::gauge(encoder, rejected, older)?.value(&[], file.is_rejected.into())?;
         }
         let name = "tollgate_certificate_remaining_seconds";
-        let help = "Time until this node's certificate expires; below zero once it has";
+        let help = "Time until this node's certificate expires; negative after expiry";
         let remaining = self.node.certificate_remaining_seconds;
         Family::gauge(encoder, name, help)?.fraction(&[], remaining)
     }
@@ -220,7 +220,7 @@ impl Scrape {
     fn encode_owner(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let owner = &self.node.owner;
         let name = "tollgate_owner_checks";
-        let help = "Checks that peers sent to this node as the owner, by outcome";
+        let help = "Forwarded checks received as the key's owner, by outcome";
         let mut checks = Family::counter(encoder, name, help)?;
         for (outcome, count) in [
             ("decided", owner.decided),
@@ -231,26 +231,26 @@ impl Scrape {
             checks.value(&[("outcome", outcome)], count)?;
         }
         let name = "tollgate_owner_refunds";
-        let help = "Charges that were given back to their counters";
+        let help = "Charges refunded or rolled back";
         Family::counter(encoder, name, help)?.value(&[], owner.given_back)?;
         let name = "tollgate_degraded_admissions";
-        let help = "Verdicts of limits that admitted although counts may have been missing";
+        let help = "Limit decisions that admitted a request with possibly incomplete counts";
         Family::counter(encoder, name, help)?.value(&[], self.node.degraded_admissions)?;
         let name = "tollgate_fallback_keys";
-        let help = "Counters of local shares held: keys decided without their owner";
+        let help = "Local fallback counters, for keys decided without their owner";
         Family::gauge(encoder, name, help)?.value(&[], self.node.local_shares)?;
         let name = "tollgate_node_pauses";
-        let help = "Times that the process was paused";
+        let help = "Process pauses detected";
         Family::counter(encoder, name, help)?.value(&[], self.node.pauses)?;
         let name = "tollgate_log_dropped_lines";
-        let help = "Lines of the log that were dropped, since they were not read in time";
+        let help = "Log lines dropped because the log buffer was full";
         Family::counter(encoder, name, help)?.value(&[], self.node.dropped_log_lines)
     }
 
     fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let peers = &self.node.peers;
         let name = "tollgate_peer_breaker_open";
-        let help = "Whether the breaker of a peer is open, by peer: 1 is open";
+        let help = "1 if the circuit breaker is open, by peer";
         let mut breakers = Family::gauge(encoder, name, help)?;
         for peer in peers {
             let open = match peer.breaker {

@@ -19,16 +19,18 @@ pub(super) fn admit(
         return match bearer(headers) {
             Some(presented) if token.is(presented) => Ok(()),
             Some(_) => refuse("the token is wrong"),
-            None => refuse("this call needs the node's token: `Authorization: Bearer <token>`"),
+            None => {
+                refuse("this endpoint requires the node's token: `Authorization: Bearer <token>`")
+            }
         };
     }
     if reach != Reach::Loopback {
         return refuse(
-            "without a token set on the node this call works on a loopback listener alone",
+            "this endpoint requires a loopback listener unless `http.token_file` is set",
         );
     }
     if !names_loopback(uri, headers) {
-        return refuse("without a token set on the node this call needs a loopback `Host`");
+        return refuse("this endpoint requires a loopback `Host` unless `http.token_file` is set");
     }
     Ok(())
 }

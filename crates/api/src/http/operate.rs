@@ -60,7 +60,10 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
             response
         }
         None => {
-            let problem = Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "no metrics");
+            let problem = Problem::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "failed to collect metrics",
+            );
             boxed(problem.into_response())
         }
     }
@@ -133,13 +136,16 @@ pub(super) async fn reset<C: Checker, O: Operator>(
 
 /// A path that is none.
 pub(super) async fn not_found() -> Response {
-    let problem = Problem::new(StatusCode::NOT_FOUND, "no call has this path");
+    let problem = Problem::new(
+        StatusCode::NOT_FOUND,
+        "unknown path; `/openapi.json` lists the endpoints",
+    );
     std::future::ready(boxed(problem.into_response())).await
 }
 
 /// A path with another method; the router adds `Allow`.
 pub(super) async fn method_not_allowed() -> Response {
-    let detail = "this call takes the methods of the `Allow` header";
+    let detail = "method not allowed; the `Allow` header lists the supported methods";
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail);
     std::future::ready(boxed(problem.into_response())).await
 }
@@ -156,7 +162,7 @@ pub(super) fn admit<C: Checker, O: Operator>(
 }
 
 fn counter_query(uri: &Uri) -> Result<CounterQuery, Fault> {
-    const PARAMETERS: &str = "`policy`, `limit` and `attr.<name>` are the parameters, each once";
+    const PARAMETERS: &str = "`policy`, `limit` and `attr.<name>`, each at most once";
     let parsed = Query::<Vec<(String, String)>>::try_from_uri(uri);
     let Query(pairs) =
         parsed.map_err(|error| Fault::new("query", error.to_string(), PARAMETERS))?;
@@ -173,7 +179,11 @@ fn counter_query(uri: &Uri) -> Result<CounterQuery, Fault> {
             _ => false,
         };
         if !taken {
-            return Err(Fault::new(name, "unknown or given twice", PARAMETERS));
+            return Err(Fault::new(
+                name,
+                "unknown or duplicate parameter",
+                PARAMETERS,
+            ));
         }
     }
     Ok(CounterQuery {

@@ -58,7 +58,7 @@ impl Problem {
         Self {
             status,
             detail: format!(
-                "{}: {}; right is: {}",
+                "{}: {}; expected: {}",
                 fault.field, fault.wrong, fault.right
             ),
             field: Some(fault.field),
@@ -135,7 +135,7 @@ impl From<CounterError> for Problem {
             ),
             CounterError::MissingAttribute { attribute } => {
                 let field = format!("attr.{attribute}");
-                Fault::new(field, wrong, "a value that is not empty").into()
+                Fault::new(field, wrong, "a non-empty value").into()
             }
             CounterError::Attribute(error) => Fault::attribute("attr", &error).into(),
             CounterError::Unreachable => Self::new(StatusCode::SERVICE_UNAVAILABLE, wrong),

@@ -50,7 +50,7 @@ async fn refused(checks: impl IntoIterator<Item = (Check<'static>, FaultKind, &s
             (id, fault.kind, fault.field.as_deref()),
             (9, kind, Some(field))
         );
-        assert!(fault.message.contains("right is"), "{fault}");
+        assert!(fault.message.contains("; expected: "), "{fault}");
     }
     assert_eq!(client.checker.used(), 0);
     client.end().await.unwrap();
@@ -199,7 +199,7 @@ async fn a_fault_of_long_texts_fits_into_a_frame() {
             "{} bytes",
             fault.to_string().len()
         );
-        assert!(fault.message.contains("right is"));
+        assert!(fault.message.contains("; expected: "));
     }
     client.end().await.unwrap();
 }

@@ -158,10 +158,10 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
         Reason::LimitExceeded => ("Too many requests", "waiting does not help"),
         Reason::CostExceedsLimit => ("The cost is above the limit", "waiting does not help"),
         Reason::LimitIsZero => ("The limit is zero", "waiting does not help"),
-        Reason::Undecided => ("No node could decide in time", "ask again later"),
+        Reason::Undecided => ("No node could decide in time", "retry later"),
         Reason::QueueFull => ("The queue is full", "waiting does not help"),
         Reason::SetAside => (
-            "What is left is kept for other requests",
+            "The remaining quota is reserved for other requests",
             "waiting does not help",
         ),
         Reason::Banned => ("Banned after too many failures", "waiting does not help"),

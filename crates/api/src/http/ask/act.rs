@@ -52,20 +52,20 @@ impl Act {
     pub(in crate::http) const fn needed(self) -> &'static str {
         match self {
             Self::Settle => {
-                "the `id` of an admitted check, with `cost` for limits that take the cost of the request and `attributes` for those that take it from one"
+                "the `id` of an admitted check, with `cost` for limits that charge the request's cost or `attributes` for limits that charge an attribute"
             }
             Self::Refund => "the `id` of a check",
             Self::Report => "the `id` of an admitted check of a limit with `count = \"failures\"`",
-            Self::Release => "the `permit_id` of an answer of `POST /v1/acquire`",
+            Self::Release => "the `permit_id` returned by `POST /v1/acquire`",
         }
     }
 
     const fn fields(self) -> &'static str {
         match self {
-            Self::Settle => "`id`, `cost` and `attributes` are the fields",
-            Self::Refund => "either `id` alone, or the fields of a check without it",
-            Self::Report => "`id` and `outcome` are the fields",
-            Self::Release => "`permit_id` is the only field",
+            Self::Settle => "one of `id`, `cost`, `attributes`",
+            Self::Refund => "either only `id`, or the fields of a check",
+            Self::Report => "`id` or `outcome`",
+            Self::Release => "only `permit_id`",
         }
     }
 }
@@ -206,7 +206,7 @@ const OUTCOMES: [(&str, Ending); 2] = [("success", Ending::Success), ("failure",
 /// The real costs; each attribute is a whole number, as the limit that takes its cost from it needs it.
 fn settling(cost: Option<Cost>, attributes: Option<Pairs<'_>>) -> Result<Settling, Fault> {
     if cost.is_none() && attributes.as_ref().is_none_or(Pairs::is_empty) {
-        let right = "the real cost as `cost`, as `attributes`, or as both";
+        let right = "the actual cost in `cost`, `attributes` or both";
         return Err(Fault::new("cost", "missing", right));
     }
     let attributes = attributes.unwrap_or_default().finish();

@@ -20,7 +20,13 @@ pub(super) fn set<T>(
     let value = value?;
     match slot {
         None => *slot = Some(value),
-        Some(_) => return Err(Fault::new(field, "given twice", "each field once")),
+        Some(_) => {
+            return Err(Fault::new(
+                field,
+                "duplicate field",
+                "each field at most once",
+            ));
+        }
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use crate::{
     http::json::{Members, Object, Value},
 };
 
-const FIELDS: &str = "`name`, `limit`, `algorithm`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `shadow`, `fallback` and `share` are the fields";
+const FIELDS: &str = "one of `name`, `limit`, `algorithm`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `shadow`, `fallback`, `share`";
 
 /// The members of `limit`, as they come.
 #[derive(Debug, Default)]
@@ -184,11 +184,11 @@ fn fallback_of(fallback: Option<FallbackName>, share: Option<Share>) -> Result<F
         (FallbackName::Allow, None) => Ok(Fallback::Allow),
         (FallbackName::Deny, None) => Ok(Fallback::Deny),
         (FallbackName::Allow | FallbackName::Deny, Some(_)) => {
-            let wrong = "stands beside a `fallback` that has no share";
+            let wrong = "cannot be combined with this `fallback`";
             Err(Fault::new(
                 "limit.share",
                 wrong,
-                "`share` with \"fallback\": \"local\" alone",
+                "`share` only with \"fallback\": \"local\"",
             ))
         }
     }

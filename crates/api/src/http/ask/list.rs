@@ -59,7 +59,7 @@ impl<'a> Members<'a> for ListBody<'a> {
             }
             other => {
                 map.next_value::<IgnoredAny>()?;
-                Err(unknown("", other, "`checks` is the only field"))
+                Err(unknown("", other, "only `checks`"))
             }
         };
         keep(&mut self.fault, put);

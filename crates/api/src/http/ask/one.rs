@@ -16,7 +16,7 @@ use crate::{
     http::json::{Members, Object},
 };
 
-const FIELDS: &str = "`policy`, `attributes`, `limit`, `key`, `cost` and `peek` are the fields";
+const FIELDS: &str = "one of `policy`, `attributes`, `limit`, `key`, `cost`, `peek`";
 
 /// The members of one check, as they come. What is rare is boxed, since a check is moved about.
 #[derive(Default)]
@@ -42,16 +42,12 @@ impl<'a> AskBody<'a> {
         };
         let subject = match self.limit {
             Some(limit) => {
-                let wrong = "stands beside `limit`";
+                let wrong = "cannot be combined with `limit`";
                 if self.policy.is_some() {
                     return Err(Fault::new("policy", wrong, "either `policy` or `limit`"));
                 }
                 if self.attributes.is_some() {
-                    return Err(Fault::new(
-                        "attributes",
-                        wrong,
-                        "with `limit`, give `key` instead",
-                    ));
+                    return Err(Fault::new("attributes", wrong, "`key` for an inline limit"));
                 }
                 let Some(key) = self.key.filter(|key| !key.is_empty()) else {
                     let right = "an object with at least one attribute, such as {\"user\": \"42\"}";
@@ -64,8 +60,8 @@ impl<'a> AskBody<'a> {
                 }
             }
             None if self.key.is_some() => {
-                let right = "`attributes` for a policy, `key` beside `limit` alone";
-                return Err(Fault::new("key", "stands without `limit`", right));
+                let right = "`attributes` for a policy, or `key` together with `limit`";
+                return Err(Fault::new("key", "requires `limit`", right));
             }
             None => AskSubject::Policy {
                 name: self.policy.unwrap_or(Cow::Borrowed(DEFAULT_POLICY)),

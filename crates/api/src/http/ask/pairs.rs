@@ -14,7 +14,7 @@ use crate::{
 };
 
 const VALUE: &str = "a string, a number or a boolean";
-const NUMBER: &str = "a number below 2^53, a whole one below 2^64, or a string";
+const NUMBER: &str = "a number below 2^53, an integer below 2^64, or a string";
 /// 2^53: below it every whole number is told apart.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 

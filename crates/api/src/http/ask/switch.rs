@@ -55,7 +55,7 @@ impl<'a> Members<'a> for SwitchBody {
             set(&mut self.on, "on", truth("on", &map.next_value()?))
         } else {
             map.next_value::<IgnoredAny>()?;
-            Err(unknown("", &name, "`on` is the only field"))
+            Err(unknown("", &name, "only `on`"))
         };
         keep(&mut self.fault, put);
         Ok(())

@@ -14,12 +14,12 @@ type FollowerGauge = (&'static str, &'static str, fn(&FollowerMetrics) -> u64);
 const FOLLOWER_GAUGES: [FollowerGauge; 2] = [
     (
         "tollgate_replication_waiting_series",
-        "Series that wait to be told to a peer, by peer",
+        "Counter updates queued for replication, by peer",
         |follower| follower.waiting_series,
     ),
     (
         "tollgate_replication_waiting_slots",
-        "Slots that wait to be copied to a peer as a whole, by peer",
+        "Slots queued for a full copy, by peer",
         |follower| follower.slots_to_copy,
     ),
 ];
@@ -32,7 +32,7 @@ pub(super) fn encode(
     encode_motion(node, encoder)?;
     encode_followers(node, encoder)?;
     let name = "tollgate_known_denials_keys";
-    let help = "Keys whose denial this node knows and answers with";
+    let help = "Keys in the negative cache";
     Family::gauge(encoder, name, help)?.value(&[], node.known_denials)
 }
 
@@ -42,44 +42,44 @@ fn encode_motion(
 ) -> Result<(), fmt::Error> {
     let replicas = &node.replicas;
     let name = "tollgate_cluster_moving_slots";
-    let help = "Slots on their way to this node and away from it, by direction";
+    let help = "Slots being rebalanced to or from this node, by direction";
     let mut moving = Family::gauge(encoder, name, help)?;
     moving.value(&[("direction", "in")], replicas.incoming_slots)?;
     moving.value(&[("direction", "out")], replicas.outgoing_slots)?;
     for (name, help, count) in [
         (
             "tollgate_replica_sent_series",
-            "Series sent to other nodes: to standbys, next owners and owners",
+            "Counter updates sent to standbys, future owners and owners",
             replicas.sent,
         ),
         (
             "tollgate_replica_handed_over_slots",
-            "Slots on which the last word was sent to their next owner",
+            "Slots whose final delta was sent to their new owner",
             replicas.handed_over_slots,
         ),
         (
             "tollgate_replica_taken_in_series",
-            "Series taken in from other nodes that were new here",
+            "Counter updates received that contained new counts",
             replicas.taken_in,
         ),
         (
             "tollgate_replica_reconciled_series",
-            "Series taken in that others had counted without holding the slot",
+            "Counter updates received from nodes that counted without owning the slot",
             replicas.reconciled,
         ),
         (
             "tollgate_replica_lost_series",
-            "Series of other nodes that could not be kept",
+            "Counter updates received that could not be stored",
             replicas.lost,
         ),
     ] {
         Family::counter(encoder, name, help)?.value(&[], count)?;
     }
     let name = "tollgate_replica_owed_slots";
-    let help = "Slots in which this node counted what their owner has not confirmed";
+    let help = "Slots with local counts that the owner has not acknowledged";
     Family::gauge(encoder, name, help)?.value(&[], replicas.owed_slots)?;
     let name = "tollgate_store_foreign_series";
-    let help = "Series of other nodes held: copies, and parts of counters";
+    let help = "Stored counter states written by other nodes, including replicas";
     Family::gauge(encoder, name, help)?.value(&[], replicas.foreign_counters)
 }
 
@@ -92,7 +92,7 @@ fn encode_followers(
         peers.filter_map(|peer| Some((peer.node.as_str(), peer.follower.as_ref()?)))
     };
     let name = "tollgate_replication_lag_seconds";
-    let help = "For how long the oldest change has waited that a peer was not told, by peer";
+    let help = "Age of the oldest change not yet replicated, by peer";
     let mut lag = Family::gauge(encoder, name, help)?;
     for (peer, follower) in followers() {
         lag.fraction(&[("peer", peer)], follower.lag_seconds)?;

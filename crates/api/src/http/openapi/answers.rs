@@ -10,19 +10,19 @@ use utoipa::{
 
 use super::bodies::Algorithm;
 
-/// What was decided of a check. A refusal is a problem (RFC 9457) too.
+/// The result of a check. A refusal is also a problem details object (RFC 9457).
 #[derive(ToSchema)]
 pub(super) struct Decision {
-    /// Names the check.
+    /// The receipt to pass to refund, settle or report.
     id: String,
     /// Whether the request may pass.
     allowed: bool,
-    /// What each limit said that was asked. Empty if none applies: then the check is admitted.
+    /// The result of each evaluated limit. Empty if no limit applies, which admits the check.
     limits: Vec<LimitState>,
-    /// The capacity of the limit that makes the headline.
+    /// The capacity of the most restrictive limit.
     #[schema(required = false)]
     limit: u64,
-    /// Units that still fit.
+    /// Units still available.
     #[schema(required = false)]
     remaining: u64,
     /// Milliseconds until the same cost is admitted; `null` if waiting does not help.
@@ -31,13 +31,13 @@ pub(super) struct Decision {
     /// Milliseconds until the counter is empty.
     #[schema(required = false)]
     reset_after_ms: u64,
-    /// Milliseconds that the request should be held back for.
+    /// Milliseconds by which the caller should delay the request, for `leaky-bucket` limits.
     #[schema(required = false)]
     delay_ms: u64,
-    /// What `POST /v1/release` takes: of an admitted `POST /v1/acquire`.
+    /// Returned by `POST /v1/acquire` if it took a permit. Pass it to `POST /v1/release`.
     #[schema(required = false)]
     permit_id: String,
-    /// Of a refusal, as are all below: why.
+    /// Why the check was refused.
     #[schema(required = false)]
     reason: Reason,
     /// The limits that refuse.
@@ -45,7 +45,7 @@ pub(super) struct Decision {
     denied_by: Vec<String>,
     #[schema(required = false)]
     error: RefusalError,
-    /// One sentence for people.
+    /// A human-readable explanation of the refusal.
     #[schema(required = false)]
     message: String,
     #[schema(required = false, rename = "type", format = "uri-reference")]
@@ -81,7 +81,7 @@ pub(super) enum RefusalError {
     Banned,
 }
 
-/// What one limit said.
+/// The result of one limit.
 #[derive(ToSchema)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -90,7 +90,7 @@ pub(super) enum RefusalError {
 pub(super) struct LimitState {
     name: String,
     algorithm: Algorithm,
-    /// The most that it can ever admit at once.
+    /// Capacity: the largest cost that the limit can admit at once.
     limit: u64,
     window_ms: u64,
     /// Units used; above `limit` after it was lowered or overdrawn.
@@ -106,7 +106,7 @@ pub(super) struct LimitState {
     node: String,
     /// Whether counts may be missing.
     degraded: bool,
-    /// Whether it is only tried out.
+    /// Whether the limit is in shadow mode: evaluated but not enforced.
     shadow: bool,
 }
 
@@ -126,7 +126,7 @@ pub(super) struct Counter {
     policy: String,
     #[schema(required = true)]
     owner: Option<String>,
-    /// Who owns the key next; `null` in a cluster of one.
+    /// The failover node for the key; `null` in a single-node cluster.
     #[schema(required = true)]
     standby: Option<String>,
     /// Why one unit more would be refused; `null` if it would not.
@@ -136,7 +136,7 @@ pub(super) struct Counter {
     state: LimitState,
 }
 
-/// Decisions and faults, in the order of the checks.
+/// One decision or error per check, in request order.
 #[derive(ToSchema)]
 pub(super) struct Decisions {
     #[schema(max_items = 1000)]
@@ -150,14 +150,14 @@ pub(super) enum Outcome {
     Faulty(Faulty),
 }
 
-/// A check that is wrong; nothing was charged for it.
+/// An invalid check. Nothing was charged for it.
 #[derive(ToSchema)]
 #[schema(as = FaultyCheck)]
 pub(super) struct Faulty {
     error: Problem,
 }
 
-/// What is wrong with a request (RFC 9457).
+/// An error, as problem details (RFC 9457).
 #[derive(ToSchema)]
 pub(super) struct Problem {
     #[schema(rename = "type", format = "uri-reference")]
@@ -166,21 +166,21 @@ pub(super) struct Problem {
     #[schema(minimum = 400, maximum = 599)]
     status: u16,
     detail: String,
-    /// The field that is at fault.
+    /// The invalid field.
     #[schema(required = false)]
     field: String,
-    /// What would be right.
+    /// A description of the valid values.
     #[schema(required = false)]
     expected: String,
 }
 
-/// What was done with a check: each of its limits as it stands now.
+/// The state of each affected limit after the adjustment.
 #[derive(ToSchema)]
 pub(super) struct Amended {
-    /// As it was given.
+    /// The `id` from the request.
     #[schema(required = false)]
     id: String,
-    /// As it was given to `POST /v1/release`.
+    /// The `permit_id` from a release request.
     #[schema(required = false)]
     permit_id: String,
     limits: Vec<AmendedLimit>,
@@ -199,26 +199,26 @@ pub(super) struct AmendedLimit {
     reset_after_ms: Option<u64>,
     #[schema(required = true)]
     node: Option<String>,
-    /// The counter's owner has not told its numbers in time; the change reaches it all the same.
+    /// The counter's owner did not respond in time. The adjustment is delivered asynchronously.
     #[schema(required = false)]
     pending: bool,
 }
 
-/// The cluster as one node sees it. Fingerprints and boots are 16 hexadecimal digits.
+/// The cluster as one node sees it. Fingerprints and boot IDs are 16 hexadecimal digits.
 #[derive(ToSchema)]
 pub(super) struct Cluster {
-    /// The node that answers.
+    /// The responding node.
     #[schema(rename = "self")]
     this: String,
     placement: String,
     policies: String,
-    /// Why the newest policies are not in force; `null` if they are.
+    /// Why the last policy reload failed; `null` if it succeeded.
     #[schema(required = false)]
     policies_error: Option<String>,
-    /// Why the newest certificates of this node are not in force; `null` if they are.
+    /// Why the last certificate reload failed; `null` if it succeeded.
     #[schema(required = false)]
     certificates_error: Option<String>,
-    /// Until the certificate in force expires; 0 once it has.
+    /// Milliseconds until the active certificate expires; 0 after expiry.
     certificate_remaining_ms: u64,
     switches: Switches,
     motion: Motion,
@@ -234,14 +234,14 @@ pub(super) struct Switches {
     shadow: bool,
 }
 
-/// Slots on their way to and from the node that answers.
+/// Rebalancing progress of the responding node.
 #[derive(ToSchema)]
 pub(super) struct Motion {
-    /// Those that are to be its own and whose counts have not all come.
+    /// Incoming slots whose counts have not fully arrived.
     slots_in: u32,
-    /// Those that it decides in and that another is to own.
+    /// Slots that the node still serves and is handing off.
     slots_out: u32,
-    /// `false` while it joins and counts are still to be copied.
+    /// `false` while the node is joining and still copying counts.
     warm: bool,
 }
 
@@ -250,7 +250,7 @@ pub(super) struct Member {
     id: String,
     boot: String,
     phase: Phase,
-    /// Whether the node that answers sends checks to it now.
+    /// Whether the responding node currently forwards checks to this member.
     reachable: bool,
     peer: String,
     api: String,
@@ -261,8 +261,8 @@ pub(super) struct Member {
     placement: Option<String>,
     #[schema(required = true)]
     policies: Option<String>,
-    /// For how long the oldest change has waited that the node that answers has not told it; `null` if it
-    /// follows nothing of that node.
+    /// Age of the oldest change not yet replicated to this member; `null` if it holds no replica for the
+    /// responding node.
     #[schema(required = true)]
     replication_lag_ms: Option<u64>,
 }
@@ -275,43 +275,43 @@ enum Phase {
     Leaving,
 }
 
-/// The checks that came to the node that answers, whoever owns their keys.
+/// Checks received by the responding node, including those that it forwarded.
 #[derive(ToSchema)]
 pub(super) struct Traffic {
-    /// The node that answers.
+    /// The responding node.
     #[schema(rename = "self")]
     this: String,
     limits: Vec<LimitTraffic>,
-    /// How long `hottest` and `most_refused` were counted.
+    /// The period that `hottest` and `most_refused` cover.
     counted_ms: u64,
     hottest: Vec<KeyTraffic>,
     most_refused: Vec<KeyTraffic>,
 }
 
-/// What one limit has said since the node started.
+/// Totals for one limit since the node started.
 #[derive(ToSchema)]
 pub(super) struct LimitTraffic {
-    /// Empty of the limits that came with their checks, which are one here.
+    /// Empty for inline limits, which share one entry.
     policy: String,
     name: String,
     admitted: u64,
     refused: u64,
-    /// Of both, those that its fallback decided.
+    /// Admitted and refused checks that the fallback decided.
     by_fallback: u64,
 }
 
-/// How often one key was asked for, about.
+/// Approximate counts for one key.
 #[derive(ToSchema)]
 pub(super) struct KeyTraffic {
     policy: String,
     limit: String,
-    /// The attributes that the limit counts by, as `name=value, ...`.
+    /// The key attributes, as `name=value, ...`. Credentials are masked.
     key: String,
     checks: u64,
     refused: u64,
 }
 
-/// What a proxy is told instead of an admission: a refusal, or what is wrong with its configuration.
+/// A refusal, or an error in the proxy's configuration.
 pub(super) struct ProxyRefusal;
 
 impl PartialSchema for ProxyRefusal {

@@ -10,83 +10,83 @@ use utoipa::{
     openapi::{ObjectBuilder, OneOfBuilder, Ref, RefOr, Schema, Type, schema::SchemaType},
 };
 
-/// One check: of a policy, or with its own limit.
+/// A check against a policy (`policy`, `attributes`) or an inline limit (`limit`, `key`).
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"policy": "api", "attributes": {"ip": "203.0.113.7", "api_key": "k1"}, "cost": 3}))]
 pub(super) struct Check {
-    /// The name of a configured policy. Not beside `limit`.
+    /// The name of a configured policy; `default` if omitted. Not allowed with `limit`.
     #[schema(required = false)]
     policy: String,
-    /// What is known of the request; at most 64. Not beside `limit`.
+    /// Up to 64 attributes of the request. Not allowed with `limit`.
     #[schema(required = false)]
     attributes: BTreeMap<String, Attribute>,
-    /// A limit that comes with the check.
+    /// An inline limit. Requires `key`.
     #[schema(required = false)]
     limit: Limit,
-    /// What `limit` counts by; 1 to 16 attributes, none of them empty. Only beside `limit`.
+    /// The counter's key: 1 to 16 non-empty attributes. Requires `limit`.
     #[schema(required = false)]
     key: BTreeMap<String, Attribute>,
-    /// Units. 0 is a peek for one unit.
+    /// Units to charge. 0 peeks at a cost of 1.
     #[schema(required = false, default = 1, maximum = 9007199254740992u64)]
     cost: u64,
-    /// Decide as if it were charged, and charge nothing.
+    /// Return the decision without charging.
     #[schema(required = false, default = false)]
     peek: bool,
 }
 
-/// Checks, each on its own.
+/// A batch of independent checks.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Checks {
-    /// They are decided in this order.
+    /// Checks of the same key are decided in this order.
     #[schema(max_items = 1000)]
     checks: Vec<Check>,
 }
 
-/// A limit that comes with a check.
+/// A limit defined in the request instead of the policy file.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"name": "login", "limit": 5, "window": "1m"}))]
 pub(super) struct Limit {
     #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     name: String,
-    /// Units; 0 is a block.
+    /// Units per window. 0 refuses every check.
     #[schema(maximum = 9007199254740992u64)]
     limit: u64,
     #[schema(required = false)]
     algorithm: Algorithm,
-    /// What `limit` counts over, or drains in. For all but `concurrency` and calendar windows.
+    /// The period of `limit`. Required except for `concurrency` and calendar windows.
     #[schema(required = false)]
     window: Duration,
-    /// For `fixed-window` without `window`: the part of the calendar.
+    /// For `fixed-window` without `window`: the calendar period.
     #[schema(required = false)]
     calendar: Calendar,
-    /// For `calendar`.
+    /// For `calendar`: an IANA time zone; UTC if omitted.
     #[schema(required = false, example = "Europe/Berlin")]
     time_zone: String,
-    /// For `sliding-window`.
+    /// For `sliding-window`: subdivisions of the window; 10 if omitted.
     #[schema(required = false, minimum = 1, maximum = 60)]
     slices: u8,
     /// For `sliding-window` with `slices` of 2 or more: never more than `limit` in any window.
     #[schema(required = false)]
     hard: bool,
-    /// For `token-bucket`; `limit` if left out.
+    /// For `token-bucket`: the bucket size; `limit` if omitted.
     #[schema(required = false, minimum = 1, maximum = 9007199254740992u64)]
     burst: u64,
-    /// For `leaky-bucket`; one less than `limit` if left out.
+    /// For `leaky-bucket`: the queue length; `limit` - 1 if omitted.
     #[schema(required = false, maximum = 9007199254740992u64)]
     queue: u64,
-    /// For `concurrency`: when a permit ends that nobody released.
+    /// For `concurrency`: the time after which an unreleased permit expires.
     #[schema(required = false)]
     ttl: Duration,
-    /// Decided, counted and told, but never denied.
+    /// Evaluate, count and report the limit, but never refuse.
     #[schema(required = false, default = false)]
     shadow: bool,
-    /// What decides if the counter's owner cannot be reached.
+    /// How to decide when neither the counter's owner nor its standby is reachable.
     #[schema(required = false)]
     fallback: Fallback,
-    /// Of the local fallback.
+    /// For the `local` fallback: the whole limit (`full`, if omitted) or an equal part per node (`fair`).
     #[schema(required = false)]
     share: Share,
 }
@@ -128,33 +128,33 @@ enum Share {
     Fair,
 }
 
-/// Names an admitted check or reservation.
+/// Identifies an admitted check or reservation.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RefundById {
-    /// The `id` of its answer.
+    /// The `id` from the check's response.
     id: String,
 }
 
-/// The real cost of a reservation: `cost`, `attributes` or both.
+/// The actual cost of a reservation: `cost`, `attributes` or both.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Settle {
-    /// The `id` of its answer.
+    /// The `id` from the check's response.
     id: String,
-    /// For limits that took the cost of the request; may be above the estimate.
+    /// For limits that charge the request's `cost`. May exceed the estimate.
     #[schema(required = false, maximum = 9007199254740992u64)]
     cost: u64,
-    /// For limits that took the cost from an attribute, by its name.
+    /// For limits that charge an attribute: the actual cost, by attribute name.
     #[schema(required = false, example = json!({"tokens": 350}))]
     attributes: BTreeMap<String, Attribute>,
 }
 
-/// How what was checked for ended.
+/// The outcome of the operation that a check admitted.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Report {
-    /// The `id` of the check's answer.
+    /// The `id` from the check's response.
     id: String,
     outcome: Ending,
 }
@@ -166,15 +166,15 @@ enum Ending {
     Failure,
 }
 
-/// Gives permits back.
+/// Releases concurrency permits.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Release {
-    /// That of the answer of `POST /v1/acquire`.
+    /// The `permit_id` returned by `POST /v1/acquire`.
     permit_id: String,
 }
 
-/// How a switch is to stand.
+/// The new state of a switch.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"on": true}))]
@@ -182,7 +182,7 @@ pub(super) struct Switch {
     on: bool,
 }
 
-/// A value: text, a number or a truth.
+/// A value: a string, a number or a boolean.
 pub(super) struct Attribute;
 
 impl PartialSchema for Attribute {
@@ -209,7 +209,7 @@ impl PartialSchema for Duration {
         ObjectBuilder::new()
             .schema_type(Type::String)
             .description(Some(
-                "Whole numbers with the units w, d, h, m, s and ms, the longer first; \"1ms\" to \"3660d\".",
+                "Whole numbers with the units w, d, h, m, s and ms, largest unit first; \"1ms\" to \"3660d\".",
             ))
             .pattern(Some("^([0-9]+(w|d|h|ms|m|s))+$"))
             .examples([json!("1m"), json!("1h30m")])

@@ -66,6 +66,8 @@ pub(super) enum Parameter {
     PolicyInPath,
     /// The status of a refusal.
     DenyStatus,
+    /// The status of a check that no node could decide.
+    UndecidedStatus,
     /// The policy, the limit and the attributes of a counter.
     Policy,
     Limit,
@@ -88,10 +90,10 @@ pub(super) fn all() -> Vec<Call> {
 }
 
 fn deciding() -> Vec<Call> {
-    let reserve = "Decides a check whose cost is an estimate.";
-    let acquire = "Decides a check that takes permits too.";
-    let proxy = "Decides for a proxy, with any method; the attributes are those of the proxied request. A path \
-                 may follow: then it is that of the request, and `deny_status` does not count.";
+    let reserve = "Charges an estimated cost, to be settled later.";
+    let acquire = "Decides a check and acquires concurrency permits.";
+    let proxy = "Decides a request on behalf of a reverse proxy. If a path follows the policy, that path \
+                 and the query belong to the proxied request and the status parameters are ignored.";
     vec![
         Call {
             needs_token: false,
@@ -103,12 +105,16 @@ fn deciding() -> Vec<Call> {
             ..post::<bodies::Checks>(
                 "/v1/checks",
                 Answers::Json(name::<answers::Decisions>()),
-                "Decides up to 1000 checks, each on its own.",
+                "Decides up to 1000 independent checks.",
             )
         },
         Call {
             methods: ANY,
-            parameters: &[Parameter::PolicyInPath, Parameter::DenyStatus],
+            parameters: &[
+                Parameter::PolicyInPath,
+                Parameter::DenyStatus,
+                Parameter::UndecidedStatus,
+            ],
             ..get("/v1/forward-auth/{policy}", Answers::Proxy, proxy)
         },
         decision("/v1/reserve", &RESERVING, reserve),
@@ -118,10 +124,10 @@ fn deciding() -> Vec<Call> {
 
 /// What is done with what a check charged.
 fn acting() -> Vec<Call> {
-    let settle = "Puts the real cost in the place of the estimate, once.";
-    let refund = "Gives back what a check charged, once; or what such a check would cost.";
-    let report = "Tells limits that count failures how it ended, once.";
-    let release = "Gives permits back; a second time it does nothing.";
+    let settle = "Replaces a reservation's estimate with the actual cost.";
+    let refund = "Refunds a check by its id, or refunds a cost to the matching limits.";
+    let report = "Reports success or failure to limits that count failures.";
+    let release = "Releases concurrency permits. Idempotent.";
     let amended = || Answers::Json(name::<answers::Amended>());
     let mut calls = vec![
         post::<bodies::Settle>("/v1/settle", amended(), settle),
@@ -140,14 +146,14 @@ fn counters() -> Vec<Call> {
         get(
             "/v1/keys",
             Answers::Json(name::<answers::Counter>()),
-            "The state of one counter.",
+            "Returns the state of one counter.",
         ),
         Call {
             methods: DELETE,
             ..get(
                 "/v1/keys",
                 Answers::Nothing,
-                "Resets one counter, its ban too.",
+                "Resets one counter and lifts its ban.",
             )
         },
     ];
@@ -165,8 +171,8 @@ fn switches() -> Vec<Call> {
         problems: &[400, 401, 408, 413, 415],
         ..post::<bodies::Switch>(path, Answers::Json(name::<answers::Switches>()), does)
     };
-    let kill = "Admits every check on every node and counts nothing, while it is on.";
-    let shadow = "Decides and counts every check on every node and denies none, while it is on.";
+    let kill = "Sets the kill switch: all nodes admit every check without counting it.";
+    let shadow = "Sets the shadow switch: all nodes count checks but refuse none.";
     vec![
         switch("/v1/switches/kill", kill),
         switch("/v1/switches/shadow", shadow),
@@ -174,7 +180,7 @@ fn switches() -> Vec<Call> {
 }
 
 fn watching() -> Vec<Call> {
-    let metrics = "What the node has counted, as OpenMetrics text.";
+    let metrics = "Returns metrics as OpenMetrics, or as Prometheus text if `Accept` prefers it.";
     vec![
         Call {
             needs_token: true,
@@ -182,7 +188,7 @@ fn watching() -> Vec<Call> {
             ..get(
                 "/v1/cluster",
                 Answers::Json(name::<answers::Cluster>()),
-                "Members and placement.",
+                "Returns cluster membership and placement.",
             )
         },
         Call {
@@ -191,29 +197,21 @@ fn watching() -> Vec<Call> {
             ..get(
                 "/v1/traffic",
                 Answers::Json(name::<answers::Traffic>()),
-                "What this node is asked for, by limit and by hottest key.",
+                "Returns this node's traffic by limit, and its busiest keys.",
             )
         },
-        get(
-            "/livez",
-            Answers::Text(&[PLAIN]),
-            "200 while the process answers.",
-        ),
+        get("/livez", Answers::Text(&[PLAIN]), "Liveness probe."),
         Call {
             problems: &[503],
             ..get(
                 "/readyz",
                 Answers::Text(&[PLAIN]),
-                "Whether checks should be sent here.",
+                "Readiness probe: 503 while the node is joining or leaving.",
             )
         },
         get("/metrics", Answers::Text(&[OPEN_METRICS, PLAIN]), metrics),
         get("/openapi.json", Answers::Object, "This document."),
-        get(
-            "/",
-            Answers::Text(&[HTML]),
-            "The cluster and its traffic, live, for people.",
-        ),
+        get("/", Answers::Text(&[HTML]), "The live status page."),
     ]
 }
 

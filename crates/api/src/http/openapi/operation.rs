@@ -74,7 +74,7 @@ fn said(parameter: Parameter) -> Said {
     let (built, does) = match parameter {
         Parameter::Wait => (
             built.name("wait").schema(Some(truth())),
-            "Hold the answer back for `delay_ms` of an admitted check, at most 5 seconds.",
+            "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds.",
         ),
         Parameter::PolicyInPath => (
             built
@@ -88,11 +88,18 @@ fn said(parameter: Parameter) -> Said {
             built
                 .name("deny_status")
                 .schema(Some(whole().minimum(Some(400)).maximum(Some(599)))),
-            "The status of a refusal; else that of the policy.",
+            "The status of a refusal. Overrides the policy's setting, which defaults to 429.",
+        ),
+        Parameter::UndecidedStatus => (
+            built
+                .name("undecided_status")
+                .schema(Some(whole().minimum(Some(400)).maximum(Some(599)))),
+            "The status when no node can decide and the fallback is `deny`. Overrides the policy's \
+             setting, which defaults to 503.",
         ),
         Parameter::Policy => (
             built.name("policy").schema(Some(text())),
-            "The policy, `default` if it is left out.",
+            "The policy; `default` if omitted.",
         ),
         Parameter::Limit => (
             built
@@ -109,7 +116,7 @@ fn said(parameter: Parameter) -> Said {
                 .schema(Some(
                     ObjectBuilder::new().additional_properties(Some(Attribute::schema())),
                 )),
-            "`attr.<name>=<value>` for each attribute that the limit counts by.",
+            "`attr.<name>=<value>` for each key attribute of the limit.",
         ),
     };
     built.description(Some(does)).build()
@@ -118,8 +125,8 @@ fn said(parameter: Parameter) -> Said {
 fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
     let admitted = "Admitted.";
     let refused = "Refused.";
-    let undecided = "No node could decide it in time, and the limit's fallback is to deny.";
-    let not_passed = "Refused, undecided, or asked in a wrong way.";
+    let undecided = "No node could decide the check in time, and the limit's fallback is `deny`.";
+    let not_passed = "Refused (`deny_status`), undecided (`undecided_status`), or an invalid URL.";
     match answers {
         Answers::Decision => vec![
             (
@@ -165,7 +172,7 @@ fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
 }
 
 fn done() -> ResponseBuilder {
-    described("Done.")
+    described("Success.")
 }
 
 fn text() -> Content {
@@ -197,25 +204,22 @@ fn rated(response: ResponseBuilder) -> Response {
     response
         .header(
             "X-RateLimit-Limit",
-            whole("The capacity of the headline limit."),
+            whole("The capacity of the most restrictive limit."),
         )
-        .header("X-RateLimit-Remaining", whole("Units that still fit."))
+        .header("X-RateLimit-Remaining", whole("Units still available."))
         .header(
             "X-RateLimit-Reset",
             whole("Unix time at which its counter is empty."),
         )
         .header(
             "RateLimit-Policy",
-            text("The limits, as revision 10 of the IETF draft says them."),
+            text("Quotas and windows, in the policy's revision of the IETF draft."),
         )
         .header(
             "RateLimit",
-            text("What is left of each, as revision 10 of the IETF draft says it."),
+            text("Remaining quota, in the policy's revision of the IETF draft."),
         )
-        .header(
-            "Retry-After",
-            whole("Seconds, of a refusal that waiting cures."),
-        )
+        .header("Retry-After", whole("Seconds until a retry can succeed."))
         .header(
             "Tollgate-Degraded",
             text("`fallback`, if counts may be missing."),
@@ -225,15 +229,15 @@ fn rated(response: ResponseBuilder) -> Response {
 
 fn problem(status: u16, call: &Call) -> Response {
     let says = match status {
-        400 => "The body, a parameter or a field is wrong; nothing was changed.",
-        401 => "The call needs the node's token.",
-        403 => "The check brings its own limit, and the node takes none.",
+        400 => "The body, a parameter or a field is invalid. Nothing was changed.",
+        401 => "The bearer token is missing or invalid.",
+        403 => "Inline limits are disabled on this node.",
         404 => "No such policy, limit or id.",
-        408 => "The body did not come in time.",
-        409 => "Something was done with the id before; that stands.",
-        413 => "The body is above 1 MiB.",
-        415 => "The body is not JSON.",
-        _ => "Not now.",
+        408 => "Timed out reading the request body.",
+        409 => "The id was already settled, refunded or reported.",
+        413 => "The body exceeds 1 MiB.",
+        415 => "`Content-Type` is not `application/json`.",
+        _ => "Temporarily unavailable. Retry later.",
     };
     let response = described(says);
     match call.answers {

@@ -47,7 +47,7 @@ function plot(points) {
   svg.setAttribute("preserveAspectRatio", "none");
   svg.setAttribute("role", "img");
   const most = Math.max(1, ...points.flatMap((point) => [point.admitted, point.refused]));
-  svg.setAttribute("aria-label", `at most ${rate(most)} a second`);
+  svg.setAttribute("aria-label", `peak of ${rate(most)} per second`);
   for (const kind of ["admitted", "refused"]) {
     const line = document.createElementNS(space, "polyline");
     const start = POINTS - points.length;
@@ -74,7 +74,7 @@ function showMembers(cluster) {
   const active = cluster.members.filter((member) => member.phase === "active").length;
   const troubles = [cluster.policies_error, cluster.certificates_error].filter(Boolean);
   const summary = byId("summary");
-  summary.textContent = [`as ${cluster.self} sees it: ${active} of ${cluster.members.length} members active`, ...troubles].join("; ");
+  summary.textContent = [`Node ${cluster.self}: ${active} of ${cluster.members.length} members active`, ...troubles].join("; ");
   summary.className = troubles.length ? "trouble" : "";
   for (const name of ["kill", "shadow"]) byId(name).setAttribute("aria-pressed", cluster.switches[name]);
 }
@@ -124,7 +124,7 @@ async function show() {
     byId("content").hidden = false;
   } catch (error) {
     const summary = byId("summary");
-    summary.textContent = error.status ? error.message : "this node does not answer";
+    summary.textContent = error.status ? error.message : "Cannot reach this node; retrying";
     summary.className = "trouble";
     if (error.status === 401) {
       byId("login").hidden = false;
@@ -145,7 +145,7 @@ byId("login").addEventListener("submit", (event) => {
 for (const name of ["kill", "shadow"]) {
   byId(name).addEventListener("click", async () => {
     const on = byId(name).getAttribute("aria-pressed") !== "true";
-    if (!confirm(`Turn the switch "${name}" ${on ? "on" : "off"} on every node?`)) return;
+    if (!confirm(`Turn the ${name} switch ${on ? "on" : "off"} on every node?`)) return;
     try {
       const headers = { "content-type": "application/json" };
       const switches = await call(`/v1/switches/${name}`, { method: "PUT", headers, body: JSON.stringify({ on }) });

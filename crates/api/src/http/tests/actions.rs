@@ -309,12 +309,12 @@ const BROKEN: [Broken; 36] = [
     ("refund", "7", "body", "JSON object"),
     ("refund", "{\"id\":null}", "id", "string"),
     ("refund", "{\"id\":ID,\"id\":ID}", "id", "once"),
-    ("refund", "{\"id\":ID,\"cost\":1}", "cost", "alone"),
+    ("refund", "{\"id\":ID,\"cost\":1}", "cost", "only `id`"),
     (
         "refund",
         "{\"policy\":\"api\",\"id\":ID}",
         "policy",
-        "alone",
+        "only `id`",
     ),
     ("refund", "{\"cost\":-1}", "cost", "9007199254740992"),
     ("refund", "{\"peek\":true}", "peek", "`peek`"),
@@ -323,7 +323,7 @@ const BROKEN: [Broken; 36] = [
         "refund",
         "{\"policy\":\"strict\"}",
         "attributes.user",
-        "not empty",
+        "non-empty",
     ),
     ("report", "{\"id\":ID}", "outcome", "\"failure\""),
     (

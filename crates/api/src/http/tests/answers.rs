@@ -105,7 +105,7 @@ async fn every_reason_has_its_problem() {
             "set_aside",
             "rate_limit_exceeded",
             "quota-exceeded",
-            "What is left is kept for other requests, retry in 2 seconds",
+            "The remaining quota is reserved for other requests, retry in 2 seconds",
         ),
         (
             Reason::Banned,

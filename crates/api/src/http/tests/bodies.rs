@@ -83,7 +83,7 @@ async fn every_broken_body_is_told_its_field() {
             "once",
         ),
         ("{\"attributes\":{\"\":\"a\"}}", "attributes", "text"),
-        ("{\"policy\":\"strict\"}", "attributes.user", "not empty"),
+        ("{\"policy\":\"strict\"}", "attributes.user", "non-empty"),
         ("{\"key\":{\"user\":\"1\"}}", "key", "`limit`"),
     ] {
         expect(body, 400, field, right).await;
@@ -163,7 +163,7 @@ async fn an_inline_limit_needs_a_key_and_stands_alone() {
     for (rest, field, right) in [
         ("", "key", "at least one"),
         (",\"key\":{}", "key", "at least one"),
-        (",\"key\":{\"user\":\"\"}", "key.user", "not empty"),
+        (",\"key\":{\"user\":\"\"}", "key.user", "non-empty"),
         (",\"key\":{\"user\":\"a\\u0007\"}", "key.user", "control"),
         (
             ",\"key\":{\"user\":\"1\"},\"policy\":\"api\"",

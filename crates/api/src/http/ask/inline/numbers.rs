@@ -10,7 +10,7 @@ use tollgate_limit::{AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
 use crate::fault::Fault;
 
 pub(super) const WINDOW: &str = "a duration from \"1ms\" to \"3660d\", such as \"1m\" or \"1h30m\"";
-pub(super) const TTL: &str = "a duration from \"1ms\" to \"3660d\", such as \"30s\": when a permit that nobody released ends";
+pub(super) const TTL: &str = "a duration from \"1ms\" to \"3660d\", such as \"30s\", after which an unreleased permit expires";
 pub(super) const SLICES: &str = "a whole number from 1 to 60";
 pub(super) const ALGORITHM: &str = "\"sliding-window\", \"sliding-log\", \"fixed-window\", \"token-bucket\", \"leaky-bucket\" or \"concurrency\"";
 pub(super) const CALENDAR: &str = "\"hour\", \"day\", \"week\", \"month\" or \"year\"";
@@ -80,7 +80,7 @@ impl Numbers<'_> {
                     let right = "either `window` or `calendar`";
                     return Err(Fault::new(
                         "limit.calendar",
-                        "stands beside `window`",
+                        "cannot be combined with `window`",
                         right,
                     ));
                 }
@@ -107,12 +107,12 @@ impl Numbers<'_> {
     fn check(&self, algorithm: Algorithm) -> Result<(), Fault> {
         for (field, is_given, owners, right) in self.given() {
             if is_given && !owners.contains(&algorithm) {
-                let wrong = format!("does not belong to {:?}", name_of(algorithm));
+                let wrong = format!("is not supported by {:?}", name_of(algorithm));
                 return Err(Fault::new(format!("limit.{field}"), wrong, right));
             }
         }
         if self.time_zone.is_some() && self.calendar.is_none() {
-            let wrong = "stands without `calendar`";
+            let wrong = "requires `calendar`";
             return Err(Fault::new("limit.time_zone", wrong, ZONE));
         }
         Ok(())
@@ -150,13 +150,13 @@ const TIMED: [Algorithm; 5] = [
     Algorithm::TokenBucket,
     Algorithm::LeakyBucket,
 ];
-const NO_WINDOW: &str = "with \"concurrency\" give `ttl` instead";
-const FIXED_ALONE: &str = "`calendar` with \"algorithm\": \"fixed-window\" alone";
-const ZONE: &str = "`time_zone` beside the `calendar` of a \"fixed-window\" alone";
-const SLICED: &str = "`slices` and `hard` with \"algorithm\": \"sliding-window\" alone";
-const BURST_ALONE: &str = "`burst` with \"algorithm\": \"token-bucket\" alone";
-const QUEUE_ALONE: &str = "`queue` with \"algorithm\": \"leaky-bucket\" alone";
-const TTL_ALONE: &str = "`ttl` with \"algorithm\": \"concurrency\" alone";
+const NO_WINDOW: &str = "`ttl` for \"concurrency\"";
+const FIXED_ALONE: &str = "`calendar` only with \"algorithm\": \"fixed-window\"";
+const ZONE: &str = "`time_zone` only with `calendar` in a \"fixed-window\"";
+const SLICED: &str = "`slices` and `hard` only with \"algorithm\": \"sliding-window\"";
+const BURST_ALONE: &str = "`burst` only with \"algorithm\": \"token-bucket\"";
+const QUEUE_ALONE: &str = "`queue` only with \"algorithm\": \"leaky-bucket\"";
+const TTL_ALONE: &str = "`ttl` only with \"algorithm\": \"concurrency\"";
 
 fn missing(field: &str, right: &'static str) -> Fault {
     Fault::new(format!("limit.{field}"), "missing", right)
