@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, SerialNumber,
+    Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
+use ring::rand::{SecureRandom as _, SystemRandom};
 use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
@@ -118,7 +119,7 @@ impl Authority {
     /// # Errors
     /// [`IssueError::Failed`] if the system has no randomness.
     pub fn new(cluster: &ClusterName, validity: Validity) -> Result<Self, IssueError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let key = generate_key()?;
         let mut parameters = parameters(cluster, "authority", &key, validity);
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -147,13 +148,15 @@ impl Authority {
             return Err(IssueError::AuthorityMismatch);
         }
         if !parsed.is_ca() {
-            return Err(unreadable("it is not an authority's"));
+            return Err(unreadable("it is not a CA certificate"));
         }
         let organization = parsed.subject().iter_organization().next();
         let cluster = organization
             .and_then(|name| name.as_str().ok())
             .and_then(ClusterName::new)
-            .ok_or_else(|| unreadable("it names no cluster"))?;
+            .ok_or_else(|| {
+                unreadable("its subject has no cluster name in the organization field")
+            })?;
         let issuer = Issuer::from_ca_cert_pem(&pem.certificate, key)
             .map_err(|error| IssueError::AuthorityCertificate(error.to_string()))?;
         Ok(Self {
@@ -225,7 +228,7 @@ impl Authority {
         dns_names: &[&str],
         validity: Validity,
     ) -> Result<Pem, IssueError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let key = generate_key()?;
         let mut parameters = parameters(&self.cluster, name, &key, validity);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages.to_vec();
@@ -245,6 +248,18 @@ impl Authority {
             key: key.serialize_pem(),
         })
     }
+}
+
+/// Generates an Ed25519 key in PKCS #8 version 1. ring's own generator writes version 2, which includes
+/// the public key and which OpenSSL 3.0 rejects.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    /// The DER that precedes the 32 key bytes (RFC 8410, section 7).
+    const HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    let mut secret = [0; 32];
+    SystemRandom::new()
+        .fill(&mut secret)
+        .map_err(|_unspecified| rcgen::Error::RingUnspecified)?;
+    KeyPair::try_from([HEADER, &secret].concat())
 }
 
 /// What all certificates share.

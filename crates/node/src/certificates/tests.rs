@@ -1,12 +1,15 @@
 //! Tests of making certificates.
 
-use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
 
 use super::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Pem, Validity};
-use crate::tls;
+use crate::{
+    credentials::{CredentialPem, Credentials, Holder},
+    tls,
+};
 
 const NOW: u64 = 1_800_000_000;
 
@@ -149,4 +152,46 @@ fn a_clients_name_must_be_legal() {
 fn a_key_is_not_shown() {
     let pem = authority().pem();
     assert!(!format!("{pem:?}").contains("PRIVATE"));
+}
+
+fn pkcs8_version(pem: &Pem) -> u8 {
+    let der = PrivatePkcs8KeyDer::from_pem_slice(pem.key.as_bytes()).unwrap();
+    der.secret_pkcs8_der()[4] + 1
+}
+
+#[test]
+fn new_keys_are_pkcs8_version_1() {
+    let authority = authority();
+    let client = authority.issue_client("billing", leaf()).unwrap();
+    assert_eq!(pkcs8_version(&authority.pem()), 1);
+    assert_eq!(pkcs8_version(&client), 1);
+}
+
+/// The fixtures are throwaway keys from `tollgate certs` 0.1.0.
+#[test]
+fn version_2_keys_still_load_and_issue() {
+    let ca = Pem {
+        certificate: include_str!("fixtures/0.1.0/authority.pem").to_owned(),
+        key: include_str!("fixtures/0.1.0/authority.key").to_owned(),
+    };
+    let old = Pem {
+        certificate: include_str!("fixtures/0.1.0/n1.pem").to_owned(),
+        key: include_str!("fixtures/0.1.0/n1.key").to_owned(),
+    };
+    assert_eq!([&ca, &old].map(pkcs8_version), [2, 2]);
+    let authority = Authority::from_pem(&ca).unwrap();
+    let holder = Holder {
+        cluster: authority.cluster(),
+        node: &NodeId::new("n1").unwrap(),
+        unix_seconds: NOW,
+    };
+    let new = authority.issue_node(holder.node, leaf()).unwrap();
+    for pem in [old, new] {
+        let files = CredentialPem {
+            authority: &ca.certificate,
+            certificate: &pem.certificate,
+            key: &pem.key,
+        };
+        Credentials::from_pem(&files, &holder).unwrap();
+    }
 }
