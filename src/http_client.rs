@@ -1,27 +1,29 @@
-//! A small HTTP client for calls to nodes: one connection, one call at a time, no TLS.
+//! The HTTP client of the command line, and the TLS and proxy settings that it shares with trace export.
 //!
-//! Knows nothing of checks. Bounds: a call takes at most [`CALL_TIMEOUT`], an answer has at most
-//! [`MAX_ANSWER`] bytes. A call is sent at most once: a check that was sent may have been counted.
+//! A request takes at most [`CALL_TIMEOUT`] and a response has at most [`MAX_ANSWER`] bytes. Requests are
+//! never retried or redirected, because a check that was sent may have been counted.
 
-use std::{fmt, str::FromStr, time::Duration};
+#[cfg(test)]
+mod tests;
+
+use std::{error::Error as StdError, fmt, net::IpAddr, str::FromStr, time::Duration};
 
 use bytes::Bytes;
-use http::{Method, Request, StatusCode, header};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
+use http::{Method, StatusCode, header};
+use http_body_util::{BodyExt as _, Limited};
+use reqwest::{Client, ClientBuilder, Url, redirect, retry};
 use thiserror::Error;
-use tokio::{net::TcpStream, task::JoinHandle, time::timeout};
+use tokio::time::timeout;
 
 /// The longest that one call may take.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest answer, in bytes.
 pub const MAX_ANSWER: usize = 16 << 20;
 
-/// The address of a node's HTTP interface: `http://127.0.0.1:7600`.
+/// The base URL of a server: `http://127.0.0.1:7600`, or `https://example.com/tollgate` behind a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeUrl {
-    authority: String,
+    url: Url,
     target: String,
 }
 
@@ -31,36 +33,52 @@ impl NodeUrl {
     pub fn target(&self) -> &str {
         &self.target
     }
+
+    /// Whether [`Self::target`] is all that a client needs: there is no TLS and no path prefix.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.url.scheme() == "http" && self.url.path() == "/"
+    }
+
+    pub(crate) const fn url(&self) -> &Url {
+        &self.url
+    }
 }
 
 impl FromStr for NodeUrl {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
-        let uri: http::Uri = text.parse().map_err(|_error| UrlError)?;
-        let authority = uri.authority().ok_or(UrlError)?;
-        let plain =
-            uri.scheme_str() == Some("http") && uri.path_and_query().is_none_or(|path| path == "/");
-        if !plain || authority.as_str().contains('@') {
+        let url = Url::parse(text).map_err(|_error| UrlError)?;
+        let is_base = matches!(url.scheme(), "http" | "https")
+            && !url.authority().contains('@')
+            && url.query().is_none();
+        if !is_base {
             return Err(UrlError);
         }
-        let port = authority.port_u16().unwrap_or(80);
-        Ok(Self {
-            authority: authority.to_string(),
-            target: format!("{}:{port}", authority.host()),
-        })
+        let host = url.host_str().ok_or(UrlError)?;
+        let port = url.port_or_known_default().ok_or(UrlError)?;
+        let target = format!("{host}:{port}");
+        Ok(Self { url, target })
     }
 }
 
 impl fmt::Display for NodeUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}", self.authority)
+        let prefix = self.url.path().trim_end_matches('/');
+        write!(
+            f,
+            "{}://{}{prefix}",
+            self.url.scheme(),
+            self.url.authority()
+        )
     }
 }
 
-/// A text that is not the address of a node. The caller's fault.
+/// The text is not a valid [`NodeUrl`].
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("write http://, a host and a port, such as http://127.0.0.1:7600")]
+#[error(
+    "use an http:// or https:// URL without credentials or a query, such as http://127.0.0.1:7600"
+)]
 pub struct UrlError;
 
 /// A call that was not answered. Whether it was counted is not known unless it could not connect.
@@ -75,7 +93,7 @@ pub enum CallError {
         reason: String,
     },
     /// The connection failed under way, or what came is not HTTP.
-    #[error("{url}: the call failed: {reason}")]
+    #[error("{url}: request failed: {reason}")]
     Broken {
         /// The node.
         url: String,
@@ -83,7 +101,7 @@ pub enum CallError {
         reason: String,
     },
     /// Nothing came in time.
-    #[error("{url}: no answer within {} s", CALL_TIMEOUT.as_secs())]
+    #[error("{url}: request timed out after {} s", CALL_TIMEOUT.as_secs())]
     Timeout {
         /// The node.
         url: String,
@@ -106,7 +124,7 @@ pub struct Answer {
 pub struct Call<'a> {
     /// The method.
     pub method: Method,
-    /// Path and query.
+    /// Path and query. They are parsed as part of a URL, which resolves dot segments.
     pub path: &'a str,
     /// The operators' token.
     pub token: Option<&'a str>,
@@ -149,122 +167,103 @@ impl<'a> Call<'a> {
 #[derive(Debug)]
 pub struct Connection {
     url: NodeUrl,
-    open: Option<Open>,
-}
-
-#[derive(Debug)]
-struct Open {
-    sender: SendRequest<Full<Bytes>>,
-    driver: JoinHandle<()>,
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.driver.abort();
-    }
+    client: Option<Client>,
 }
 
 impl Connection {
     /// A connection to this node; nothing is opened yet.
     #[must_use]
     pub const fn new(url: NodeUrl) -> Self {
-        Self { url, open: None }
+        Self { url, client: None }
     }
 
-    /// Makes one call.
+    /// Sends one request.
     ///
     /// # Errors
-    /// [`CallError`]: the node's fault or the network's; the connection is opened anew the next time.
+    /// [`CallError`] if the node or the network fails. The next request opens a new connection.
     pub async fn call(&mut self, call: Call<'_>) -> Result<Answer, CallError> {
-        let answered = timeout(CALL_TIMEOUT, self.exchange(call)).await;
-        let answer = answered.unwrap_or_else(|_elapsed| {
-            Err(CallError::Timeout {
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => client_builder(&self.url.url)
+                .build()
+                .map_err(|error| self.unreachable(&error))?,
+        };
+        let answer = timeout(CALL_TIMEOUT, self.exchange(&client, call))
+            .await
+            .map_err(|_elapsed| CallError::Timeout {
                 url: self.url.to_string(),
-            })
-        });
-        if answer.is_err() {
-            self.open = None;
-        }
-        answer
+            })??;
+        self.client = Some(client);
+        Ok(answer)
     }
 
-    async fn exchange(&mut self, call: Call<'_>) -> Result<Answer, CallError> {
-        let request = self.request(call)?;
-        let response = match self.ready().await?.try_send_request(request).await {
-            Ok(response) => response,
-            Err(mut error) => match error.take_message() {
-                // The connection was closed just then, and nothing was sent.
-                Some(unsent) => {
-                    self.open = None;
-                    let sent = self.ready().await?.send_request(unsent).await;
-                    sent.map_err(|error| self.broken(&error))?
-                }
-                None => return Err(self.broken(error.error())),
-            },
+    async fn exchange(&self, client: &Client, call: Call<'_>) -> Result<Answer, CallError> {
+        let mut request = client.request(call.method, format!("{}{}", self.url, call.path));
+        if let Some(token) = call.token {
+            request = request.bearer_auth(token);
+        }
+        if !call.body.is_empty() {
+            request = request
+                .header(header::CONTENT_TYPE, "application/json")
+                .body(call.body);
+        }
+        let (parts, body) = match request.send().await {
+            Ok(response) => http::Response::from(response).into_parts(),
+            Err(error) if error.is_connect() => return Err(self.unreachable(&error)),
+            Err(error) => return Err(self.broken(&error)),
         };
-        let (parts, body) = response.into_parts();
         let body = Limited::new(body, MAX_ANSWER).collect().await;
         Ok(Answer {
             status: parts.status,
             headers: parts.headers,
-            body: body.map_err(|error| self.broken(&error))?.to_bytes(),
+            body: body.map_err(|error| self.broken(&*error))?.to_bytes(),
         })
     }
 
-    fn request(&self, call: Call<'_>) -> Result<Request<Full<Bytes>>, CallError> {
-        let mut request = Request::builder()
-            .method(call.method)
-            .uri(call.path)
-            .header(header::HOST, &self.url.authority);
-        if let Some(token) = call.token {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
-        }
-        if !call.body.is_empty() {
-            request = request.header(header::CONTENT_TYPE, "application/json");
-        }
-        let body = Full::new(Bytes::from(call.body));
-        request.body(body).map_err(|error| self.broken(&error))
-    }
-
-    /// A sender that can take a request, of the open connection or of a new one.
-    async fn ready(&mut self) -> Result<&mut SendRequest<Full<Bytes>>, CallError> {
-        let usable = match &mut self.open {
-            Some(open) => open.sender.ready().await.is_ok(),
-            None => false,
-        };
-        if !usable {
-            self.open = None;
-        }
-        match &mut self.open {
-            Some(open) => Ok(&mut open.sender),
-            none => {
-                let opened = open(&self.url).await?;
-                Ok(&mut none.insert(opened).sender)
-            }
+    fn unreachable(&self, error: &dyn StdError) -> CallError {
+        CallError::Connect {
+            url: self.url.to_string(),
+            reason: root_cause(error),
         }
     }
 
-    fn broken(&self, error: &dyn fmt::Display) -> CallError {
+    fn broken(&self, error: &dyn StdError) -> CallError {
         CallError::Broken {
             url: self.url.to_string(),
-            reason: error.to_string(),
+            reason: root_cause(error),
         }
     }
 }
 
-async fn open(url: &NodeUrl) -> Result<Open, CallError> {
-    let failed = |reason: String| CallError::Connect {
-        url: url.to_string(),
-        reason,
-    };
-    let stream = TcpStream::connect(&url.target).await;
-    let stream = stream.map_err(|error| failed(error.to_string()))?;
-    stream
-        .set_nodelay(true)
-        .map_err(|error| failed(error.to_string()))?;
-    let shaken = handshake(TokioIo::new(stream)).await;
-    let (sender, connection) = shaken.map_err(|error| failed(error.to_string()))?;
-    // A failure shows at the sender.
-    let driver = tokio::spawn(async move { drop(connection.await) });
-    Ok(Open { sender, driver })
+/// Configures a client for one server.
+///
+/// Plain HTTP needs no CA store and never uses a proxy, which would see the bearer token. HTTPS uses the
+/// system's CA store, and `HTTPS_PROXY` unless the server is on loopback.
+pub(crate) fn client_builder(url: &Url) -> ClientBuilder {
+    // This fails only if a provider is already installed.
+    drop(rustls::crypto::ring::default_provider().install_default());
+    let builder = Client::builder()
+        .redirect(redirect::Policy::none())
+        .retry(retry::never());
+    match url.scheme() {
+        "https" if is_loopback(url) => builder.no_proxy(),
+        "https" => builder,
+        _ => builder.no_proxy().tls_certs_only([]),
+    }
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost"
+        || host
+            .parse()
+            .is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
+}
+
+/// The innermost error, such as "Connection refused". The outer ones only say that a request failed.
+pub(crate) fn root_cause(mut error: &dyn StdError) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
 }

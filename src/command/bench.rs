@@ -41,6 +41,9 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
 
 async fn http_load(arguments: &BenchArguments) -> Result<HttpLoad, Failure> {
     let unknown = |reason: &dyn fmt::Display| Failure::Usage(format!("{}: {reason}", arguments.to));
+    if !arguments.to.is_plain() {
+        return Err(unknown(&"bench requires an http:// URL without a path"));
+    }
     let mut addresses = lookup_host(arguments.to.target())
         .await
         .map_err(|error| unknown(&error))?;
