@@ -1,114 +1,122 @@
-//! Spans on their way to a collector: OTLP over HTTP, as JSON.
+//! Exports the node's spans to an OpenTelemetry collector, in batches.
 //!
-//! Knows of no check. Invariants: spans wait for at most [`LINGER`] and are sent at most [`BATCH`] at once, one batch
-//! at a time; what a collector does not take is lost, with a line in the log once a minute.
+//! Export runs on its own thread, so encoding and TLS never delay a check. One batch is in flight at a
+//! time; while it is, up to [`MAX_SPANS`] spans wait and further ones are dropped.
 
-use std::time::Duration;
+mod exporter;
+mod settings;
+mod span_data;
 
-use serde_json::{Value, json};
-use tokio::{sync::mpsc, time::Instant};
+use std::{error::Error, thread, time::Duration};
+
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, timeout},
+};
 use tollgate_limit::NodeId;
-use tollgate_node::{Did, MAX_SPANS, Span};
+use tollgate_node::{MAX_SPANS, Span};
 use tracing::warn;
 
-use crate::http_client::{Call, Connection, NodeUrl};
+use self::{exporter::Exporter, settings::Settings};
+use crate::http_client::NodeUrl;
 
-/// The most spans of one call.
-const BATCH: usize = 512;
-/// How long the first span of a batch waits for others.
-const LINGER: Duration = Duration::from_secs(1);
-/// Between two lines in the log.
-const QUIET: Duration = Duration::from_secs(60);
-/// `SPAN_KIND_SERVER`.
-const SERVER: u8 = 2;
+/// The most spans in one request.
+const MAX_BATCH: usize = 512;
+/// The shortest time between two warnings about lost spans.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a stopping node waits for the collector.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Starts to send whatever spans come.
-pub(crate) fn start(node: &NodeId, collector: NodeUrl) -> mpsc::Sender<Span> {
-    let (send, spans) = mpsc::channel(MAX_SPANS);
-    tokio::spawn(run(node.clone(), collector, spans));
-    send
+/// The running export thread.
+#[derive(Debug)]
+pub(crate) struct Traces {
+    spans: mpsc::Sender<Span>,
+    /// Tells the thread to flush, and is closed once it has.
+    stop: watch::Sender<bool>,
 }
 
-async fn run(node: NodeId, collector: NodeUrl, mut spans: mpsc::Receiver<Span>) {
-    let name = collector.to_string();
-    let mut connection = Connection::new(collector);
-    let mut told: Option<Instant> = None;
-    while let Some(first) = spans.recv().await {
-        let mut batch = vec![first];
-        let more = async {
-            while batch.len() < BATCH {
-                match spans.recv().await {
-                    Some(span) => batch.push(span),
-                    None => return,
-                }
-            }
+impl Traces {
+    /// Starts exporting if `collector` or the environment names an endpoint.
+    ///
+    /// Unusable settings are logged and do not stop the node: `OTEL_*` variables are often set for a whole
+    /// pod or host, with other programs in mind.
+    pub(crate) fn start(node: &NodeId, collector: Option<&NodeUrl>) -> Option<Self> {
+        Self::try_start(node, collector).unwrap_or_else(|error| {
+            warn!(%error, "trace export is disabled");
+            None
+        })
+    }
+
+    fn try_start(
+        node: &NodeId,
+        collector: Option<&NodeUrl>,
+    ) -> Result<Option<Self>, Box<dyn Error>> {
+        let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
+        let Some(settings) = Settings::resolve(collector, &variable)? else {
+            return Ok(None);
         };
-        // Full or not.
-        drop(tokio::time::timeout(LINGER, more).await);
-        let body = told_to_collector(&node, &batch).to_string();
-        let taken = connection.call(Call::post("/v1/traces", body.into())).await;
-        let wrong = match taken {
-            Ok(answer) if answer.status.is_success() => continue,
-            Ok(answer) => answer.status.to_string(),
-            Err(error) => error.to_string(),
-        };
-        if told.is_none_or(|told| told.elapsed() >= QUIET) {
-            told = Some(now());
-            warn!(collector = %name, error = %wrong, spans = batch.len(), "the collector does not take spans: they are lost");
+        let exporter = Exporter::new(node, &settings)?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let (spans, queue) = mpsc::channel(MAX_SPANS);
+        let (stop, stopping) = watch::channel(false);
+        thread::Builder::new()
+            .name("traces".to_owned())
+            .spawn(move || runtime.block_on(run(exporter, settings, queue, stopping)))?;
+        Ok(Some(Self { spans, stop }))
+    }
+
+    pub(crate) fn sender(&self) -> mpsc::Sender<Span> {
+        self.spans.clone()
+    }
+
+    /// Exports the queued spans and ends the thread.
+    pub(crate) async fn flush(self) {
+        self.stop.send_replace(true);
+        if timeout(FLUSH_TIMEOUT, self.stop.closed()).await.is_err() {
+            warn!("timed out exporting the last spans");
         }
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "for the quiet of the log alone")]
+async fn run(
+    exporter: Exporter,
+    settings: Settings,
+    mut queue: mpsc::Receiver<Span>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    // The rest of the URL may hold credentials.
+    let collector = settings.endpoint.origin().ascii_serialization();
+    let mut warned: Option<Instant> = None;
+    loop {
+        let mut batch = Vec::new();
+        tokio::select! {
+            () = fill(&mut batch, &mut queue, settings.batch_delay) => {}
+            // A closed queue yields its remaining spans without waiting.
+            _ = stopping.wait_for(|stop| *stop), if !queue.is_closed() => queue.close(),
+        }
+        if !batch.is_empty()
+            && let Err(error) = exporter.export(&batch).await
+            && warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
+        {
+            warned = Some(now());
+            warn!(%collector, %error, spans = batch.len(), "the collector does not take spans: they are lost");
+        }
+        if queue.is_closed() && queue.is_empty() {
+            return;
+        }
+    }
+}
+
+/// Waits for one span, then up to `delay` for a full batch. Cancel safe.
+async fn fill(batch: &mut Vec<Span>, queue: &mut mpsc::Receiver<Span>, delay: Duration) {
+    queue.recv_many(batch, MAX_BATCH).await;
+    let rest = async { while queue.recv_many(batch, MAX_BATCH - batch.len()).await > 0 {} };
+    drop(timeout(delay, rest).await);
+}
+
+#[expect(clippy::disallowed_methods, reason = "only spaces out warnings")]
 fn now() -> Instant {
     Instant::now()
-}
-
-/// The body of `POST /v1/traces`.
-fn told_to_collector(node: &NodeId, spans: &[Span]) -> Value {
-    let spans: Vec<_> = spans.iter().map(span).collect();
-    json!({"resourceSpans": [{
-        "resource": {"attributes": [
-            text("service.name", "tollgate"),
-            text("service.instance.id", node.as_str()),
-            text("service.version", env!("CARGO_PKG_VERSION")),
-        ]},
-        "scopeSpans": [{"scope": {"name": "tollgate"}, "spans": spans}],
-    }]})
-}
-
-fn span(span: &Span) -> Value {
-    let mut attributes =
-        vec![json!({"key": "tollgate.allowed", "value": {"boolValue": span.is_allowed}})];
-    let name = match &span.did {
-        Did::Answer(limits) => {
-            for (limit, by) in limits {
-                attributes.push(text(&format!("tollgate.decided_by.{limit}"), by.as_str()));
-            }
-            "tollgate check"
-        }
-        Did::Decide(limits) | Did::Relay(limits) => {
-            let limits = json!({"intValue": limits.to_string()});
-            attributes.push(json!({"key": "tollgate.limits", "value": limits}));
-            match &span.did {
-                Did::Relay(_) => "tollgate relay",
-                Did::Answer(_) | Did::Decide(_) => "tollgate decide",
-            }
-        }
-    };
-    json!({
-        "traceId": format!("{:032x}", u128::from_be_bytes(span.context.trace)),
-        "spanId": format!("{:016x}", span.context.span),
-        "parentSpanId": format!("{:016x}", span.parent),
-        "name": name,
-        "kind": SERVER,
-        // 64 bits are texts in the JSON of protocol buffers.
-        "startTimeUnixNano": span.since.to_string(),
-        "endTimeUnixNano": span.until.to_string(),
-        "attributes": attributes,
-    })
-}
-
-fn text(key: &str, value: &str) -> Value {
-    json!({"key": key, "value": {"stringValue": value}})
 }

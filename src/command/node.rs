@@ -30,7 +30,7 @@ use crate::{
     arguments::NodeArguments,
     config::{DataDir, DataDirError, Environment, NodeFile, Settings},
     telemetry::{Log, LogLines},
-    traces,
+    traces::Traces,
     watch::{CertificateSource, PolicySource, Watch},
     wiring::Edge,
 };
@@ -129,8 +129,8 @@ async fn run_node(
         let source = std::error::Error::source(&error).map(ToString::to_string);
         failed(&format_args!("{error}: {}", source.unwrap_or_default()))
     })?;
-    let name = &plan.config.node;
-    surroundings.spans = plan.file.collector.take().map(|to| traces::start(name, to));
+    let traces = Traces::start(&plan.config.node, plan.file.collector.as_ref());
+    surroundings.spans = traces.as_ref().map(Traces::sender);
     let policies = Arc::new(std::mem::take(&mut plan.file.policies.policies));
     let name = plan.config.node.clone();
     let certificate = plan.credentials.lifetime();
@@ -176,7 +176,7 @@ async fn run_node(
         threads.end().await;
         drop(serving.await);
     };
-    let left = timeout(LEAVE_TIMEOUT, leave(&node, &http, answering));
+    let left = timeout(LEAVE_TIMEOUT, leave(&node, &http, answering, traces));
     if left.await.is_err() {
         error!(node_id = %name, "leaving has taken too long");
     }
@@ -185,7 +185,12 @@ async fn run_node(
 }
 
 /// Leaves the cluster; `answering` ends when all who ask here have their answers.
-async fn leave(node: &Node, http: &Arc<Http<Edge, Edge>>, answering: impl Future<Output = ()>) {
+async fn leave(
+    node: &Node,
+    http: &Arc<Http<Edge, Edge>>,
+    answering: impl Future<Output = ()>,
+    traces: Option<Traces>,
+) {
     let held = Arc::clone(http);
     tokio::spawn(async move {
         sleep(WAITS_END).await;
@@ -199,6 +204,9 @@ async fn leave(node: &Node, http: &Arc<Http<Edge, Edge>>, answering: impl Future
         () = too_late => warn!("leaving before all clients have taken their answers"),
     }
     node.depart().await;
+    if let Some(traces) = traces {
+        traces.flush().await;
+    }
 }
 
 /// Takes what changes in the files that may change while the node runs.
