@@ -1,7 +1,5 @@
 //! HTTP/2 with prior knowledge, on the listener that speaks HTTP/1 too.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use http::{Method, Request};
 use http_body_util::{BodyExt as _, Full};
@@ -100,20 +98,10 @@ async fn answers_that_are_not_read_hold_up_their_connection_alone() {
     let server = Server::start(HttpConfig::default()).await;
     let (mut sender, connection) = deaf(&server).await;
     let batch = checks(1_000);
-    let (mut answered, mut held_up) = (Vec::new(), 0);
-    for _ in 0..40 {
-        sender.ready().await.unwrap();
-        let answer = sender.send_request(post(batch.clone()));
-        match timeout(Duration::from_millis(200), answer).await {
-            Ok(answer) => answered.push(answer.unwrap()),
-            Err(_) => held_up += 1,
-        }
-        if held_up == 3 {
-            break;
-        }
-    }
-    assert!((1..30).contains(&answered.len()), "{}", answered.len());
-    assert_eq!(held_up, 3);
+    // Room is reserved by the length of the request, and this one takes all of it.
+    let unread = sender.send_request(post(checks(1) + &" ".repeat(1 << 18)));
+    let unread = timeout(DEADLINE, unread).await.unwrap().unwrap();
+    let blocked = tokio::spawn(sender.send_request(post(checks(1))));
     let (mut other, _connection) = {
         let io = TokioIo::new(server.connect().await);
         let (sender, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
@@ -122,6 +110,10 @@ async fn answers_that_are_not_read_hold_up_their_connection_alone() {
     let answer = timeout(DEADLINE, other.send_request(post(batch))).await;
     let body = answer.unwrap().unwrap().into_body().collect().await;
     assert!(body.unwrap().to_bytes().len() > 100_000);
+    assert!(!blocked.is_finished());
+    drop(unread);
+    let response = timeout(DEADLINE, blocked).await.unwrap().unwrap();
+    assert_eq!(response.unwrap().status(), 200);
     connection.abort();
 }
 
