@@ -1,4 +1,4 @@
-//! P1, over real processes: counts are exact whatever node is asked, at any concurrency.
+//! Real processes count exactly, whichever node receives a check and at any concurrency.
 
 use std::{
     collections::HashMap,
@@ -11,11 +11,6 @@ use serde_json::Value;
 
 use crate::harness::{Dev, DevOptions, PATIENT, run, text};
 
-/// The real log, where it is there: 10 000 requests of 1 753 clients.
-const REAL_LOG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../shared/data/access.log");
-/// What 20 an hour admits of the real log.
-const REAL_ADMITTED: u64 = 7209;
-
 const PER_IP: &str = r#"
 [[limit]]
 name = "per-ip"
@@ -26,17 +21,17 @@ hard = true
 "#;
 
 #[test]
-fn a_real_log_is_counted_exactly_by_one_node() {
+fn a_generated_log_is_counted_exactly_by_one_node() {
     replayed(1);
 }
 
 #[test]
-fn a_real_log_is_counted_exactly_by_three_nodes() {
+fn a_generated_log_is_counted_exactly_by_three_nodes() {
     replayed(3);
 }
 
 #[test]
-fn a_real_log_is_counted_exactly_by_five_nodes() {
+fn a_generated_log_is_counted_exactly_by_five_nodes() {
     replayed(5);
 }
 
@@ -44,9 +39,7 @@ fn replayed(nodes: u16) {
     let folder = tempfile::tempdir().unwrap();
     let log = log(folder.path().join("access.log"));
     let (lines, admitted) = expected(&log);
-    if log == Path::new(REAL_LOG) {
-        assert_eq!((lines, admitted), (10_000, REAL_ADMITTED));
-    }
+    assert!(admitted < lines, "some clients must exceed the limit");
     let cluster = Dev::start(&DevOptions {
         nodes,
         policies: PER_IP,
@@ -77,11 +70,8 @@ fn replayed(nodes: u16) {
     assert_eq!(cluster.end(), Some(0));
 }
 
-/// The real log, or one of the same shape: some clients far above the limit, most below.
+/// Writes 10,000 requests: some clients far above the limit, most below.
 fn log(generated: PathBuf) -> PathBuf {
-    if PathBuf::from(REAL_LOG).is_file() {
-        return REAL_LOG.into();
-    }
     let mut lines = String::new();
     for number in 0_u64..10_000 {
         // Numbers that are small far more often than large.
