@@ -1,22 +1,42 @@
-//! Logs of requests: access logs of Apache and nginx, JSON lines, CSV.
+//! Reads request logs for `backtest` and `replay`: proxy access logs, JSON lines and CSV.
 //!
-//! [`Lines`] and [`Entry`] read an access log line by line; [`Log`] reads all three forms into
-//! [`Request`]s that keep the wanted attributes alone. Must not know of checks, limits or counters.
+//! `input` decompresses and decodes a file, [`Log`] parses it into records, and `log_set` reads several
+//! files in turn. Values stay as logged; `tollgate_limit` normalises them, as it does for forward-auth.
 //!
-//! Invariants: a line of any content is read or refused with a reason, never a panic; a line and a CSV
-//! record take at most [`MAX_LINE`] bytes of memory, and the last of a longer one is not looked at.
+//! A line of any content is either parsed or rejected with a reason, and at most [`MAX_LINE`] bytes of
+//! it are held in memory.
 
+mod client;
 mod csv_records;
+mod csv_table;
 mod entry;
 mod fields;
-mod fitting;
 mod form;
+mod input;
 mod json_line;
+mod line_parser;
 mod lines;
 mod log;
+mod log_set;
+mod names;
+mod prefix;
+mod proxy_formats;
+mod record;
 mod request;
+mod text;
 mod time;
+mod tokens;
 
+pub(crate) use self::{
+    client::ClientResolver,
+    fields::whole_number,
+    log::ReadOptions,
+    log_set::{LogError, LogSet},
+    record::Record,
+    request::{pack, repeated_values},
+    text::{fitting, printable},
+    time::TimeReader,
+};
 pub use self::{
     entry::Entry,
     fields::{Fault, Fields},
@@ -24,9 +44,8 @@ pub use self::{
     lines::Lines,
     log::{Log, OpenError, Reading},
     request::Request,
-    time::{TimeError, parse_time},
+    time::{TimeError, TimeFormat, parse_time},
 };
 
-/// The longest line of a log, in bytes; what comes behind is cut off. Of CSV the longest record, a longer
-/// one is refused.
+/// The longest line, in bytes. A longer line is truncated, and a longer CSV record is rejected.
 pub const MAX_LINE: usize = 64 << 10;

@@ -1,11 +1,17 @@
 //! The command line.
 
+mod logs;
+
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use tollgate_api::duration;
 
-use crate::{access_log::Form, http_client::NodeUrl};
+pub use self::logs::{LogMapping, MoreLogs};
+use crate::{
+    access_log::{Form, TimeFormat},
+    http_client::NodeUrl,
+};
 
 /// The command line of `tollgate`.
 #[derive(Debug, Parser)]
@@ -29,10 +35,9 @@ pub enum Command {
     Node(NodeArguments),
     /// Send one check; exit with 0 if admitted, 1 if refused, 2 on error
     Check(CheckArguments),
-    /// Send a real access log to a running cluster and report what it refuses
+    /// Send logged requests to a running cluster and report what it refuses
     Replay(ReplayArguments),
-    /// Test limits against a log in virtual time, on no cluster, and propose numbers; exits with 1 if a
-    /// limit refuses more than it may
+    /// Evaluate a policy file against logs, without a cluster, and suggest limits
     Backtest(BacktestArguments),
     /// Show one node's view of the cluster
     Status(StatusArguments),
@@ -110,10 +115,13 @@ pub struct CheckArguments {
 /// Arguments of `tollgate replay`.
 #[derive(Debug, Args)]
 pub struct ReplayArguments {
-    /// The access log, in the common or combined form of Apache and nginx
-    #[arg(long, value_name = "FILE")]
+    /// The logs after the first.
+    #[command(flatten)]
+    pub more_logs: MoreLogs,
+    /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
+    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
     pub log: PathBuf,
-    /// The nodes to ask, in turn
+    /// Nodes to send checks to, round-robin
     #[arg(
         long,
         value_name = "URL[,URL..]",
@@ -121,10 +129,22 @@ pub struct ReplayArguments {
         default_value = "http://127.0.0.1:7600"
     )]
     pub to: Vec<NodeUrl>,
-    /// The policy to check
+    /// Policy to check
     #[arg(long, default_value = "default")]
     pub policy: String,
-    /// Print one line of JSON instead of a table
+    /// The cluster's policy file: apply its attribute settings and send only the attributes it needs
+    #[arg(long, value_name = "FILE")]
+    pub policies: Option<PathBuf>,
+    /// Log format [default: detected for each file]
+    #[arg(long)]
+    pub format: Option<Form>,
+    /// How log fields map to attributes.
+    #[command(flatten)]
+    pub mapping: LogMapping,
+    /// Fields whose sum is the cost of a request [default: a cost of 1]
+    #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
+    pub cost: Vec<String>,
+    /// Print the report as one line of JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -132,31 +152,41 @@ pub struct ReplayArguments {
 /// Arguments of `tollgate backtest`.
 #[derive(Debug, Args)]
 pub struct BacktestArguments {
-    /// The log: an access log of Apache or nginx, JSON lines, or CSV with the names of its columns
-    #[arg(long, value_name = "FILE")]
+    /// The logs after the first.
+    #[command(flatten)]
+    pub more_logs: MoreLogs,
+    /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
+    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
     pub log: PathBuf,
-    /// The limits to test
+    /// Policy file to evaluate
     #[arg(long, value_name = "FILE")]
     pub policies: PathBuf,
-    /// Test this policy alone
+    /// Evaluate only this policy [default: every policy, independently]
     #[arg(long)]
     pub policy: Option<String>,
-    /// The log's form, where it is not found by its first lines
+    /// Log format [default: detected for each file]
     #[arg(long)]
     pub format: Option<Form>,
-    /// The column of the time, where it is not time, timestamp, ts or @timestamp
-    #[arg(long, value_name = "COLUMN")]
-    pub time: Option<String>,
-    /// The columns whose sum a request costs; without them 1
-    #[arg(long, value_name = "COLUMN[+COLUMN..]", value_delimiter = '+')]
+    /// How log fields map to attributes.
+    #[command(flatten)]
+    pub mapping: LogMapping,
+    /// Fields whose sum is the cost of a request [default: a cost of 1]
+    #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
     pub cost: Vec<String>,
-    /// Write the report as a page, too
+    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
+    #[arg(long, value_name = "FIELD")]
+    pub time: Option<String>,
+    /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
+    #[arg(long, value_name = "FORMAT")]
+    pub time_format: Option<TimeFormat>,
+    /// Also write the report as an HTML page
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Exit with 1 if a limit refuses a larger share of its requests, from 0 to 1
+    /// Exit with 1 if a limit refuses more than this share (0 to 1) of its requests, and with 2 if no
+    /// limit decides any request
     #[arg(long, value_name = "SHARE", value_parser = share)]
     pub max_refused_share: Option<f64>,
-    /// Print one line of JSON instead of text
+    /// Print the report as one line of JSON
     #[arg(long)]
     pub json: bool,
 }

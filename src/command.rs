@@ -8,6 +8,7 @@ mod check;
 mod dev;
 mod files;
 mod health;
+mod logs;
 mod node;
 mod policies;
 mod replay;
@@ -94,7 +95,7 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
         Command::Node(arguments) => node::run(&arguments),
         Command::Check(arguments) => on_runtime(check::run(arguments)),
         Command::Replay(arguments) => on_runtime(replay::run(arguments)),
-        Command::Backtest(arguments) => on_runtime(backtest::run(arguments)),
+        Command::Backtest(arguments) => backtest::run(&arguments),
         Command::Bench(arguments) => on_runtime(bench::run(arguments)),
         Command::Status(arguments) => on_runtime(status::run(arguments)),
         Command::Top(arguments) => on_runtime(top::run(arguments)),

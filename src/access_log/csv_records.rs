@@ -1,16 +1,16 @@
-//! CSV: one record at a time, with the line that it starts on.
+//! Reads CSV records with their line numbers.
 //!
-//! Bounds: a record of at most [`MAX_LINE`] bytes and [`MAX_COLUMNS`] columns; of a longer one the lines
-//! are counted and nothing else is kept, whatever quote is never closed.
+//! Uses `csv-core` with fixed buffers, so an unclosed quote cannot exhaust memory. Of a record over
+//! [`MAX_LINE`] bytes or [`MAX_COLUMNS`] columns, only the lines are counted.
 
 use std::{
     borrow::Cow,
     io::{self, BufRead},
 };
 
-use csv_core::{ReadRecordResult, Reader};
+use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
-use super::MAX_LINE;
+use super::{MAX_LINE, text::decode};
 
 /// The most columns of a record.
 const MAX_COLUMNS: usize = 1024;
@@ -51,23 +51,23 @@ impl<'a> Columns<'a> {
         self.ends.len()
     }
 
-    /// One column, what is not UTF-8 in it replaced.
+    /// The text of one column.
     pub(super) fn column(&self, at: usize) -> Option<Cow<'a, str>> {
         let start = match at.checked_sub(1) {
             Some(before) => *self.ends.get(before)?,
             None => 0,
         };
         let bytes = self.text.get(start..*self.ends.get(at)?)?;
-        Some(String::from_utf8_lossy(bytes))
+        Some(decode(bytes))
     }
 }
 
 impl<R: BufRead> CsvRecords<R> {
     /// The records of a text.
-    pub(super) fn new(input: R) -> Self {
+    pub(super) fn new(input: R, separator: u8) -> Self {
         Self {
             input,
-            reader: Reader::new(),
+            reader: ReaderBuilder::new().delimiter(separator).build(),
             text: vec![0; MAX_LINE],
             ends: vec![0; MAX_COLUMNS],
             lines: 0,

@@ -1,69 +1,68 @@
-//! One line of the Apache and nginx common or combined form.
-//!
-//! Pure: text in, borrowed parts out. Must not know of files or checks. A line of any content is
-//! either read or refused, never a panic.
+//! Parses the common and combined log formats of Apache, nginx and Traefik.
 
 use std::{borrow::Cow, net::IpAddr};
 
-use super::fitting::fitting;
+use super::{
+    fields::Fault,
+    record::Record,
+    text::{fitting, is_digits},
+    time::is_iso_time,
+    tokens::{address, quoted, split_request, tokens, unescape, word},
+};
 
-/// One request of an access log.
+/// The most custom fields that are read after the standard ones.
+const MAX_EXTRA_FIELDS: usize = 32;
+
+/// One line in the common or combined log format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// The host that was asked, without its port, where the line starts with one: Apache's
-    /// `vhost_combined`.
+    /// The virtual host without its port, if the line starts with one (Apache's `vhost_combined`).
     pub host: Option<&'a str>,
-    /// The client, as logged: an address or a host name.
+    /// The client as logged: an address, a list of addresses or a host name.
     pub client: &'a str,
-    /// The user, if one was logged.
+    /// The authenticated user.
     pub user: Option<Cow<'a, str>>,
-    /// When, as logged: `17/May/2015:10:05:03 +0000`.
+    /// The time as logged: `17/May/2015:10:05:03 +0000`.
     pub time: &'a str,
-    /// The request's method, if there was a request line.
+    /// The method, if the request line is valid.
     pub method: Option<&'a str>,
-    /// The request's path without its query, if there was a request line.
+    /// The path without its query, if the request line is valid.
     pub path: Option<Cow<'a, str>>,
-    /// The status that was answered.
+    /// The response status.
     pub status: u16,
-    /// Bytes that were answered; `-` is none.
+    /// The response size in bytes; `-` is 0.
     pub bytes: u64,
-    /// Where the client came from, in the combined form.
+    /// The `Referer` header, in the combined format.
     pub referrer: Option<Cow<'a, str>>,
-    /// What the client called itself, in the combined form.
+    /// The `User-Agent` header, in the combined format.
     pub user_agent: Option<Cow<'a, str>>,
 }
 
 impl<'a> Entry<'a> {
-    /// Reads a line; `None` if it is of neither form.
+    /// Parses a line; `None` if it is in neither format.
     #[must_use]
     pub fn parse(line: &'a str) -> Option<Self> {
-        let (host, line) = host(line.trim_end());
-        let (client, rest) = word(line)?;
-        let (_identity, rest) = word(rest)?;
-        // A user name may hold spaces: it ends where the time starts.
-        let (user, rest) = rest.split_once(" [")?;
-        let (time, rest) = rest.split_once(']')?;
-        let (request, rest) = quoted(rest.trim_start())?;
-        let (status, rest) = word(rest.trim_start())?;
-        let (bytes, rest) = word(rest).unwrap_or((rest, ""));
-        let (referrer, rest) = quoted(rest).unwrap_or((Cow::Borrowed("-"), ""));
-        let (user_agent, _more) = quoted(rest.trim_start()).unwrap_or((Cow::Borrowed("-"), ""));
-        let (method, path) = request_line(request);
+        let parts = Parts::split(line.trim_end())?;
+        let origin = Origin::parse(parts.origin)?;
+        let (method, target) = split_request(parts.request).unzip();
+        let present = |value: &'a str| (!matches!(value, "" | "-")).then(|| unescape(value));
         Some(Self {
-            host,
-            client,
-            user: present(user.trim().into()),
-            time,
+            host: present(origin.host).map(|_| origin.host),
+            client: origin.client,
+            user: present(origin.user),
+            time: parts.time,
             method,
-            path,
-            status: status.parse().ok()?,
-            bytes: if bytes == "-" { 0 } else { bytes.parse().ok()? },
-            referrer: present(referrer),
-            user_agent: present(user_agent),
+            path: target
+                .and_then(|it| it.split(['?', '#']).next())
+                .map(unescape),
+            status: parts.status.parse().ok()?,
+            bytes: parts.bytes.parse().ok()?,
+            referrer: present(parts.referrer),
+            user_agent: present(parts.user_agent),
         })
     }
 
-    /// The entry as attributes of a check; values are made to fit the bounds of attributes.
+    /// The entry as check attributes, truncated to fit but not normalised.
     pub fn attributes(&self) -> impl Iterator<Item = (&'static str, Cow<'_, str>)> {
         [
             ("ip", Some(fitting(self.client))),
@@ -80,97 +79,135 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The host that a line starts with, and the line that follows: a client's address is its second word
-/// then, where all other lines have the client's identity.
-fn host(line: &str) -> (Option<&str>, &str) {
-    let named = word(line).filter(|(_, rest)| {
-        let second = word(rest).map(|(second, _)| second);
-        second.is_some_and(|second| second.parse::<IpAddr>().is_ok())
-    });
-    let Some((host, rest)) = named else {
-        return (None, line);
-    };
-    let port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    match host.rsplit_once(':') {
-        Some((name, digits)) if port(digits) && !name.is_empty() => (Some(name), rest),
-        Some(_) | None => (Some(host), rest),
+/// Parses a line into a record.
+pub(super) fn record(line: &str) -> Result<Record<'_>, Fault> {
+    let parts = Parts::split(line).ok_or(Fault::NotAnEntry)?;
+    let origin = Origin::parse(parts.origin).ok_or(Fault::UnknownClient)?;
+    let (method, target) = split_request(parts.request).unwrap_or_default();
+    let mut record = Record::default();
+    for (name, value) in [
+        ("time", parts.time),
+        ("ip", origin.client),
+        ("path", target),
+        ("method", method),
+        ("host", origin.host),
+        ("user", origin.user),
+        ("status", parts.status),
+        ("bytes", parts.bytes),
+        ("header.referer", parts.referrer),
+        ("header.user-agent", parts.user_agent),
+    ] {
+        record.push_present(name, unescape(value));
+    }
+    // The `main` format in nginx's default configuration appends X-Forwarded-For.
+    if let Some((hops, _)) = quoted(parts.extra)
+        && hops.rsplit(',').next().and_then(address).is_some()
+    {
+        record.push("header.x-forwarded-for", hops);
+    }
+    for (number, value) in (1..=MAX_EXTRA_FIELDS).zip(tokens(parts.extra)) {
+        record.push_present(format!("extra.{number}"), unescape(value));
+    }
+    Ok(record)
+}
+
+/// The fields of a line, still escaped.
+struct Parts<'a> {
+    origin: &'a str,
+    time: &'a str,
+    request: &'a str,
+    status: &'a str,
+    bytes: &'a str,
+    referrer: &'a str,
+    user_agent: &'a str,
+    extra: &'a str,
+}
+
+impl<'a> Parts<'a> {
+    fn split(line: &'a str) -> Option<Self> {
+        let (end, _) = line.match_indices(']').find(|(at, _)| {
+            line.get(at + 1..)
+                .is_some_and(|rest| rest.trim_start().starts_with('"'))
+        })?;
+        let (origin, time) = line.get(..end)?.rsplit_once('[')?;
+        let (request, rest) = quoted(line.get(end + 1..)?.trim_start())?;
+        let (status, rest) = word(rest);
+        let (bytes, rest) = word(rest);
+        let bytes = if bytes == "-" { "0" } else { bytes };
+        let (referrer, rest) = quoted(rest).unwrap_or(("", rest));
+        let (user_agent, extra) = quoted(rest).unwrap_or(("", rest));
+        let origin = origin.trim();
+        // Behind a prefix, an Envoy entry looks like the common format with nine or more extra fields.
+        let is_envoy = is_iso_time(time)
+            && bytes == "0"
+            && referrer.is_empty()
+            && tokens(extra).nth(8).is_some();
+        let is_valid = !is_envoy && (is_digits(status) || status == "-") && is_digits(bytes);
+        is_valid.then_some(Self {
+            origin,
+            time,
+            request,
+            status,
+            bytes,
+            referrer,
+            user_agent,
+            extra,
+        })
     }
 }
 
-/// The first word and what follows its space.
-fn word(text: &str) -> Option<(&str, &str)> {
-    if text.is_empty() {
-        return None;
-    }
-    Some(text.split_once(' ').unwrap_or((text, "")))
+/// The text before the time: `[vhost] client identity user`.
+struct Origin<'a> {
+    host: &'a str,
+    client: &'a str,
+    user: &'a str,
 }
 
-/// A text in double quotes, a backslash before a quote or a backslash taken away, and what follows.
-fn quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
-    let inner = text.strip_prefix('"')?;
-    let mut escaped = false;
-    let mut any = false;
-    for (at, character) in inner.char_indices() {
-        match character {
-            _ if escaped => escaped = false,
-            '\\' => (escaped, any) = (true, true),
-            '"' => {
-                let (content, rest) = inner.split_at(at);
-                let content = if any {
-                    unescaped(content).into()
-                } else {
-                    content.into()
-                };
-                return Some((content, rest.get(1..).unwrap_or_default()));
+impl<'a> Origin<'a> {
+    /// Returns `None` unless exactly one word or list can be the client.
+    fn parse(text: &'a str) -> Option<Self> {
+        Self::after_host("", text).or_else(|| {
+            let (first, rest) = word(text);
+            // Of two bare addresses, either may be the proxy.
+            if first.parse::<IpAddr>().is_ok() {
+                return None;
             }
-            _ => {}
-        }
+            let with_port = first.rsplit_once(':').filter(|(_, port)| is_digits(port));
+            let host = with_port.map_or(first, |(host, _)| host);
+            let origin = Self::after_host(host, rest)?;
+            let is_host = is_host_name(host) || address(host).is_some();
+            (is_host && origin.client != "-").then_some(origin)
+        })
     }
-    None
-}
 
-fn unescaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut characters = text.chars().peekable();
-    while let Some(character) = characters.next() {
-        let quotes = character == '\\' && matches!(characters.peek(), Some('"' | '\\'));
-        out.push(if quotes {
-            characters.next().unwrap_or(character)
+    fn after_host(host: &'a str, text: &'a str) -> Option<Self> {
+        let (mut last, mut rest) = word(text);
+        while last.ends_with(',') {
+            (last, rest) = word(rest);
+        }
+        let client = text.strip_suffix(rest)?.trim_end().trim_matches('"');
+        let (identity, user) = word(rest);
+        let is_hop = |hop: &str| address(hop).is_some() || is_host_name(hop.trim());
+        let is_address = client.rsplit(',').next().and_then(address).is_some();
+        let is_client = if is_address {
+            client.split(',').all(is_hop)
         } else {
-            character
-        });
-    }
-    out
-}
-
-/// Method and path of `GET /path?query HTTP/1.1`; nothing of any other text.
-fn request_line(request: Cow<'_, str>) -> (Option<&str>, Option<Cow<'_, str>>) {
-    match request {
-        Cow::Borrowed(line) => match split_request(line) {
-            Some((method, path)) => (Some(method), Some(Cow::Borrowed(path))),
-            None => (None, None),
-        },
-        // A request line with escapes in it: its method is not borrowed from the line, so only the path
-        // is kept.
-        Cow::Owned(line) => {
-            let path = split_request(&line).map(|(_, path)| Cow::Owned(path.to_owned()));
-            (None, path)
-        }
+            (is_host_name(client) || client == "unix:")
+                && !user.split(' ').any(|it| address(it).is_some())
+        };
+        // A user name may contain spaces, but so does an unknown prefix.
+        let is_aligned =
+            !user.is_empty() && is_host_name(identity) && (identity == "-" || !user.contains(' '));
+        (is_client && is_aligned).then_some(Self { host, client, user })
     }
 }
 
-fn split_request(line: &str) -> Option<(&str, &str)> {
-    let (method, rest) = line.split_once(' ')?;
-    let target = rest
-        .rsplit_once(' ')
-        .map_or(rest, |(target, _version)| target);
-    let path = target.split(['?', '#']).next().unwrap_or(target);
-    let legal = method.bytes().all(|byte| byte.is_ascii_alphabetic());
-    (legal && !method.is_empty() && !path.is_empty()).then_some((method, path))
-}
-
-fn present(value: Cow<'_, str>) -> Option<Cow<'_, str>> {
-    (!value.is_empty() && value != "-").then_some(value)
+fn is_host_name(text: &str) -> bool {
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_*".contains(&byte);
+    let ends_in_number = text
+        .rsplit_once('.')
+        .is_some_and(|(_, label)| is_digits(label));
+    !text.is_empty() && text.bytes().all(is_legal) && !ends_in_number
 }
 
 #[cfg(test)]

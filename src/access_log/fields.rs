@@ -1,113 +1,100 @@
-//! Which parts of a line are kept, and a line's parts made into a request.
-//!
-//! Knows nothing of the forms: each looks up its parts by name, [`Fields::request`] makes sense of them.
-
-use std::borrow::Cow;
+//! The fields that are read from each record, and the reasons why a record can be unreadable.
 
 use thiserror::Error;
 use tollgate_limit::{Cost, MAX_UNITS};
 
 use super::{
     MAX_LINE,
-    fitting::fitting,
-    request::{Request, joined},
-    time::{TimeError, parse_time},
+    record::Record,
+    text::{is_digits, quotable_value},
+    time::TimeError,
 };
 
-/// What times are called where no name is given, in any case.
-pub(super) const TIME_NAMES: [&str; 4] = ["time", "timestamp", "ts", "@timestamp"];
-/// The most characters of a wrong value that an error repeats.
-const MAX_REPEATED: usize = 64;
-
-/// Which parts of a line are kept.
+/// The fields to read from each record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fields {
-    /// The wanted attributes.
+    /// The attributes to keep.
     pub attributes: Vec<String>,
-    /// The column of the time; without one the first of the usual names.
+    /// The time field; by default the first of the usual names.
     pub time: Option<String>,
-    /// The columns whose sum is the cost; without one the cost is 1.
+    /// The fields whose sum is the cost; by default the cost is 1.
     pub cost: Vec<String>,
 }
 
-/// Why a line is not a request that can be counted. The log's fault.
+/// Why a record is unreadable. Messages never quote the line, which may hold credentials.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Fault {
-    /// Not a line of an access log.
-    #[error("not of the common or combined form of Apache and nginx")]
+    /// The line is in none of the text formats.
+    #[error("not a common, combined, ALB, CloudFront, Envoy or HAProxy log entry")]
     NotAnEntry,
-    /// Not an object of JSON.
+    /// The line is not a JSON object.
     #[error("not a JSON object: {0}")]
     NotJson(String),
-    /// A CSV record of another width than the first line.
-    #[error("has {found} columns, the first line has {wanted}")]
+    /// The record and the header have different numbers of columns.
+    #[error("has {found} columns, but the header has {wanted}")]
     Width {
-        /// How many it has.
+        /// Columns in the record.
         found: usize,
-        /// How many it should have.
+        /// Columns in the header.
         wanted: usize,
     },
-    /// A CSV record that is too long.
-    #[error("longer than {MAX_LINE} bytes or of too many columns; is a quote not closed?")]
+    /// A CSV record is too large.
+    #[error("longer than {MAX_LINE} bytes or has too many columns; check for an unclosed quote")]
     TooLong,
-    /// No time.
-    #[error("has no `{name}`")]
+    /// The time or a cost field is missing.
+    #[error("missing field `{name}`")]
     Absent {
-        /// What is missing.
+        /// The field.
         name: String,
     },
-    /// A wrong time.
+    /// The time is invalid.
     #[error(transparent)]
     Time(#[from] TimeError),
-    /// A wrong cost.
-    #[error("{name}: {text:?} is not a whole number from 0 to 2^53")]
+    /// A cost is invalid.
+    #[error("{name}: {text:?} is not a whole number from 0 to 2^53 without digit grouping")]
     Cost {
-        /// The column.
+        /// The field.
         name: String,
-        /// What stands there, cut off.
+        /// Its value, truncated or masked.
         text: String,
     },
-    /// A sum of costs that is too large.
-    #[error("the costs must be at most 2^53 in sum")]
+    /// The sum of the costs is too large.
+    #[error("the total cost exceeds 2^53")]
     CostTooLarge,
+    /// A common-format line has an unknown prefix, or two addresses that could be the client.
+    #[error(
+        "cannot identify the client; expected `[HOST] CLIENT - USER` before the time, so remove any other prefix or address"
+    )]
+    UnknownClient,
+    /// The client is one of several forwarded addresses.
+    #[error(
+        "several forwarded addresses could be the client; list your proxies with --trusted-proxies"
+    )]
+    AmbiguousHops,
 }
 
 impl Fields {
-    /// The cost's columns and the time's, if they are named.
+    /// The time and cost fields that were named explicitly.
     pub(super) fn named(&self) -> impl Iterator<Item = &str> {
         self.time.iter().chain(&self.cost).map(String::as_str)
     }
 
-    /// Makes a request of a line's parts.
-    pub(super) fn request<'a>(
-        &self,
-        line: u64,
-        time: &str,
-        part: impl Fn(&str) -> Option<Cow<'a, str>>,
-    ) -> Result<Request, Fault> {
-        let cost = self.cost_of(&part)?;
-        let values = self.attributes.iter().map(|name| {
-            part(name).map_or(Cow::Borrowed(""), |value| match value {
-                Cow::Borrowed(value) => fitting(value),
-                Cow::Owned(value) => Cow::Owned(fitting(&value).into_owned()),
-            })
-        });
-        Ok(Request::new(parse_time(time)?, line, cost, joined(values)))
-    }
-
-    fn cost_of<'a>(&self, part: impl Fn(&str) -> Option<Cow<'a, str>>) -> Result<Cost, Fault> {
+    /// The cost of a record.
+    pub(crate) fn cost_of(&self, record: &Record<'_>) -> Result<Cost, Fault> {
         if self.cost.is_empty() {
             return Ok(Cost::ONE);
         }
         let mut sum = 0_u64;
         for name in &self.cost {
-            let text = part(name).ok_or_else(|| Fault::Absent { name: name.clone() })?;
-            let units: Option<u64> = text.trim().parse().ok();
+            let text = record
+                .value(name)
+                .ok_or_else(|| Fault::Absent { name: name.clone() })?;
+            let units: Option<u64> = whole_number(text).and_then(|digits| digits.parse().ok());
             let units = units
                 .filter(|units| *units <= MAX_UNITS)
                 .ok_or_else(|| Fault::Cost {
                     name: name.clone(),
-                    text: text.chars().take(MAX_REPEATED).collect(),
+                    text: quotable_value(text),
                 })?;
             sum = sum.saturating_add(units);
         }
@@ -115,9 +102,11 @@ impl Fields {
     }
 }
 
-/// Whether a name is one that times have.
-pub(super) fn is_time(name: &str) -> bool {
-    TIME_NAMES
-        .iter()
-        .any(|known| known.eq_ignore_ascii_case(name))
+/// The digits of a whole number such as `12`, `12.0` or `12,00`. Rejects `12.000`, which may be 12000.
+pub(crate) fn whole_number(text: &str) -> Option<&str> {
+    let text = text.trim().trim_start_matches('+');
+    let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
+    let may_be_grouped = fraction.len() == 3 && whole.len() <= 3 && whole != "0";
+    let is_whole = is_digits(whole) && fraction.bytes().all(|digit| digit == b'0');
+    (is_whole && !may_be_grouped).then_some(whole)
 }

@@ -1,20 +1,17 @@
-//! The forms of logs, and which one a text is of.
+//! Log formats and their detection.
 
 use clap::ValueEnum;
 
-use super::{entry::Entry, fields::is_time};
+use super::{csv_table::Header, fields::Fault, line_parser::LineParser};
 
-/// Lines that are looked at.
-const LOOKED_AT: usize = 32;
-
-/// A form of logs.
+/// A family of log formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Form {
-    /// The common or combined form of Apache and nginx
+    /// A text access log of a web server, proxy or load balancer
     AccessLog,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
-    /// CSV with the names of the columns in its first line
+    /// CSV or TSV with a header row
     Csv,
 }
 
@@ -29,30 +26,33 @@ impl Form {
         }
     }
 
-    /// The form of a log that starts with this text; `None` if it is of none. `named` are columns that it
-    /// must have, if it is CSV.
-    pub(super) fn of<'a>(head: &str, mut named: impl Iterator<Item = &'a str>) -> Option<Self> {
-        let lines = || head.lines().filter(|line| !line.trim().is_empty());
-        let looked_at = || lines().take(LOOKED_AT);
-        if looked_at().any(|line| Entry::parse(line).is_some()) {
-            return Some(Self::AccessLog);
+    /// Detects the format of the log that starts with `head`. A CSV header may contain one of `named`.
+    pub(super) fn detect(head: &str, named: &[&str]) -> Option<Self> {
+        let mut parser = LineParser::new(head);
+        let (mut has_json, mut has_unknown_prefix) = (false, false);
+        for line in head.lines() {
+            parser.load(line);
+            match parser.text() {
+                Ok(Some(_)) => return Some(Self::AccessLog),
+                Ok(None) => {}
+                Err(fault) => has_unknown_prefix |= fault == Fault::UnknownClient,
+            }
+            has_json = has_json
+                || line.trim_start().starts_with('{')
+                || matches!(parser.json(), Ok(Some(_)));
         }
-        if looked_at().any(|line| line.trim_start().starts_with('{')) {
-            return Some(Self::Json);
+        // A CSV cell can hold JSON, and a JSON array can hold the word "time".
+        let is_csv = Header::find(head, named).is_some_and(|header| {
+            !has_json || header.line == 1 && !header.names.iter().any(|name| name.contains('{'))
+        });
+        if is_csv {
+            Some(Self::Csv)
+        } else if has_json {
+            Some(Self::Json)
+        } else {
+            (has_unknown_prefix || head.contains("#Fields:")).then_some(Self::AccessLog)
         }
-        let first = lines().next()?;
-        let column = |name: &str| {
-            let columns = first.split(',');
-            columns.map(unquoted).any(|it| it == name)
-        };
-        let columns = first.split(',').map(unquoted);
-        let is_csv = columns.into_iter().any(is_time) || named.any(column);
-        is_csv.then_some(Self::Csv)
     }
-}
-
-fn unquoted(column: &str) -> &str {
-    column.trim().trim_matches('"')
 }
 
 #[cfg(test)]
@@ -78,7 +78,7 @@ mod tests {
             ("hello\n", "", None),
         ] {
             let named = (!named.is_empty()).then_some(named);
-            assert_eq!(Form::of(head, named.into_iter()), form, "{head:?}");
+            assert_eq!(Form::detect(head, named.as_slice()), form, "{head:?}");
         }
     }
 }

@@ -1,69 +1,76 @@
-//! One line of JSON: an object whose scalar members are a request's parts.
-//!
-//! Members stay as they are written until they are asked for, so that no digit of a number is lost.
+//! Parses one JSON object into a record. Nested members get dotted names: `request.client_ip`.
 
-use std::{borrow::Cow, collections::HashMap};
+use std::{borrow::Cow, collections::BTreeMap};
 
-use serde_json::{Number, value::RawValue};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use tollgate_limit::MAX_NAME_LENGTH;
 
-use super::fields::{Fault, Fields, TIME_NAMES, is_time};
-use super::request::Request;
+use super::{fields::Fault, names::header_of, record::Record};
 
-/// Reads a line.
-pub(super) fn request(line: u64, text: &str, fields: &Fields) -> Result<Request, Fault> {
-    let members: HashMap<String, &RawValue> =
-        serde_json::from_str(text).map_err(|error| Fault::NotJson(error.to_string()))?;
-    let part = |name: &str| scalar(members.get(name)?.get());
-    let time = match &fields.time {
-        Some(name) => {
-            written(&members, name).ok_or_else(|| Fault::Absent { name: name.clone() })?
-        }
-        None => usual_time(&members).ok_or_else(|| Fault::Absent {
-            name: "time".to_owned(),
-        })?,
-    };
-    fields.request(line, &time, part)
+/// Members nested in more objects than this are ignored.
+const MAX_DEPTH: usize = 8;
+
+/// Parses a line that starts with `{`.
+pub(super) fn record(line: &str) -> Result<Record<'_>, Fault> {
+    let mut record = Record::default();
+    flatten(&mut record, "", line, 1).map_err(|error| Fault::NotJson(error.to_string()))?;
+    Ok(record)
 }
 
-/// The first of the usual names that is there, in their order.
-fn usual_time<'a>(members: &HashMap<String, &'a RawValue>) -> Option<Cow<'a, str>> {
-    let exact = TIME_NAMES.iter().find_map(|name| written(members, name));
-    exact.or_else(|| {
-        let mut others: Vec<_> = members.keys().filter(|name| is_time(name)).collect();
-        others.sort_unstable();
-        others.into_iter().find_map(|name| written(members, name))
-    })
-}
-
-/// A member as it is written, without quotes.
-fn written<'a>(members: &HashMap<String, &'a RawValue>, name: &str) -> Option<Cow<'a, str>> {
-    let raw = members.get(name)?.get();
-    if raw.starts_with('"') {
-        return scalar(raw);
+/// The line that Docker's `json-file` logging driver wrapped in `line`.
+pub(super) fn docker_payload(line: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Envelope<'a> {
+        log: String,
+        stream: &'a str,
     }
-    raw.starts_with(|first: char| first.is_ascii_digit() || first == '-')
-        .then_some(Cow::Borrowed(raw))
+    if !line.starts_with("{\"log\":") {
+        return None;
+    }
+    let envelope: Envelope<'_> = serde_json::from_str(line).ok()?;
+    matches!(envelope.stream, "stdout" | "stderr").then_some(envelope.log)
 }
 
-/// A scalar as the value of an attribute: numbers and booleans in canonical form. `None` of all else.
-fn scalar(raw: &str) -> Option<Cow<'_, str>> {
-    match raw.bytes().next()? {
-        b'"' => {
-            let plain = raw.get(1..raw.len().saturating_sub(1))?;
-            if plain.contains('\\') {
-                return serde_json::from_str(raw).ok().map(Cow::Owned);
+fn flatten<'a>(
+    record: &mut Record<'a>,
+    prefix: &str,
+    object: &'a str,
+    depth: usize,
+) -> serde_json::Result<()> {
+    let members: BTreeMap<String, &RawValue> = serde_json::from_str(object)?;
+    for (mut name, value) in members {
+        name.insert_str(0, prefix);
+        if name.len() > MAX_NAME_LENGTH {
+            continue;
+        }
+        let raw = value.get();
+        if raw.starts_with('{') {
+            if depth < MAX_DEPTH {
+                name.push('.');
+                flatten(record, &name, raw, depth + 1)?;
             }
-            Some(Cow::Borrowed(plain))
+        } else if raw.starts_with('[') && header_of(&name).is_some() {
+            for item in serde_json::from_str::<Vec<&RawValue>>(raw)? {
+                record.push(name.clone(), scalar(item.get()).unwrap_or_default());
+            }
+        } else {
+            record.push(name, scalar(raw).unwrap_or_default());
         }
-        b't' | b'f' => Some(Cow::Borrowed(raw)),
-        b'-' | b'0'..=b'9' => {
-            let number: Number = serde_json::from_str(raw).ok()?;
-            let canonical = match number.as_f64().filter(|_| number.is_f64()) {
-                Some(fraction) => fraction.to_string(),
-                None => number.to_string(),
-            };
-            Some(Cow::Owned(canonical))
-        }
-        _ => None,
     }
+    Ok(())
+}
+
+/// The text of a string, boolean or number. Decimals lose only their trailing zeros, so that a time
+/// keeps its nanoseconds.
+fn scalar(raw: &str) -> Option<Cow<'_, str>> {
+    Some(match raw.bytes().next()? {
+        b'"' if raw.contains('\\') => Cow::Owned(serde_json::from_str(raw).ok()?),
+        b'"' => raw.trim_matches('"').into(),
+        b'n' | b'[' | b'{' => return None,
+        b't' | b'f' => raw.into(),
+        _ if raw.contains(['e', 'E']) => raw.parse::<f64>().ok()?.to_string().into(),
+        _ if raw.contains('.') => raw.trim_end_matches('0').trim_end_matches('.').into(),
+        _ => raw.into(),
+    })
 }

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use super::MAX_LINE;
+use super::{MAX_LINE, text::decode};
 
 /// A log that is read line by line.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ impl Lines<BufReader<File>> {
     /// Opens a log; its length in bytes, 0 if it is a pipe, comes with it.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub fn open(path: &Path) -> io::Result<(Self, u64)> {
         let file = File::open(path)?;
         let length = file.metadata()?.len();
@@ -49,7 +49,7 @@ impl<R: BufRead> Lines<R> {
     /// longer than [`MAX_LINE`] is cut off.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub fn next_line(&mut self) -> io::Result<Option<(u64, String)>> {
         loop {
             let mut line = Vec::new();
@@ -65,7 +65,7 @@ impl<R: BufRead> Lines<R> {
                 let skipped = self.reader.skip_until(b'\n')?;
                 self.position = self.position.saturating_add(skipped as u64);
             }
-            let text = String::from_utf8_lossy(&line);
+            let text = decode(&line);
             let text = text.trim_end_matches(['\r', '\n']);
             if !text.is_empty() {
                 return Ok(Some((self.number, text.to_owned())));

@@ -1,261 +1,291 @@
-//! A log of any form, request by request.
+//! Reads one log of any format, record by record.
 
 use std::{
-    fs::File,
-    io::{self, BufReader, Chain, Cursor, Read as _},
+    borrow::Cow,
+    io::{self, BufReader},
     path::Path,
 };
 
+use indicatif::ProgressBar;
 use thiserror::Error;
+use tollgate_limit::AttributeRules;
 
 use super::{
-    MAX_LINE,
-    csv_records::{Columns, CsvRecords},
-    entry::Entry,
-    fields::{Fault, Fields, TIME_NAMES, is_time},
+    csv_records::CsvRecords,
+    csv_table::Header,
+    fields::{Fault, Fields},
     form::Form,
-    json_line,
+    input::{Input, Text, stored_size},
+    line_parser::LineParser,
     lines::Lines,
-    request::Request,
+    names::TIME_NAMES,
+    record::Record,
+    request::{Request, pack},
+    text::{fitting, quotable_name},
+    time::TimeReader,
 };
 
-/// What the form is found by, in bytes.
-const HEAD: u64 = MAX_LINE as u64;
-/// The mark that some programs write before UTF-8.
-const MARK: &[u8] = b"\xef\xbb\xbf";
-/// The one column of an access log that holds a cost.
-const BYTES: &str = "bytes";
-/// Columns that an error names.
-const MAX_NAMED: usize = 20;
+/// The most columns that an error lists.
+const MAX_LISTED: usize = 20;
 
-type Input = BufReader<Chain<Cursor<Vec<u8>>, File>>;
-
-/// A log that is read from its first line to its last.
+/// An open log.
 #[derive(Debug)]
 pub struct Log {
-    fields: Fields,
-    records: Records,
+    options: ReadOptions,
+    form: Form,
+    source: Source,
     length: u64,
 }
 
-#[derive(Debug)]
-enum Records {
-    Entries(Lines<Input>),
-    Json(Lines<Input>),
-    Csv(Box<CsvRecords<Input>>, Header),
+/// How to read a log.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReadOptions {
+    /// The format; detected if `None`.
+    pub(crate) form: Option<Form>,
+    pub(crate) fields: Fields,
+    /// Pairs of an attribute and the field that holds it.
+    pub(crate) renames: Vec<(String, String)>,
+    /// Whether a CSV file must have a time column.
+    pub(crate) needs_time: bool,
 }
 
-/// Where in a CSV record the parts stand.
 #[derive(Debug)]
-struct Header {
-    names: Vec<String>,
-    time: usize,
+enum Source {
+    Lines(Lines<BufReader<Text>>, LineParser),
+    Csv(Box<CsvRecords<BufReader<Text>>>, Header),
 }
 
-/// What was read.
+/// One line, or the lines of one CSV record.
+#[derive(Debug)]
+pub(super) struct Row<'a> {
+    pub(super) line: u64,
+    pub(super) lines: u64,
+    /// `None` for headers, comments and blank rows.
+    pub(super) record: Result<Option<Record<'a>>, Fault>,
+}
+
+/// The result of reading one record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reading {
     /// A request.
     Request(Request),
-    /// Lines that cannot be counted.
+    /// Unreadable lines.
     Fault {
-        /// The first of them, from 1.
+        /// The first line, from 1.
         line: u64,
-        /// How many they are.
+        /// The number of lines.
         lines: u64,
-        /// What is wrong.
+        /// The cause.
         why: Fault,
     },
 }
 
-/// A log that cannot be read as it was asked for.
+/// A log cannot be opened with the given options.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// What the system says.
+    /// The file cannot be read or decompressed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// None of the known forms.
+    /// The format was not detected.
     #[error(
-        "is not an access log, JSON lines or CSV with a column of times; name its form with --format, or \
-         the column with --time"
+        "unrecognised log format; expected a proxy access log, one JSON object per line, or CSV with a \
+         header row (separated by comma, semicolon, tab or `|`). Pass --format to see why it does not parse"
     )]
     UnknownForm,
-    /// CSV without a column that is needed.
+    /// A CSV file lacks a required column.
     #[error("has no column {wanted}; its columns are {}", .columns.join(", "))]
     NoColumn {
-        /// What is needed.
+        /// The missing column.
         wanted: String,
-        /// The columns that there are, the first of them.
+        /// The first columns of the file, escaped for display.
         columns: Vec<String>,
     },
-    /// A column that access logs do not have.
-    #[error("an access log has no column `{wanted}`; write --cost bytes, or leave it out")]
+    /// `--time` or `--cost` names a field that text access logs do not have.
+    #[error("an access log has no column `{wanted}`; use --cost bytes or omit the option")]
     NotOfAccessLogs {
-        /// What was asked for.
+        /// The field.
         wanted: String,
     },
 }
 
 impl Log {
-    /// Opens a log and finds its form, unless it is given.
+    /// Opens a log, detecting its format unless `form` is given.
     ///
     /// # Errors
-    /// [`OpenError`]: the file's fault or the caller's.
+    /// The file is unreadable, has an unknown format or lacks a column in `fields`.
     pub fn open(path: &Path, form: Option<Form>, fields: Fields) -> Result<Self, OpenError> {
-        let mut file = File::open(path)?;
-        let length = file.metadata()?.len();
-        let mut head = Vec::new();
-        (&mut file).take(HEAD).read_to_end(&mut head)?;
-        if head.starts_with(MARK) {
-            head.drain(..MARK.len());
-        }
-        let text = String::from_utf8_lossy(&head);
-        let form = form.or_else(|| Form::of(&text, fields.named()));
+        let options = ReadOptions {
+            form,
+            fields,
+            renames: Vec::new(),
+            needs_time: true,
+        };
+        let mut log = Self::new(Input::open(path, &ProgressBar::hidden())?, options)?;
+        log.length = stored_size(path)?;
+        Ok(log)
+    }
+
+    pub(super) fn new(
+        Input { head, text }: Input,
+        options: ReadOptions,
+    ) -> Result<Self, OpenError> {
+        let renamed = options.renames.iter().map(|(_, field)| field.as_str());
+        let named: Vec<&str> = options.fields.named().chain(renamed).collect();
+        let form = options.form.or_else(|| Form::detect(&head, &named));
         let form = form.ok_or(OpenError::UnknownForm)?;
-        let input = BufReader::with_capacity(MAX_LINE, Cursor::new(head).chain(file));
-        let records = match form {
-            Form::AccessLog => {
-                check_entry_fields(&fields)?;
-                Records::Entries(Lines::new(input))
-            }
-            Form::Json => Records::Json(Lines::new(input)),
+        if form == Form::AccessLog && !head.contains("#Fields:") {
+            options.check_text_fields()?;
+        }
+        let source = match form {
+            Form::AccessLog | Form::Json => Source::Lines(Lines::new(text), LineParser::new(&head)),
             Form::Csv => {
-                let mut records = Box::new(CsvRecords::new(input));
-                let header = Header::read(&mut records, &fields)?;
-                Records::Csv(records, header)
+                let header = Header::find(&head, &named).or_else(|| Header::first_row(&head));
+                let header = header.ok_or(OpenError::UnknownForm)?;
+                options.check_columns(&header)?;
+                Source::Csv(Box::new(CsvRecords::new(text, header.separator)), header)
             }
         };
         Ok(Self {
-            fields,
-            records,
-            length,
+            options,
+            form,
+            source,
+            length: 0,
         })
     }
 
-    /// Its form.
+    /// The format.
     #[must_use]
     pub const fn form(&self) -> Form {
-        match self.records {
-            Records::Entries(_) => Form::AccessLog,
-            Records::Json(_) => Form::Json,
-            Records::Csv(..) => Form::Csv,
-        }
+        self.form
     }
 
-    /// Its length in bytes; 0 if it is a pipe.
+    /// The stored size in bytes; 0 for a pipe.
     #[must_use]
     pub const fn length(&self) -> u64 {
         self.length
     }
 
-    /// How many bytes were read.
+    /// The number of bytes read so far, after decompression.
     #[must_use]
     pub const fn position(&self) -> u64 {
-        match &self.records {
-            Records::Entries(lines) | Records::Json(lines) => lines.position(),
-            Records::Csv(records, _) => records.position(),
+        match &self.source {
+            Source::Lines(lines, _) => lines.position(),
+            Source::Csv(records, _) => records.position(),
         }
     }
 
-    /// The next request, or why there is none in the next lines; `None` at the end.
+    /// Reads the next request and normalises it with the default rules; `None` at the end.
     ///
     /// # Errors
-    /// What the system says.
+    /// The file cannot be read or decompressed.
     pub fn next_reading(&mut self) -> io::Result<Option<Reading>> {
-        let fields = &self.fields;
-        let (line, lines, request) = match &mut self.records {
-            Records::Entries(lines) => match lines.next_line()? {
-                Some((line, text)) => (line, 1, entry(line, &text, fields)),
-                None => return Ok(None),
-            },
-            Records::Json(lines) => match lines.next_line()? {
-                Some((line, text)) => (line, 1, json_line::request(line, &text, fields)),
-                None => return Ok(None),
-            },
-            Records::Csv(records, header) => match records.next_record()? {
-                Some(record) => {
-                    let request = record.columns.map_or(Err(Fault::TooLong), |columns| {
-                        header.request(record.line, columns, fields)
-                    });
-                    (record.line, record.lines, request)
-                }
-                None => return Ok(None),
-            },
+        let fields = self.options.fields.clone();
+        while let Some(Row {
+            line,
+            lines,
+            record,
+        }) = self.next_row()?
+        {
+            let Some(record) = record.transpose() else {
+                continue;
+            };
+            let request = record.and_then(|record| {
+                let cost = fields.cost_of(&record)?;
+                let time = TimeReader::new(fields.time.as_deref(), None).read(&record)?;
+                let names = fields.attributes.iter().map(String::as_str);
+                let rules = AttributeRules::default();
+                let attributes = rules.extract(&fields.attributes, |field| {
+                    record.values(field).map(Cow::Borrowed)
+                });
+                let values = names.map(|name| attributes.value(name).map(fitting));
+                Ok(Request::new(time, line, cost, pack(values)))
+            });
+            return Ok(Some(match request {
+                Ok(request) => Reading::Request(request),
+                Err(why) => Reading::Fault { line, lines, why },
+            }));
+        }
+        Ok(None)
+    }
+
+    pub(super) fn next_row(&mut self) -> io::Result<Option<Row<'_>>> {
+        let (line, lines, record) = match &mut self.source {
+            Source::Lines(lines, parser) => {
+                let Some((line, text)) = lines.next_line()? else {
+                    return Ok(None);
+                };
+                parser.load(&text);
+                let record = if self.form == Form::Json {
+                    parser.json()
+                } else {
+                    parser.text()
+                };
+                (line, 1, record)
+            }
+            Source::Csv(records, header) => {
+                let Some(row) = records.next_record()? else {
+                    return Ok(None);
+                };
+                let record = match row.columns {
+                    _ if row.line <= header.line => Ok(None),
+                    Some(columns) => header.record(columns),
+                    None => Err(Fault::TooLong),
+                };
+                (row.line, row.lines, record)
+            }
         };
-        Ok(Some(match request {
-            Ok(request) => Reading::Request(request),
-            Err(why) => Reading::Fault { line, lines, why },
+        let record = record.map(|record| record.map(|it| it.with_renames(&self.options.renames)));
+        Ok(Some(Row {
+            line,
+            lines,
+            record,
         }))
     }
 }
 
-fn entry(line: u64, text: &str, fields: &Fields) -> Result<Request, Fault> {
-    let entry = Entry::parse(text).ok_or(Fault::NotAnEntry)?;
-    fields.request(line, entry.time, |name| {
-        if name == BYTES {
-            return Some(entry.bytes.to_string().into());
-        }
-        entry
-            .attributes()
-            .find_map(|(known, value)| (known == name).then_some(value))
-    })
-}
-
-/// The time of an access log is where it is; of its columns only the bytes are a number.
-fn check_entry_fields(fields: &Fields) -> Result<(), OpenError> {
-    let wrong = fields.named().find(|name| *name != BYTES);
-    match wrong.or(fields.time.as_deref()) {
-        Some(wanted) => Err(OpenError::NotOfAccessLogs {
-            wanted: wanted.to_owned(),
-        }),
-        None => Ok(()),
-    }
-}
-
-impl Header {
-    fn read(records: &mut CsvRecords<Input>, fields: &Fields) -> Result<Self, OpenError> {
-        let columns = records.next_record()?.and_then(|record| record.columns);
-        let names: Vec<String> = columns.map_or_else(Vec::new, |columns| {
-            let names = (0..columns.count()).filter_map(|at| columns.column(at));
-            names.map(|name| name.trim().to_owned()).collect()
-        });
-        let missing = |wanted: String| OpenError::NoColumn {
-            wanted,
-            columns: names.iter().take(MAX_NAMED).cloned().collect(),
+impl ReadOptions {
+    /// In a text format the time has a fixed position, and only sizes and custom fields are costs.
+    fn check_text_fields(&self) -> Result<(), OpenError> {
+        let is_custom = |name: &str| {
+            name.starts_with("extra.")
+                || name.starts_with("capture.")
+                || self.renames.iter().any(|(renamed, _)| renamed == name)
         };
-        if let Some(name) = fields.cost.iter().find(|name| !names.contains(name)) {
-            return Err(missing(format!("`{name}`")));
+        let costs = self.fields.cost.iter().filter(|name| *name != "bytes");
+        match self
+            .fields
+            .time
+            .iter()
+            .chain(costs)
+            .find(|name| !is_custom(name))
+        {
+            Some(wanted) => Err(OpenError::NotOfAccessLogs {
+                wanted: wanted.clone(),
+            }),
+            None => Ok(()),
         }
-        let time = match &fields.time {
-            Some(wanted) => {
-                let exact = names.iter().position(|name| name == wanted);
-                let same = || {
-                    names
-                        .iter()
-                        .position(|name| name.eq_ignore_ascii_case(wanted))
-                };
-                exact
-                    .or_else(same)
-                    .ok_or_else(|| missing(format!("`{wanted}`")))?
-            }
-            None => names
-                .iter()
-                .position(|name| is_time(name))
-                .ok_or_else(|| missing(format!("of {}", TIME_NAMES.join(", "))))?,
-        };
-        Ok(Self { names, time })
     }
 
-    fn request(&self, line: u64, columns: Columns<'_>, fields: &Fields) -> Result<Request, Fault> {
-        let (found, wanted) = (columns.count(), self.names.len());
-        if found != wanted {
-            return Err(Fault::Width { found, wanted });
+    fn check_columns(&self, header: &Header) -> Result<(), OpenError> {
+        let mut columns = Record::default();
+        for name in &header.names {
+            columns.push(name, "");
         }
-        let time = columns.column(self.time).unwrap_or_default();
-        fields.request(line, &time, |name| {
-            let at = self.names.iter().position(|known| known == name)?;
-            columns.column(at)
-        })
+        let mut sources = self.renames.iter().map(|(_, field)| field.as_str());
+        let missing = sources.find(|field| !columns.has(field));
+        let columns = columns.with_renames(&self.renames);
+        let has_time = self.fields.time.is_some() || TIME_NAMES.iter().any(|it| columns.has(it));
+        let wanted = match missing.or_else(|| self.fields.named().find(|name| !columns.has(name))) {
+            Some(name) => format!("`{name}`"),
+            None if self.needs_time && !has_time => "`time` (name another with --time)".to_owned(),
+            None => return Ok(()),
+        };
+        let columns = columns
+            .names()
+            .take(MAX_LISTED)
+            .map(quotable_name)
+            .collect();
+        Err(OpenError::NoColumn { wanted, columns })
     }
 }
 

@@ -1,9 +1,11 @@
-//! One request of a log, as little of it as is counted with.
+//! The compact form in which logged requests are sorted.
 
 use tollgate_limit::{Cost, Nanos};
 
-/// What stands between two values: values have no control characters.
+/// Separates fields.
 const BETWEEN: char = '\n';
+/// Separates the values of a repeated header.
+const REPEATED: char = '\r';
 
 /// One request of a log: when, what it costs, and the values of the wanted attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,21 +39,32 @@ impl Request {
         self.values.split(BETWEEN)
     }
 
-    /// All values as one text without control characters but those between them.
+    /// All values, separated by line breaks.
     #[must_use]
     pub const fn joined(&self) -> &str {
         &self.values
     }
 }
 
-/// Joins values that have no control characters.
-pub(super) fn joined(values: impl IntoIterator<Item = impl AsRef<str>>) -> Box<str> {
+/// Joins the values of each field. Line breaks, which HTTP cannot carry, become `?`.
+pub(crate) fn pack(
+    fields: impl Iterator<Item = impl IntoIterator<Item = impl AsRef<str>>>,
+) -> Box<str> {
     let mut text = String::new();
-    for (at, value) in values.into_iter().enumerate() {
-        if at > 0 {
-            text.push(BETWEEN);
+    for values in fields {
+        for (index, value) in values.into_iter().enumerate() {
+            if index > 0 {
+                text.push(REPEATED);
+            }
+            text.push_str(&value.as_ref().replace([BETWEEN, REPEATED], "?"));
         }
-        text.push_str(value.as_ref());
+        text.push(BETWEEN);
     }
+    text.pop();
     text.into()
+}
+
+/// Splits an item of [`Request::values`] into the values that [`pack`] was given.
+pub(crate) fn repeated_values(field: &str) -> impl Iterator<Item = &str> {
+    field.split(REPEATED).filter(|value| !value.is_empty())
 }

@@ -1,109 +1,256 @@
-//! Times as logs write them, in nanoseconds since 1970.
-//!
-//! Pure. Invariant: no digit down to the nanosecond is lost.
+//! Parses log timestamps into nanoseconds since 1970, without losing precision.
 
-use jiff::{Timestamp, civil::DateTime, fmt::strtime, tz::TimeZone};
+use std::str::FromStr;
+
+use jiff::{
+    Timestamp,
+    civil::DateTime,
+    fmt::{rfc2822, strtime},
+    tz::TimeZone,
+};
 use thiserror::Error;
 use tollgate_limit::Nanos;
 
-/// The time of an access log of Apache or nginx.
-const ACCESS_LOG: &str = "%d/%b/%Y:%H:%M:%S %z";
-/// Epoch numbers from here on are milliseconds: 100 000 000 000 s would be the year 5138.
-const FIRST_MILLIS: u64 = 100_000_000_000;
-/// The most characters of a wrong time that an error repeats.
-const MAX_REPEATED: usize = 64;
-const NANOS_PER_SECOND: u64 = 1_000_000_000;
-const NANOS_PER_MILLI: u64 = 1_000_000;
+use super::{
+    fields::Fault,
+    record::Record,
+    text::{is_digits, quotable_value},
+};
 
-/// A text that is not a time that can be counted with. The log's fault.
+/// Unambiguous layouts other than ISO 8601 and RFC 2822.
+const LAYOUTS: [&str; 8] = [
+    "%d/%b/%Y:%H:%M:%S%.f %z",
+    "%d/%b/%Y:%H:%M:%S%.f",
+    "%Y-%m-%d %H:%M:%S%.f %z",
+    "%Y-%m-%d %H:%M:%S%.f %:z",
+    "%Y-%m-%d %H:%M:%S%.f",
+    "%Y/%m/%d %H:%M:%S%.f %z",
+    "%Y/%m/%d %H:%M:%S%.f",
+    "%d.%m.%Y %H:%M:%S%.f",
+];
+const SECOND: u128 = 1_000_000_000;
+const MILLISECOND: u128 = 1_000_000;
+const MICROSECOND: u128 = 1_000;
+const DAY: u128 = 86_400 * SECOND;
+/// 1970-01-01 as a spreadsheet serial date.
+const SPREADSHEET_EPOCH: u128 = 25_569;
+
+/// An invalid timestamp.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum TimeError {
-    /// Of no form that is known.
+    /// The format is unknown.
     #[error(
-        "{text:?} is not a time; write 17/May/2015:10:05:03 +0000, RFC 3339, 2023-11-16 18:15:46.68 (UTC), \
-         or seconds or milliseconds since 1970"
+        "{text:?} is not a time in the expected format; use RFC 3339 or Unix time, or set --time-format"
     )]
     Malformed {
-        /// The text, cut off.
+        /// The text, truncated or masked.
         text: String,
     },
-    /// Before 1970, or after what 64 bits of nanoseconds hold.
-    #[error("{text:?} is not between the years 1970 and 2554")]
+    /// Before 1970, or too late for 64 bits of nanoseconds.
+    #[error("{text:?} is not between the years 1970 and 2554; check --time-format")]
     OutOfRange {
-        /// The text, cut off.
+        /// The text, truncated or masked.
         text: String,
     },
 }
 
-/// Reads a time. One without a zone is UTC.
-///
-/// # Errors
-/// [`TimeError`] says what is wrong.
-pub fn parse_time(text: &str) -> Result<Nanos, TimeError> {
-    let text = text.trim();
-    let repeated = || text.chars().take(MAX_REPEATED).collect();
-    if text
-        .bytes()
-        .all(|byte| byte.is_ascii_digit() || byte == b'.')
-    {
-        return epoch(text).map_err(|wrong| wrong.with(repeated()));
-    }
-    let stamp = stamp(text).ok_or_else(|| Wrong::Malformed.with(repeated()))?;
-    let nanos = u64::try_from(stamp.as_nanosecond());
-    nanos
-        .map(Nanos::new)
-        .map_err(|_negative| Wrong::OutOfRange.with(repeated()))
+/// An explicit timestamp format.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TimeFormat {
+    /// Unix time, in units of this many nanoseconds.
+    Unix(u32),
+    /// Days since 1899-12-30.
+    Spreadsheet,
+    /// A `strftime` pattern.
+    Pattern(String),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wrong {
-    Malformed,
-    OutOfRange,
-}
+impl FromStr for TimeFormat {
+    type Err = &'static str;
 
-impl Wrong {
-    fn with(self, text: String) -> TimeError {
-        match self {
-            Self::Malformed => TimeError::Malformed { text },
-            Self::OutOfRange => TimeError::OutOfRange { text },
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "s" => Ok(Self::Unix(1_000_000_000)),
+            "ms" => Ok(Self::Unix(1_000_000)),
+            "us" => Ok(Self::Unix(1_000)),
+            "ns" => Ok(Self::Unix(1)),
+            "spreadsheet" => Ok(Self::Spreadsheet),
+            _ if text.contains('%') => Ok(Self::Pattern(text.to_owned())),
+            _ => {
+                Err("expected s, ms, us, ns, spreadsheet or a pattern such as '%m/%d/%Y %H:%M:%S'")
+            }
         }
     }
 }
 
-fn stamp(text: &str) -> Option<Timestamp> {
-    if text.as_bytes().iter().take(3).any(|byte| *byte == b'/') {
-        return strtime::parse(ACCESS_LOG, text).ok()?.to_timestamp().ok();
-    }
-    text.parse().ok().or_else(|| {
-        let civil: DateTime = text.parse().ok()?;
-        TimeZone::UTC.to_timestamp(civil).ok()
-    })
+/// Reads the time of each record, and notices numbers that may not be Unix times.
+#[derive(Debug)]
+pub(crate) struct TimeReader<'a> {
+    field: Option<&'a str>,
+    format: Option<&'a TimeFormat>,
+    /// The first number that looked like a date.
+    date_like: Option<String>,
+    /// Whether another time was near 1970, as in a trace that counts seconds from its start.
+    is_relative: bool,
 }
 
-/// Seconds or milliseconds since 1970, with or without a fraction.
-fn epoch(text: &str) -> Result<Nanos, Wrong> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    if whole.is_empty() || fraction.contains('.') {
-        return Err(Wrong::Malformed);
+impl<'a> TimeReader<'a> {
+    pub(crate) const fn new(field: Option<&'a str>, format: Option<&'a TimeFormat>) -> Self {
+        Self {
+            field,
+            format,
+            date_like: None,
+            is_relative: false,
+        }
     }
-    let whole: u64 = whole.parse().map_err(|_long| Wrong::OutOfRange)?;
-    let unit = if whole < FIRST_MILLIS {
-        NANOS_PER_SECOND
-    } else {
-        NANOS_PER_MILLI
+
+    pub(crate) fn read(&mut self, record: &Record<'_>) -> Result<Nanos, Fault> {
+        let text = record.time(self.field).ok_or_else(|| Fault::Absent {
+            name: self.field.unwrap_or("time").to_owned(),
+        })?;
+        let time = parse(&text, self.format)?;
+        // Serial dates, YYYYMMDD and YYYYMMDDhhmm from 2000 to 2099.
+        if let Some((
+            36_526..73_051 | 20_000_101..21_000_000 | 200_001_010_000..210_000_000_000,
+            _,
+        )) = decimal(&text)
+        {
+            self.date_like.get_or_insert_with(|| quotable_value(&text));
+        } else {
+            self.is_relative |= u128::from(time.as_nanos()) < 365 * DAY;
+        }
+        Ok(time)
+    }
+
+    /// An error message if the times read so far are more likely dates than Unix times.
+    pub(crate) fn ambiguity(&self) -> Option<String> {
+        let example = self
+            .date_like
+            .as_ref()
+            .filter(|_| self.format.is_none() && !self.is_relative)?;
+        Some(format!(
+            "times such as {example} look like dates rather than Unix times; pass --time-format \
+             spreadsheet, a pattern such as %Y%m%d, or a unit (s, ms)"
+        ))
+    }
+}
+
+/// Parses a timestamp in any of the usual formats. A time without a zone is UTC.
+///
+/// # Errors
+/// The format is unknown or the time is out of range.
+pub fn parse_time(text: &str) -> Result<Nanos, TimeError> {
+    parse(text, None)
+}
+
+/// Whether `text` starts like `2026-03-03T10:`.
+pub(super) const fn is_iso_time(text: &str) -> bool {
+    matches!(
+        text.as_bytes(),
+        [
+            b'0'..=b'9',
+            _,
+            _,
+            _,
+            b'-',
+            _,
+            _,
+            b'-',
+            _,
+            _,
+            b'T',
+            _,
+            _,
+            b':',
+            ..
+        ]
+    )
+}
+
+fn parse(text: &str, format: Option<&TimeFormat>) -> Result<Nanos, TimeError> {
+    let text = text.trim();
+    let since_epoch = |stamp: Timestamp| u128::try_from(stamp.as_nanosecond()).ok();
+    // The outer `None` is a malformed time, the inner one a time out of range.
+    let nanos = match (format, decimal(text)) {
+        (Some(TimeFormat::Pattern(layout)), _) => with_layout(layout, text).map(since_epoch),
+        (Some(TimeFormat::Unix(unit)), number) => number.map(|it| scale(it, (*unit).into())),
+        (Some(TimeFormat::Spreadsheet), number) => number.map(|days| {
+            // A fraction of a day is rarely exact, so round to the millisecond.
+            let nanos = scale(days, DAY)?.checked_sub(SPREADSHEET_EPOCH * DAY)?;
+            Some((nanos + MILLISECOND / 2) / MILLISECOND * MILLISECOND)
+        }),
+        (None, Some(number)) => Some(scale(number, unit_of(number.0))),
+        (None, None) => timestamp(text).map(since_epoch),
     };
-    // Nine digits of a second; of a millisecond the last three are below a nanosecond.
-    let digits = fraction.bytes().chain(std::iter::repeat(b'0')).take(9);
-    let billionths = digits.fold(0_u64, |sum, digit| {
-        sum.saturating_mul(10)
-            .saturating_add(u64::from(digit.saturating_sub(b'0')))
-    });
-    let part = billionths.saturating_mul(unit) / NANOS_PER_SECOND;
-    whole
-        .checked_mul(unit)
-        .and_then(|nanos| nanos.checked_add(part))
+    nanos
+        .ok_or_else(|| TimeError::Malformed {
+            text: quotable_value(text),
+        })?
+        .and_then(|nanos| u64::try_from(nanos).ok())
         .map(Nanos::new)
-        .ok_or(Wrong::OutOfRange)
+        .ok_or_else(|| TimeError::OutOfRange {
+            text: quotable_value(text),
+        })
+}
+
+fn timestamp(text: &str) -> Option<Timestamp> {
+    let text = text
+        .strip_prefix('[')
+        .and_then(|it| it.strip_suffix(']'))
+        .unwrap_or(text);
+    let bare = match text.rsplit_once(' ') {
+        Some((time, "UTC" | "utc" | "GMT" | "Z")) => time,
+        // Go writes the zone's name after its offset.
+        Some((time, zone))
+            if zone.chars().all(char::is_uppercase)
+                && (time.contains(" +") || time.contains(" -")) =>
+        {
+            time
+        }
+        _ => text.strip_suffix("UTC").unwrap_or(text),
+    };
+    let iso = || {
+        bare.get(..4).filter(|year| is_digits(year))?;
+        bare.parse().ok().or_else(|| {
+            TimeZone::UTC
+                .to_timestamp(bare.parse::<DateTime>().ok()?)
+                .ok()
+        })
+    };
+    iso()
+        .or_else(|| LAYOUTS.iter().find_map(|layout| with_layout(layout, bare)))
+        .or_else(|| Some(rfc2822::parse(text).ok()?.timestamp()))
+}
+
+fn with_layout(layout: &str, text: &str) -> Option<Timestamp> {
+    let parts = strtime::parse(layout, text).ok()?;
+    parts
+        .to_timestamp()
+        .ok()
+        .or_else(|| TimeZone::UTC.to_timestamp(parts.to_datetime().ok()?).ok())
+}
+
+/// The whole part and the fraction digits of a number with a decimal point or comma.
+fn decimal(text: &str) -> Option<(u128, &str)> {
+    let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
+    let is_number = is_digits(whole) && (fraction.is_empty() || is_digits(fraction));
+    is_number.then(|| (whole.parse().unwrap_or(u128::MAX), fraction))
+}
+
+/// The unit of a Unix time. Each bound is 1973 in the smaller unit and 5138 in the larger.
+const fn unit_of(whole: u128) -> u128 {
+    match whole {
+        0..100_000_000_000 => SECOND,
+        100_000_000_000..100_000_000_000_000 => MILLISECOND,
+        100_000_000_000_000..100_000_000_000_000_000 => MICROSECOND,
+        _ => 1,
+    }
+}
+
+fn scale((whole, fraction): (u128, &str), unit: u128) -> Option<u128> {
+    let digits = fraction.bytes().rev().map(|digit| u128::from(digit - b'0'));
+    let part = digits.fold(0, |part, digit| (part + digit * unit) / 10);
+    whole.checked_mul(unit)?.checked_add(part)
 }
 
 #[cfg(test)]
@@ -125,6 +272,18 @@ mod tests {
             (" 1431857103.000000001 ", 1_431_857_103_000_000_001),
             ("1431857103000", 1_431_857_103_000_000_000),
             ("1431857103000.25", 1_431_857_103_000_250_000),
+            ("17/May/2015:10:05:03", 1_431_857_103_000_000_000),
+            ("[17/May/2015:10:05:03 +0000]", 1_431_857_103_000_000_000),
+            ("2015-05-17 10:05:03 UTC", 1_431_857_103_000_000_000),
+            ("2015-05-17 12:05:03 +02:00", 1_431_857_103_000_000_000),
+            ("2015-05-17 12:05:03 +0200 CEST", 1_431_857_103_000_000_000),
+            ("Sun, 17 May 2015 10:05:03 GMT", 1_431_857_103_000_000_000),
+            ("17.05.2015 10:05:03", 1_431_857_103_000_000_000),
+            ("17/May/2015:10:05:03.120", 1_431_857_103_120_000_000),
+            ("2015/05/17 10:05:03.120", 1_431_857_103_120_000_000),
+            ("2015-05-17 10:05:03,120", 1_431_857_103_120_000_000),
+            ("1431857103000001", 1_431_857_103_000_001_000),
+            ("1431857103000000001", 1_431_857_103_000_000_001),
             ("0", 0),
             ("7.5", 7_500_000_000),
             ("2554-07-21T23:34:33Z", 18_446_744_073_000_000_000),
@@ -142,7 +301,8 @@ mod tests {
             "1.2.3",
             "yesterday",
             "32/May/2015:10:05:03 +0000",
-            "17/May/2015:10:05:03",
+            "01/02/2024 10:05:03",
+            "2015-05-17 10:05:03 CST",
             "2015-05-17T25:00:00Z",
             "1e9",
             "/",

@@ -1,8 +1,7 @@
-//! `tollgate backtest`: a log against the limits of a file, in virtual time and on no cluster.
+//! `tollgate backtest`: evaluates a policy file against logs, in virtual time and without a cluster.
 //!
-//! The log is read and put in order, each request is one check of each policy at the time that the log
-//! says, and what the limits said is reported. Bounds: the parts' own; nothing grows with the log but the
-//! temporary files of the sort.
+//! Requests are sorted by time, and each is checked against every policy at its logged time. Memory is
+//! bounded; only the sort's temporary files grow with the logs.
 
 mod engine;
 mod peaks;
@@ -13,43 +12,20 @@ mod sort;
 mod tally;
 mod timeline;
 
-use std::{
-    fs,
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-};
+use std::{fs, path::Path};
 
 use tollgate_limit::HashKey;
 
 use self::{
     engine::{Engine, Plans},
-    reading::{Ordered, ReadError},
     report::Report,
     sort::SortBounds,
 };
 use super::{Exit, Failure};
-use crate::{
-    access_log::{Fields, Log},
-    arguments::BacktestArguments,
-    config::PolicyFile,
-    output, progress,
-};
+use crate::{arguments::BacktestArguments, config::PolicyFile, output, progress};
 
-/// Requests between two signs of progress.
-const PROGRESS_EVERY: u64 = 1024;
-
-pub(super) async fn run(arguments: BacktestArguments) -> Result<Exit, Failure> {
-    let progress = Arc::new(Progress::default());
-    let work = Arc::clone(&progress);
-    // It computes from its first line to its last, and progress is shown beside it.
-    let done =
-        tokio::task::spawn_blocking(move || backtest(&arguments, &work).map(|it| (it, arguments)));
-    let done = progress::shown(done, || progress.say()).await;
-    let (report, arguments) =
-        done.map_err(|error| Failure::Runtime(format!("the backtest ended: {error}")))??;
+pub(super) fn run(arguments: &BacktestArguments) -> Result<Exit, Failure> {
+    let report = backtest(arguments, SortBounds::default())?;
     if let Some(path) = &arguments.html {
         fs::write(path, report.page()).map_err(|error| at(path, &error))?;
     }
@@ -58,6 +34,12 @@ pub(super) async fn run(arguments: BacktestArguments) -> Result<Exit, Failure> {
     } else {
         output::line(&report)?;
     }
+    if arguments.max_refused_share.is_some() && report.decided_nothing() {
+        return Err(Failure::Usage(format!(
+            "no limit decided any request, so --max-refused-share tested nothing. {}",
+            report.fields_hint()
+        )));
+    }
     Ok(if report.exceeded.is_empty() {
         Exit::Done
     } else {
@@ -65,115 +47,38 @@ pub(super) async fn run(arguments: BacktestArguments) -> Result<Exit, Failure> {
     })
 }
 
-/// How far it is.
-#[derive(Debug, Default)]
-struct Progress {
-    bytes: AtomicU64,
-    read: AtomicU64,
-    requests: AtomicU64,
-    checked: AtomicU64,
-}
-
-impl Progress {
-    fn say(&self) -> String {
-        let percent = |part: &AtomicU64, whole: &AtomicU64| {
-            let whole = whole.load(Ordering::Relaxed).max(1);
-            part.load(Ordering::Relaxed).saturating_mul(100) / whole
-        };
-        if self.requests.load(Ordering::Relaxed) == 0 {
-            return format!("{} % of the log read", percent(&self.read, &self.bytes));
-        }
-        format!(
-            "{} % of the requests checked",
-            percent(&self.checked, &self.requests)
-        )
-    }
-}
-
-fn backtest(arguments: &BacktestArguments, progress: &Progress) -> Result<Report, Failure> {
-    // The hash decides where a counter lies, not what it says.
+fn backtest(arguments: &BacktestArguments, bounds: SortBounds) -> Result<Report, Failure> {
+    // The hash key does not affect decisions, and a fixed one makes reports reproducible.
     let file = PolicyFile::load(&arguments.policies, &HashKey::new([0; 16]))?;
     let plans = Plans::new(&file.policies, arguments.policy.as_deref())
         .map_err(|error| at(&arguments.policies, &error))?;
-    let fields = Fields {
-        attributes: plans.wanted.clone(),
-        time: arguments.time.clone(),
-        cost: arguments.cost.clone(),
-    };
-    let log = Log::open(&arguments.log, arguments.format, fields)
-        .map_err(|error| at(&arguments.log, &error))?;
-    progress.bytes.store(log.length(), Ordering::Relaxed);
-    let ordered = reading::read(log, SortBounds::default(), &progress.read)
-        .map_err(|error| Failure::Runtime(error.to_string()))?;
-    check_readable(&ordered, &arguments.log)?;
-    progress
-        .requests
-        .store(ordered.summary.requests, Ordering::Relaxed);
+    let progress = progress::start("reading");
+    let ordered = reading::read(arguments, &plans, bounds, &progress)?;
+    progress::set_total(&progress, ordered.summary.requests);
+    progress.set_message("evaluating");
     let engine = Engine::new(file.policies);
-    replay(
-        &engine,
-        &plans,
-        ordered,
-        (arguments.max_refused_share, progress),
-    )
-}
-
-/// Sends every request, in order, to every policy.
-fn replay(
-    engine: &Engine,
-    plans: &Plans,
-    ordered: Ordered,
-    (may_refuse, progress): (Option<f64>, &Progress),
-) -> Result<Report, Failure> {
     let mut tallies = tally::new(&plans.plans, ordered.first, ordered.last);
-    let mut said = Vec::new();
-    let mut checked = 0_u64;
-    for request in ordered.requests {
-        let request =
-            request.map_err(|error| Failure::Runtime(ReadError::Temporary(error).to_string()))?;
+    let mut outcomes = Vec::new();
+    for request in progress.wrap_iter(ordered.requests) {
+        let request = request.map_err(reading::sort_error)?;
         let values: Vec<&str> = request.values().collect();
-        let asked = (values.as_slice(), request.cost);
         for (plan, tally) in plans.plans.iter().zip(&mut tallies) {
-            said.clear();
-            match engine.check(plan, request.time, asked, &mut said) {
-                Ok(()) => tally.count(plan, request.time, &values, &said),
+            outcomes.clear();
+            match engine.check(plan, request.time, (&values, request.cost), &mut outcomes) {
+                Ok(attributes) => tally.count(plan, request.time, &attributes, &outcomes),
                 Err(error) => tally.count_fault(&error),
             }
         }
-        checked += 1;
-        if checked.is_multiple_of(PROGRESS_EVERY) {
-            progress.checked.store(checked, Ordering::Relaxed);
-        }
     }
-    let counted = (plans.plans.as_slice(), tallies.as_slice());
     Ok(Report::new(
         ordered.summary,
-        counted,
+        (&plans.plans, &tallies),
         &engine.stats(),
-        may_refuse,
+        arguments.max_refused_share,
     ))
 }
 
-/// Refuses a log of which more than half cannot be read: what it would say is of another log.
-fn check_readable(ordered: &Ordered, log: &Path) -> Result<(), Failure> {
-    let summary = &ordered.summary;
-    if !summary.is_mostly_unreadable() {
-        return Ok(());
-    }
-    if summary.unreadable == 0 {
-        return Err(at(log, &"has no request"));
-    }
-    let lines = summary.unreadable.saturating_add(summary.requests);
-    let why = format!(
-        "{} of {lines} lines cannot be read as {}; {}",
-        summary.unreadable,
-        summary.form,
-        summary.faults.join("; ")
-    );
-    Err(at(log, &why))
-}
-
-/// What is wrong with a file that the caller named.
+/// A usage error about a file.
 fn at(path: &Path, why: &impl std::fmt::Display) -> Failure {
     Failure::Usage(format!("{}: {why}", path.display()))
 }

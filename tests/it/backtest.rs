@@ -1,5 +1,8 @@
 //! `tollgate backtest` over the real program: what it prints, what it writes, how it exits.
 
+mod formats;
+mod inputs;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -163,7 +166,7 @@ fn broken_lines_are_told_and_too_many_of_them_are_an_error() {
         "half of them is not more than half"
     );
     assert!(
-        told.contains("lines that cannot be read: 2\n  line 2: not of the common"),
+        told.contains("unreadable lines: 2\n  line 2: not a common"),
         "{told}"
     );
     let report = json(&files.backtest(&["--json"]));
@@ -174,7 +177,7 @@ fn broken_lines_are_told_and_too_many_of_them_are_an_error() {
     assert_eq!(output.status.code(), Some(2));
     let told = text(&output.stderr);
     assert!(
-        told.contains("2 of 3 lines cannot be read as access-log; line 2: "),
+        told.contains("2 of 3 lines cannot be read as access-log:\n  line 2: "),
         "{told}"
     );
     assert!(output.stdout.is_empty(), "a report of half a log misleads");
@@ -200,7 +203,7 @@ fn wrong_files_and_names_exit_with_two() {
     assert_eq!(output.status.code(), Some(2));
     let told = text(&output.stderr);
     assert!(
-        told.contains("no policy \"few\"; there are: many, ten"),
+        told.contains("unknown policy \"few\"; the file defines: many, ten"),
         "{told}"
     );
     let output = files.backtest(&["--html", "/nonexistent/a.html"]);
@@ -211,11 +214,11 @@ fn wrong_files_and_names_exit_with_two() {
 fn the_page_is_whole_and_escapes_what_a_log_says() {
     let evil = "/<script>alert('1')</script>&\"";
     let line = format!(
-        "{{\"time\": 5, \"path\": {}}}\n",
+        "{{\"time\": 5, \"user\": {}}}\n",
         serde_json::to_string(evil).unwrap()
     );
     let broken = "{\"time\": \"<b>\"}\n";
-    let policies = "[[limit]]\nname = \"p\"\nkey = [\"path\"]\nlimit = 1\nwindow = \"1m\"\n";
+    let policies = "[[limit]]\nname = \"p\"\nkey = [\"user\"]\nlimit = 1\nwindow = \"1m\"\n";
     let files = Files::new(&format!("{}{broken}", line.repeat(3)), policies);
     let page = files.folder.path().join("report.html");
     let output = files.backtest(&["--html", &page.display().to_string()]);

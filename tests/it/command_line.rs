@@ -59,7 +59,7 @@ fn a_replay_without_a_node_counts_errors() {
     fs::write(&log, "not a line of a log\n").unwrap();
     let none = run(&["replay", "--log", &log.display().to_string()]);
     assert_eq!(none.status.code(), Some(2));
-    assert!(text(&none.stderr).contains("no line is one of an access log"));
+    assert!(text(&none.stderr).contains("unrecognised log format"));
 }
 
 #[test]

@@ -11,11 +11,12 @@ mod plan;
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Applied, Ask, Attributes, Call, CheckError, Cost, KeyHash, Limit, Mode, Nanos, Policies, Rule,
-    Store, StoreConfig, StoreStats, Verdict,
+    Applied, Ask, Attributes, Call, CheckError, Cost, CostSource, KeyHash, Limit, Mode, Nanos,
+    Policies, Policy, Rule, Store, StoreConfig, StoreStats, Verdict,
 };
 
 pub(super) use self::plan::{Plan, Plans};
+use crate::{access_log::repeated_values, command::logs::field_value};
 
 /// Memory for all counters.
 pub(super) const STORE_BYTES: u64 = 256 << 20;
@@ -27,9 +28,9 @@ pub(super) struct Engine {
     store: Store,
 }
 
-/// What one limit said to one check.
+/// One limit's decision on one check.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Said {
+pub(super) struct Outcome {
     /// Which limit of the policy.
     pub(super) limit: usize,
     /// The counter.
@@ -57,26 +58,30 @@ impl Engine {
         }
     }
 
-    /// One check of a policy, all or nothing: adds to `said` what each limit said that applies. `values`
-    /// are those of the wanted attributes. Times must not go back.
-    pub(super) fn check(
-        &self,
+    /// Checks a request against a policy, appends each limit's decision to `outcomes` and returns the
+    /// request's attributes. `values` holds the wanted fields. `now` must not decrease.
+    pub(super) fn check<'a>(
+        &'a self,
         plan: &Plan,
         now: Nanos,
-        (values, cost): (&[&str], Cost),
-        said: &mut Vec<Said>,
-    ) -> Result<(), CheckError> {
-        let mut attributes = Attributes::new();
-        for (name, value) in plan.attributes(values) {
-            attributes.insert(name, value)?;
-        }
+        (values, cost): (&[&'a str], Cost),
+        outcomes: &mut Vec<Outcome>,
+    ) -> Result<Attributes<'a>, CheckError> {
         let unknown = || CheckError::UnknownPolicy {
             name: plan.policy().to_owned(),
         };
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
+        let attributes = policy.request_attributes(|name| {
+            plan.field(name, values)
+                .into_iter()
+                .flat_map(|(name, field)| {
+                    repeated_values(field).map(move |value| field_value(Some(policy), name, value))
+                })
+        });
+        check_costs(policy, &attributes)?;
         let applied = match policy.select(&attributes, cost, Call::Check) {
-            // What a log cannot tell of is passed over, as a check passes it by.
-            Err(CheckError::OnlyConcurrency) => return Ok(()),
+            // A log does not record when a request ended, so concurrency limits are skipped.
+            Err(CheckError::OnlyConcurrency) => return Ok(attributes),
             other => other?,
         };
         let asks: Vec<Ask> = applied.iter().map(Applied::ask).collect();
@@ -86,7 +91,7 @@ impl Engine {
         for (applied, verdict) in applied.iter().zip(verdicts) {
             let same = |limit: &Arc<Limit>| Arc::ptr_eq(limit, &applied.limit);
             if let Some(limit) = policy.limits().iter().position(same) {
-                said.push(Said {
+                outcomes.push(Outcome {
                     limit,
                     key: applied.key,
                     cost: applied.cost,
@@ -95,13 +100,31 @@ impl Engine {
                 });
             }
         }
-        Ok(())
+        Ok(attributes)
     }
 
     /// What the store holds and lost.
     pub(super) fn stats(&self) -> StoreStats {
         self.store.stats()
     }
+}
+
+/// Rejects an invalid cost attribute. Forward-auth would skip the limit, but in a log that would hide bad data.
+fn check_costs(policy: &Policy, attributes: &Attributes<'_>) -> Result<(), CheckError> {
+    for limit in policy.limits() {
+        if let CostSource::Attribute(name) = limit.cost_source()
+            && let Some(value) = attributes.value(name)
+            && !value.parse().is_ok_and(|units| Cost::new(units).is_ok())
+            && limit.matches(attributes)
+            && policy.exemption(attributes).is_none()
+        {
+            return Err(CheckError::NoCost {
+                limit: limit.name().to_owned(),
+                attribute: name.clone(),
+            });
+        }
+    }
+    Ok(())
 }
 
 /// The rule that a limit is told by; `None` where a log does not say what it counts, or where it limits

@@ -1,43 +1,44 @@
-//! The whole log, read and put in order.
-//!
-//! Bounds: what the sort takes, and [`SHOWN_FAULTS`] faults that are kept.
+//! Reads the logs and sorts their requests by time, keeping only the fields that the policies need.
 
-use std::{
-    io,
-    sync::atomic::{AtomicU64, Ordering},
-};
+use std::{borrow::Cow, io};
 
+use indicatif::ProgressBar;
 use serde::Serialize;
-use thiserror::Error;
 use tollgate_limit::{Cost, Nanos};
 
 use super::{
+    engine::Plans,
     report::instant,
     sort::{Merged, SortBounds, Sorter},
 };
-use crate::access_log::{Log, Reading};
+use crate::{
+    access_log::{
+        ClientResolver, Fault, Fields, LogError, ReadOptions, Record, Request, TimeReader, pack,
+    },
+    arguments::BacktestArguments,
+    command::logs,
+};
 
-/// Lines that cannot be read and are told.
-const SHOWN_FAULTS: usize = 5;
-/// Requests between two signs of progress.
-const PROGRESS_EVERY: u64 = 1024;
-
-/// What a log holds.
-#[derive(Debug, Serialize)]
+/// The `log` section of a report.
+#[derive(Debug, Default, Serialize)]
 pub(super) struct LogSummary {
     pub(super) form: &'static str,
     pub(super) requests: u64,
     pub(super) unreadable: u64,
-    /// The first lines that cannot be read, and why.
+    /// The first unreadable lines, each with its cause.
     #[serde(rename = "unreadable_lines")]
     pub(super) faults: Vec<String>,
     pub(super) from: String,
     pub(super) to: String,
+    /// The field names found in the logs.
+    pub(super) fields: Vec<String>,
+    /// Assumptions that were made about client addresses.
+    pub(super) warnings: Vec<String>,
     #[serde(skip)]
     pub(super) has_costs: bool,
 }
 
-/// A log in order.
+/// The requests of all logs, in time order.
 #[derive(Debug)]
 pub(super) struct Ordered {
     pub(super) summary: LogSummary,
@@ -46,68 +47,117 @@ pub(super) struct Ordered {
     pub(super) requests: Merged,
 }
 
-/// A log that was not read to its end. The system's fault.
-#[derive(Debug, Error)]
-pub(super) enum ReadError {
-    /// The log itself.
-    #[error("the log: {0}")]
-    Log(io::Error),
-    /// What it is sorted with.
-    #[error("temporary files in {}: {_0}", std::env::temp_dir().display())]
-    Temporary(io::Error),
-}
-
-impl LogSummary {
-    /// Whether too little of the log was read to say anything.
-    pub(super) const fn is_mostly_unreadable(&self) -> bool {
-        self.unreadable > self.requests || self.requests == 0
-    }
-}
-
-/// Reads a log to its end. `position` is kept at the bytes that were read.
+/// Reads all logs. Fails if most of any log is unreadable, since a report on the rest would mislead.
 pub(super) fn read(
-    mut log: Log,
+    arguments: &BacktestArguments,
+    plans: &Plans,
     bounds: SortBounds,
-    position: &AtomicU64,
-) -> Result<Ordered, ReadError> {
-    let mut sorter = Sorter::new(bounds);
-    let mut summary = LogSummary {
-        form: log.form().as_str(),
-        requests: 0,
-        unreadable: 0,
-        faults: Vec::new(),
-        from: String::new(),
-        to: String::new(),
-        has_costs: false,
+    progress: &ProgressBar,
+) -> Result<Ordered, LogError> {
+    let BacktestArguments {
+        log,
+        more_logs,
+        mapping,
+        ..
+    } = arguments;
+    let mut converter = Converter::new(arguments, plans);
+    let options = ReadOptions {
+        form: arguments.format,
+        fields: converter.fields.clone(),
+        needs_time: true,
+        ..ReadOptions::default()
     };
-    let (mut first, mut last) = (Nanos::MAX, Nanos::ZERO);
-    while let Some(reading) = log.next_reading().map_err(ReadError::Log)? {
-        match reading {
-            Reading::Request(request) => {
-                first = first.min(request.time);
-                last = last.max(request.time);
-                summary.requests = summary.requests.saturating_add(1);
-                summary.has_costs |= request.cost != Cost::ONE;
-                sorter.push(request).map_err(ReadError::Temporary)?;
-            }
-            Reading::Fault { line, lines, why } => {
-                summary.unreadable = summary.unreadable.saturating_add(lines);
-                if summary.faults.len() < SHOWN_FAULTS {
-                    summary.faults.push(format!("line {line}: {why}"));
-                }
-            }
-        }
-        if summary.requests.is_multiple_of(PROGRESS_EVERY) {
-            position.store(log.position(), Ordering::Relaxed);
-        }
+    let mut logs = logs::open(log, more_logs, mapping, options, progress)?;
+    let mut sorter = Sorter::new(bounds);
+    let (mut first, mut last, mut has_costs) = (Nanos::MAX, Nanos::ZERO, false);
+    logs.read(
+        |record| converter.request(record),
+        |request| {
+            first = first.min(request.time);
+            last = last.max(request.time);
+            has_costs |= request.cost != Cost::ONE;
+            sorter.push(request).map_err(sort_error)
+        },
+    )?;
+    let read = logs.summary;
+    if let Some(why) = read
+        .mostly_unreadable
+        .or_else(|| converter.times.ambiguity())
+    {
+        return Err(LogError::Invalid(why));
     }
-    if summary.requests > 0 {
-        (summary.from, summary.to) = (instant(first), instant(last));
-    }
+    let clients = converter.clients.iter().flatten();
+    let summary = LogSummary {
+        form: read.form,
+        requests: read.requests,
+        unreadable: read.unreadable,
+        faults: read.faults,
+        from: instant(first),
+        to: instant(last),
+        fields: Vec::from_iter(read.fields),
+        warnings: clients.flat_map(ClientResolver::warnings).collect(),
+        has_costs,
+    };
     Ok(Ordered {
         summary,
-        first: first.min(last),
+        first,
         last,
-        requests: sorter.finish().map_err(ReadError::Temporary)?,
+        requests: sorter.finish().map_err(sort_error)?,
     })
+}
+
+/// Describes an I/O error in the sort's temporary files.
+pub(super) fn sort_error(error: io::Error) -> LogError {
+    LogError::System(format!(
+        "cannot use temporary files in {}: {error}",
+        std::env::temp_dir().display()
+    ))
+}
+
+/// Turns records into requests.
+struct Converter<'a> {
+    fields: Fields,
+    times: TimeReader<'a>,
+    /// For each wanted field, a resolver if the field is `ip`.
+    clients: Vec<Option<ClientResolver>>,
+    /// Orders requests with equal times across files.
+    sequence: u64,
+}
+
+impl<'a> Converter<'a> {
+    fn new(arguments: &'a BacktestArguments, plans: &Plans) -> Self {
+        let clients = plans.wanted.iter().map(|field| {
+            let header = field.client_ip_header.as_deref();
+            (field.name == "ip").then(|| logs::client_resolver(&arguments.mapping, header))
+        });
+        Self {
+            fields: Fields {
+                attributes: plans.field_names(),
+                time: arguments.time.clone(),
+                cost: arguments.cost.clone(),
+            },
+            times: TimeReader::new(arguments.time.as_deref(), arguments.time_format.as_ref()),
+            clients: clients.collect(),
+            sequence: 0,
+        }
+    }
+
+    fn request(&mut self, record: &Record<'_>) -> Result<Request, Fault> {
+        let cost = self.fields.cost_of(record)?;
+        let time = self.times.read(record)?;
+        let mut values: Vec<Vec<Cow<'_, str>>> = Vec::new();
+        for (name, resolver) in self.fields.attributes.iter().zip(&mut self.clients) {
+            values.push(match resolver {
+                Some(resolver) => Vec::from_iter(resolver.resolve(record)?.map(Cow::Owned)),
+                None => record.values(name).map(Cow::Borrowed).collect(),
+            });
+        }
+        self.sequence += 1;
+        Ok(Request::new(
+            time,
+            self.sequence,
+            cost,
+            pack(values.into_iter()),
+        ))
+    }
 }

@@ -10,6 +10,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use tollgate_limit::KeyHash;
 
+use crate::access_log::printable;
+
 /// The most characters that are kept of a value.
 const MAX_SHOWN: usize = 64;
 
@@ -58,7 +60,7 @@ impl MostRefused {
     }
 
     /// Counts a refusal of a key that has these values.
-    pub(super) fn count<'v>(&mut self, key: KeyHash, values: impl Iterator<Item = &'v str>) {
+    pub(super) fn count(&mut self, key: KeyHash, values: impl Iterator<Item = impl AsRef<str>>) {
         if let Some(place) = self.keys.get_mut(&key) {
             self.by_count.remove(&(place.count, key));
             place.count = place.count.saturating_add(1);
@@ -78,7 +80,9 @@ impl MostRefused {
         let place = Place {
             count,
             too_high_by: inherited,
-            values: values.map(short).collect(),
+            values: values
+                .map(|value| printable(&short(value.as_ref())))
+                .collect(),
         };
         self.keys.insert(key, place);
     }

@@ -154,6 +154,23 @@ impl Report {
             exceeded,
         }
     }
+
+    /// Whether no limit admitted or refused any request.
+    pub(super) fn decided_nothing(&self) -> bool {
+        self.limits().all(LimitReport::is_unused)
+    }
+
+    /// Lists the log's fields, for when a limit did not find its attributes.
+    pub(super) fn fields_hint(&self) -> String {
+        format!(
+            "The log has these fields: {}. Map one to an attribute with --field ATTRIBUTE=FIELD.",
+            self.log.fields.join(", ")
+        )
+    }
+
+    fn limits(&self) -> impl Iterator<Item = &LimitReport> {
+        self.policies.iter().flat_map(|policy| &policy.limits)
+    }
 }
 
 impl PolicyReport {
@@ -180,6 +197,10 @@ impl PolicyReport {
 }
 
 impl LimitReport {
+    const fn is_unused(&self) -> bool {
+        self.admitted == 0 && self.refused == 0
+    }
+
     fn new(limit: &Limit, tally: &LimitTally) -> Self {
         let most_refused = tally.most_refused.first(SHOWN_KEYS).into_iter();
         let (admitted, refused) = (tally.admitted, tally.refused);
@@ -245,11 +266,11 @@ impl PeakReport {
         let period = every(self.period);
         if self.keys == 1 {
             let most = shown(self.most);
-            return format!("the one key asks for at most {most}{unit} {period}");
+            return format!("the only key peaks at {most}{unit} {period}");
         }
         let about = if self.exact { "" } else { "about " };
         format!(
-            "99.9 % of keys stay within {}{unit} {period}, 99 % within {} ({about}{} keys, the most {})",
+            "99.9 % of keys stay within {}{unit} {period}, 99 % within {} ({about}{} keys, maximum {})",
             shown(self.p999),
             shown(self.p99),
             shown(self.keys),

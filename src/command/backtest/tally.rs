@@ -3,10 +3,10 @@
 //! Must not know how anything was decided. Bounds: [`PEAK_KEYS`] keys with their peaks and
 //! [`REFUSED_KEYS`] refused keys, over all limits of all policies.
 
-use tollgate_limit::{Algorithm, Alignment, Limit, Nanos, Rule};
+use tollgate_limit::{Algorithm, Alignment, Attributes, Limit, Nanos, Rule};
 
 use super::{
-    engine::{Plan, Said, counted_rule},
+    engine::{Outcome, Plan, counted_rule},
     peaks::Peaks,
     refused::MostRefused,
     timeline::Timeline,
@@ -116,18 +116,26 @@ fn periods(rule: &Rule) -> Vec<Nanos> {
 
 impl PolicyTally {
     /// Counts a check.
-    pub(super) fn count(&mut self, plan: &Plan, now: Nanos, values: &[&str], said: &[Said]) {
-        if said.iter().any(|said| said.refuses) {
+    pub(super) fn count(
+        &mut self,
+        plan: &Plan,
+        now: Nanos,
+        attributes: &Attributes<'_>,
+        outcomes: &[Outcome],
+    ) {
+        if outcomes.iter().any(|outcome| outcome.refuses) {
             self.refused += 1;
         } else {
             self.admitted += 1;
         }
-        for said in said {
-            if let Some(Some(limit)) = self.limits.get_mut(said.limit) {
-                limit.count(now, said);
-                if !said.is_admitted {
-                    let values = plan.key_values(said.limit, values);
-                    limit.most_refused.count(said.key, values);
+        for outcome in outcomes {
+            if let Some(Some(tally)) = self.limits.get_mut(outcome.limit) {
+                tally.count(now, outcome);
+                if !outcome.is_admitted
+                    && let Some(limit) = plan.limits().get(outcome.limit)
+                {
+                    let values = limit.display_key(attributes).map(|(_, value)| value);
+                    tally.most_refused.count(outcome.key, values);
                 }
             }
         }
@@ -141,18 +149,18 @@ impl PolicyTally {
 }
 
 impl LimitTally {
-    fn count(&mut self, now: Nanos, said: &Said) {
-        let sum = if said.is_admitted {
+    fn count(&mut self, now: Nanos, outcome: &Outcome) {
+        let sum = if outcome.is_admitted {
             &mut self.admitted
         } else {
             &mut self.refused
         };
         sum.requests += 1;
-        sum.units = sum.units.saturating_add(said.cost.units());
+        sum.units = sum.units.saturating_add(outcome.cost.units());
         self.busiest.count(now);
-        self.timeline.count(now, said.is_admitted);
+        self.timeline.count(now, outcome.is_admitted);
         for peaks in &mut self.peaks {
-            peaks.count(now, said.key, said.cost.units());
+            peaks.count(now, outcome.key, outcome.cost.units());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What became of the checks of a log.
+//! The results of a replay.
 //!
 //! Bounds: [`MAX_CLIENTS`] clients are told apart, [`MAX_MESSAGES`] messages of errors are kept.
 
@@ -14,6 +14,7 @@ use std::{
 use serde::Serialize;
 
 use crate::{
+    access_log::printable,
     command::{Exit, Failure, answers::CheckAnswer},
     output::{Table, shown},
 };
@@ -25,11 +26,14 @@ const MAX_MESSAGES: usize = 5;
 /// Clients that are shown.
 const SHOWN_CLIENTS: usize = 10;
 
-/// What became of the checks of a log.
+/// The results of a replay.
 #[derive(Debug, Default)]
 pub(super) struct Report {
-    /// Lines that are no access log.
+    /// The number of unreadable lines.
     pub(super) unreadable: u64,
+    /// The first unreadable lines, each with its cause.
+    pub(super) unreadable_lines: Vec<String>,
+    pub(super) warnings: Vec<String>,
     totals: Totals,
     limits: BTreeMap<String, LimitCount>,
     clients: HashMap<String, ClientCount>,
@@ -66,6 +70,8 @@ pub(super) struct Summary<'a> {
     #[serde(flatten)]
     totals: Totals,
     unreadable: u64,
+    unreadable_lines: &'a [String],
+    warnings: &'a [String],
     seconds: f64,
     limits: Vec<LimitSummary<'a>>,
     most_refused: Vec<ClientSummary<'a>>,
@@ -118,9 +124,8 @@ impl Report {
         }
     }
 
-    /// Adds what another lane counted.
+    /// Adds the counts of a worker.
     pub(super) fn add(&mut self, other: Self) {
-        self.unreadable += other.unreadable;
         self.totals.sent += other.totals.sent;
         self.totals.admitted += other.totals.admitted;
         self.totals.refused += other.totals.refused;
@@ -146,18 +151,17 @@ impl Report {
         }
     }
 
-    /// How the program exits after the replay of that log.
-    pub(super) fn exit(&self, log: &impl fmt::Display) -> Result<Exit, Failure> {
+    /// Whether no check was sent.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.totals.sent == 0
+    }
+
+    /// The exit status: failed checks are an error, refused ones are not.
+    pub(super) fn exit(&self) -> Result<Exit, Failure> {
         let Totals { sent, errors, .. } = self.totals;
-        if sent == 0 {
-            return Err(Failure::Usage(format!(
-                "{log}: no line is one of an access log; write the common or combined form of \
-                 Apache and nginx"
-            )));
-        }
         if errors > 0 {
             return Err(Failure::Runtime(format!(
-                "{errors} of {sent} checks were not answered"
+                "{errors} of {sent} checks failed"
             )));
         }
         Ok(Exit::Done)
@@ -172,6 +176,8 @@ impl Report {
         Summary {
             totals: self.totals,
             unreadable: self.unreadable,
+            unreadable_lines: &self.unreadable_lines,
+            warnings: &self.warnings,
             seconds: elapsed.as_secs_f64(),
             limits: limits.collect(),
             most_refused: self.most_refused(),
@@ -203,10 +209,14 @@ impl Report {
                 .filter(|table| !table.is_bare()),
         );
         let mut texts: Vec<String> = sections.iter().map(Table::to_string).collect();
+        if !self.unreadable_lines.is_empty() {
+            texts.push(self.unreadable_lines.join("\n"));
+        }
+        texts.extend(self.warnings.iter().cloned());
         texts.extend(
             self.messages
                 .iter()
-                .map(|message| format!("error: {message}")),
+                .map(|message| format!("error: {}", printable(message))),
         );
         texts.join("\n\n")
     }

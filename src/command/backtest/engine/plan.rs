@@ -1,22 +1,28 @@
-//! Which policies are checked, and which attributes they look at: nothing else of a line is kept.
-//!
-//! Pure. Bound: [`MAX_WANTED`] attributes over all policies.
+//! Selects the policies to evaluate and the log fields that they need.
 
 use std::{collections::HashMap, sync::Arc};
 
 use thiserror::Error;
 use tollgate_limit::{Limit, Policies};
 
-/// The most attributes that all policies look at.
+/// The most fields that all policies together may need.
 pub(in super::super) const MAX_WANTED: usize = 1024;
 
 /// The policies to check.
 #[derive(Debug)]
 pub(in super::super) struct Plans {
-    /// The attributes that any of them looks at, each once.
-    pub(in super::super) wanted: Vec<String>,
+    /// The fields that they need, each once.
+    pub(in super::super) wanted: Vec<WantedField>,
     /// The policies by their names.
     pub(in super::super) plans: Vec<Plan>,
+}
+
+/// A raw field of a request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(in super::super) struct WantedField {
+    pub(in super::super) name: String,
+    /// For `ip`, the header that the policy takes it from.
+    pub(in super::super) client_ip_header: Option<String>,
 }
 
 /// One policy to check.
@@ -24,17 +30,15 @@ pub(in super::super) struct Plans {
 pub(in super::super) struct Plan {
     policy: String,
     limits: Vec<Arc<Limit>>,
-    /// The attributes that it looks at, and where among the wanted ones.
-    attributes: Vec<(String, usize)>,
-    /// For each limit, where the attributes that it counts by are.
-    keys: Vec<Vec<usize>>,
+    /// The fields that it needs, each with its index in [`Plans::wanted`].
+    fields: Vec<(String, usize)>,
 }
 
 /// Policies that cannot be checked. The caller's fault.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(in super::super) enum PlanError {
     /// There is no such policy.
-    #[error("there is no policy {name:?}; there are: {}", .known.join(", "))]
+    #[error("unknown policy {name:?}; the file defines: {}", .known.join(", "))]
     UnknownPolicy {
         /// The name.
         name: String,
@@ -42,12 +46,10 @@ pub(in super::super) enum PlanError {
         known: Vec<String>,
     },
     /// There is no limit.
-    #[error("there is no [[limit]]: nothing to test")]
+    #[error("there is no [[limit]] to evaluate")]
     NoLimit,
     /// Too many attributes.
-    #[error(
-        "the limits look at more than {MAX_WANTED} attributes; choose one policy with --policy"
-    )]
+    #[error("the limits use more than {MAX_WANTED} attributes; choose one policy with --policy")]
     TooManyAttributes,
 }
 
@@ -77,26 +79,23 @@ impl Plans {
         let mut places = HashMap::new();
         let mut plans = Vec::new();
         for (name, policy) in chosen {
-            let mut place = |attribute: &str| {
+            let fields = policy.request_fields().into_iter().map(|name| {
+                let client_ip_header = policy
+                    .rules()
+                    .client_ip_header
+                    .clone()
+                    .filter(|_| name == "ip");
+                let field = WantedField {
+                    name: name.clone(),
+                    client_ip_header,
+                };
                 let next = places.len();
-                *places.entry(attribute.to_owned()).or_insert(next)
-            };
-            let mut attributes: Vec<(String, usize)> = Vec::new();
-            let mut keys = Vec::new();
-            for limit in policy.limits() {
-                for attribute in limit.attributes() {
-                    let pair = (attribute.to_owned(), place(attribute));
-                    if !attributes.contains(&pair) {
-                        attributes.push(pair);
-                    }
-                }
-                keys.push(limit.key().iter().map(|name| place(name)).collect());
-            }
+                (name, *places.entry(field).or_insert(next))
+            });
             plans.push(Plan {
                 policy: name.to_owned(),
                 limits: policy.limits().to_vec(),
-                attributes,
-                keys,
+                fields: fields.collect(),
             });
         }
         if places.len() > MAX_WANTED {
@@ -106,6 +105,11 @@ impl Plans {
         wanted.sort_unstable_by_key(|(_, place)| *place);
         let wanted = wanted.into_iter().map(|(name, _)| name).collect();
         Ok(Self { wanted, plans })
+    }
+
+    /// The names of the wanted fields, in order.
+    pub(in super::super) fn field_names(&self) -> Vec<String> {
+        self.wanted.iter().map(|field| field.name.clone()).collect()
     }
 }
 
@@ -120,24 +124,9 @@ impl Plan {
         &self.limits
     }
 
-    /// The attributes that it looks at, with their values; absent ones are left out.
-    pub(super) fn attributes<'a>(
-        &'a self,
-        values: &'a [&'a str],
-    ) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.attributes.iter().filter_map(|(name, place)| {
-            let value = values.get(*place).filter(|value| !value.is_empty())?;
-            Some((name.as_str(), *value))
-        })
-    }
-
-    /// The values that a limit counts by.
-    pub(in super::super) fn key_values<'a>(
-        &'a self,
-        limit: usize,
-        values: &'a [&'a str],
-    ) -> impl Iterator<Item = &'a str> {
-        let places = self.keys.get(limit).into_iter().flatten();
-        places.filter_map(|place| values.get(*place).copied())
+    /// The name and value of a field, if this policy needs it.
+    pub(super) fn field<'a>(&self, name: &str, values: &[&'a str]) -> Option<(&str, &'a str)> {
+        let (name, index) = self.fields.iter().find(|(field, _)| field == name)?;
+        Some((name, values.get(*index)?))
     }
 }

@@ -5,7 +5,7 @@ use tollgate_limit::{
     Policies, SetAsideSpec, TierNumber,
 };
 
-use super::{Engine, Plans, Said, plan::PlanError};
+use super::{Engine, Outcome, Plans, plan::PlanError};
 
 fn spec(name: &str, key: &str, limit: u64) -> LimitSpec {
     let algorithm = AlgorithmSpec::FixedWindow {
@@ -28,7 +28,7 @@ fn engine(limits: impl IntoIterator<Item = (&'static str, LimitSpec)>) -> (Engin
 }
 
 /// The limits that were asked, and whether each admitted.
-fn outcome(said: &[Said]) -> Vec<(usize, bool)> {
+fn outcome(said: &[Outcome]) -> Vec<(usize, bool)> {
     said.iter()
         .map(|said| (said.limit, said.is_admitted))
         .collect()
@@ -41,7 +41,7 @@ fn a_check_is_all_or_nothing_and_names_its_limits() {
         ("p", spec("narrow", "ip", 1)),
     ];
     let (engine, plans) = engine(limits);
-    assert_eq!(plans.wanted, ["method", "user", "ip"]);
+    assert_eq!(plans.field_names(), ["method", "user", "ip"]);
     let check = |user: &str, ip: &str| {
         let mut said = Vec::new();
         let values = ["GET", user, ip];
@@ -80,12 +80,14 @@ fn what_does_not_match_is_asked_nothing_and_a_missing_attribute_is_told() {
     let (engine, plans) = engine([("p", required)]);
     let mut said = Vec::new();
     let mut check = |values: [&str; 2]| {
-        engine.check(
-            &plans.plans[0],
-            Nanos::ZERO,
-            (&values, Cost::ONE),
-            &mut said,
-        )
+        engine
+            .check(
+                &plans.plans[0],
+                Nanos::ZERO,
+                (&values, Cost::ONE),
+                &mut said,
+            )
+            .map(drop)
     };
     assert_eq!(check(["PUT", "a"]), Ok(()));
     assert!(matches!(
@@ -135,7 +137,7 @@ fn a_limit_looks_at_every_attribute_that_it_needs() {
         share: 0.5,
     });
     let (engine, plans) = engine([("p", wide)]);
-    let mut wanted = plans.wanted.clone();
+    let mut wanted = plans.field_names();
     wanted.sort_unstable();
     assert_eq!(wanted, ["ip", "method", "plan", "priority", "tokens"]);
     let check = |plan: &str, priority: &str| {
@@ -146,7 +148,7 @@ fn a_limit_looks_at_every_attribute_that_it_needs() {
             "tokens" => "2",
             _ => "x",
         };
-        let values: Vec<&str> = plans.wanted.iter().map(value).collect();
+        let values: Vec<&str> = plans.field_names().iter().map(value).collect();
         let mut said = Vec::new();
         engine
             .check(

@@ -24,11 +24,11 @@ impl Report {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     meta name="color-scheme" content="light dark";
-                    title { "Backtest of limits" }
+                    title { "Backtest report" }
                     style { (PreEscaped(STYLE)) }
                 }
                 body {
-                    h1 { "Backtest of limits" }
+                    h1 { "Backtest report" }
                     (self.head())
                     (self.table())
                     @for policy in &self.policies {
@@ -47,7 +47,7 @@ impl Report {
         html! {
             p { (shown(log.requests)) " requests from " (log.from) " to " (log.to) " (" (log.form) ")" }
             @if log.unreadable > 0 {
-                p { "Lines that cannot be read: " (shown(log.unreadable)) }
+                p { "Unreadable lines: " (shown(log.unreadable)) }
                 ul { @for fault in &log.faults { li { (fault) } } }
             }
             @for note in self.notes() { p.note { (note) } }
@@ -111,7 +111,7 @@ impl LimitReport {
             p { (peak.proposal(has_costs)) "." }
             figure {
                 figcaption {
-                    "Keys by the most that they ask for " (every(peak.period))
+                    "Keys by peak demand " (every(peak.period))
                     @if capacity.is_some() { ", " span.refused { "above the limit" } }
                 }
                 (chart::peaks(&peak.by_power, capacity))

@@ -45,7 +45,7 @@ fn report_of(
         faults: Vec::new(),
         from: "a".to_owned(),
         to: "b".to_owned(),
-        has_costs: false,
+        ..LogSummary::default()
     };
     Report::new(log, (&plans.plans, &tallies), stats, Some(0.0))
 }
@@ -56,7 +56,7 @@ fn nothing_is_noted_where_all_is_well() {
     assert_eq!(report.notes(), Vec::<String>::new());
     let text = report.to_string();
     assert!(
-        text.contains("applies to no request: none matches and has ip"),
+        text.contains("applies to no request (no matching request has ip)"),
         "{text}"
     );
     assert!(report.page().contains("Applies to no request"));
@@ -71,7 +71,7 @@ fn counters_that_were_dropped_are_told() {
         ..StoreStats::default()
     };
     let report = report(|_| (), &stats);
-    let told = "did not fit into 256 MiB: 1 007 were dropped, 7 of these at their limit";
+    let told = "exceeded 256 MiB: 1 007 were evicted, 7 of them at their limit";
     assert!(report.to_string().contains(told), "{report}");
     assert!(report.page().contains(told));
     let json = serde_json::to_value(&report).unwrap();
@@ -92,10 +92,10 @@ fn limits_that_are_passed_over_and_requests_that_are_no_check_are_told() {
     let report = report_of(permits, change, &StoreStats::default());
     let text = report.to_string();
     assert!(
-        text.contains("api/per-ip was passed over: it counts permits"),
+        text.contains("api/per-ip was skipped: it limits concurrency"),
         "{text}"
     );
-    let told = "2 requests are no check of policy api: limit `per-ip` requires attribute `ip`.";
+    let told = "2 requests are invalid for policy api: limit `per-ip` requires attribute `ip`.";
     assert!(text.contains(told), "{text}");
     let json = serde_json::to_value(&report).unwrap();
     assert_eq!(json["policies"][0]["skipped"][0], "per-ip");
@@ -131,7 +131,7 @@ fn counts_of_a_sketch_are_told_as_ranges() {
     let limit = &report.policies[0].limits[0];
     assert!(!limit.most_refused_exact);
     assert_eq!(limit.most_refused[0].count(), "1 to 3");
-    assert_eq!(limit.refused_title(), "refused, about");
+    assert_eq!(limit.refused_title(), "refused (estimated)");
 }
 
 #[test]

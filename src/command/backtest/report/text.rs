@@ -34,10 +34,7 @@ impl Report {
             log.form
         )];
         if log.unreadable > 0 {
-            lines.push(format!(
-                "lines that cannot be read: {}",
-                shown(log.unreadable)
-            ));
+            lines.push(format!("unreadable lines: {}", shown(log.unreadable)));
             lines.extend(log.faults.iter().map(|fault| format!("  {fault}")));
         }
         lines.join("\n")
@@ -86,12 +83,15 @@ impl Report {
 
     /// What a reader must know to trust the numbers, each a sentence.
     pub(super) fn notes(&self) -> Vec<String> {
-        let mut notes = Vec::new();
+        let mut notes = self.log.warnings.clone();
+        if !self.log.fields.is_empty() && self.limits().any(LimitReport::is_unused) {
+            notes.push(self.fields_hint());
+        }
         for policy in &self.policies {
             notes.extend(policy.skipped.iter().map(|name| {
                 format!(
-                    "{}/{name} was passed over: it counts permits, and a log does not say when they are \
-                     given back.",
+                    "{}/{name} was skipped: it limits concurrency, and logs do not record when \
+                     permits are released.",
                     policy.name
                 )
             }));
@@ -99,10 +99,10 @@ impl Report {
                 notes.extend(limit.caveats.iter().map(|caveat| {
                     let words = match caveat {
                         Caveat::InShadow => {
-                            "is in shadow: what it refuses is admitted all the same"
+                            "is in shadow mode: its refusals are reported but not enforced"
                         }
                         Caveat::CountsFailures => {
-                            "counts failures: it was tested as if no request had been a success"
+                            "counts failures: every request was treated as a failure"
                         }
                     };
                     format!("{}/{} {words}.", policy.name, limit.name)
@@ -110,7 +110,7 @@ impl Report {
             }
             if let Some(fault) = &policy.fault {
                 notes.push(format!(
-                    "{} requests are no check of policy {}: {fault}.",
+                    "{} requests are invalid for policy {}: {fault}.",
                     shown(policy.faulty),
                     policy.name
                 ));
@@ -118,16 +118,20 @@ impl Report {
         }
         if self.counters.evicted.max(self.counters.evicted_at_limit) > 0 {
             notes.push(format!(
-                "The counters did not fit into {} MiB: {} were dropped, {} of these at their limit. So \
-                 fewer requests were refused than would be with memory for all.",
+                "The counters exceeded {} MiB: {} were evicted, {} of them at their limit. \
+                 Refusals may be under-counted.",
                 self.counters.max_bytes >> 20,
-                shown(self.counters.evicted.saturating_add(self.counters.evicted_at_limit)),
+                shown(
+                    self.counters
+                        .evicted
+                        .saturating_add(self.counters.evicted_at_limit)
+                ),
                 shown(self.counters.evicted_at_limit),
             ));
         }
         if !self.exceeded.is_empty() {
             notes.push(format!(
-                "These refuse a larger share than --max-refused-share: {}.",
+                "These limits exceed --max-refused-share: {}.",
                 self.exceeded.join(", ")
             ));
         }
@@ -163,9 +167,9 @@ impl LimitReport {
     /// What a limit that applied to nothing waits for.
     pub(super) fn why_none(&self) -> String {
         if self.key.is_empty() {
-            return ": none matches".to_owned();
+            return " (none matches)".to_owned();
         }
-        format!(": none matches and has {}", self.key.join(" and "))
+        format!(" (no matching request has {})", self.key.join(" and "))
     }
 
     /// What the counts of refused keys are.
@@ -173,7 +177,7 @@ impl LimitReport {
         if self.most_refused_exact {
             "refused"
         } else {
-            "refused, about"
+            "refused (estimated)"
         }
     }
 }
@@ -182,7 +186,7 @@ impl super::KeyReport {
     /// The key by its values.
     pub(super) fn name(&self) -> String {
         if self.values.is_empty() {
-            return "(one counter for all)".to_owned();
+            return "(global counter)".to_owned();
         }
         self.values.join(", ")
     }

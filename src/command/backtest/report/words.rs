@@ -16,12 +16,12 @@ pub(super) fn span(span: Nanos) -> String {
     format!("{:#}", SignedDuration::from_nanos(nanos))
 }
 
-/// `a minute`, or `in 1h`.
+/// `per minute` or `per 1h`.
 pub(super) fn every(period: Nanos) -> String {
     if period == Nanos::from_millis(60_000) {
-        "a minute".to_owned()
+        "per minute".to_owned()
     } else {
-        format!("in {}", span(period))
+        format!("per {}", span(period))
     }
 }
 

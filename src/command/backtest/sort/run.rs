@@ -11,9 +11,8 @@ use tollgate_limit::{Cost, Nanos};
 
 use crate::access_log::Request;
 
-/// The longest values of a request, in bytes: those of the longest line, what is not UTF-8 in it replaced,
-/// and what stands between them.
-const MAX_VALUES: u64 = 1 << 20;
+/// A sanity bound on one request: 1,024 fields, each as long as a decoded line.
+const MAX_VALUES: u64 = 256 << 20;
 /// Bytes of a file that are read or written at once.
 const AT_ONCE: usize = 64 << 10;
 

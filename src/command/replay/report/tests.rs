@@ -26,7 +26,7 @@ fn checks_that_no_limit_applied_to_are_told_apart() {
 }
 
 #[test]
-fn a_replay_exits_with_what_became_of_it() {
+fn only_failed_checks_are_an_error() {
     let answered = CheckAnswer {
         allowed: false,
         limits: Vec::new(),
@@ -35,11 +35,9 @@ fn a_replay_exits_with_what_became_of_it() {
         unreadable: 3,
         ..Report::default()
     };
-    let none = report.exit(&"access.log").unwrap_err();
-    assert_eq!(none.exit(), Exit::Usage);
     report.answered("192.0.2.1", &answered);
-    assert_eq!(report.exit(&"access.log").unwrap(), Exit::Done);
+    assert_eq!(report.exit().unwrap(), Exit::Done);
     report.failed("192.0.2.1", "gone".to_owned());
-    let some = report.exit(&"access.log").unwrap_err();
+    let some = report.exit().unwrap_err();
     assert_eq!(some.exit(), Exit::Runtime);
 }

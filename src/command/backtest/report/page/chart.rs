@@ -64,7 +64,7 @@ pub(super) fn peaks(by_power: &[u64], capacity: Option<u64>) -> Markup {
                 @let (low, high) = range(place);
                 @let class = if capacity.is_some_and(|capacity| low > capacity) { "refused" } else { "admitted" };
                 g {
-                    title { (shown(*keys)) " keys ask for " (shown(low)) " to " (shown(high)) }
+                    title { (shown(*keys)) " keys peak at " (shown(low)) " to " (shown(high)) }
                     (bar(class, (place, count), (0, *keys), most))
                 }
                 text x=(middle(place)) y=(HEIGHT - 4) text-anchor="middle" { (short(low)) }

@@ -1,0 +1,126 @@
+//! Parses the lines of text and JSON logs, after removing what log collectors added to them.
+
+use super::{entry, fields::Fault, json_line, prefix, proxy_formats, record::Record};
+
+/// Text that every access entry of Caddy or Traefik contains. Both write other messages to the same
+/// stream, and Caddy's error messages repeat the request.
+const ACCESS_MARKERS: [&str; 2] = ["http.log.access", "\"DownstreamStatus\":"];
+
+const ONE_PER_LINE: &str = "expected one object per line; convert an array with `jq -c '.[]'`";
+
+/// A parser for the lines of one log.
+#[derive(Debug)]
+pub(super) struct LineParser {
+    has_line_numbers: bool,
+    access_marker: Option<&'static str>,
+    /// The names in the latest W3C `#Fields:` directive.
+    w3c_fields: Vec<String>,
+    /// The current line.
+    line: String,
+}
+
+impl LineParser {
+    /// Creates a parser for the log that starts with `head`.
+    pub(super) fn new(head: &str) -> Self {
+        let mut parser = Self {
+            has_line_numbers: prefix::has_line_numbers(head),
+            access_marker: None,
+            w3c_fields: Vec::new(),
+            line: String::new(),
+        };
+        let [caddy, traefik] = ACCESS_MARKERS;
+        let mut likely = head
+            .lines()
+            .filter(|line| line.contains(caddy) || line.contains("DownstreamStatus"));
+        parser.access_marker = likely.find_map(|line| {
+            parser.load(line);
+            let record = parser.json().ok()??;
+            let is_caddy = record.value("logger").is_some_and(|it| it.contains(caddy));
+            let is_traefik = record.has("StartUTC") && parser.line.contains(traefik);
+            is_caddy
+                .then_some(caddy)
+                .or_else(|| is_traefik.then_some(traefik))
+        });
+        parser
+    }
+
+    /// Makes `line` the current line.
+    pub(super) fn load(&mut self, line: &str) {
+        // Concatenating files leaves byte order marks, and `copytruncate` leaves NUL bytes.
+        let mut line = line.trim_start_matches(['\u{feff}', '\0']).trim();
+        if self.has_line_numbers {
+            line = prefix::line_number(line).map_or(line, |(_, rest)| rest);
+        }
+        let payload = json_line::docker_payload(line);
+        payload
+            .as_deref()
+            .unwrap_or(line)
+            .trim()
+            .clone_into(&mut self.line);
+        if let Some(names) = self.line.strip_prefix("#Fields:") {
+            self.w3c_fields = names.split_whitespace().map(str::to_owned).collect();
+        }
+    }
+
+    /// Parses the current line as a text entry; `None` for a comment.
+    pub(super) fn text(&self) -> Result<Option<Record<'_>>, Fault> {
+        if self.is_comment() {
+            return Ok(None);
+        }
+        if !self.w3c_fields.is_empty() {
+            return proxy_formats::w3c(&self.w3c_fields, &self.line).map(Some);
+        }
+        let mut fault = Fault::NotAnEntry;
+        for line in prefix::candidates(&self.line) {
+            match entry::record(line) {
+                Ok(record) => return Ok(Some(record)),
+                Err(why) => fault = why,
+            }
+            let record = proxy_formats::haproxy(line)
+                .or_else(|| proxy_formats::envoy(line))
+                .or_else(|| proxy_formats::aws_load_balancer(line));
+            if record.is_some() {
+                return Ok(record);
+            }
+        }
+        Err(fault)
+    }
+
+    /// Parses the current line as JSON; `None` for a comment or a server message.
+    pub(super) fn json(&self) -> Result<Option<Record<'_>>, Fault> {
+        if self.is_comment() {
+            return Ok(None);
+        }
+        let parsed = prefix::candidates(&self.line).find_map(|line| {
+            if line.starts_with('{') {
+                Some(json_line::record(line))
+            } else {
+                caddy_console(line)
+            }
+        });
+        let record = parsed.ok_or_else(|| Fault::NotJson(ONE_PER_LINE.to_owned()))??;
+        let is_message =
+            self.access_marker.is_some_and(|it| !self.line.contains(it)) && record.has("level");
+        Ok((!is_message).then_some(record))
+    }
+
+    fn is_comment(&self) -> bool {
+        self.line.is_empty() || self.line.starts_with('#')
+    }
+}
+
+/// Caddy's console format: time, level, logger, message and a JSON object, separated by tabs.
+fn caddy_console(line: &str) -> Option<Result<Record<'_>, Fault>> {
+    let fields: Vec<&str> = line.splitn(5, '\t').collect();
+    let &[time, level, logger, _message, object] = fields.as_slice() else {
+        return None;
+    };
+    let is_entry = object.starts_with('{') && time.starts_with(char::is_numeric);
+    is_entry.then(|| {
+        let mut record = json_line::record(object)?;
+        record.push("ts", time);
+        record.push("level", level);
+        record.push("logger", logger);
+        Ok(record)
+    })
+}

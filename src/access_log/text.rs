@@ -1,0 +1,80 @@
+//! Converts untrusted log text for use in attributes and messages.
+
+use std::borrow::Cow;
+
+use encoding_rs::WINDOWS_1252;
+use tollgate_limit::MAX_VALUE_LENGTH;
+
+/// The most characters of a value or field name that a message quotes.
+const MAX_QUOTED: usize = 64;
+const MASK: &str = "***";
+
+/// Decodes UTF-8. Invalid bytes are read as Windows-1252, so that distinct keys stay distinct.
+pub(super) fn decode(bytes: &[u8]) -> Cow<'_, str> {
+    if let Ok(text) = str::from_utf8(bytes) {
+        return text.into();
+    }
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.push_str(&WINDOWS_1252.decode_without_bom_handling(chunk.invalid()).0);
+    }
+    text.into()
+}
+
+/// Truncates a value and replaces its control characters, so that `/v1/check` accepts it.
+pub(crate) fn fitting(value: &str) -> Cow<'_, str> {
+    let (cut, _) = value.split_at(value.floor_char_boundary(MAX_VALUE_LENGTH));
+    if cut.contains(char::is_control) {
+        return cut.replace(char::is_control, "?").into();
+    }
+    cut.into()
+}
+
+/// Escapes the control and text-direction characters that a terminal would interpret.
+pub(crate) fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        let is_bidi = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if character.is_control() || is_bidi {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+/// An invalid time or cost, for a message. A shifted column can put a credential in its place, so
+/// only short words and numbers are quoted.
+pub(super) fn quotable_value(text: &str) -> String {
+    let letters = text.chars().filter(|it| it.is_alphabetic()).count();
+    let is_plain = |word: &str| {
+        word.chars().all(char::is_alphabetic)
+            || word
+                .chars()
+                .all(|it| matches!(it, '0'..='9' | 'T' | 'Z' | 'E' | 'e'))
+    };
+    if letters <= 9 && text.split(|it: char| !it.is_alphanumeric()).all(is_plain) {
+        text.chars().take(MAX_QUOTED).collect()
+    } else {
+        MASK.to_owned()
+    }
+}
+
+/// A field name, for a message. Names that look like data are masked: the header row may be missing.
+pub(super) fn quotable_name(name: &str) -> String {
+    let digits = name.bytes().filter(u8::is_ascii_digit).count();
+    let scheme = name.split_once(' ').map(|(it, _)| it.to_ascii_lowercase());
+    let is_credential = matches!(scheme.as_deref(), Some("bearer" | "basic"));
+    if digits > 3 || is_credential || name.contains('=') || name.len() > MAX_QUOTED {
+        MASK.to_owned()
+    } else {
+        printable(name)
+    }
+}
+
+/// Whether `text` consists of one or more ASCII digits.
+pub(super) fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}

@@ -1,0 +1,294 @@
+//! The same six requests, in every supported log format, give the same result.
+
+use serde_json::json;
+
+use super::{Files, json};
+use crate::harness::text;
+
+pub(super) const LOGIN: &str = "[[limit]]\nname = 'login'\nmatch = { path = '/login' }\nkey = ['ip']\nlimit = 2\nwindow = '1h'\n";
+/// In a template, `$IP` is the client, `$N` the second and `$REST` the text after the client.
+pub(super) const COMBINED: &str = "$IP $REST";
+const REST: &str =
+    r#"- - [03/Mar/2026:10:00:0$N +0000] "POST /login HTTP/1.1" 200 12 "-" "curl/8""#;
+const IPV4: [&str; 3] = ["203.0.113.7", "198.51.100.4", "192.0.2.9"];
+const IPV6: [&str; 3] = ["2001:db8:1::7", "2001:db8:2::4", "2001:db8:3::9"];
+const ENVOY: &str = r#"[2026-03-03T10:00:0$N.000Z] "POST /login HTTP/2" 200 - 0 12 3 2 "$IP" "curl/8" "id" "a.example" "10.0.0.2:80""#;
+pub(super) const CADDY: &str = r#"{"level":"info","ts":177253200$N.25,"logger":"http.log.access.log0","request":{"remote_ip":"10.0.0.1","client_ip":"$IP","method":"POST","uri":"//login?key=k&n=$N","headers":{"X-Team":["t","t"],"Cookie":["a=$N; sid=s"],"Authorization":["REDACTED"]}}}"#;
+
+/// Repeats the last line of `template`: four requests from one client, and one each from two others.
+pub(super) fn log(template: &str) -> String {
+    log_of(IPV4, template)
+}
+
+fn log_of([busy, second, third]: [&str; 3], template: &str) -> String {
+    let (header, line) = template.split_at(template.rfind('\n').map_or(0, |at| at + 1));
+    let line = line.replace("$REST", REST) + "\n";
+    let clients = [busy, busy, busy, busy, second, third]
+        .into_iter()
+        .enumerate();
+    let lines = clients.map(|(n, ip)| line.replace("$IP", ip).replace("$N", &n.to_string()));
+    header.to_owned() + &lines.collect::<String>()
+}
+
+fn assert_read(templates: &[&str], options: &[&str]) {
+    for template in templates {
+        for (clients, key) in [(IPV4, "203.0.113.7"), (IPV6, "2001:db8:1::/64")] {
+            let files = Files::new(&log_of(clients, template), LOGIN);
+            let output =
+                files.backtest(&[options, &["--json", "--max-refused-share=0.01"]].concat());
+            assert_eq!(
+                output.status.code(),
+                Some(1),
+                "{template}, {key}: {}",
+                text(&output.stderr)
+            );
+            let report = json(&output);
+            let (log, limit) = (&report["log"], &report["policies"][0]["limits"][0]);
+            assert_eq!(
+                json!([
+                    log["requests"],
+                    log["unreadable"],
+                    log["to"],
+                    limit["admitted"],
+                    limit["most_refused"]
+                ]),
+                json!([6, 0, "2026-03-03T10:00:05Z", 4, [{"values": [key], "refused": 2, "too_high_by": 0}]]),
+                "{template}"
+            );
+        }
+    }
+}
+
+pub(super) fn assert_rejected(files: &Files, options: &[&str], cause: &str) {
+    let output = files.backtest(options);
+    let error = text(&output.stderr);
+    assert_eq!(
+        output.status.code(),
+        Some(2),
+        "{cause}: {}",
+        text(&output.stdout)
+    );
+    assert!(error.contains(cause), "{cause}: {error}");
+}
+
+#[test]
+fn collector_prefixes_are_removed() {
+    for prefix in [
+        "",
+        "web-1  | ",
+        "\x1b[36mweb_1  |\x1b[0m ",
+        "web-1  | 2026-03-03T11:00:00.000000001Z ",
+        "access.log.$N:",
+        "/var/log/access.log:1$N:",
+        "1$N:",
+        "[pod/web-$N/nginx] ",
+        "2026-03-03T11:00:00.1Z stdout F ",
+        "Mar  3 11:00:00 10.0.0.1 nginx[7]: ",
+        "syslog.1:2026-03-03T11:00:00+01:00 web nginx: ",
+        "<190>1 2026-03-03T11:00:00Z web nginx 7 - - ",
+    ] {
+        for line in [COMBINED, CADDY, ENVOY] {
+            assert_read(&[&format!("{prefix}{line}")], &[]);
+        }
+    }
+    let docker =
+        json!({"log": format!("$IP {REST}\n"), "stream": "stdout", "time": "2027-01-01T00:00:00Z"});
+    assert_read(&[&docker.to_string()], &[]);
+}
+
+#[test]
+fn proxy_text_formats_are_detected() {
+    assert_read(
+        &[
+            "a.example:443 $IP $REST",
+            r#"$IP - a b [03/Mar/2026:11:00:0$N +0100] "POST http://a.example/x/../%6cog\x69n?a HTTP/1.1" 200 -"#,
+            r#"$IP $REST 1 "web@file" "http://10.0.0.2:80" 3ms"#,
+            r#"h2 2026-03-03T10:09:00.000000Z app/web/1 $IP:500$N - -1 -1 -1 503 - 9 12 "POST https://a.example:443/login HTTP/2.0" "curl/8" - - - "Root=1" "-" "-" 0 2026-03-03T10:00:0$N.000000Z "forward""#,
+            r#"2026-03-03T10:00:0$N.000000Z classic $IP:500$N 10.0.0.2:80 0.1 0.1 0.1 200 200 0 12 "POST http://a.example:80/login HTTP/1.1" "curl/8" - -"#,
+            r#"Mar  3 10:00:00 lb haproxy[1]: $IP:500$N [03/Mar/2026:10:00:0$N.120] web~ app/s1 0/0/1/2/3 200 +12 - - ---- 1/1/0/0/0 0/0 {a b|c} "POST /login HTTP/1.1""#,
+            r#"[2026-03-03T10:00:0$N.000Z] "POST /login HTTP/1.1" 200 - via_upstream - "-" 0 12 3 2 "-" "curl/8" "id" "a.example" "10.0.0.2:80" inbound|80|| 10.0.0.3:1 10.0.0.2:80 $IP:500$N - default"#,
+            "#Version: 1.0\n#Fields: date time c-ip cs-uri-stem cs-uri-query\n2026-03-03\t10:00:0$N\t$IP\t/%256cogin\t-",
+            "#Fields: date time s-ip cs-uri-stem c-ip\n2026-03-03 10:00:0$N 10.0.0.2 /login $IP",
+        ],
+        &[],
+    );
+}
+
+#[test]
+fn logs_captured_from_real_proxies_are_read() {
+    let policies = LOGIN.replace("'ip'", "'ip', 'method', 'header.user-agent'");
+    for name in [
+        "nginx",
+        "caddy-json",
+        "caddy-console",
+        "traefik-json",
+        "traefik-common",
+        "haproxy",
+        "envoy",
+    ] {
+        let path = format!(
+            "{}/tests/data/proxy-logs/{name}.log",
+            env!("CARGO_MANIFEST_DIR")
+        );
+        let files = Files::new(&std::fs::read_to_string(path).unwrap(), &policies);
+        let mut options = vec!["--json"];
+        options.extend((name == "haproxy").then_some("--field=header.user-agent=capture.1"));
+        let report = json(&files.backtest(&options));
+        let (log, key) = (
+            &report["log"],
+            &report["policies"][0]["limits"][0]["most_refused"][0],
+        );
+        assert_eq!(
+            json!([
+                log["requests"],
+                log["unreadable"],
+                key["refused"],
+                key["values"]
+            ]),
+            json!([6, 0, 2, ["127.0.0.7", "POST", "probe \"x\" y"]]),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn json_fields_are_found_by_their_usual_names() {
+    let error = CADDY.replace("log.access", "log.error").replace("$N", "0");
+    assert_read(
+        &[
+            &format!("{error}\n{CADDY}"),
+            "2026/03/03 10:00:0$N.100\tINFO\thttp.log.access\thandled request\t{\"request\": {\"client_ip\": \"$IP\", \"uri\": \"/login\"}}",
+            r#"{"ClientHost":"$IP","RequestPath":"/login?a","StartUTC":"2026-03-03T10:00:0$NZ","time":"2026-03-03T10:09:00Z"}"#,
+            r#"{"msec":"177253200$N.001","remote_addr":"$IP","request":"POST /login HTTP/1.1"}"#,
+            r#"{"time":177253200$N000000,"ip":"$IP","path":"/login?n=$N"}"#,
+            r#"{"@timestamp":177253200$N000000000,"client":{"ip":"$IP"},"url":{"path":"/login"}}"#,
+        ],
+        &[],
+    );
+    assert_read(
+        &[r#"{"at":{"s":177253200$N},"ip":"10.0.0.1","a":{"b":"$IP"},"route":"/login"}"#],
+        &["--time=at.s", "--field=ip=a.b", "--field=path=route"],
+    );
+}
+
+#[test]
+fn csv_dialects_are_detected() {
+    assert_read(
+        &[
+            "Time,IP,Path,N\n2026-03-03T10:00:0$NZ,$IP,/login,1",
+            "time, ip, path, n\n2026-03-03 10:00:0$N UTC, $IP, \"/login\", 1.0",
+            "sep=;\ntime;ip;path;n\n03.03.2026 10:00:0$N;$IP;/login;1,00;",
+            "Logins\nDate\ttoday\n\nDate\tTime\tClient IP\tURL\tn\n\t\t\t\t\n2026-03-03\t10:00:0$N\t$IP\t/login\t1",
+            "ts|ip|path|n\nts|ip|path|n\n177253200$N000|$IP|/login|1",
+        ],
+        &["--cost=n"],
+    );
+}
+
+#[test]
+fn forwarded_clients_are_resolved() {
+    let trailing = r#"10.0.0.1 $REST "192.0.2.66, $IP""#;
+    assert_read(&["$IP, 10.0.0.1 $REST", "\"$IP,10.0.0.1\" $REST"], &[]);
+    assert_read(&[trailing], &["--client-ip-header=X-Forwarded-For"]);
+    assert_read(&["10.0.0.1 $REST 0.1 $IP"], &["--field=ip=extra.2"]);
+    assert_read(
+        &[
+            trailing,
+            "192.0.2.66, $IP, 10.0.0.1 $REST",
+            r#"$IP $REST "192.0.2.66""#,
+            &ENVOY.replace("$IP", "$IP,10.0.0.1"),
+        ],
+        &["--trusted-proxies=10.0.0.0/8"],
+    );
+    let report = text(&Files::new(&log(trailing), LOGIN).backtest(&[]).stdout);
+    assert!(
+        report.contains("6 requests have an x-forwarded-for header that was ignored"),
+        "{report}"
+    );
+}
+
+#[test]
+fn the_policy_files_client_header_is_honoured() {
+    let policies = format!("[attributes]\nclient_ip_header = 'X-Real-IP'\n{LOGIN}");
+    let files = Files::new(
+        &log("time,ip,http_x_real_ip,path\n$N,10.0.0.1,$IP,/login"),
+        &policies,
+    );
+    assert_eq!(
+        json(&files.backtest(&["--json"]))["policies"][0]["refused"],
+        2
+    );
+}
+
+#[test]
+fn an_uncertain_client_is_an_error() {
+    for (template, cause) in [
+        ("$IP 10.0.0.1 $REST", "cannot identify the client"),
+        ("pod container $IP $REST", "cannot identify the client"),
+        (
+            &format!("ns pod container {ENVOY}"),
+            "unrecognised log format",
+        ),
+        ("access.log-$IP $REST", "cannot identify the client"),
+        ("192.0.2.66, $IP, 10.0.0.1 $REST", "--trusted-proxies"),
+        (&ENVOY.replace("$IP", "$IP,10.0.0.1"), "--trusted-proxies"),
+    ] {
+        assert_rejected(&Files::new(&log(template), LOGIN), &[], cause);
+    }
+    for option in ["--client-ip-header=x-real-ip", "--field=ip=peer"] {
+        assert_rejected(
+            &Files::new(&log(COMBINED), LOGIN),
+            &[option],
+            "no such field",
+        );
+    }
+}
+
+#[test]
+fn an_ambiguous_time_needs_a_format() {
+    for (time, format, last) in [
+        ("4608$N.5", "spreadsheet", "2026-03-04T12:00:00Z"),
+        ("4608$N", "s", "1970-01-01T12:48:05Z"),
+        ("2026031$N", "%Y%m%d", "2026-03-15T00:00:00Z"),
+        (
+            "01/02/2026 10:0$N",
+            "%m/%d/%Y %H:%M",
+            "2026-01-02T10:05:00Z",
+        ),
+    ] {
+        let files = Files::new(&log(&format!("time,ip,path\n{time},$IP,/login")), LOGIN);
+        assert_rejected(&files, &[], "--time-format");
+        let report = json(&files.backtest(&["--json", "--time-format", format]));
+        assert_eq!(report["log"]["to"], last);
+    }
+}
+
+#[test]
+fn headers_queries_cookies_and_nested_fields_can_be_keys() {
+    for (template, key, refused) in [
+        (COMBINED, "header.User-Agent", 4),
+        (CADDY, "header.x-team", 4),
+        (CADDY, "query.key", 4),
+        (CADDY, "cookie.sid", 4),
+        (CADDY, "request.client_ip", 2),
+        (CADDY, "header.authorization", 0),
+    ] {
+        let files = Files::new(&log(template), &LOGIN.replace("'ip'", &format!("'{key}'")));
+        assert_eq!(
+            json(&files.backtest(&["--json"]))["policies"][0]["refused"],
+            refused,
+            "{key}"
+        );
+    }
+}
+
+#[test]
+fn a_gate_that_decided_nothing_fails_and_lists_the_fields() {
+    let files = Files::new(&log("time,peer,path\n$N,$IP,/login"), LOGIN);
+    assert_rejected(
+        &files,
+        &["--max-refused-share=1"],
+        "fields: path, peer, time",
+    );
+    assert_eq!(files.backtest(&[]).status.code(), Some(0));
+}
