@@ -12,7 +12,8 @@ use tollgate_cluster::{
     Amendment, GiveBackTo, Hold, Indices, Known, Place, Plan, Settled, Settlement, Step,
 };
 use tollgate_limit::{
-    Applied, AppliedLimits, DecidedBy, Decision, KeyHash, Mode, Nanos, Tally, Verdict,
+    Applied, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Tally,
+    Verdict,
 };
 use tollgate_wire::{identity::BootId, peer::Way};
 use tracing::error;
@@ -113,6 +114,44 @@ impl Pipeline {
     }
 
     pub(super) fn run(self: &Arc<Self>, request: Request, applied: AppliedLimits) -> Checked {
+        if let [only] = applied.as_slice()
+            && let Some(decision) = self.shortcut(&request, only)
+        {
+            return Checked::Now(decision);
+        }
+        self.run_stages(request, applied)
+    }
+
+    /// One limit in a settled local slot has nothing to plan or combine, and those stages would add
+    /// half to its cost. Returns `None`, with nothing charged, in any other situation.
+    pub(super) fn shortcut(&self, request: &Request, applied: &Applied) -> Option<Decision> {
+        let Request { id, now, mode, .. } = *request;
+        let owner = &self.owner;
+        if !owner.states.holds(applied.key.slot()) || owner.pause.may_be_replaced(now) {
+            return None;
+        }
+        let verdict = owner.store.try_decide(now, &applied.ask(), mode)?;
+        let is_charged = mode == Mode::Consume && verdict.is_allowed();
+        let limits = vec![LimitDecision {
+            limit: Arc::clone(&applied.limit),
+            key: applied.key,
+            rule: applied.rule,
+            charged: if is_charged { applied.cost } else { Cost::ZERO },
+            verdict,
+            decided_by: DecidedBy::Owner,
+            node: owner.node.clone(),
+            boot: owner.boot.0,
+            degraded: false,
+        }];
+        self.tally(mode, &limits);
+        Some(Decision { id, limits })
+    }
+
+    pub(super) fn run_stages(
+        self: &Arc<Self>,
+        request: Request,
+        applied: AppliedLimits,
+    ) -> Checked {
         let routes = self.routes.load();
         let mut check = Check {
             request,
@@ -246,7 +285,7 @@ impl Pipeline {
                 Some(link) if link.is_usable() => hops.push(Hop {
                     link,
                     way: Way::Owner,
-                    limits: group.limits.clone(),
+                    limits: Indices::from_slice(&group.limits),
                 }),
                 failed => hops.extend(self.fail_over(routes, check, &group.limits, failed)),
             }
@@ -440,6 +479,11 @@ impl Pipeline {
         for charge in &give_back {
             self.roll_back(now, now.saturating_sub(check.request.now), charge);
         }
+        self.tally(mode, &limits);
+        Decision { id, limits }
+    }
+
+    fn tally(&self, mode: Mode, limits: &[LimitDecision]) {
         for limit in limits.iter().filter(|_| mode == Mode::Consume) {
             let tally = match limit.limit.is_inline() {
                 true => self.inline_tally,
@@ -450,7 +494,6 @@ impl Pipeline {
                 self.owner.counters.degraded_admissions.raise();
             }
         }
-        Decision { id, limits }
     }
 
     fn roll_back(&self, now: Nanos, age: Nanos, charge: &GiveBackTo) {

@@ -55,10 +55,11 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn asks(&self, limits: &[usize]) -> Asks {
-        limits
-            .iter()
-            .map(|limit| self.applied[*limit].ask())
-            .collect()
+        let mut asks = Asks::new();
+        for limit in limits {
+            asks.push(self.applied[*limit].ask());
+        }
+        asks
     }
 }
 

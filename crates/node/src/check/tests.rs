@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use tollgate_cluster::Step;
-use tollgate_limit::{Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
+use tollgate_limit::{Applied, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
 use tollgate_wire::peer::Way;
 
 use super::{
@@ -29,15 +29,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         };
         let (now, number) = (node.now(), u64::from(number));
         let mut forward = Forward {
-            request: Request {
-                id: CheckId { boot: 0, number },
-                now,
-                deadline: Nanos::MAX,
-                mode: Mode::Consume,
-                purpose: Purpose::Client,
-                awaited_handoff: false,
-                trace: None,
-            },
+            request: request(now, Mode::Consume),
             link: Arc::clone(node.routes.load().links().next().unwrap()),
             // The peer may not relay this again, so it responds "not the owner", as after a handoff.
             way: Way::Relayed {
@@ -82,5 +74,39 @@ async fn a_check_whose_task_fails_uses_the_fallback() {
         assert!(decision.is_degraded());
         assert_eq!(decision.limits[1].decided_by, DecidedBy::Fallback);
         assert_eq!(cluster.used(0, "local", &local), u64::from(is_allowed));
+    }
+}
+
+#[tokio::test]
+async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
+    let cluster = Cluster::start(1, vec![limit("user", 2, Fallback::Deny)]).await;
+    let node = &cluster.nodes[0];
+    let (pipeline, policies, now) = (&node.checker.pipeline, node.policies(), node.now());
+    let limit = &policies.policy("default").unwrap().limits()[0];
+    let applied = |user| Applied {
+        limit: Arc::clone(limit),
+        key: key_of(limit, "user", user),
+        rule: *limit.usual_rule().unwrap(),
+        cost: Cost::ONE,
+    };
+    for mode in [Mode::Peek, Mode::Consume].repeat(3) {
+        let request = request(now, mode);
+        let short = pipeline.shortcut(&request, &applied("a")).unwrap();
+        let full = pipeline.run_stages(request, [applied("b")].into_iter().collect());
+        let mut full = full.decision().await;
+        full.limits[0].key = short.limits[0].key;
+        assert_eq!(format!("{short:?}"), format!("{full:?}"));
+    }
+}
+
+fn request(now: Nanos, mode: Mode) -> Request {
+    Request {
+        id: CheckId { boot: 0, number: 1 },
+        now,
+        deadline: Nanos::MAX,
+        mode,
+        purpose: Purpose::Client,
+        awaited_handoff: false,
+        trace: None,
     }
 }
