@@ -18,9 +18,10 @@ use std::{
     time::Duration,
 };
 
-use quinn::{Connection, Endpoint, RecvStream, SendStream, VarInt};
+use quinn::{Connection, Endpoint, RecvStream, SendStream, VarInt, crypto::rustls::HandshakeData};
 use rand::{Rng as _, rngs::StdRng};
 use tokio::{sync::Notify, task::JoinSet, time};
+use tollgate_wire::version::{CLIENT, Protocol};
 
 use crate::{
     backoff::Steps,
@@ -174,11 +175,21 @@ async fn serve(
             Ok(streams) => streams,
             Err(error) => return Lost::by_network(&error),
         };
-        tracing::debug!(node = %connection.remote_address(), "connected to a node");
+        let Some(protocol) = negotiated(&connection) else {
+            return Lost::by_nonsense("no supported protocol version");
+        };
+        let version = protocol.newest();
+        tracing::debug!(node = %connection.remote_address(), version, "connected to a node");
         shared.up();
         let replaced = Arc::<Notify>::default();
         let (shared_too, proved) = (Arc::clone(shared), Arc::clone(proved));
-        let mut talk = Box::pin(talk(streams, shared_too, proved, Arc::clone(&replaced)));
+        let mut talk = Box::pin(talk(
+            streams,
+            protocol,
+            shared_too,
+            proved,
+            Arc::clone(&replaced),
+        ));
         let next = tokio::select! {
             biased;
             lost = &mut talk => Err(lost),
@@ -200,15 +211,22 @@ async fn serve(
     }
 }
 
+/// The versions that the handshake agreed on.
+fn negotiated(connection: &Connection) -> Option<Protocol> {
+    let data = connection.handshake_data()?;
+    CLIENT.negotiated(&data.downcast::<HandshakeData>().ok()?.protocol?)
+}
+
 async fn talk(
     (send, receive): (SendStream, RecvStream),
+    protocol: Protocol,
     shared: Arc<Shared>,
     proved: Arc<AtomicBool>,
     replaced: Arc<Notify>,
 ) -> Lost {
     tokio::select! {
         biased;
-        lost = reader::read(receive, &shared, &proved) => lost,
+        lost = reader::read(receive, protocol, &shared, &proved) => lost,
         lost = writer::write(send, &shared, &replaced) => lost,
     }
 }

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use quinn::{IdleTimeout, TransportConfig, VarInt, crypto::rustls::QuicClientConfig};
 use rustls::version::TLS13;
-use tollgate_wire::ALPN_CLIENT;
+use tollgate_wire::version::CLIENT;
 
 use self::verifier::NodeVerifier;
 use crate::config::{ClientConfig, ConfigError};
@@ -41,7 +41,7 @@ pub(crate) fn quic_config(config: &ClientConfig) -> Result<quinn::ClientConfig, 
         Some(own) => builder.with_client_auth_cert(own.chain, own.key)?,
         None => builder.with_no_client_auth(),
     };
-    tls.alpn_protocols = vec![ALPN_CLIENT.to_vec()];
+    tls.alpn_protocols = CLIENT.alpn_ids();
     let crypto = QuicClientConfig::try_from(tls)
         .map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut quic = quinn::ClientConfig::new(Arc::new(crypto));

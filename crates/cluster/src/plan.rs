@@ -1,6 +1,6 @@
 //! The plan of one check at its entry node: which limit is decided where, and in what order.
 //!
-//! Rule 5: those decided on the entry node come first (its own, then the ownerless by fallback); if
+//! Those decided on the entry node come first (its own, then the ownerless by fallback); if
 //! one refuses, the others are not asked. The rest are asked at once. Knows nothing of peers beyond
 //! the numbers that it is told. Invariant: every applied limit is in exactly one place of the plan,
 //! each place keeps the order of the limits.

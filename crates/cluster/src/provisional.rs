@@ -1,6 +1,6 @@
 //! Provisional charges: what a check has charged here while other nodes decide its other limits.
 //!
-//! If one of those refuses, the charge goes back a round trip later (rule 5). Who is refused for it in
+//! If one of those refuses, the charge goes back a round trip later. Who is refused for it in
 //! between is refused what fits (P9), and must not be refused from memory for longer: an entry node
 //! remembers such a refusal for [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT) at most.
 //!

@@ -1,9 +1,9 @@
 //! The settlement of one check: from what each limit said to the answer, and what must go back.
 //!
-//! INV-REFUSAL-KEEPS-NOTHING (P4, rule 5): when a limit refuses, every charge that another step made
+//! INV-REFUSAL-KEEPS-NOTHING (P4): when a limit refuses, every charge that another step made
 //! for the same check is listed to be given back, and no other. A step decides its limits together,
 //! so a step with a refusal charged nothing. A limit in shadow refuses for itself alone: it charged
-//! nothing, and the others go on (rule 10). Knows nothing of stores and messages.
+//! nothing, and the others go on. Knows nothing of stores and messages.
 
 use smallvec::SmallVec;
 use tollgate_limit::{

@@ -108,6 +108,8 @@ struct State {
     amendments: AmendQueue<Option<Reservation>>,
     /// Whether the peer is no member any more: then nothing is taken.
     is_retired: bool,
+    /// Whether an "unsupported" response was logged for this connection.
+    logged_unsupported: bool,
     late: LateReplies,
     datagrams: u64,
     fingerprints: Option<Fingerprints>,
@@ -199,6 +201,7 @@ impl Link {
                 next_number: 1,
                 amendments: AmendQueue::new(boot),
                 is_retired: false,
+                logged_unsupported: false,
                 late: LateReplies::default(),
                 datagrams: 0,
                 fingerprints: None,

@@ -23,7 +23,10 @@ use arc_swap::ArcSwap;
 use quinn::{Connection, RecvStream, SendStream};
 use tollgate_cluster::{ClusterName, SwitchBoard};
 use tollgate_limit::NodeId;
-use tollgate_wire::peer::{Hello, Reply, Request, read_request};
+use tollgate_wire::{
+    peer::{Hello, Reply, Request, read_request},
+    version::Protocol,
+};
 
 pub(crate) use self::boots::Boots;
 use self::{
@@ -37,6 +40,7 @@ use crate::{
     replica,
     routes::RouteTable,
     spans::Spans,
+    transport::peer_protocol,
     view::View,
 };
 
@@ -65,10 +69,13 @@ impl PeerServer {
 
 /// Serves all streams of one peer's connection until it ends.
 pub(crate) async fn serve_peer(server: Arc<PeerServer>, connection: Connection, peer: NodeId) {
+    let Some(protocol) = peer_protocol(&connection) else {
+        return;
+    };
     while let Ok((send, receive)) = connection.accept_bi().await {
         let (server, connection, peer) = (Arc::clone(&server), connection.clone(), peer.clone());
         tokio::spawn(async move {
-            if let Err(problem) = serve_stream(&server, send, receive, &peer).await {
+            if let Err(problem) = serve_stream(&server, send, receive, &peer, protocol).await {
                 problem.close(&connection, &peer);
             }
         });
@@ -80,6 +87,7 @@ async fn serve_stream(
     mut send: SendStream,
     receive: RecvStream,
     peer: &NodeId,
+    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let mut frames = FrameReader::new(receive);
     let mut stream: Option<Stream> = None;
@@ -102,7 +110,7 @@ async fn serve_stream(
         }
         let now = server.owner.clock.now();
         if stream.is_none() {
-            stream = read_hello(server, &mut frames, peer)?;
+            stream = read_hello(server, &mut frames, peer, protocol)?;
         }
         let Some(stream) = &mut stream else { continue };
         out.clear();
@@ -126,6 +134,7 @@ fn read_hello(
     server: &PeerServer,
     frames: &mut FrameReader,
     peer: &NodeId,
+    protocol: Protocol,
 ) -> Result<Option<Stream>, StreamError> {
     let frame = frames.next().map_err(FramesError::from)?;
     let Some(frame) = frame else { return Ok(None) };
@@ -137,7 +146,7 @@ fn read_hello(
                 boot: hello.boot,
                 link: hello.link,
             };
-            Ok(Some(Stream::new(caller, server.boots.of(caller))))
+            Ok(Some(Stream::new(caller, server.boots.of(caller), protocol)))
         }
         Ok(_) => Err(StreamError::Malformed(
             "the first frame is not a hello".to_owned(),

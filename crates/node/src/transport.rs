@@ -29,7 +29,10 @@ use thiserror::Error;
 use tokio::{sync::mpsc, time::timeout};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
-use tollgate_wire::identity::Identity;
+use tollgate_wire::{
+    identity::Identity,
+    version::{PEER, Protocol},
+};
 
 use self::{accept::Gate, proof::Proof, refusal::role_of_connection};
 pub use crate::socket::{BindError, SOCKET_BUFFER_BYTES, bind};
@@ -146,6 +149,11 @@ pub(crate) fn may_heal(error: &quinn::ConnectionError) -> bool {
             false
         }
     }
+}
+
+/// The versions agreed on a peer connection; `None` for other kinds of connection.
+pub(crate) fn peer_protocol(connection: &Connection) -> Option<Protocol> {
+    PEER.negotiated(&refusal::protocol_of(connection)?)
 }
 
 /// How the other side ends a handshake when it is overloaded or ends itself.

@@ -29,6 +29,15 @@ impl View {
             .map(|known| known.boot)
     }
 
+    /// The newest peer protocol version that all members support, including those joining or leaving.
+    ///
+    /// A feature of version `n` may be used while this is at least `n`. It drops again on a rollback.
+    #[must_use]
+    pub fn cluster_version(&self) -> u8 {
+        let others = self.members.iter().map(|member| member.newest_version);
+        others.fold(self.identity.newest_version, u8::min)
+    }
+
     /// This node's phase.
     #[must_use]
     pub const fn phase(&self) -> Phase {

@@ -14,7 +14,7 @@ pub use tollgate_limit::{CalendarUnit, Fallback};
 
 pub use self::{
     answer::{Algorithm, Answer, LimitAnswer, put_decision, read_answer},
-    check::{Check, Subject, put_check, read_check},
+    check::{Check, Subject, is_unknown_request, put_check, read_check},
     fault::{Fault, FaultKind, put_fault},
     inline::{InlineAlgorithm, InlineLimit},
     pairs::Pairs,

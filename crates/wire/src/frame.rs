@@ -91,9 +91,23 @@ pub fn put<E>(
     id: u64,
     body: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
 ) -> Result<(), E> {
+    put_versioned(out, PROTOCOL_VERSION, id, body)
+}
+
+/// As [`put`], for a message whose layout was introduced in `version`.
+///
+/// # Errors
+/// What `body` returns.
+#[inline]
+pub fn put_versioned<E>(
+    out: &mut Vec<u8>,
+    version: u8,
+    id: u64,
+    body: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+) -> Result<(), E> {
     let start = out.len();
     out.extend_from_slice(&[0; LENGTH_BYTES]);
-    out.push(PROTOCOL_VERSION);
+    out.push(version);
     out.extend_from_slice(&id.to_le_bytes());
     if let Err(error) = body(out) {
         out.truncate(start);

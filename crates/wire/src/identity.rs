@@ -55,9 +55,9 @@ pub struct Identity {
     pub api: SocketAddr,
     /// Its share of slots, relative to the others', at least 1.
     pub weight: u8,
-    /// The newest protocol version it speaks.
+    /// The newest version of the peer protocol that it supports.
     pub newest_version: u8,
-    /// The oldest protocol version it understands.
+    /// The oldest version of the peer protocol that it supports.
     pub oldest_version: u8,
     /// Where it is in its life.
     pub phase: Phase,

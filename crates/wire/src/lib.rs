@@ -14,17 +14,18 @@ pub mod receipt;
 pub mod replica;
 mod rule;
 mod verdict;
+pub mod version;
 
 pub use self::codec::{CodecError, decode_gossip, encode_gossip};
 
-/// The version of the messages that this program speaks.
+/// The version byte that [`frame::put`] writes. [`version`] has the range of each protocol.
 pub const PROTOCOL_VERSION: u8 = 1;
-/// The oldest version that it understands.
+/// The oldest version byte that is accepted.
 pub const OLDEST_PROTOCOL_VERSION: u8 = 1;
 
-/// ALPN of the data connections between peers.
+/// ALPN of version 1 of [`version::PEER`].
 pub const ALPN_PEER: &[u8] = b"tollgate-peer/1";
 /// ALPN of the gossip connections between peers.
 pub const ALPN_GOSSIP: &[u8] = b"tollgate-gossip/1";
-/// ALPN of clients.
+/// ALPN of version 1 of [`version::CLIENT`].
 pub const ALPN_CLIENT: &[u8] = b"tollgate/1";

@@ -16,6 +16,9 @@ mod switches;
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Way},
     reply::{Reply, Said, Verdicts, put_reply, put_verdicts, read_reply, read_verdict},
-    request::{Amend, Hello, Request, put_check, put_request, read_ask, read_request},
+    request::{
+        Amend, Hello, Request, is_unknown_request, put_check, put_request, read_ask, read_request,
+        shape_number,
+    },
     switches::{Register, Switches},
 };

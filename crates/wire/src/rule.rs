@@ -74,6 +74,9 @@ pub(crate) enum RawAlgorithm<'a> {
     },
 }
 
+/// The number of variants of [`RawAlgorithm`].
+pub(crate) const ALGORITHMS: u32 = 9;
+
 /// The bytes of a [`CalendarUnit`]; grows at the end only.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "CalendarUnit")]

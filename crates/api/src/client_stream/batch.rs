@@ -6,9 +6,10 @@ use tollgate_limit::{
     Question, Subject,
 };
 use tollgate_wire::{
-    CodecError, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION,
+    CodecError,
     client::{self, FaultKind, InlineAlgorithm, InlineLimit, Pairs},
     frame::{self, Frame, FrameError, MAX_CLIENT_FRAME},
+    version::CLIENT,
 };
 
 use super::{MAX_OUTPUT, MAX_WAITING, Waiting};
@@ -86,16 +87,15 @@ fn put_fault(output: &mut Vec<u8>, id: u64, fault: &client::Fault) {
 }
 
 fn check<C: Checker>(checker: &C, now: Nanos, frame: &Frame<'_>) -> Result<Checked, client::Fault> {
-    if !(OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&frame.version) {
-        let (oldest, newest) = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION);
+    if !CLIENT.supports(frame.version) {
+        let (oldest, newest) = (CLIENT.oldest(), CLIENT.newest());
         let message = format!(
             "version {} is not one of {oldest} to {newest}",
             frame.version
         );
         return Err(fault(FaultKind::UnsupportedVersion, None, message));
     }
-    let check = client::read_check(frame.body)
-        .map_err(|error| fault(FaultKind::Malformed, None, error.to_string()))?;
+    let check = client::read_check(frame.body).map_err(|error| fault_of_body(frame.body, error))?;
     if check.cost > MAX_UNITS {
         let right = format!("a whole number from 0 to {MAX_UNITS}");
         return Err(told(Fault::new("cost", check.cost.to_string(), right)));
@@ -184,6 +184,15 @@ pub(super) fn spec_of(
 fn claimed_id(bytes: &[u8]) -> u64 {
     let id = bytes.get(5..).and_then(|rest| rest.first_chunk());
     id.map_or(0, |id| u64::from_le_bytes(*id))
+}
+
+fn fault_of_body(body: &[u8], error: CodecError) -> client::Fault {
+    if client::is_unknown_request(body) {
+        let message = "unsupported request type; upgrade the node".to_owned();
+        fault(FaultKind::UnsupportedVersion, None, message)
+    } else {
+        fault(FaultKind::Malformed, None, error.to_string())
+    }
 }
 
 fn fault_of_frame(error: FrameError) -> client::Fault {

@@ -217,10 +217,15 @@ async fn an_unknown_version_or_message_gets_an_error_frame_and_the_stream_goes_o
         let (id, fault) = client.fault(&other).await;
         assert_eq!((id, fault.kind), (4, FaultKind::UnsupportedVersion));
     }
-    for body in [&b""[..], &[250, 1, 2, 3], &[0; 1000]] {
+    for (body, kind) in [
+        (&b""[..], FaultKind::Malformed),
+        (&[0; 1000], FaultKind::Malformed),
+        (&[1], FaultKind::UnsupportedVersion),
+        (&[250, 1, 2, 3], FaultKind::UnsupportedVersion),
+    ] {
         let length = u32::try_from(9 + body.len()).unwrap();
         let (id, fault) = client.fault(&raw(length, 1, 5, body)).await;
-        assert_eq!((id, fault.kind), (5, FaultKind::Malformed), "{body:?}");
+        assert_eq!((id, fault.kind), (5, kind), "{body:?}");
     }
     client.send(&frame).await;
     assert!(client.next().await.unwrap().1.is_ok());

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quinn::RecvStream;
 use tollgate_wire::{
-    OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION,
     client::read_answer,
     frame::{self, Frame, MAX_CLIENT_FRAME},
+    version::Protocol,
 };
 
 use super::Lost;
@@ -16,7 +16,12 @@ use crate::shared::Shared;
 const BUFFER: usize = MAX_CLIENT_FRAME;
 
 /// Reads until the connection is over. A reply proves the node.
-pub(super) async fn read(mut stream: RecvStream, shared: &Shared, proved: &AtomicBool) -> Lost {
+pub(super) async fn read(
+    mut stream: RecvStream,
+    protocol: Protocol,
+    shared: &Shared,
+    proved: &AtomicBool,
+) -> Lost {
     let mut buffer = vec![0; BUFFER];
     let mut filled = 0_usize;
     loop {
@@ -28,7 +33,7 @@ pub(super) async fn read(mut stream: RecvStream, shared: &Shared, proved: &Atomi
             Ok(None) => return Lost::by_nonsense("an unexpected end of stream"),
             Err(error) => return Lost::by_network(&error),
         }
-        let used = match route(buffer.get(..filled).unwrap_or_default(), shared) {
+        let used = match route(buffer.get(..filled).unwrap_or_default(), protocol, shared) {
             Ok(used) => used,
             Err(lost) => return lost,
         };
@@ -41,12 +46,12 @@ pub(super) async fn read(mut stream: RecvStream, shared: &Shared, proved: &Atomi
 }
 
 /// Gives every whole frame to its call; the bytes that were used.
-fn route(mut bytes: &[u8], shared: &Shared) -> Result<usize, Lost> {
+fn route(mut bytes: &[u8], protocol: Protocol, shared: &Shared) -> Result<usize, Lost> {
     let mut used = 0_usize;
     loop {
         match frame::split(bytes, MAX_CLIENT_FRAME) {
             Ok(Some((frame, length))) => {
-                give(&frame, shared)?;
+                give(&frame, protocol, shared)?;
                 used = used.saturating_add(length);
                 bytes = bytes.get(length..).unwrap_or_default();
             }
@@ -56,8 +61,8 @@ fn route(mut bytes: &[u8], shared: &Shared) -> Result<usize, Lost> {
     }
 }
 
-fn give(frame: &Frame<'_>, shared: &Shared) -> Result<(), Lost> {
-    if !(OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&frame.version) {
+fn give(frame: &Frame<'_>, protocol: Protocol, shared: &Shared) -> Result<(), Lost> {
+    if !protocol.supports(frame.version) {
         return Err(Lost::by_nonsense("an unsupported protocol version"));
     }
     let reply =

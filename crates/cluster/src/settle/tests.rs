@@ -181,7 +181,7 @@ fn a_peek_charges_nothing_and_gives_nothing_back() {
     }
 }
 
-/// Rule 3: each limit has its own cost, and one of nothing charges nothing.
+/// Each limit has its own cost, and one of nothing charges nothing.
 #[test]
 fn each_limit_is_charged_its_own_cost() {
     let (mut applied, plan) = five();
@@ -231,7 +231,7 @@ fn in_shadow(applied: &mut AppliedLimits, limits: &[usize]) {
     }
 }
 
-/// Rule 10: it refuses for itself alone, in its own step too.
+/// A shadow limit refuses for itself alone, in its own step too.
 #[test]
 fn a_refusal_in_shadow_blocks_nobody_and_gives_nothing_back() {
     let (mut applied, plan) = five();

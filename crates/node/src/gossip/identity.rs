@@ -6,8 +6,8 @@
 use std::net::SocketAddr;
 
 use tollgate_wire::{
-    OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION,
     identity::{BootId, Identity, Phase},
+    version::PEER,
 };
 
 use crate::{
@@ -28,8 +28,8 @@ pub fn first_identity(config: &NodeConfig, boot: BootId, clock: &TokioClock) -> 
         peer: config.peer_address,
         api: config.api_address,
         weight: config.weight.max(1),
-        newest_version: PROTOCOL_VERSION,
-        oldest_version: OLDEST_PROTOCOL_VERSION,
+        newest_version: PEER.newest(),
+        oldest_version: PEER.oldest(),
         phase: Phase::Joining,
         tail: Vec::new(),
     }

@@ -30,7 +30,7 @@ use crate::{
     adjustments::Reservation,
     clock::Clock as _,
     frames::{Filled, FrameReader},
-    transport::{Transport, age, close::CloseCode},
+    transport::{Transport, age, close::CloseCode, peer_protocol},
 };
 
 /// The first wait before dialling again; doubled each time, with jitter.
@@ -329,6 +329,7 @@ impl Link {
         let mut state = self.state.lock();
         state.connection = Some(connection.clone());
         state.datagrams = 0;
+        state.logged_unsupported = false;
         self.listen(&mut state, now);
         if state.breaker.is_open() {
             // The answer tells that it is back.
@@ -337,7 +338,8 @@ impl Link {
         } else {
             self.refresh(&state);
             drop(state);
-            info!(peer = %self.peer, "peer connected");
+            let version = peer_protocol(connection).map(|protocol| protocol.newest());
+            info!(peer = %self.peer, version, "peer connected");
         }
         self.tell_switches();
         outlets

@@ -66,8 +66,11 @@ impl Link {
                 return Ok(());
             }
             Reply::Fault(problem) => {
-                warn!(peer = %self.peer, problem, "peer does not understand");
-                Response::Failed(Failure::Timeout)
+                if !std::mem::replace(&mut self.state.lock().logged_unsupported, true) {
+                    warn!(peer = %self.peer, problem, "peer does not understand");
+                }
+                // As with `TooLate`, nothing was counted and the check fails over at once.
+                Response::Failed(Failure::TooLate)
             }
             Reply::NoAnswer => Response::Failed(Failure::Timeout),
         };

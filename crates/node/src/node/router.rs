@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use tollgate_cluster::SwitchBoard;
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::Identity;
+use tracing::info;
 
 use crate::{
     adjustments::AdjustmentQueue,
@@ -38,8 +39,13 @@ impl Router {
     /// Publishes routes for each new view, until control is gone.
     pub(super) async fn run(mut self, mut views: watch::Receiver<Arc<View>>) {
         let mut kept = BTreeMap::new();
+        let mut last_version = self.routes.load().view.cluster_version();
         loop {
             let view = Arc::clone(&views.borrow_and_update());
+            let version = view.cluster_version();
+            if std::mem::replace(&mut last_version, version) != version {
+                info!(version, "cluster protocol version changed");
+            }
             // Before anybody asks by the new routes.
             self.owner.handle_view(&view);
             self.keep(&mut kept, &view);

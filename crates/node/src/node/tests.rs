@@ -247,3 +247,16 @@ async fn a_lost_owner_and_standby_are_replaced_by_the_fallback_at_once() {
         assert!(cluster.check(0, &[("full", &fresh)]).await.is_allowed());
     }
 }
+
+#[tokio::test]
+async fn the_cluster_version_is_that_of_the_oldest_member() {
+    let cluster = Cluster::start(3, Vec::new()).await;
+    let mut view = (*cluster.nodes[0].view()).clone();
+    let own = tollgate_wire::version::PEER.newest();
+    assert_eq!(view.cluster_version(), own);
+    for (versions, common) in [([1, 99], 1), ([99, 99], own), ([own, 1], 1)] {
+        let members = std::sync::Arc::make_mut(&mut view.members);
+        [members[0].newest_version, members[1].newest_version] = versions;
+        assert_eq!(view.cluster_version(), common);
+    }
+}

@@ -6,12 +6,14 @@ use smallvec::SmallVec;
 use tollgate_cluster::{Amendment, Hold};
 use tollgate_limit::{Ask, DecidedBy, Nanos, Rule, TraceContext, Verdict};
 use tollgate_wire::{
-    CodecError, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, frame,
+    CodecError,
+    frame::{self, Frame},
     identity::BootId,
     peer::{
-        Amend, CheckHead, PeerAsk, Reply, Request, Said, Way, put_reply, put_verdicts, read_ask,
-        read_request,
+        Amend, CheckHead, PeerAsk, Reply, Request, Said, Way, is_unknown_request, put_reply,
+        put_verdicts, read_ask, read_request, shape_number,
     },
+    version::Protocol,
 };
 
 use super::{
@@ -35,7 +37,9 @@ pub(super) struct Stream {
     relayed: Option<(Caller, Arc<Boot>)>,
     /// Made when the first answer must wait.
     outbox: Option<Arc<Outbox>>,
-    shapes: Vec<Rule>,
+    protocol: Protocol,
+    /// Interned rules by number; `None` for an unsupported one.
+    shapes: Vec<Option<Rule>>,
     /// The trace that the next check is part of, and that one's id.
     traced: Option<(u64, TraceContext)>,
     asks: Vec<Ask>,
@@ -51,6 +55,19 @@ pub(super) enum StreamKind {
     Replication,
 }
 
+/// Why a request was not served.
+enum RequestError {
+    /// The caller is newer than this node. Nothing was done, and the stream continues.
+    Unsupported(&'static str),
+    Fatal(StreamError),
+}
+
+impl<E: Into<StreamError>> From<E> for RequestError {
+    fn from(error: E) -> Self {
+        Self::Fatal(error.into())
+    }
+}
+
 /// The circumstances of one batch.
 #[derive(Clone, Copy)]
 struct Batch<'a> {
@@ -60,8 +77,9 @@ struct Batch<'a> {
 }
 
 impl Stream {
-    pub(super) fn new(caller: Caller, boot: Arc<Boot>) -> Self {
+    pub(super) fn new(caller: Caller, boot: Arc<Boot>, protocol: Protocol) -> Self {
         Self {
+            protocol,
             caller,
             boot,
             relayed: None,
@@ -97,14 +115,17 @@ impl Stream {
             is_late: server.owner.pause.is_late(now),
         };
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
-            let known = (OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&frame.version);
-            if !known {
-                let problem = format!("version {} is not understood", frame.version);
-                put(out, frame.id, &Reply::Fault(problem))?;
-                continue;
-            }
-            if self.answer_frame(batch, frame.id, frame.body, out)? == StreamKind::Replication {
-                return Ok(StreamKind::Replication);
+            match self.answer_frame(batch, frame, out) {
+                Ok(StreamKind::Requests) => {}
+                Ok(StreamKind::Replication) => return Ok(StreamKind::Replication),
+                Err(RequestError::Fatal(error)) => return Err(error),
+                Err(RequestError::Unsupported(what)) => {
+                    // Later requests must not be decided by the rule that had this number before.
+                    if let Some(number) = shape_number(frame.body) {
+                        self.learn(number, None)?;
+                    }
+                    put(out, frame.id, &Reply::Fault(format!("unsupported {what}")))?;
+                }
             }
         }
         Ok(StreamKind::Requests)
@@ -113,13 +134,25 @@ impl Stream {
     fn answer_frame(
         &mut self,
         batch: Batch<'_>,
-        id: u64,
-        mut body: &[u8],
+        frame: Frame<'_>,
         out: &mut Vec<u8>,
-    ) -> Result<StreamKind, StreamError> {
-        match read_request(&mut body)? {
-            Request::Check(head) => self.check(batch, id, head, body, out)?,
-            Request::Shape { number, rule } => self.learn(number, rule)?,
+    ) -> Result<StreamKind, RequestError> {
+        let Frame { id, mut body, .. } = frame;
+        if !self.protocol.supports(frame.version) {
+            return Err(RequestError::Unsupported("version"));
+        }
+        let request = match read_request(&mut body) {
+            Err(_) if is_unknown_request(frame.body) => {
+                return Err(RequestError::Unsupported("request"));
+            }
+            request => request?,
+        };
+        match request {
+            Request::Check(head) => {
+                self.read_asks(head.asks, body)?;
+                self.check(batch, id, head, out)?;
+            }
+            Request::Shape { number, rule } => self.learn(number, Some(rule))?,
             Request::Amend(amend) => {
                 let reply = self.amend(batch, &amend)?;
                 put(out, id, &reply)?;
@@ -158,7 +191,9 @@ impl Stream {
             }
             Request::Trace(trace) => self.traced = Some((id, trace)),
             Request::Follow => return Ok(StreamKind::Replication),
-            Request::Hello(_) => return Err(StreamError::Malformed("a second hello".to_owned())),
+            Request::Hello(_) => {
+                return Err(StreamError::Malformed("a second hello".to_owned()).into());
+            }
         }
         Ok(StreamKind::Requests)
     }
@@ -168,10 +203,8 @@ impl Stream {
         batch: Batch<'_>,
         id: u64,
         head: CheckHead,
-        body: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
-        self.read_asks(head.asks, body)?;
         let server = batch.server;
         let (caller, number) = self.origin(id, head.way);
         let boot = match &mut self.relayed {
@@ -253,7 +286,7 @@ impl Stream {
         }
     }
 
-    fn read_asks(&mut self, count: u8, mut body: &[u8]) -> Result<(), StreamError> {
+    fn read_asks(&mut self, count: u8, mut body: &[u8]) -> Result<(), RequestError> {
         self.asks.clear();
         for _ in 0..count {
             let ask = read_ask(&mut body)?;
@@ -263,7 +296,7 @@ impl Stream {
         if body.is_empty() {
             Ok(())
         } else {
-            Err(StreamError::from(CodecError::TrailingBytes))
+            Err(CodecError::TrailingBytes.into())
         }
     }
 
@@ -305,7 +338,7 @@ impl Stream {
         Ok(())
     }
 
-    fn amend(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, StreamError> {
+    fn amend(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
         let amendment = Amendment {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
@@ -321,7 +354,7 @@ impl Stream {
     }
 
     /// A number is the next free one, or one that is given again.
-    fn learn(&mut self, number: u16, rule: Rule) -> Result<(), StreamError> {
+    fn learn(&mut self, number: u16, rule: Option<Rule>) -> Result<(), StreamError> {
         let place = usize::from(number);
         if place == self.shapes.len() && number < MAX_SHAPES {
             self.shapes.push(rule);
@@ -334,13 +367,13 @@ impl Stream {
         Ok(())
     }
 
-    fn resolve(&self, ask: &PeerAsk) -> Result<Ask, StreamError> {
+    fn resolve(&self, ask: &PeerAsk) -> Result<Ask, RequestError> {
         let rule = self.shapes.get(usize::from(ask.shape));
         let rule =
             *rule.ok_or_else(|| StreamError::Malformed(format!("no shape {}", ask.shape)))?;
         Ok(Ask {
             key: ask.key(),
-            rule,
+            rule: rule.ok_or(RequestError::Unsupported("rule"))?,
             cost: ask.cost()?,
         })
     }

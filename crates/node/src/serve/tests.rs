@@ -116,7 +116,7 @@ async fn a_peer_that_does_not_speak_the_protocol_is_cut_off() {
         ("a length of 2^32-1", u32::MAX.to_le_bytes().to_vec()),
         ("a length below the header", 1_u32.to_le_bytes().to_vec()),
         ("a body of nothing", raw(&[])),
-        ("a body of noise", raw(&[0xee; 1000])),
+        ("a body of noise", raw(&[0xff; 1000])),
         ("no asks", check(0, 0, 0)),
         ("too many asks", check(65, 0, 65)),
         ("an unknown shape", check(1, 3, 1)),
@@ -198,4 +198,38 @@ async fn an_unknown_version_and_a_key_of_another_are_told() {
     let placement = owner.view().placement.fingerprint();
     assert!(matches!(reply(&replies[0]), Reply::Fault(_)));
     assert_eq!(reply(&replies[1]), Reply::NotOwner { placement });
+}
+
+#[tokio::test]
+async fn requests_of_a_newer_peer_are_unsupported_and_the_stream_continues() {
+    let cluster = Cluster::start(2, vec![limit("user", 5, Fallback::Deny)]).await;
+    let policies = cluster.nodes[0].policies();
+    let limit = &policies.policy("default").unwrap().limits()[0];
+    let shape = Request::Shape {
+        number: 0,
+        rule: *limit.usual_rule().unwrap(),
+    };
+    let mut newer_shape = Vec::new();
+    frame::put_versioned(&mut newer_shape, 99, 7, |body| put_request(body, &shape)).unwrap();
+    let exchange = [
+        (request(&Request::Hello(hello(&cluster))), None),
+        (raw(&[11]), Some("request")),
+        (raw(&[0xee; 1000]), Some("request")),
+        // A known rule is replaced by one with algorithm 9, then by one in a newer frame.
+        (request(&shape), None),
+        (raw(&[1, 0, 9, 1, 2, 3]), Some("request")),
+        (check(1, 0, 1), Some("rule")),
+        (request(&shape), None),
+        (newer_shape, Some("version")),
+        (check(1, 0, 1), Some("rule")),
+        (request(&Request::Ping), None),
+    ];
+    let (frames, faults): (Vec<_>, Vec<_>) = exchange.into_iter().unzip();
+    let Got::Replies(replies) = say(&cluster, &frames.concat(), 7).await else {
+        panic!("the connection was closed")
+    };
+    for (body, what) in replies.iter().zip(faults.into_iter().flatten()) {
+        assert_eq!(reply(body), Reply::Fault(format!("unsupported {what}")));
+    }
+    assert!(matches!(reply(&replies[6]), Reply::Pong { .. }));
 }

@@ -18,7 +18,10 @@ use tokio::{
 };
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
-use tollgate_wire::{ALPN_CLIENT, ALPN_GOSSIP, ALPN_PEER};
+use tollgate_wire::{
+    ALPN_GOSSIP,
+    version::{CLIENT, PEER},
+};
 
 use super::{
     ClientConnection, NodeConnection, age,
@@ -149,9 +152,11 @@ impl Gate {
         role: Result<(ClusterName, Role), RoleError>,
     ) -> Result<Admitted, Refusal> {
         match protocol {
-            Some(ALPN_PEER) => self.node_of(role).map(Admitted::Peer),
+            Some(id) if PEER.negotiated(id).is_some() => self.node_of(role).map(Admitted::Peer),
             Some(ALPN_GOSSIP) => self.node_of(role).map(Admitted::Gossip),
-            Some(ALPN_CLIENT) => self.client_of(role).map(Admitted::Client),
+            Some(id) if CLIENT.negotiated(id).is_some() => {
+                self.client_of(role).map(Admitted::Client)
+            }
             Some(_) | None => Err(Refusal::UnknownProtocol),
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use quinn::{ClientConfig, Endpoint, ServerConfig};
 use ring::hkdf;
-use tollgate_wire::{ALPN_GOSSIP, ALPN_PEER};
+use tollgate_wire::{ALPN_GOSSIP, version::PEER};
 
 use super::{keys, settings, tls};
 use crate::{clock::TokioClock, config::Clients, credentials::Credentials, tls::TlsError};
@@ -79,8 +79,12 @@ impl Proof {
 impl Dialling {
     fn new(credentials: &Credentials, clock: &TokioClock) -> Result<Self, TlsError> {
         Ok(Self {
-            peer: settings::peer_client(tls::client(credentials, ALPN_PEER, clock)?),
-            gossip: settings::gossip_client(tls::client(credentials, ALPN_GOSSIP, clock)?),
+            peer: settings::peer_client(tls::client(credentials, PEER.alpn_ids(), clock)?),
+            gossip: settings::gossip_client(tls::client(
+                credentials,
+                vec![ALPN_GOSSIP.to_vec()],
+                clock,
+            )?),
         })
     }
 }

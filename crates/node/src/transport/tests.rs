@@ -256,7 +256,7 @@ async fn a_certified_client_is_known_by_name_and_turned_away_when_clients_are_of
     let node = NodeId::new("billing").unwrap();
     let client = Credentials::unchecked(&pem, &site.cluster, &node);
     let clock = TokioClock::system();
-    let tls = super::tls::client(&client, ALPN_CLIENT, &clock).unwrap();
+    let tls = super::tls::client(&client, vec![ALPN_CLIENT.to_vec()], &clock).unwrap();
     let mut endpoint = quinn::Endpoint::client(anywhere()).unwrap();
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
     let (n1, mut accepted) = start(&site.credentials("n1"), Clients::Certificate, anywhere());
@@ -335,4 +335,35 @@ fn a_restart_is_noticed_by_the_next_packet() {
     assert_eq!(ended.0, ConnectionError::Reset);
     println!("a restart is noticed {:?} after the next packet", ended.1);
     assert!(ended.1 < Duration::from_secs(1), "{:?}", ended.1);
+}
+
+#[tokio::test]
+async fn the_newest_common_version_is_negotiated() {
+    let site = Site::new();
+    let (n1, mut accepted) = start(&site.credentials("n1"), Clients::Certificate, anywhere());
+    let endpoint = quinn::Endpoint::client(anywhere()).unwrap();
+    let dial = |name: &str, versions: &[u8]| {
+        let ids = versions.iter().map(|it| format!("{name}/{it}").into());
+        let tls = super::tls::client(
+            &site.credentials("n2"),
+            ids.collect(),
+            &TokioClock::system(),
+        );
+        let config = quinn::ClientConfig::new(Arc::new(tls.unwrap()));
+        endpoint
+            .connect_with(config, n1.local_address().unwrap(), "prod")
+            .unwrap()
+    };
+    for (offered, agreed) in [(&[1][..], 1), (&[1, 2], 2), (&[99, 2, 1], 2)] {
+        let dialled = dial("tollgate-peer", offered).await.unwrap();
+        let served = accepted.peers.recv().await.unwrap().connection;
+        for end in [dialled, served] {
+            assert_eq!(super::peer_protocol(&end).unwrap().newest(), agreed);
+        }
+    }
+    let client = dial("tollgate", &[99, 2, 1]).await.unwrap();
+    assert_eq!(super::refusal::protocol_of(&client).unwrap(), ALPN_CLIENT);
+    for name in ["tollgate", "tollgate-peer"] {
+        assert!(dial(name, &[99]).await.is_err());
+    }
 }

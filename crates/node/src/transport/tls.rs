@@ -11,7 +11,10 @@ use rustls::{
     crypto::{CryptoProvider, ring as provider},
     server::{NoServerSessionStorage, WebPkiClientVerifier},
 };
-use tollgate_wire::{ALPN_CLIENT, ALPN_GOSSIP, ALPN_PEER};
+use tollgate_wire::{
+    ALPN_GOSSIP,
+    version::{CLIENT, PEER},
+};
 
 use crate::{
     clock::TokioClock,
@@ -41,9 +44,13 @@ pub(super) fn server(
             .with_client_cert_verifier(verifier)
             .with_single_cert(credentials.chain(), credentials.key())
             .map_err(|error| TlsError::new(&error))?;
-    config.alpn_protocols = [ALPN_PEER, ALPN_GOSSIP, ALPN_CLIENT]
-        .map(<[u8]>::to_vec)
-        .to_vec();
+    // rustls selects the first of these that the dialler offers.
+    config.alpn_protocols = [
+        PEER.alpn_ids(),
+        vec![ALPN_GOSSIP.to_vec()],
+        CLIENT.alpn_ids(),
+    ]
+    .concat();
     config.max_early_data_size = 0;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -53,7 +60,7 @@ pub(super) fn server(
 /// The dialling side of one protocol between nodes.
 pub(super) fn client(
     credentials: &Credentials,
-    protocol: &[u8],
+    alpn_ids: Vec<Vec<u8>>,
     clock: &TokioClock,
 ) -> Result<QuicClientConfig, TlsError> {
     let verifier = NodeVerifier::new(credentials.roots().clone(), credentials.cluster().clone());
@@ -65,7 +72,7 @@ pub(super) fn client(
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_auth_cert(credentials.chain(), credentials.key())
             .map_err(|error| TlsError::new(&error))?;
-    config.alpn_protocols = vec![protocol.to_vec()];
+    config.alpn_protocols = alpn_ids;
     config.enable_early_data = false;
     config.resumption = Resumption::disabled();
     QuicClientConfig::try_from(config).map_err(|error| TlsError::new(&error))

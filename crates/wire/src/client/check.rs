@@ -63,6 +63,15 @@ pub fn read_check(mut body: &[u8]) -> Result<Check<'_>, CodecError> {
     Ok(check)
 }
 
+/// Whether a body that [`read_check`] rejects is a request type of a later version.
+#[must_use]
+pub fn is_unknown_request(mut body: &[u8]) -> bool {
+    codec::take::<u32>(&mut body).is_ok_and(|variant| variant >= REQUESTS)
+}
+
+/// The number of variants of [`RawRequest`].
+const REQUESTS: u32 = 1;
+
 /// What a client says; grows at the end only.
 #[derive(Serialize)]
 enum RawRequest<'c, 'a> {

@@ -29,7 +29,7 @@ impl fmt::Display for Fault {
 pub enum FaultKind {
     /// The bytes are no message. The client's fault.
     Malformed,
-    /// The node does not speak the version of the frame. The client's fault.
+    /// The node does not support the frame's version or request type: it is older than the client.
     UnsupportedVersion,
     /// A field is out of its bounds or missing. The client's fault.
     BadRequest,

@@ -65,7 +65,7 @@ pub enum Reply {
         /// Fingerprint of its policies.
         policies: u64,
     },
-    /// The request could not be understood; nothing was done.
+    /// The request's version, type or algorithm is unsupported; nothing was done.
     Fault(String),
     /// To a check: this node has passed it on and had no answer in time. Whether it was counted is not known yet; what is
     /// heard of it late is still told.

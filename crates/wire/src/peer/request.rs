@@ -9,7 +9,7 @@ use super::{CheckHead, MAX_ASKS, PeerAsk, Switches, Way};
 use crate::{
     codec::{self, CodecError},
     identity::BootId,
-    rule::RawRule,
+    rule::{ALGORITHMS, RawRule},
 };
 
 /// The first message of every stream.
@@ -178,6 +178,29 @@ enum RawRequest<'a> {
         trace: [u8; 16],
         span: NonZeroU64,
     },
+}
+
+/// The number of variants of [`RawRequest`].
+const REQUESTS: u32 = 11;
+/// The variant number of [`RawRequest::Shape`].
+const SHAPE: u32 = 1;
+
+/// Whether a body that [`read_request`] rejects is a request or algorithm of a later version.
+#[must_use]
+pub fn is_unknown_request(mut body: &[u8]) -> bool {
+    match codec::take(&mut body) {
+        Ok(SHAPE) => codec::take::<(u16, u32)>(&mut body)
+            .is_ok_and(|(_number, algorithm)| algorithm >= ALGORITHMS),
+        Ok(variant) => variant >= REQUESTS,
+        Err(_) => false,
+    }
+}
+
+/// The number that a [`Request::Shape`] assigns, even if its rule cannot be read.
+#[must_use]
+pub fn shape_number(mut body: &[u8]) -> Option<u16> {
+    let (variant, number) = codec::take::<(u32, u16)>(&mut body).ok()?;
+    (variant == SHAPE).then_some(number)
 }
 
 /// Appends a request to a body. A check needs [`put_check`].

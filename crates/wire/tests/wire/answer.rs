@@ -73,7 +73,7 @@ fn one_degraded_limit_makes_the_answer_so() {
     assert!(read_answer(&body).unwrap().unwrap().is_degraded());
 }
 
-/// Rule 10: what a limit in shadow says is told, and decides nothing.
+/// What a limit in shadow says is told, and decides nothing.
 #[test]
 fn a_limit_in_shadow_makes_nobody_wait() {
     use Enforcement::{Enforced, Shadow};

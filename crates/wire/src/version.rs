@@ -1,0 +1,68 @@
+//! Protocol versions, agreed for each connection by ALPN.
+//!
+//! The dialler offers every version that it supports and the server picks the newest common one. A
+//! frame's version byte is the version that introduced its layout, at most the agreed one.
+//! `docs/upgrades.md` explains how to add a version.
+
+/// The protocol between clients and nodes.
+pub const CLIENT: Protocol = Protocol {
+    name: "tollgate",
+    oldest: 1,
+    newest: 1,
+};
+
+/// The protocol between nodes. Since version 2, an unknown request or algorithm gets an
+/// "unsupported" response and leaves the connection open.
+pub const PEER: Protocol = Protocol {
+    name: "tollgate-peer",
+    oldest: 1,
+    newest: 2,
+};
+
+/// A protocol and the range of its versions that this build supports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Protocol {
+    name: &'static str,
+    oldest: u8,
+    newest: u8,
+}
+
+impl Protocol {
+    /// The oldest supported version.
+    #[must_use]
+    pub const fn oldest(self) -> u8 {
+        self.oldest
+    }
+
+    /// The newest supported version.
+    #[must_use]
+    pub const fn newest(self) -> u8 {
+        self.newest
+    }
+
+    /// Whether a frame of this version can be read.
+    #[must_use]
+    pub const fn supports(self, version: u8) -> bool {
+        self.oldest <= version && version <= self.newest
+    }
+
+    /// The ALPN identifiers in order of preference: newest first.
+    #[must_use]
+    pub fn alpn_ids(self) -> Vec<Vec<u8>> {
+        let versions = (self.oldest..=self.newest).rev();
+        versions.map(|version| self.alpn_id(version)).collect()
+    }
+
+    /// The versions usable on a connection that selected `alpn_id`; `None` if this protocol does
+    /// not offer that identifier.
+    #[must_use]
+    pub fn negotiated(self, alpn_id: &[u8]) -> Option<Self> {
+        let newest =
+            (self.oldest..=self.newest).find(|version| self.alpn_id(*version) == alpn_id)?;
+        Some(Self { newest, ..self })
+    }
+
+    fn alpn_id(self, version: u8) -> Vec<u8> {
+        format!("{}/{version}", self.name).into_bytes()
+    }
+}
