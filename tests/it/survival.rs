@@ -15,6 +15,7 @@ mod rolling_restart;
 mod soak;
 mod stalls;
 mod switch;
+mod upgrade;
 
 use std::{cell::RefCell, time::Duration};
 

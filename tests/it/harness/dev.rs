@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{BufRead as _, BufReader},
     path::{Path, PathBuf},
-    process::{Child, Stdio},
+    process::{Child, Command, Stdio},
     sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, mpsc},
     thread,
     time::Duration,
@@ -50,6 +50,8 @@ pub(crate) struct Dev {
     pub(crate) nodes: Vec<DevNode>,
     /// Nodes that a test has started again.
     restarted: Vec<Child>,
+    /// The binary that nodes are restarted with.
+    pub(crate) program: PathBuf,
     _policies: TempDir,
     _machine: Machine,
 }
@@ -83,20 +85,26 @@ impl Dev {
     /// Starts a cluster and waits until it has settled.
     pub(crate) fn start(options: &DevOptions<'_>) -> Self {
         let machine = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
-        Self::start_on(Machine::Shared(machine), options)
+        Self::start_on(Machine::Shared(machine), tollgate(), options)
     }
 
     /// The same when no other test has a cluster; none starts one until this one has ended.
     pub(crate) fn start_alone(options: &DevOptions<'_>) -> Self {
         let machine = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
-        Self::start_on(Machine::Alone(machine), options)
+        Self::start_on(Machine::Alone(machine), tollgate(), options)
     }
 
-    fn start_on(machine: Machine, options: &DevOptions<'_>) -> Self {
+    /// As [`Self::start_alone`], with another build of Tollgate.
+    pub(crate) fn start_program(program: &Path, options: &DevOptions<'_>) -> Self {
+        let machine = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+        Self::start_on(Machine::Alone(machine), Command::new(program), options)
+    }
+
+    fn start_on(machine: Machine, mut command: Command, options: &DevOptions<'_>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let policies = folder.path().join("policies.toml");
         fs::write(&policies, options.policies).unwrap();
-        let mut child = tollgate()
+        let mut child = command
             .args([
                 "dev",
                 "--base-port",
@@ -120,6 +128,7 @@ impl Dev {
             folder: announced.dir,
             nodes: announced.nodes,
             restarted: Vec::new(),
+            program: command.get_program().into(),
             _policies: folder,
             _machine: machine,
         }
@@ -164,7 +173,7 @@ impl Dev {
     /// The same with another log.
     pub(crate) fn restart_to(&mut self, number: usize, log: impl Into<Stdio>) {
         let node = &mut self.nodes[number];
-        let child = tollgate()
+        let child = Command::new(&self.program)
             .arg("node")
             .arg("--config")
             .arg(&node.config)

@@ -1,0 +1,104 @@
+//! A rolling upgrade from the previous release, and its rollback, under load.
+
+use std::{ffi::OsStr, path::Path, process::Command};
+
+use serde_json::{Value, json};
+
+use super::{
+    AGREE,
+    load::{Load, faulty, tallies},
+    per_ip, until_settled, used,
+};
+use crate::harness::{Dev, DevOptions, PATIENT, text, tollgate, until};
+
+const NODES: [usize; 3] = [0, 1, 2];
+/// Enough keys that every node owns some.
+const KEYS: u32 = 60;
+
+#[test]
+#[ignore = "long tier"]
+fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
+    let previous = std::env::var_os("TOLLGATE_PREVIOUS")
+        .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
+    let current = tollgate().get_program().to_owned();
+    let options = DevOptions {
+        nodes: 3,
+        policies: &per_ip(1_000_000, "1h"),
+        more: &PATIENT,
+    };
+    let mut cluster = Dev::start_program(Path::new(&previous), &options);
+    let urls: Vec<_> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
+    let load = Load::start(&urls, 200, |number| format!("192.0.2.{}", number % KEYS));
+    for (round, (from, to)) in [(&previous, &current), (&current, &previous)]
+        .into_iter()
+        .enumerate()
+    {
+        cluster.program = to.into();
+        for number in NODES {
+            let ip = format!("198.51.{round}.{number}");
+            let [spent, unspent, _kept] =
+                [(); 3].map(|()| cluster.node(number).check(&ip).unwrap().body["id"].clone());
+            assert_eq!(refund(&cluster, number, &spent), 200);
+
+            cluster.stop(number);
+            cluster.restart(number);
+            until_settled(&cluster, &NODES);
+
+            // The other release issued these receipts; each is valid exactly once.
+            assert_eq!(refund(&cluster, number, &spent), 409);
+            assert_eq!(refund(&cluster, number, &unspent), 200);
+            until_used(&cluster, &ip, 1);
+            check_over_quic(from, &cluster, number);
+        }
+    }
+    let sent = load.end();
+    let degraded = sent.iter().filter(|one| one.is_degraded()).count();
+    println!("upgrade: {} checks, {degraded} degraded", sent.len());
+    assert!(faulty(&sent).is_empty(), "{:?}", faulty(&sent));
+    let tallies = tallies(&sent);
+    assert_eq!(u32::try_from(tallies.len()), Ok(KEYS));
+    for (ip, tally) in tallies {
+        assert_eq!(tally.admitted, tally.sent, "{ip}");
+        until_used(&cluster, &ip, tally.admitted);
+    }
+    for log in NODES.map(|number| cluster.log(number)) {
+        for problem in ["malformed", "does not understand", " ERROR "] {
+            assert!(!log.contains(problem), "{log}");
+        }
+        for line in log.lines().filter(|line| line.contains(" version=")) {
+            println!("{line}");
+        }
+    }
+}
+
+fn refund(cluster: &Dev, number: usize, receipt: &Value) -> u16 {
+    let body = json!({ "id": receipt }).to_string();
+    let response = cluster.node(number).post("/v1/refund", body).unwrap();
+    response.status.as_u16()
+}
+
+fn until_used(cluster: &Dev, ip: &str, expected: u64) {
+    let what = format!("{ip} has {expected}, not {}", used(cluster, 0, ip));
+    until(&what, AGREE, || {
+        (used(cluster, 0, ip) == expected).then_some(())
+    });
+}
+
+/// Sends checks with the TLS configuration and codec of `program`'s QUIC client.
+fn check_over_quic(program: &OsStr, cluster: &Dev, number: usize) {
+    let mut bench = Command::new(program);
+    bench.args(["bench", "--json", "--quic", &cluster.nodes[number].quic]);
+    bench.args(["--seconds", "1", "--clients", "20", "--in-flight", "2"]);
+    for (flag, file) in [
+        ("--authority", "authority.pem"),
+        ("--certificate", "client.pem"),
+        ("--key", "client.key"),
+    ] {
+        bench.arg(flag).arg(cluster.folder.join(file));
+    }
+    let output = bench.output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(report["inspected"].as_u64() > Some(0), "{report}");
+    assert_eq!(report["refused"], 0, "{report}");
+}
