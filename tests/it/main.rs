@@ -29,6 +29,7 @@ mod nginx;
 mod owner;
 mod policy_file;
 mod pressure;
+mod readme;
 mod reload;
 mod survival;
 mod tidy;
