@@ -1,4 +1,4 @@
-# Made by deploy/check --write from deploy/helm/tollgate. docs/kubernetes.md says how to use it.
+# Generated from deploy/helm/tollgate by deploy/check --write. See docs/kubernetes.md.
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -17,7 +17,7 @@ spec:
     - Ingress
     - Egress
   ingress:
-    # Nodes among themselves.
+    # Peer traffic.
     - from:
         - podSelector:
             matchLabels:
@@ -44,7 +44,7 @@ spec:
       ports:
         - port: 7601
           protocol: UDP
-    # The names of the other nodes.
+    # DNS, for peer discovery.
     - ports:
         - port: 53
           protocol: UDP
@@ -62,7 +62,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 data:
   cluster.toml: |
-    # The same on all nodes for the cluster's life: to change it, stop all nodes first.
+    # Must be identical on all nodes. Stop every node before changing it.
     name = "prod"
     hash_key_file = "/etc/tollgate/cluster/hash.key"
   node.toml: |
@@ -74,7 +74,7 @@ data:
 
     [http]
     listen = "0.0.0.0:7600"
-    # Who reaches the port may ask for checks. All that shows or lifts a limit needs the token.
+    # Checks need no authentication. Operator calls need this token.
     token_file = "/etc/tollgate/cluster/token"
 
     [quic]
@@ -86,7 +86,7 @@ data:
     [log]
     format = "json"
 ---
-# Nodes take a change of it while they run.
+# Nodes reload this file without a restart.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -104,7 +104,7 @@ data:
     limit = 100
     window = "1m"
 ---
-# Where nodes find each other.
+# Peer discovery.
 apiVersion: v1
 kind: Service
 metadata:
@@ -116,7 +116,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 spec:
   clusterIP: None
-  # A node is ready only after it has found the others: they must be found before.
+  # Nodes must discover each other before they can become ready.
   publishNotReadyAddresses: true
   selector:
     tollgate/cluster: prod
@@ -125,7 +125,7 @@ spec:
       port: 7601
       protocol: UDP
 ---
-# Where services ask for checks: http://tollgate-http.tollgate.svc:7600.
+# Services send checks to http://tollgate-http.tollgate.svc:7600.
 apiVersion: v1
 kind: Service
 metadata:
@@ -138,8 +138,8 @@ metadata:
 spec:
   selector:
     tollgate/cluster: prod
-  # Any node gives the right answer, a near one the fastest. PreferSameNode, the node of the caller's own
-  # machine, is there from Kubernetes 1.34 on; before that, one of the same zone.
+  # Any node can serve a check, but a nearby one is faster. Prefer the caller's host from Kubernetes 1.34,
+  # and the caller's zone before that.
   trafficDistribution: PreferClose
   ports:
     - name: http
@@ -158,7 +158,7 @@ spec:
   selector:
     matchLabels:
       tollgate/cluster: prod
-  # One node at a time: it hands its counts over, and the next leaves when the new one has taken its share.
+  # Replace one node at a time, so that each handoff completes before the next begins.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -174,14 +174,14 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: tollgate
-        checksum/node: "b0f986325f11eab8"
+        checksum/node: "b3d1d189dd195be4"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # 5 s of preStop, and the 10 s in which a node hands over and exits; the rest is to spare.
+      # Covers 5 s of preStop and up to 10 s of handoff, with a margin.
       terminationGracePeriodSeconds: 30
       initContainers:
-        # Makes the certificate of this pod's node. It alone sees the authority's key.
+        # Issues the node's certificate. No other container mounts the CA key.
         - name: tollgate-certificate
           image: tollgate:0.1.0
           imagePullPolicy: IfNotPresent
@@ -192,10 +192,10 @@ spec:
             - --node=$(TOLLGATE_NODE_ID)
             - --valid-for=366d
             - --out=/run/tollgate
-            # It runs again when the machine restarts, and then finds the files of its last run.
+            # Init containers can run again after a host restart and find their earlier output.
             - --replace
           env:
-            # The pod's name is the node's: Kubernetes never gives it to two pods at once.
+            # The pod name is unique in its namespace, so it serves as the node ID.
             - name: TOLLGATE_NODE_ID
               valueFrom:
                 fieldRef:
@@ -228,12 +228,12 @@ spec:
           imagePullPolicy: IfNotPresent
           args: [node, --config=/etc/tollgate/node/node.toml]
           env:
-            # The pod's name is the node's: Kubernetes never gives it to two pods at once.
+            # The pod name is unique in its namespace, so it serves as the node ID.
             - name: TOLLGATE_NODE_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # Where the other nodes reach this one.
+            # The address that peers connect to.
             - name: TOLLGATE_QUIC_ADVERTISE
               valueFrom:
                 fieldRef:
@@ -244,14 +244,14 @@ spec:
             - name: tollgate-quic
               containerPort: 7601
               protocol: UDP
-          # It answers checks from here on, even while it looks for the others.
+          # Succeeds once the node serves checks, even if it is still discovering peers.
           startupProbe:
             httpGet:
               path: /livez
               port: tollgate-http
             periodSeconds: 1
             failureThreshold: 60
-          # Looks at this process alone: a cut network must not restart nodes.
+          # Checks only this process, so a network partition does not restart nodes.
           livenessProbe:
             httpGet:
               path: /livez
@@ -259,7 +259,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # True once the node has the counts of its share; after that it does not depend on other nodes.
+          # Succeeds once the node has received its counters. After that it does not depend on peers.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -287,7 +287,7 @@ spec:
             - name: tollgate-node
               mountPath: /etc/tollgate/node
               readOnly: true
-            # A whole folder, no subPath: else changed limits would never arrive.
+            # Kubernetes does not update subPath mounts, so mount the whole directory.
             - name: tollgate-policies
               mountPath: /etc/tollgate/policies
               readOnly: true
@@ -304,7 +304,7 @@ spec:
               readOnly: true
             - name: tollgate-data
               mountPath: /var/lib/tollgate
-          # Callers are sent elsewhere before the node begins to leave.
+          # Keep serving until the pod has been removed from the Service endpoints.
           lifecycle:
             preStop:
               sleep:
@@ -322,7 +322,7 @@ spec:
         - name: tollgate-authority
           secret:
             secretName: tollgate-authority
-        # In memory: the node's key touches no disk.
+        # Keeps the node's private key off the disk.
         - name: tollgate-certificate
           emptyDir:
             medium: Memory

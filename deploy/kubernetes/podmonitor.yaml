@@ -1,4 +1,4 @@
-# Made by deploy/check --write from deploy/helm/tollgate. docs/kubernetes.md says how to use it.
+# Generated from deploy/helm/tollgate by deploy/check --write. See docs/kubernetes.md.
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

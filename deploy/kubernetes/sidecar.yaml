@@ -1,4 +1,4 @@
-# Made by deploy/check --write from deploy/helm/tollgate. docs/kubernetes.md says how to use it.
+# Generated from deploy/helm/tollgate by deploy/check --write. See docs/kubernetes.md.
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -16,7 +16,7 @@ spec:
   policyTypes:
     - Ingress
   ingress:
-    # Nodes among themselves.
+    # Peer traffic.
     - from:
         - podSelector:
             matchLabels:
@@ -35,11 +35,15 @@ spec:
               kubernetes.io/metadata.name: monitoring
       ports:
         - port: 7600
-    # The service in the same pod. This policy holds for it, too: a port that is not here is closed.
-    - ports:
+    # The service in the same pod, which this policy also isolates.
+    - from:
+        - podSelector:
+            matchLabels:
+              app: frontend
+      ports:
         - port: 8080
 ---
-# Machines that are emptied take one node at a time.
+# Draining hosts evicts one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -51,7 +55,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 spec:
   maxUnavailable: 1
-  # A pod that is not ready is no reason to keep a machine.
+  # An unready pod must not block a drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -68,7 +72,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 data:
   cluster.toml: |
-    # The same on all nodes for the cluster's life: to change it, stop all nodes first.
+    # Must be identical on all nodes. Stop every node before changing it.
     name = "prod"
     hash_key_file = "/etc/tollgate/cluster/hash.key"
   node.toml: |
@@ -80,7 +84,7 @@ data:
 
     [http]
     listen = "0.0.0.0:7600"
-    # Who reaches the port may ask for checks. All that shows or lifts a limit needs the token.
+    # Checks need no authentication. Operator calls need this token.
     token_file = "/etc/tollgate/cluster/token"
 
     [quic]
@@ -92,7 +96,7 @@ data:
     [log]
     format = "json"
 ---
-# Nodes take a change of it while they run.
+# Nodes reload this file without a restart.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -110,7 +114,7 @@ data:
     limit = 100
     window = "1m"
 ---
-# Where nodes find each other.
+# Peer discovery.
 apiVersion: v1
 kind: Service
 metadata:
@@ -122,7 +126,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 spec:
   clusterIP: None
-  # A node is ready only after it has found the others: they must be found before.
+  # Nodes must discover each other before they can become ready.
   publishNotReadyAddresses: true
   selector:
     tollgate/cluster: prod
@@ -131,7 +135,7 @@ spec:
       port: 7601
       protocol: UDP
 ---
-# A placeholder: put your service in the place of the container `service`. It asks http://127.0.0.1:7600.
+# An example. Replace the `service` container with your own, which calls http://127.0.0.1:7600.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -144,7 +148,7 @@ spec:
   selector:
     matchLabels:
       app: tollgate-example
-  # One node at a time: it hands its counts over, and the next leaves when the new one has taken its share.
+  # Replace one node at a time, so that each handoff completes before the next begins.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -158,13 +162,13 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "b0f986325f11eab8"
+        checksum/node: "b3d1d189dd195be4"
     spec:
       automountServiceAccountToken: false
-      # The service stops first and may take 30 s; then the node has its 10 s to hand over.
+      # Covers 30 s for the service, which stops first, and up to 10 s of handoff.
       terminationGracePeriodSeconds: 45
       initContainers:
-        # Makes the certificate of this pod's node. It alone sees the authority's key.
+        # Issues the node's certificate. No other container mounts the CA key.
         - name: tollgate-certificate
           image: tollgate:0.1.0
           imagePullPolicy: IfNotPresent
@@ -175,10 +179,10 @@ spec:
             - --node=$(TOLLGATE_NODE_ID)
             - --valid-for=366d
             - --out=/run/tollgate
-            # It runs again when the machine restarts, and then finds the files of its last run.
+            # Init containers can run again after a host restart and find their earlier output.
             - --replace
           env:
-            # The pod's name is the node's: Kubernetes never gives it to two pods at once.
+            # The pod name is unique in its namespace, so it serves as the node ID.
             - name: TOLLGATE_NODE_ID
               valueFrom:
                 fieldRef:
@@ -205,19 +209,19 @@ spec:
               readOnly: true
             - name: tollgate-certificate
               mountPath: /run/tollgate
-        # A sidecar: it starts before the service and stops after it.
+        # A native sidecar starts before the service and stops after it.
         - restartPolicy: Always
           name: tollgate
           image: tollgate:0.1.0
           imagePullPolicy: IfNotPresent
           args: [node, --config=/etc/tollgate/node/node.toml]
           env:
-            # The pod's name is the node's: Kubernetes never gives it to two pods at once.
+            # The pod name is unique in its namespace, so it serves as the node ID.
             - name: TOLLGATE_NODE_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # Where the other nodes reach this one.
+            # The address that peers connect to.
             - name: TOLLGATE_QUIC_ADVERTISE
               valueFrom:
                 fieldRef:
@@ -228,14 +232,14 @@ spec:
             - name: tollgate-quic
               containerPort: 7601
               protocol: UDP
-          # It answers checks from here on, even while it looks for the others.
+          # Succeeds once the node serves checks, even if it is still discovering peers.
           startupProbe:
             httpGet:
               path: /livez
               port: tollgate-http
             periodSeconds: 1
             failureThreshold: 60
-          # Looks at this process alone: a cut network must not restart nodes.
+          # Checks only this process, so a network partition does not restart nodes.
           livenessProbe:
             httpGet:
               path: /livez
@@ -243,7 +247,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # True once the node has the counts of its share; after that it does not depend on other nodes.
+          # Succeeds once the node has received its counters. After that it does not depend on peers.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -271,7 +275,7 @@ spec:
             - name: tollgate-node
               mountPath: /etc/tollgate/node
               readOnly: true
-            # A whole folder, no subPath: else changed limits would never arrive.
+            # Kubernetes does not update subPath mounts, so mount the whole directory.
             - name: tollgate-policies
               mountPath: /etc/tollgate/policies
               readOnly: true
@@ -331,7 +335,7 @@ spec:
         - name: tollgate-authority
           secret:
             secretName: tollgate-authority
-        # In memory: the node's key touches no disk.
+        # Keeps the node's private key off the disk.
         - name: tollgate-certificate
           emptyDir:
             medium: Memory

@@ -4,5 +4,5 @@ description: A distributed rate limiter without a central store, one node per ma
 type: application
 version: 0.1.0
 appVersion: 0.1.0
-# Sidecars that start first and stop last, and a pause before a stop, are on by default from here on.
+# Native sidecars and the preStop sleep action are enabled by default from 1.30.
 kubeVersion: ">=1.30.0-0"

@@ -1,39 +1,42 @@
-# "daemonset": one node on each machine. "sidecar": one in each pod of a service.
+# "daemonset" runs one node per host. "sidecar" runs one in each pod of a service.
 mode: daemonset
 
-# Names all objects. The Service of this name is where nodes find each other.
+# Prefix of all object names, and the name of the headless Service used for peer discovery.
 name: tollgate
 
-# The cluster's name, as given to `tollgate certs init --cluster`. It stands in every certificate and cannot
-# be changed while nodes run.
+# The cluster name given to `tollgate certs init --cluster`. It is part of every certificate and cannot
+# change while nodes are running.
 cluster: prod
+
+# Listen on [::] (IPv6 and IPv4) instead of 0.0.0.0. Required if the pods' primary address is IPv6.
+ipv6: false
 
 image:
   repository: tollgate
-  # The chart's appVersion, if empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
 secrets:
-  # authority.pem, hash.key and token: every node reads it.
+  # Holds authority.pem, hash.key and token. Mounted by every node.
   cluster: tollgate-cluster
-  # authority.pem and authority.key: whoever reads it can make members.
+  # Holds authority.pem and authority.key. Anyone who can read it can issue node certificates.
   authority: tollgate-authority
 
 certificates:
-  # "authority": an init container issues the pod's certificate with the authority's key.
-  # "cert-manager": its CSI driver does, and no pod sees that key.
+  # "authority": an init container issues the pod's certificate with the CA key.
+  # "cert-manager": the cert-manager CSI driver issues it, and no pod sees the CA key.
   from: authority
-  # Nodes read certificates at start only: a pod must be replaced before this is over.
+  # Certificates from the init container are not renewed. Replace each pod within this period.
   validFor: 366d
-  # For cert-manager alone. Its times are in hours: 8784h are 366 days.
+  # cert-manager only. Its durations have no day unit; 8784h is 366 days.
   issuer:
     name: tollgate
     kind: Issuer
     duration: 8784h
 
-# policies.toml. Nodes take a change while they run, without a restart.
+# Contents of policies.toml. Nodes reload it without a restart.
 policies: |
   [[limit]]
   name = "per-ip"
@@ -41,17 +44,17 @@ policies: |
   limit = 100
   window = "1m"
 
-# MiB for counters. Keep the memory of `resources` 128 MiB or more above it.
+# Memory for counters, in MiB. Must be below resources.limits.memory; leave at least 128 MiB of headroom.
 maxMemoryMb: 256
-# More lines for the top of node.toml, such as `check_deadline_ms = 30`.
+# Extra top-level lines for node.toml, such as `check_deadline_ms = 30`.
 settings: ""
-# Seeds beside the Service, where one cluster spans namespaces: "dns:tollgate.OTHER-NAMESPACE.svc:7601".
+# Extra seeds for a cluster that spans namespaces: "dns:tollgate.OTHER-NAMESPACE.svc:7601".
 seeds: []
-# Networks of the proxies that ask /v1/forward-auth from other pods, such as ["10.8.0.0/16"]. Without it, all
-# that comes through such a proxy is one client. Empty: loopback, which is right for sidecars.
+# Networks of proxies that call /v1/forward-auth from other pods, such as ["10.8.0.0/16"]. All requests through
+# an unlisted proxy count as one client. Empty means loopback, which suits sidecars.
 trustedProxies: []
 
-# Without a limit of CPU: a node that is throttled is taken for dead.
+# There is no CPU limit, because peers may declare a throttled node down.
 resources:
   requests:
     cpu: 250m
@@ -61,8 +64,7 @@ resources:
 
 networkPolicy:
   enabled: true
-  # Who may reach HTTP, port 7600, from outside the pod: a list of NetworkPolicyPeer. Those who ask for
-  # checks, and Prometheus. The machine's own probes always may.
+  # NetworkPolicyPeers that may reach HTTP port 7600: callers and Prometheus. Kubelet probes are always allowed.
   httpFrom:
     - namespaceSelector: {}
       podSelector:
@@ -71,10 +73,15 @@ networkPolicy:
     - namespaceSelector:
         matchLabels:
           kubernetes.io/metadata.name: monitoring
-  # Sidecars only. The policy holds for the whole pod: a port of the service that is not named here is closed.
+  # Sidecar mode only. The policy isolates the whole pod, so choose how traffic reaches the service: list its
+  # sources in serviceFrom, or set servicePorts to [] if another NetworkPolicy already allows them.
   servicePorts: [8080]
+  # NetworkPolicyPeers that may reach servicePorts.
+  serviceFrom: []
+  # DaemonSet mode only. NetworkPolicyEgressRules in addition to peers and DNS, such as one for a trace collector.
+  extraEgress: []
 
-# Needs the custom resources of the Prometheus operator.
+# Requires the Prometheus Operator CRDs.
 podMonitor:
   enabled: false
   labels: {}
@@ -86,7 +93,7 @@ daemonset:
   priorityClassName: ""
 
 sidecar:
-  # A placeholder service that shows the sidecar at work. Your own takes it by the templates of _node.tpl.
+  # Deploys an example service with the sidecar. Your own chart includes the templates in _node.tpl instead.
   example: false
-  # Off where the service has a budget of its own: a pod with two cannot be evicted at all.
+  # Disable if the service has its own PodDisruptionBudget. A pod that matches two cannot be evicted.
   podDisruptionBudget: true

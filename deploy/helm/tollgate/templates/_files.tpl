@@ -1,7 +1,8 @@
-{{/* cluster.toml and node.toml, which nodes read at start only. */}}
+{{/* cluster.toml and node.toml, which nodes read only at startup. */}}
 {{- define "tollgate.nodeFiles" -}}
+{{- $host := ternary "0.0.0.0" "[::]" (not .Values.ipv6) -}}
 cluster.toml: |
-  # The same on all nodes for the cluster's life: to change it, stop all nodes first.
+  # Must be identical on all nodes. Stop every node before changing it.
   name = "{{ .Values.cluster }}"
   hash_key_file = "/etc/tollgate/cluster/hash.key"
 node.toml: |
@@ -16,15 +17,15 @@ node.toml: |
   {{- end }}
 
   [http]
-  listen = "0.0.0.0:7600"
-  # Who reaches the port may ask for checks. All that shows or lifts a limit needs the token.
+  listen = "{{ $host }}:7600"
+  # Checks need no authentication. Operator calls need this token.
   token_file = "/etc/tollgate/cluster/token"
   {{- with .Values.trustedProxies }}
   trusted_proxies = {{ toJson . }}
   {{- end }}
 
   [quic]
-  listen = "0.0.0.0:7601"
+  listen = "{{ $host }}:7601"
   authority = "/etc/tollgate/cluster/authority.pem"
   certificate = "/run/tollgate/tls.crt"
   key = "/run/tollgate/tls.key"

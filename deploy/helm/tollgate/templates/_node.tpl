@@ -1,7 +1,7 @@
 {{/*
-What a pod needs to run a node: `tollgate.initContainers`, `tollgate.container`, `tollgate.volumes` and
-`tollgate.podLabels`. A service's own chart that depends on this one includes them, with
-`.Subcharts.tollgate` as their context. The image holds one program and no shell: all commands are its own.
+Templates that add a node to a pod: `tollgate.initContainers`, `tollgate.container`, `tollgate.volumes` and
+`tollgate.podLabels`. A parent chart includes them, with
+`.Subcharts.tollgate` as their context. The image contains only the tollgate binary and has no shell.
 */}}
 
 {{- define "tollgate.image" -}}
@@ -14,12 +14,12 @@ app.kubernetes.io/instance: {{ .Values.name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- end }}
 
-{{/* Every pod with a node has it: the Service, the policy and the budget look for it. */}}
+{{/* The Services, the NetworkPolicy and the PodDisruptionBudget select pods by this label. */}}
 {{- define "tollgate.podLabels" -}}
 tollgate/cluster: {{ .Values.cluster }}
 {{- end }}
 
-{{/* Files that are read at start only: a change must restart the pods. */}}
+{{/* Restarts the pods when a file that is read only at startup changes. */}}
 {{- define "tollgate.podAnnotations" -}}
 checksum/node: {{ include "tollgate.nodeFiles" . | sha256sum | trunc 16 | quote }}
 {{- end }}
@@ -37,7 +37,7 @@ seccompProfile:
 {{- end }}
 
 {{- define "tollgate.nodeId" -}}
-# The pod's name is the node's: Kubernetes never gives it to two pods at once.
+# The pod name is unique in its namespace, so it serves as the node ID.
 - name: TOLLGATE_NODE_ID
   valueFrom:
     fieldRef:
@@ -46,7 +46,7 @@ seccompProfile:
 
 {{- define "tollgate.issue" -}}
 {{- if eq .Values.certificates.from "authority" -}}
-# Makes the certificate of this pod's node. It alone sees the authority's key.
+# Issues the node's certificate. No other container mounts the CA key.
 - name: tollgate-certificate
   image: {{ include "tollgate.image" . }}
   imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -57,7 +57,7 @@ seccompProfile:
     - --node=$(TOLLGATE_NODE_ID)
     - --valid-for={{ .Values.certificates.validFor }}
     - --out=/run/tollgate
-    # It runs again when the machine restarts, and then finds the files of its last run.
+    # Init containers can run again after a host restart and find their earlier output.
     - --replace
   env:
     {{- include "tollgate.nodeId" . | nindent 4 }}
@@ -85,7 +85,7 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 args: [node, --config=/etc/tollgate/node/node.toml]
 env:
   {{- include "tollgate.nodeId" . | nindent 2 }}
-  # Where the other nodes reach this one.
+  # The address that peers connect to.
   - name: TOLLGATE_QUIC_ADVERTISE
     valueFrom:
       fieldRef:
@@ -96,14 +96,14 @@ ports:
   - name: tollgate-quic
     containerPort: 7601
     protocol: UDP
-# It answers checks from here on, even while it looks for the others.
+# Succeeds once the node serves checks, even if it is still discovering peers.
 startupProbe:
   httpGet:
     path: /livez
     port: tollgate-http
   periodSeconds: 1
   failureThreshold: 60
-# Looks at this process alone: a cut network must not restart nodes.
+# Checks only this process, so a network partition does not restart nodes.
 livenessProbe:
   httpGet:
     path: /livez
@@ -111,7 +111,7 @@ livenessProbe:
   periodSeconds: 10
   timeoutSeconds: 5
   failureThreshold: 6
-# True once the node has the counts of its share; after that it does not depend on other nodes.
+# Succeeds once the node has received its counters. After that it does not depend on peers.
 readinessProbe:
   httpGet:
     path: /readyz
@@ -127,7 +127,7 @@ volumeMounts:
   - name: tollgate-node
     mountPath: /etc/tollgate/node
     readOnly: true
-  # A whole folder, no subPath: else changed limits would never arrive.
+  # Kubernetes does not update subPath mounts, so mount the whole directory.
   - name: tollgate-policies
     mountPath: /etc/tollgate/policies
     readOnly: true
@@ -152,11 +152,11 @@ volumeMounts:
     mountPath: /var/lib/tollgate
 {{- end }}
 
-{{/* For a pod of a service: the node starts before the service and stops after it. */}}
+{{/* The init containers of a service's pod in sidecar mode. */}}
 {{- define "tollgate.initContainers" -}}
 {{- with include "tollgate.issue" . }}{{ . }}
 {{ end -}}
-# A sidecar: it starts before the service and stops after it.
+# A native sidecar starts before the service and stops after it.
 - restartPolicy: Always
   {{- include "tollgate.container" . | nindent 2 }}
 {{- end }}
@@ -175,7 +175,7 @@ volumeMounts:
 - name: tollgate-authority
   secret:
     secretName: {{ .Values.secrets.authority }}
-# In memory: the node's key touches no disk.
+# Keeps the node's private key off the disk.
 - name: tollgate-certificate
   emptyDir:
     medium: Memory

@@ -8,7 +8,7 @@ metadata:
 data:
   {{- include "tollgate.nodeFiles" . | nindent 2 }}
 ---
-# Nodes take a change of it while they run.
+# Nodes reload this file without a restart.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -10,7 +10,7 @@ spec:
   selector:
     matchLabels:
       {{- include "tollgate.podLabels" . | nindent 6 }}
-  # One node at a time: it hands its counts over, and the next leaves when the new one has taken its share.
+  # Replace one node at a time, so that each handoff completes before the next begins.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -28,7 +28,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # 5 s of preStop, and the 10 s in which a node hands over and exits; the rest is to spare.
+      # Covers 5 s of preStop and up to 10 s of handoff, with a margin.
       terminationGracePeriodSeconds: 30
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
@@ -55,7 +55,7 @@ spec:
       {{- end }}
       containers:
         - {{ include "tollgate.container" . | indent 10 | trim }}
-          # Callers are sent elsewhere before the node begins to leave.
+          # Keep serving until the pod has been removed from the Service endpoints.
           lifecycle:
             preStop:
               sleep:

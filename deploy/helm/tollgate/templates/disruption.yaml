@@ -1,5 +1,5 @@
 {{- if and (eq .Values.mode "sidecar") .Values.sidecar.podDisruptionBudget }}
-# Machines that are emptied take one node at a time.
+# Draining hosts evicts one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -9,7 +9,7 @@ metadata:
     {{- include "tollgate.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
-  # A pod that is not ready is no reason to keep a machine.
+  # An unready pod must not block a drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:

@@ -1,5 +1,5 @@
 {{- if and (eq .Values.mode "sidecar") .Values.sidecar.example }}
-# A placeholder: put your service in the place of the container `service`. It asks http://127.0.0.1:7600.
+# An example. Replace the `service` container with your own, which calls http://127.0.0.1:7600.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -12,7 +12,7 @@ spec:
   selector:
     matchLabels:
       app: {{ .Values.name }}-example
-  # One node at a time: it hands its counts over, and the next leaves when the new one has taken its share.
+  # Replace one node at a time, so that each handoff completes before the next begins.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -29,7 +29,7 @@ spec:
         {{- include "tollgate.podAnnotations" . | nindent 8 }}
     spec:
       automountServiceAccountToken: false
-      # The service stops first and may take 30 s; then the node has its 10 s to hand over.
+      # Covers 30 s for the service, which stops first, and up to 10 s of handoff.
       terminationGracePeriodSeconds: 45
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:

@@ -25,7 +25,7 @@ spec:
     - Egress
     {{- end }}
   ingress:
-    # Nodes among themselves.
+    # Peer traffic.
     - from:
         {{- include "tollgate.peers" . | nindent 8 }}
       ports:
@@ -39,8 +39,10 @@ spec:
         - port: 7600
     {{- end }}
     {{- if and (eq .Values.mode "sidecar") .Values.networkPolicy.servicePorts }}
-    # The service in the same pod. This policy holds for it, too: a port that is not here is closed.
-    - ports:
+    # The service in the same pod, which this policy also isolates.
+    - from:
+        {{- toYaml .Values.networkPolicy.serviceFrom | nindent 8 }}
+      ports:
         {{- range .Values.networkPolicy.servicePorts }}
         - port: {{ . }}
         {{- end }}
@@ -52,11 +54,14 @@ spec:
       ports:
         - port: 7601
           protocol: UDP
-    # The names of the other nodes.
+    # DNS, for peer discovery.
     - ports:
         - port: 53
           protocol: UDP
         - port: 53
           protocol: TCP
+    {{- with .Values.networkPolicy.extraEgress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
   {{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-# Where nodes find each other.
+# Peer discovery.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,7 +8,7 @@ metadata:
     {{- include "tollgate.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  # A node is ready only after it has found the others: they must be found before.
+  # Nodes must discover each other before they can become ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "tollgate.podLabels" . | nindent 4 }}
@@ -18,7 +18,7 @@ spec:
       protocol: UDP
 {{- if eq .Values.mode "daemonset" }}
 ---
-# Where services ask for checks: http://{{ .Values.name }}-http.{{ .Release.Namespace }}.svc:7600.
+# Services send checks to http://{{ .Values.name }}-http.{{ .Release.Namespace }}.svc:7600.
 apiVersion: v1
 kind: Service
 metadata:
@@ -29,8 +29,8 @@ metadata:
 spec:
   selector:
     {{- include "tollgate.podLabels" . | nindent 4 }}
-  # Any node gives the right answer, a near one the fastest. PreferSameNode, the node of the caller's own
-  # machine, is there from Kubernetes 1.34 on; before that, one of the same zone.
+  # Any node can serve a check, but a nearby one is faster. Prefer the caller's host from Kubernetes 1.34,
+  # and the caller's zone before that.
   trafficDistribution: {{ semverCompare ">=1.34.0-0" .Capabilities.KubeVersion.Version | ternary "PreferSameNode" "PreferClose" }}
   ports:
     - name: http

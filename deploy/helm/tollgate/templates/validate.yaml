@@ -1,0 +1,25 @@
+{{- /* Rejects combinations of values that values.schema.json cannot explain. Renders nothing. */ -}}
+
+{{- with ((.Values.resources).limits).memory }}
+  {{- $units := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18
+      "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 "Ei" 0x1p60 }}
+  {{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
+  {{- if not (hasKey $units $unit) }}
+    {{- fail (printf "resources.limits.memory (%v) is not a Kubernetes quantity such as 512Mi" .) }}
+  {{- end }}
+  {{- $bytes := mulf (trimSuffix $unit (toString .)) (get $units $unit) }}
+  {{- if and $bytes (ge (mulf $.Values.maxMemoryMb 0x1p20) $bytes) }}
+    {{- fail (printf "maxMemoryMb (%v) must be below resources.limits.memory (%v); leave at least 128 MiB of headroom" $.Values.maxMemoryMb .) }}
+  {{- end }}
+{{- end }}
+
+{{- $policy := .Values.networkPolicy }}
+{{- if and $policy.enabled (eq .Values.mode "sidecar") }}
+  {{- /* Neither default is safe: a rule without sources opens the ports to everyone, and no rule cuts the service off. */}}
+  {{- if and $policy.servicePorts (not $policy.serviceFrom) }}
+    {{- fail "set networkPolicy.serviceFrom to the sources that may reach networkPolicy.servicePorts, or set servicePorts to [] if another NetworkPolicy allows them" }}
+  {{- end }}
+  {{- if $policy.extraEgress }}
+    {{- fail "networkPolicy.extraEgress applies only in daemonset mode; the sidecar policy does not restrict egress" }}
+  {{- end }}
+{{- end }}
