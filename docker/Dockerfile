@@ -1,20 +1,20 @@
-# The image of a node: one static program, and nothing else. docker/build makes it; the folder that it hands
-# over has the program and an empty folder `data`.
+# The node image: one static binary and its licences. docker/build prepares the build context,
+# including the empty directory `data`.
 FROM scratch
 
 COPY tollgate /tollgate
 COPY licences /licences
-# What a node writes: its last generation, no counts. A volume, so that all else may be read-only.
+# Stores the node's last generation number, but no counters. A volume, so the root can be read-only.
 COPY --chown=65532:65532 data /var/lib/tollgate
 VOLUME /var/lib/tollgate
-# For the certificates that `tollgate certs` makes.
+# Output directory for `tollgate certs`.
 COPY --chown=65532:65532 data /run/tollgate
 
 USER 65532:65532
 WORKDIR /var/lib/tollgate
 EXPOSE 7600/tcp 7601/udp
 
-# Healthy is a node that has the counts of its share; after that it does not depend on other nodes.
+# A node is healthy once it has received its counters. After that its health does not depend on peers.
 HEALTHCHECK --interval=2s --timeout=2s --start-period=10s --retries=3 CMD ["/tollgate", "health"]
 
 ENTRYPOINT ["/tollgate"]

@@ -1,10 +1,10 @@
-# Three copies of a service, each with its own node beside it, that share one limit: ten requests a minute,
-# whichever copy is asked. First `docker/build --demo`, then
+# Three replicas of a service, each with a sidecar node, share a limit of ten requests per minute.
+# Run `docker/build --demo`, then:
 #
 #   docker-compose -f docker/compose.sidecar.yml up -d
 #   for i in $(seq 12); do curl -s http://127.0.0.1:$((8081 + i % 3))/ ; echo; done
 #
-# Service and node share a network namespace, as in a pod: they speak over 127.0.0.1.
+# Each service shares its node's network namespace, as in a pod, and connects over 127.0.0.1.
 version: "3.8"
 
 x-once: &once
@@ -14,7 +14,7 @@ x-once: &once
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   network_mode: none
-  # The authority's key lies there too, where all nodes could read it: this is for one machine.
+  # This volume also holds the CA key, which every node can read. Use it only for local trials.
   volumes: ["certificates:/run/tollgate"]
   healthcheck: {disable: true}
 

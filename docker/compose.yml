@@ -1,9 +1,9 @@
-# Five nodes on a private network, found by one name. First `docker/build`, then
+# Five nodes on a private network, with DNS discovery. Run `docker/build`, then:
 #
 #   docker-compose -f docker/compose.yml up -d
 #   docker-compose -f docker/compose.yml exec n1 /tollgate status --token-file /etc/tollgate/token
 #
-# Their HTTP ports are 7611 to 7615 of this machine. docs/docker.md tells more.
+# The HTTP ports are published on 127.0.0.1:7611 to 7615. See docs/docker.md.
 version: "3.8"
 
 x-once: &once
@@ -13,7 +13,7 @@ x-once: &once
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   network_mode: none
-  # The authority's key lies there too, where all nodes could read it: this is for one machine.
+  # This volume also holds the CA key, which every node can read. Use it only for local trials.
   volumes: ["certificates:/run/tollgate"]
   healthcheck: {disable: true}
 
@@ -23,11 +23,11 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # A folder and not its files: else a changed policies.toml would not arrive.
+  # Mount the directory: a single-file mount would miss a replaced policies.toml.
   volumes: ["./config:/etc/tollgate:ro", "certificates:/run/tollgate:ro"]
   tmpfs: ["/var/lib/tollgate:uid=65532,gid=65532,mode=0700,size=1m"]
   restart: unless-stopped
-  # A node that leaves hands its counts over first.
+  # Allow time to hand off counters.
   stop_grace_period: 15s
   depends_on:
     certificates: {condition: service_completed_successfully}

@@ -1,4 +1,4 @@
-# The demonstration service of compose.sidecar.yml; `docker/build --demo` makes it.
+# The demo service for compose.sidecar.yml. Build it with `docker/build --demo`.
 FROM scratch
 COPY tollgate-demo /tollgate-demo
 USER 65532:65532

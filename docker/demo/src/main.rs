@@ -1,8 +1,7 @@
-//! A small service that asks the Tollgate node beside it before each request: `docker/compose.sidecar.yml`
-//! runs three copies that share one limit.
+//! A minimal service that wraps its router in the client's `tower` layer. It fails open if the
+//! node does not respond in time.
 //!
-//! Shows how the client's `tower` layer is put before a router, and no more. A request that the node does not
-//! answer in time passes.
+//! `docker/compose.sidecar.yml` runs three replicas that share one limit.
 
 use std::{fs, net::SocketAddr, path::PathBuf};
 
@@ -16,16 +15,16 @@ use tollgate_client::{
 
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// What this copy calls itself in its answers
+    /// Replica name to show in responses
     #[arg(long)]
     name: String,
-    /// Where it listens
+    /// Address to listen on
     #[arg(long, default_value = "0.0.0.0:8080")]
     listen: SocketAddr,
-    /// The QUIC address of its node
+    /// QUIC address of the Tollgate node
     #[arg(long, default_value = "127.0.0.1:7601")]
     node: SocketAddr,
-    /// The folder with authority.pem, client.pem and client.key
+    /// Directory containing authority.pem, client.pem and client.key
     #[arg(long)]
     certificates: PathBuf,
 }
@@ -44,7 +43,7 @@ async fn main() -> anyhow::Result<()> {
     let router = Router::new()
         .route("/", get(|| async { greeting }))
         .layer(limits)
-        // Behind no layer: shows what the check costs.
+        // Outside the layer, as a baseline for the cost of a check.
         .route("/unchecked", get(|| async { "served without a check\n" }));
     let mut terminated = unix::signal(unix::SignalKind::terminate())?;
     let listener = TcpListener::bind(arguments.listen).await?;
