@@ -4,8 +4,10 @@
 //! not in time; HTTP and client streams are served. One runtime of one thread for each processor: the first runs the node and serves
 //! too, the others serve HTTP alone.
 
+mod address_family;
 mod hangup;
 mod http_threads;
+mod memory_limit;
 mod open_files;
 mod stop;
 
@@ -52,6 +54,7 @@ const LISTEN_BACKLOG: i32 = 1024;
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     let file = NodeFile::load(&arguments.config, &Environment::read()?)?;
     let log = Log::start(&file.log)?;
+    address_family::check(file.quic.listen, file.quic.advertise, &file.seeds)?;
     open_files::allow_all();
     let seed = seed()?;
     let data = DataDir::open(&file.data_dir).map_err(|error| unusable(&error))?;
@@ -97,7 +100,7 @@ impl Plan {
             api_address: file.http.advertise,
             seeds: std::mem::take(&mut file.seeds),
             last_generation: data.last_generation().map_err(|error| unusable(&error))?,
-            max_memory_bytes: file.max_memory_bytes,
+            max_memory_bytes: memory_limit::counter_budget(file.max_memory_bytes),
             inline_limits: file.inline_limits,
             clients: file.quic.clients,
             timeouts: file.timeouts,

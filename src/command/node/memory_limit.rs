@@ -1,0 +1,116 @@
+//! Fits the counter budget into the cgroup's memory limit.
+//!
+//! The store evicts counters only when it reaches its budget. With a budget above the limit, the
+//! kernel would stall or kill the node first.
+
+use std::{fs, path::Path};
+
+use tracing::warn;
+
+const MIB: u64 = 1 << 20;
+/// Recommended memory for everything but the counters.
+const HEADROOM_BYTES: u64 = 128 * MIB;
+
+/// Returns the bytes that counters may use, and warns if the configured budget is too large.
+pub(super) fn counter_budget(configured: u64) -> u64 {
+    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let Some(limit) = cgroup_limit(Path::new("/sys/fs/cgroup"), &membership) else {
+        return configured;
+    };
+    let budget = fit(configured, limit);
+    let (max_memory_mb, limit_mb) = (configured / MIB, limit / MIB);
+    if budget < configured {
+        warn!(
+            max_memory_mb,
+            limit_mb,
+            budget_mb = budget / MIB,
+            "max_memory_mb does not fit in the cgroup memory limit; using a smaller budget"
+        );
+    } else if limit.saturating_sub(budget) < HEADROOM_BYTES {
+        warn!(
+            max_memory_mb,
+            limit_mb, "max_memory_mb is less than 128 MiB below the cgroup memory limit"
+        );
+    }
+    budget
+}
+
+/// Lowers a budget only if it cannot possibly fit. A tight one may be deliberate.
+fn fit(configured: u64, limit: u64) -> u64 {
+    if configured < limit {
+        configured
+    } else {
+        limit.saturating_sub(HEADROOM_BYTES).max(limit / 3)
+    }
+}
+
+/// The lowest limit of the process's cgroup and its ancestors, in cgroup v1 or v2.
+///
+/// In a container the mount's root may be the cgroup itself, while `membership` shows the path on
+/// the host. Visiting the ancestors covers that case too.
+fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
+    let limits = membership.lines().filter_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, file) = if controllers.is_empty() {
+            (mount.to_owned(), "memory.max")
+        } else if controllers.split(',').any(|name| name == "memory") {
+            (mount.join("memory"), "memory.limit_in_bytes")
+        } else {
+            return None;
+        };
+        Path::new(group)
+            .ancestors()
+            .filter_map(|group| fs::read_to_string(root.join(group).join(file)).ok())
+            .filter_map(|text| text.trim().parse::<u64>().ok())
+            .min()
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowers_only_a_budget_that_cannot_fit() {
+        for (configured, limit, budget) in [
+            (256, 512, 256),
+            (256, 257, 256),
+            (256, 256, 128),
+            (2048, 512, 384),
+            (256, 48, 16),
+        ] {
+            assert_eq!(fit(configured * MIB, limit * MIB), budget * MIB);
+        }
+    }
+
+    #[test]
+    fn reads_the_lowest_limit_of_either_cgroup_version() {
+        let mount = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("pod/memory.max", "500\n"),
+            ("pod/small/memory.max", "300\n"),
+            ("pod/large/memory.max", "900\n"),
+            ("unlimited/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "700\n"),
+        ] {
+            let path = mount.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        for (membership, limit) in [
+            ("0::/pod/small\n", Some(300)),
+            ("0::/pod/large\n", Some(500)),
+            ("0::/unlimited\n", None),
+            ("5:cpu:/pod\n4:memory:/docker/abc\n0::/\n", Some(700)),
+            ("", None),
+        ] {
+            assert_eq!(
+                cgroup_limit(mount.path(), membership),
+                limit,
+                "{membership}"
+            );
+        }
+        assert_eq!(cgroup_limit(&mount.path().join("pod"), "0::/\n"), Some(500));
+    }
+}
