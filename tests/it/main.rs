@@ -9,6 +9,7 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod address_families;
 mod attributes;
 mod backtest;
 mod broken_frames;
@@ -25,10 +26,10 @@ mod harness;
 mod hostile;
 mod log;
 mod manifests;
-mod nginx;
 mod owner;
 mod policy_file;
 mod pressure;
+mod programs;
 mod readme;
 mod reload;
 mod survival;

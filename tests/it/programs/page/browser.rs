@@ -6,7 +6,7 @@
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
@@ -21,21 +21,14 @@ use crate::harness::until;
 /// A browser on a busy machine takes its time.
 pub(super) const SOON: Duration = Duration::from_secs(90);
 
-/// The browser that is installed, if there is one.
-pub(super) fn chromium() -> Option<PathBuf> {
-    let folders = std::env::var_os("PATH")?;
-    let names = ["chromium", "google-chrome", "chromium-browser"];
-    std::env::split_paths(&folders)
-        .flat_map(|folder| names.map(|name| folder.join(name)))
-        .find(|program| program.is_file())
-}
-
 /// A browser with its profile in that folder, to be told more.
 pub(super) fn command(program: &Path, profile: &Path) -> Command {
     let mut command = Command::new(program);
     command
         .args(["--headless", "--no-sandbox", "--disable-gpu"])
         .args(["--hide-scrollbars", "--disable-dev-shm-usage"])
+        .args(["--disable-background-networking", "--no-proxy-server"])
+        .arg("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
         .arg(format!("--user-data-dir={}", profile.display()))
         .env("TMPDIR", profile);
     command

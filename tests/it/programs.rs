@@ -1,0 +1,17 @@
+//! Tests that run external programs. They are ignored by default and fail if the program is missing.
+//!
+//! Run `.ci/install`, put its `bin` directory on `PATH`, then `cargo test --test it -- --ignored programs::`.
+
+mod chart;
+mod page;
+mod proxies;
+
+use std::{env, path::PathBuf};
+
+/// Finds a program on `PATH`, or fails the test.
+fn program(name: &str) -> PathBuf {
+    env::split_paths(&env::var_os("PATH").unwrap_or_default())
+        .map(|directory| directory.join(name))
+        .find(|path| path.is_file())
+        .unwrap_or_else(|| panic!("{name} is not on PATH; see .ci/install"))
+}

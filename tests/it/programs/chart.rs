@@ -1,0 +1,120 @@
+//! Renders the Helm chart with different values.
+
+use std::{fs, process::Command};
+
+use serde_json::{Value, json};
+
+use super::program;
+use crate::harness::text;
+
+#[test]
+#[ignore = "needs helm"]
+fn service_ports_open_only_to_named_sources() {
+    let sidecar = |policy| json!({"mode": "sidecar", "networkPolicy": policy});
+    assert_rejected(&sidecar(json!({})), "networkPolicy.serviceFrom");
+
+    let sources = json!([{"podSelector": {"matchLabels": {"app": "frontend"}}}]);
+    let policy = network_policy(&sidecar(json!({"serviceFrom": sources})));
+    let mut rules = policy["ingress"].as_array().unwrap().clone();
+    assert!(rules.iter().all(|rule| rule["from"][0].is_object()));
+    assert_eq!(
+        rules.pop(),
+        Some(json!({"from": sources, "ports": [{"port": 8080}]}))
+    );
+
+    let policy = network_policy(&sidecar(json!({"servicePorts": []})));
+    assert_eq!(policy["ingress"], json!(rules));
+    let objects = render(&sidecar(json!({"enabled": false}))).unwrap();
+    assert!(
+        objects
+            .iter()
+            .all(|object| object["kind"] != "NetworkPolicy")
+    );
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn extra_egress_extends_the_default_rules() {
+    let collector = json!({"to": [{"podSelector": {}}], "ports": [{"port": 4318}]});
+    let mut values = json!({"networkPolicy": {"extraEgress": [collector], "servicePorts": []}});
+    let mut expected = network_policy(&json!({}));
+    expected["egress"].as_array_mut().unwrap().push(collector);
+    assert_eq!(network_policy(&values), expected);
+
+    values["mode"] = json!("sidecar");
+    assert_rejected(&values, "only in daemonset mode");
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn ipv6_switches_both_listeners() {
+    // `helm upgrade --reuse-values` leaves a new value unset, as null does.
+    for (values, host) in [
+        (json!({}), "0.0.0.0"),
+        (json!({"ipv6": null}), "0.0.0.0"),
+        (json!({"ipv6": true}), "[::]"),
+    ] {
+        let objects = render(&values).unwrap();
+        let file = objects
+            .iter()
+            .find_map(|object| object["data"]["node.toml"].as_str());
+        let config: Value = toml::from_str(file.unwrap()).unwrap();
+        assert_eq!(config["http"]["listen"], format!("{host}:7600"));
+        assert_eq!(config["quic"]["listen"], format!("{host}:7601"));
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn the_counter_budget_must_be_below_the_memory_limit() {
+    let values = |budget: u32, limit: &Value| json!({"maxMemoryMb": budget, "resources": {"limits": {"memory": limit}}});
+    for (limit, largest) in [
+        (json!("512Mi"), 511),
+        (json!("1.5Gi"), 1535),
+        (json!("500M"), 476),
+        (json!("1e9"), 953),
+        (json!(536_870_912), 511),
+    ] {
+        render(&values(largest, &limit)).unwrap();
+        assert_rejected(
+            &values(largest + 1, &limit),
+            "must be below resources.limits.memory",
+        );
+    }
+    assert_rejected(&values(256, &json!("512MB")), "not a Kubernetes quantity");
+    render(&values(2048, &Value::Null)).unwrap();
+    render(&json!({"maxMemoryMb": 2048, "resources": null})).unwrap();
+}
+
+/// Returns the rendered objects, or Helm's error message.
+fn render(values: &Value) -> Result<Vec<Value>, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, values.to_string()).unwrap();
+    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/helm/tollgate");
+    let output = Command::new(program("helm"))
+        .args(["template", chart, "--kube-version", "1.30", "--values"])
+        .arg(file.path())
+        .output()
+        .unwrap();
+    if output.status.success() {
+        Ok(serde_saphyr::from_multiple(&text(&output.stdout)).unwrap())
+    } else {
+        Err(text(&output.stderr))
+    }
+}
+
+fn network_policy(values: &Value) -> Value {
+    let objects = render(values).unwrap();
+    let policy = objects
+        .iter()
+        .find(|object| object["kind"] == "NetworkPolicy");
+    policy.unwrap()["spec"].clone()
+}
+
+#[track_caller]
+fn assert_rejected(values: &Value, cause: &str) {
+    let error = render(values)
+        .map(drop)
+        .expect_err("the chart accepted the values");
+    assert!(error.contains(cause), "{error}");
+}

@@ -1,0 +1,336 @@
+//! Runs the same scenarios on each recipe of `docs/proxies.md`, with a real proxy and three nodes.
+
+mod client;
+mod process;
+mod recipe;
+mod service;
+
+use std::{fs, time::Duration};
+
+use self::{
+    client::Client,
+    process::{Proxy, Timeouts},
+    recipe::{CREDENTIALS, Recipe, code_block, edit},
+    service::Service,
+};
+use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, send_signal, until};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+/// Limited to three requests per client.
+const LOGIN: &str = "POST /login";
+
+macro_rules! recipe_tests {
+    ($module:ident, $recipe:ident, $reason:literal) => {
+        recipe_tests!($module, $recipe, $reason:
+            enforces_limits,
+            leaves_the_site_unchanged,
+            holds_against_forged_and_malformed_requests,
+            fails_open,
+            refuses_undecided_checks
+        );
+    };
+    ($module:ident, $recipe:ident, $reason:literal: $($scenario:ident),+) => {
+        mod $module {
+            $(
+                #[test]
+                #[ignore = $reason]
+                fn $scenario() {
+                    super::$scenario(super::Recipe::$recipe);
+                }
+            )+
+        }
+    };
+}
+
+recipe_tests!(nginx, Nginx, "needs nginx");
+recipe_tests!(nginx_429, Nginx429, "needs nginx");
+recipe_tests!(caddy, Caddy, "needs caddy");
+recipe_tests!(traefik, Traefik, "needs traefik");
+recipe_tests!(haproxy, Haproxy, "needs haproxy");
+recipe_tests!(envoy, Envoy, "needs envoy");
+
+fn enforces_limits(recipe: Recipe) {
+    let site = Site::start(recipe, &PATIENT);
+    let proxies = [0, 1, 2].map(|node| site.proxy(node, Timeouts::Long));
+    for proxy in &proxies {
+        let admitted = proxy.client(2).expect(200, LOGIN, &[]);
+        assert_eq!(admitted.header("retry-after"), None);
+        let has_headers = recipe.is_nginx() || recipe == Recipe::Envoy;
+        assert_eq!(admitted.header("ratelimit").is_some(), has_headers);
+    }
+    for proxy in &proxies {
+        let refused = proxy.client(2).expect(429, LOGIN, &[]);
+        let wait: u32 = refused.header("retry-after").unwrap().parse().unwrap();
+        // The window and its oldest slice.
+        assert!((1..=3960).contains(&wait), "{refused:?}");
+        assert!(
+            refused
+                .header("ratelimit")
+                .unwrap()
+                .contains("\"login\";r=0;t=")
+        );
+        if !recipe.is_nginx() {
+            assert_eq!(refused.header("x-ratelimit-remaining"), Some("0"));
+            assert!(refused.header("content-type").unwrap().contains("json"));
+            assert!(refused.body.contains("\"allowed\":false"), "{refused:?}");
+        }
+    }
+    let client = proxies[0].client(2);
+    for target in [
+        "//login",
+        "/%6cogin",
+        "/static/../login",
+        "/./login",
+        "/login?page=2",
+        "/login?deny_status=503",
+        "http://site.test/login",
+    ] {
+        client.expect(429, &format!("POST {target}"), &[]);
+    }
+    assert_eq!(site.service.requests(), 3);
+    client.expect(200, "GET /login", &[]);
+    proxies[0].client(3).expect(200, LOGIN, &[]);
+
+    for status in [200, 429] {
+        for [query, session, key] in [[1, 1, 1], [2, 1, 1], [1, 2, 1], [1, 1, 2]] {
+            let cookie = format!("Cookie: theme=dark; session={session}");
+            let key = format!("X-Api-Key: {key}");
+            client.expect(status, &format!("GET /search?q={query}"), &[&cookie, &key]);
+        }
+    }
+    assert!(!proxies[0].log().to_lowercase().contains("deprecated"));
+
+    let file = site.cluster.folder.join("policies.toml");
+    fs::write(&file, policies().replace("\"api\"", "\"other\"")).unwrap();
+    until_status(&client, if recipe.is_nginx() { 200 } else { 404 });
+    site.cluster.until_logged(0, "policies are gone", 1);
+    fs::write(&file, policies()).unwrap();
+    until_status(&client, 429);
+}
+
+fn leaves_the_site_unchanged(recipe: Recipe) {
+    let site = Site::start(recipe, &PATIENT);
+    let proxy = site.proxy(0, Timeouts::Long);
+    assert_site_works(&site, &proxy.client(2));
+}
+
+fn holds_against_forged_and_malformed_requests(recipe: Recipe) {
+    let mut site = Site::start(recipe, &PATIENT);
+    site.distrust_clients();
+    let proxy = site.proxy(0, Timeouts::Long);
+    let client = proxy.client(2);
+    until_status(&client, 429);
+    let delivered = site.service.requests();
+    for forged in [
+        "X-Forwarded-For: 192.0.2.1",
+        "X-Forwarded-For: 192.0.2.1\r\nX-Forwarded-For: 127.0.0.1",
+        "X-Forwarded-Method: GET",
+        "X-Forwarded-Uri: /other",
+        "X-Forwarded-Host: other.test",
+        "X-Original-Method: GET",
+        "X-Original-URI: /other",
+        "X-Original-URL: http://other.test/other",
+        "X-Real-IP: 192.0.2.1",
+        "Forwarded: for=192.0.2.1",
+    ] {
+        client.expect(429, LOGIN, &[forged]);
+    }
+
+    // The status varies by proxy. None of these may be mistaken for a failure of the node.
+    let mut malformed = vec![
+        "X-Api-Key: a\u{1}b".to_owned(),
+        "Connection: X-Forwarded-For, X-Forwarded-Uri, X-Forwarded-Method".to_owned(),
+        "Connection: Upgrade\r\nUpgrade: websocket".to_owned(),
+        "Expect: nothing".to_owned(),
+    ];
+    malformed.extend([95, 150, 900, 5000].map(|count| vec!["a:"; count].join("\r\n")));
+    malformed.extend(
+        [7000, 15_000, 15_150, 27_000, 70_000, 900_000]
+            .map(|size| format!("X-Api-Key: {}", "k".repeat(size))),
+    );
+    for header in malformed {
+        let outcome = client.send(LOGIN, &[&header], "");
+        let label = format!("{header:.70} ({} bytes): {outcome:?}", header.len());
+        assert_eq!(site.service.requests(), delivered, "{label}");
+        assert!(
+            outcome.map_or(true, |response| response.status >= 400),
+            "{label}"
+        );
+        client.expect(429, LOGIN, &[]);
+    }
+    // Some proxies percent-encode the path, which triples its size.
+    for size in [19_000, 27_000] {
+        let request = format!("POST /{}/../login", "\"".repeat(size));
+        let outcome = client
+            .send(&request, &[], "")
+            .map(|response| response.status);
+        assert!(!matches!(outcome, Ok(200)), "{size} bytes");
+        client.expect(429, LOGIN, &[]);
+    }
+    let status = if recipe == Recipe::Envoy { 400 } else { 429 };
+    client.expect(status, "POST /login?q={\"a\":1}", &[]);
+    proxy.client(3).expect(200, LOGIN, &[]);
+}
+
+fn fails_open(recipe: Recipe) {
+    let site = Site::start(recipe, &PATIENT);
+    let proxy = site.proxy(0, Timeouts::Documented);
+    let client = proxy.client(2);
+    let impatient = Client {
+        timeout: Duration::from_secs(1),
+        ..proxy.client(2)
+    };
+    let node = &site.cluster.nodes[0];
+    let is_admitted = || {
+        impatient
+            .send(LOGIN, &[], "")
+            .is_ok_and(|response| response.status == 200)
+    };
+
+    // A busy machine may need several attempts. Each starts from a proxy that enforces the limit.
+    until(
+        "the first request after a pause is admitted",
+        DEADLINE,
+        || {
+            send_signal(node.pid, Signal::Continue);
+            until_status(&client, 429);
+            send_signal(node.pid, Signal::Stop);
+            is_admitted().then_some(())
+        },
+    );
+    send_signal(node.pid, Signal::Continue);
+    until_status(&client, 429);
+
+    let patient_proxy = site.proxy(0, Timeouts::Long);
+    send_signal(node.pid, Signal::Kill);
+    until("the node is dead", DEADLINE, || {
+        (!is_node(node)).then_some(())
+    });
+    until("a request is admitted", DEADLINE, || {
+        is_admitted().then_some(())
+    });
+    assert_site_works(&site, &patient_proxy.client(2));
+}
+
+fn refuses_undecided_checks(recipe: Recipe) {
+    let site = Site::start(recipe, &[]);
+    let proxy = site.proxy(0, Timeouts::Long);
+    let signal_peers = |signal| {
+        for peer in &site.cluster.nodes[1..] {
+            send_signal(peer.pid, signal);
+        }
+    };
+    // Checks are undecided only until the node takes over its peers' keys. Retry if that is missed.
+    let refused = until("an undecided check is refused", DEADLINE, || {
+        site.until_settled();
+        signal_peers(Signal::Stop);
+        let refused = (2..40)
+            .map(|key| {
+                proxy
+                    .client(key)
+                    .send(&format!("GET /strict/{key}"), &[], "")
+                    .unwrap()
+            })
+            .find(|response| response.status != 200);
+        signal_peers(Signal::Continue);
+        refused
+    });
+    assert_eq!(refused.status, 429, "{refused:?}");
+}
+
+/// Queries and bodies arrive intact and once, and the site's own errors keep their status.
+fn assert_site_works(site: &Site, client: &Client) {
+    for request in ["GET /a?page=2&q=a%20b", "GET /a?deny_status=418"] {
+        assert_eq!(
+            client.expect(200, request, &[]).body,
+            format!("{request} []")
+        );
+    }
+    assert_eq!(
+        client.send("POST /a", &[], "data").unwrap().body,
+        "POST /a [data]"
+    );
+    client.expect(200, "HEAD /a", &[]);
+    client.expect(401, "GET /private", &[]);
+    client.expect(200, "GET /private", &[CREDENTIALS]);
+    client.expect(403, "GET /forbidden", &[]);
+    for status in [401, 403, 502] {
+        let request = format!("GET /status/{status}");
+        assert_eq!(
+            client.expect(status, &request, &[]).body,
+            format!("{request} []")
+        );
+    }
+    let before = site.service.requests();
+    assert!(client.send("POST /disconnect", &[], "").unwrap().status >= 500);
+    assert_eq!(site.service.requests(), before + 1);
+}
+
+fn until_status(client: &Client, status: u16) {
+    until(&format!("{LOGIN} returns {status}"), DEADLINE, || {
+        (client.send(LOGIN, &[], "").unwrap().status == status).then_some(())
+    });
+}
+
+/// The documented policy and the limits under test, which must be the only ones to refuse.
+fn policies() -> String {
+    let replacements = [
+        (
+            "[[policy]]",
+            "[[policy]]\nheaders = ['draft-10', 'x-ratelimit']",
+        ),
+        ("limit = 100", "limit = 1000000"),
+    ];
+    edit(code_block("Common setup", 0), &replacements) + include_str!("proxies/limits.toml")
+}
+
+/// Everything behind the proxy.
+struct Site {
+    recipe: Recipe,
+    cluster: Dev,
+    service: Service,
+}
+
+impl Site {
+    fn start(recipe: Recipe, dev_arguments: &[&str]) -> Self {
+        let cluster = Dev::start(&DevOptions {
+            nodes: 3,
+            policies: &policies(),
+            more: dev_arguments,
+        });
+        Self {
+            recipe,
+            cluster,
+            service: Service::start(),
+        }
+    }
+
+    fn proxy(&self, node: usize, timeouts: Timeouts) -> Proxy {
+        let node = self.cluster.nodes[node].http.trim_start_matches("http://");
+        Proxy::start(
+            self.recipe,
+            node.parse().unwrap(),
+            self.service.address,
+            timeouts,
+        )
+    }
+
+    /// Makes the first node trust only the proxy. The default, 127.0.0.0/8, includes the clients.
+    fn distrust_clients(&mut self) {
+        let file = &self.cluster.nodes[0].config;
+        let trusted = [("[http]", "[http]\ntrusted_proxies = ['127.0.0.1']")];
+        fs::write(file, edit(fs::read_to_string(file).unwrap(), &trusted)).unwrap();
+        self.cluster.stop(0);
+        self.cluster.restart(0);
+        self.until_settled();
+    }
+
+    fn until_settled(&self) {
+        for node in 0..3 {
+            self.cluster
+                .until_seen(node, "three active members", DEADLINE, |view| {
+                    view.active().len() == 3
+                });
+        }
+    }
+}

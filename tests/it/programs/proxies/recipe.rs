@@ -1,0 +1,183 @@
+//! Turns the code blocks of `docs/proxies.md` into configuration files and a command.
+//!
+//! Each recipe gains the proxy's own access rules: `/private` needs a password, and `/forbidden` is
+//! denied. Admin endpoints, ACME, version checks and telemetry are off.
+
+use std::{fs, process::Command};
+
+use crate::programs::program;
+
+/// `user:secret`, which opens `/private`.
+pub(super) const CREDENTIALS: &str = "Authorization: Basic dXNlcjpzZWNyZXQ=";
+const PASSWORD_BCRYPT: &str = "$2b$04$gl06n9.s6ZYyCmvRklJoH.Kbo1AmbAeve7ZOAjACKni/78RUonxa.";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recipe {
+    Nginx,
+    /// The documented variation in which the node responds with 429.
+    Nginx429,
+    Caddy,
+    Traefik,
+    Haproxy,
+    Envoy,
+}
+
+/// A command, and the names and contents of the files in its working directory.
+pub(super) struct Setup {
+    pub(super) command: Command,
+    pub(super) files: Vec<(&'static str, String)>,
+}
+
+impl Recipe {
+    pub(super) fn setup(self) -> Setup {
+        match self {
+            Self::Nginx => nginx(&[]),
+            Self::Nginx429 => nginx(&[
+                ("?deny_status=403&undecided_status=403", ""),
+                ("error_page 403", "error_page 500"),
+                ("\"403$\"", "\"429$\""),
+                ("return 403", "return 500"),
+            ]),
+            Self::Caddy => caddy(),
+            Self::Traefik => traefik(),
+            Self::Haproxy => haproxy(),
+            Self::Envoy => envoy(),
+        }
+    }
+
+    pub(super) fn is_nginx(self) -> bool {
+        matches!(self, Self::Nginx | Self::Nginx429)
+    }
+}
+
+impl Setup {
+    fn new(name: &str, arguments: &str, files: Vec<(&'static str, String)>) -> Self {
+        let mut command = Command::new(program(name));
+        command.args(arguments.split(' '));
+        Self { command, files }
+    }
+}
+
+/// The code block with this index in a section of the page.
+pub(super) fn code_block(heading: &str, index: usize) -> String {
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/proxies.md")).unwrap();
+    let section = page
+        .split("\n## ")
+        .find(|section| section.lines().next() == Some(heading));
+    let block = section.and_then(|section| section.split("```").nth(2 * index + 1));
+    let block = block.unwrap_or_else(|| panic!("no code block {index} under {heading:?}"));
+    block.split_once('\n').unwrap().1.to_owned()
+}
+
+/// Applies replacements, each of which must match exactly once.
+pub(super) fn edit(text: String, replacements: &[(&str, &str)]) -> String {
+    replacements.iter().fold(text, |text, (from, to)| {
+        assert_eq!(text.matches(from).count(), 1, "{from:?} in {text}");
+        text.replace(from, to)
+    })
+}
+
+fn nginx(variation: &[(&str, &str)]) -> Setup {
+    let rules = "location / {
+        location /forbidden { deny all; }
+        location /private {
+            auth_basic site;
+            auth_basic_user_file users;
+            proxy_pass http://127.0.0.1:8080;
+        }";
+    let site = edit(
+        edit(code_block("nginx", 0), variation),
+        &[
+            ("listen 8000", "listen 127.0.0.1:8000"),
+            ("location / {", rules),
+        ],
+    );
+    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|kind| format!("{kind}_temp_path {kind};\n"))
+        .concat();
+    let config = format!(
+        "daemon off; master_process off; pid pid; error_log stderr; events {{}}\n\
+         http {{ access_log off; {paths} {site} }}"
+    );
+    let files = vec![
+        ("nginx.conf", config),
+        ("users", "user:{PLAIN}secret\n".to_owned()),
+    ];
+    Setup::new("nginx", "-p . -c nginx.conf -e stderr", files)
+}
+
+fn caddy() -> Setup {
+    let site = format!(
+        "http://:8000 {{
+            bind 127.0.0.1
+            error /forbidden 403
+            basic_auth /private {{
+                user {PASSWORD_BCRYPT}
+            }}"
+    );
+    let config = edit(
+        code_block("Caddy", 0),
+        &[
+            ("servers {", "admin off\nauto_https off\nservers {"),
+            ("example.com {", &site),
+        ],
+    );
+    Setup::new(
+        "caddy",
+        "run --config Caddyfile",
+        vec![("Caddyfile", config)],
+    )
+}
+
+fn traefik() -> Setup {
+    let config = edit(code_block("Traefik", 0), &[(":8000", "127.0.0.1:8000")])
+        + "global: { checkNewVersion: false, sendAnonymousUsage: false }\nlog: { level: WARN }\n";
+    let router = |name| {
+        format!(
+            "    {name}: {{ entryPoints: [web], rule: 'PathPrefix(`/{name}`)', \
+             middlewares: [tollgate, {name}], service: site }}\n"
+        )
+    };
+    let rules = ["private", "forbidden"].map(router).concat()
+        + &format!(
+            "  middlewares:
+    private: {{ basicAuth: {{ users: ['user:{PASSWORD_BCRYPT}'] }} }}
+    forbidden: {{ ipAllowList: {{ sourceRange: [127.0.0.254] }} }}\n"
+        );
+    let dynamic = edit(code_block("Traefik", 1), &[("  middlewares:\n", &rules)]);
+    let files = vec![("traefik.yaml", config), ("dynamic.yaml", dynamic)];
+    Setup::new("traefik", "--configFile=traefik.yaml", files)
+}
+
+fn haproxy() -> Setup {
+    let rules = "http-request deny if { path /forbidden }
+        http-request auth if { path /private } !{ http_auth(users) }
+        server service";
+    let config = edit(
+        code_block("HAProxy", 0),
+        &[
+            ("/etc/haproxy/", "./"),
+            (":8000", "127.0.0.1:8000"),
+            ("server service", rules),
+        ],
+    ) + "userlist users\n    user user insecure-password secret\n";
+    let files = vec![
+        ("haproxy.cfg", config),
+        ("tollgate.lua", code_block("HAProxy", 1)),
+    ];
+    Setup::new("haproxy", "-db -n 100 -f haproxy.cfg", files)
+}
+
+fn envoy() -> Setup {
+    let rules = "routes:
+                        - match: { path: /forbidden }
+                          direct_response: { status: 403 }
+                        - match: { path: /private, headers: [{ name: authorization, present_match: false }] }
+                          direct_response: { status: 401 }";
+    let config = edit(
+        code_block("Envoy", 0),
+        &[("0.0.0.0", "127.0.0.1"), ("routes:", rules)],
+    );
+    let arguments = "--concurrency 1 --disable-hot-restart --log-level warn -c envoy.yaml";
+    Setup::new("envoy", arguments, vec![("envoy.yaml", config)])
+}

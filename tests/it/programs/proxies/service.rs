@@ -1,0 +1,89 @@
+//! The service behind the proxy. It echoes each request, and has a few paths that fail.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    net::TcpListener,
+    runtime::{self, Runtime},
+};
+
+pub(super) struct Service {
+    pub(super) address: SocketAddr,
+    requests: Arc<AtomicUsize>,
+    _runtime: Runtime,
+}
+
+impl Service {
+    pub(super) fn start() -> Self {
+        let runtime = runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let address = listener.local_addr().unwrap();
+        let requests = Arc::default();
+        runtime.spawn(serve(listener, Arc::clone(&requests)));
+        Self {
+            address,
+            requests,
+            _runtime: runtime,
+        }
+    }
+
+    /// The number of requests received so far.
+    pub(super) fn requests(&self) -> usize {
+        self.requests.load(Ordering::SeqCst)
+    }
+}
+
+async fn serve(listener: TcpListener, requests: Arc<AtomicUsize>) {
+    let mut server = http1::Builder::new();
+    // Accept far more than a node does, so that a request that bypasses the node is counted.
+    server
+        .keep_alive(false)
+        .max_headers(10_000)
+        .max_buf_size(4 << 20);
+    while let Ok((stream, _)) = listener.accept().await {
+        let requests = Arc::clone(&requests);
+        let service = service_fn(move |request| {
+            requests.fetch_add(1, Ordering::SeqCst);
+            respond(request)
+        });
+        tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+    }
+}
+
+async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>> {
+    let (head, body) = request.into_parts();
+    let status = match head.uri.path() {
+        "/status/401" => 401,
+        "/status/403" => 403,
+        "/status/502" => 502,
+        "/disconnect" => return Err(io::ErrorKind::ConnectionAborted.into()),
+        _ => 200,
+    };
+    let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
+    let echo = format!(
+        "{} {} [{}]",
+        head.method,
+        head.uri,
+        String::from_utf8_lossy(&body)
+    );
+    Ok(Response::builder()
+        .status(status)
+        .body(echo.into())
+        .unwrap())
+}
