@@ -14,7 +14,7 @@ const DASHBOARD: &str = include_str!("../../deploy/grafana/tollgate.json");
 
 #[test]
 fn monitoring_shows_the_cluster_and_its_traffic() {
-    let cluster = cluster_with_traffic();
+    let cluster = cluster_with_traffic(Dev::start);
     let mut node = cluster.node(0);
     traffic_is_told(&mut node);
     top_shows_it(&cluster);
@@ -22,8 +22,8 @@ fn monitoring_shows_the_cluster_and_its_traffic() {
 }
 
 /// Three nodes. The first has seen one client exceed its limit, and one key that contains HTML.
-pub(crate) fn cluster_with_traffic() -> Dev {
-    let cluster = Dev::start(&DevOptions {
+pub(crate) fn cluster_with_traffic(start: fn(&DevOptions<'_>) -> Dev) -> Dev {
+    let cluster = start(&DevOptions {
         nodes: 3,
         policies: POLICIES,
         more: &PATIENT,

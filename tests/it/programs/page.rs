@@ -1,4 +1,6 @@
 //! The node's status page in headless Chromium.
+//!
+//! These tests run alone: as root, Chromium raises its own priority and starves other clusters.
 
 mod browser;
 
@@ -7,7 +9,7 @@ use std::{fs, path::Path, time::Duration};
 use self::browser::{Page, SOON};
 use super::program;
 use crate::{
-    harness::{Signal, is_node, send_signal, text, until},
+    harness::{Dev, Signal, is_node, send_signal, until},
     watching::cluster_with_traffic,
 };
 
@@ -17,34 +19,28 @@ const TOKEN: &str = "of-the-operators-alone";
 #[ignore = "needs chromium"]
 fn shows_members_and_traffic() {
     let chromium = &program("chromium");
-    let cluster = cluster_with_traffic();
-    let screenshot = Path::new(env!("CARGO_TARGET_TMPDIR")).join("page.png");
-    let profile = tempfile::tempdir().unwrap();
-    let shown = until("the page shows the cluster", SOON, || {
-        let shown = browser::command(chromium, profile.path())
-            .args([
-                "--window-size=1200,900",
-                "--virtual-time-budget=4000",
-                "--dump-dom",
-            ])
-            .arg(format!("--screenshot={}", screenshot.display()))
-            .arg(&cluster.nodes[0].http)
-            .output()
-            .unwrap();
-        let shown = text(&shown.stdout);
-        shown.contains("3 of 3 members active").then_some(shown)
+    let cluster = cluster_with_traffic(Dev::start_alone);
+    let mut page = Page::open(chromium, &cluster.nodes[0].http);
+    let shown = until("the page shows the cluster and a chart", SOON, || {
+        let html = page.say("document.body.innerHTML")?;
+        let html = html.as_str()?;
+        let expected = [
+            "3 of 3 members active",
+            "<td>n1</td>",
+            "<td>n3</td>",
+            ">ip=192.0.2.9</td>",
+            "<polyline",
+        ];
+        expected
+            .iter()
+            .all(|part| html.contains(part))
+            .then(|| html.to_owned())
     });
-    for told in [
-        "<td>n1</td>",
-        "<td>n3</td>",
-        ">ip=192.0.2.9</td>",
-        "<polyline",
-    ] {
-        assert!(shown.contains(told), "no {told} in {shown}");
-    }
     // Client input is escaped.
     assert!(shown.contains("ip=&lt;b id=x&gt;"), "{shown}");
-    assert!(fs::metadata(&screenshot).unwrap().len() > 10_000);
+    let png = page.screenshot();
+    assert!(png.len() > 10_000);
+    fs::write(Path::new(env!("CARGO_TARGET_TMPDIR")).join("page.png"), png).unwrap();
 }
 
 /// A switch set on the third node's page takes effect on the first node.
@@ -52,7 +48,7 @@ fn shows_members_and_traffic() {
 #[ignore = "needs chromium"]
 fn requires_the_token_and_sets_switches() {
     let chromium = &program("chromium");
-    let mut cluster = cluster_with_traffic();
+    let mut cluster = cluster_with_traffic(Dev::start_alone);
     let third = cluster.nodes[2].clone();
     let config = fs::read_to_string(&third.config).unwrap();
     let file = third.config.with_extension("token");

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -22,7 +23,7 @@ use crate::harness::until;
 pub(super) const SOON: Duration = Duration::from_secs(90);
 
 /// A browser with its profile in that folder, to be told more.
-pub(super) fn command(program: &Path, profile: &Path) -> Command {
+fn command(program: &Path, profile: &Path) -> Command {
     let mut command = Command::new(program);
     command
         .args(["--headless", "--no-sandbox", "--disable-gpu"])
@@ -57,7 +58,11 @@ impl Page {
             .args(["-c", r#"exec "$@" 3<"$ORDERS" 4>"$ANSWERS""#, "sh"])
             .arg(told.get_program())
             .args(told.get_args())
-            .arg("--remote-debugging-pipe")
+            .args([
+                "--remote-debugging-pipe",
+                "--window-size=1200,900",
+                "about:blank",
+            ])
             .envs(["ORDERS", "ANSWERS"].into_iter().zip(&pipes))
             .env("TMPDIR", folder.path())
             .stderr(Stdio::null())
@@ -104,6 +109,14 @@ impl Page {
         until(what, SOON, || {
             (self.say(expression) == Some(json!(true))).then_some(())
         });
+    }
+
+    /// The visible part of the page as a PNG.
+    pub(super) fn screenshot(&mut self) -> Vec<u8> {
+        let result = self.order("Page.captureScreenshot", &json!({}));
+        BASE64_STANDARD
+            .decode(result["data"].as_str().unwrap())
+            .unwrap()
     }
 
     fn order(&mut self, method: &str, params: &Value) -> Value {
