@@ -177,7 +177,10 @@ impl Repeated {
             Self::Join => {
                 let mut seen = std::collections::HashSet::new();
                 let distinct = values.filter(|value| seen.insert(value.clone()));
-                distinct.reduce(|joined, value| joined + ", " + value)
+                distinct.reduce(|mut joined, value| {
+                    joined.to_mut().extend([", ", &value]);
+                    joined
+                })
             }
         }
     }

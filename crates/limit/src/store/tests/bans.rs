@@ -250,7 +250,7 @@ fn logins() -> Vec<Login> {
             at: Nanos::from_millis(seconds * 1000),
             address: address.to_owned(),
             failed,
-        })
+        });
     };
     for guesser in 1..=45 {
         for attempt in 0..20 {
