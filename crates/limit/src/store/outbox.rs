@@ -232,6 +232,26 @@ impl Signals {
         self.is_urgent.store(true, Ordering::Relaxed);
     }
 
+    /// The shards that are due or urgent, starting at `first` and wrapping around.
+    pub(super) fn pending(&self, first: usize) -> impl Iterator<Item = usize> {
+        let mut words = [0; WORDS];
+        for (word, (due, urgent)) in words.iter_mut().zip(self.due.0.iter().zip(&self.urgent.0)) {
+            *word = due.load(Ordering::Relaxed) | urgent.load(Ordering::Relaxed);
+        }
+        let mut at: usize = 0;
+        let shards = std::iter::from_fn(move || {
+            while *words.get(at)? == 0 {
+                at = at.checked_add(1)?;
+            }
+            let word = words.get_mut(at)?;
+            let bit = usize::try_from(word.trailing_zeros()).ok()?;
+            *word &= word.wrapping_sub(1);
+            at.checked_mul(BITS)?.checked_add(bit)
+        });
+        let before = shards.clone().take_while(move |shard| *shard < first);
+        shards.skip_while(move |shard| *shard < first).chain(before)
+    }
+
     fn raise_urgent(&self, shard: usize) {
         self.urgent.raise(shard);
         self.set_urgent();

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{
-    Ask, Change, SHARD_COUNT, Store,
+    Ask, Change, Store,
     export::{Which, Whose},
     locked::Locked,
     shard_of,
@@ -124,8 +124,7 @@ impl Store {
         let was_urgent = self.signals.take_urgent();
         let first = self.next_due.load(Ordering::Relaxed);
         let mut left = most;
-        for step in 0..SHARD_COUNT {
-            let number = first.wrapping_add(step) % SHARD_COUNT;
+        for number in self.signals.pending(first) {
             if left == 0 {
                 // The next call begins where this one stopped.
                 self.next_due.store(number, Ordering::Relaxed);
