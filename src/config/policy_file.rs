@@ -170,7 +170,10 @@ const FORMS: [(&str, &str); 6] = [
     ("by", "write by = \"plan\", the name of an attribute"),
     ("values", "write values of that attribute"),
     ("default", "write default = 60, for all other values"),
-    ("share", "write share = 0.2, what is kept for these values"),
+    (
+        "share",
+        "write share = 0.2, the share reserved for these values",
+    ),
     ("for", "write for = \"1h\""),
 ];
 

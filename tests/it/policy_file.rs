@@ -80,7 +80,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "unlimited = true",
         wrong: "unlimited = true\nlimit = 5",
-        told: "p.toml:4:9: limit: stands beside unlimited = true; remove one of the two",
+        told: "p.toml:4:9: limit: cannot be combined with unlimited = true; remove one of the two",
     },
     Example {
         right: "unlimited = false\nlimit = 5\nwindow = \"1m\"",
@@ -90,7 +90,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "unlimited = true\nalgorithm = \"concurrency\"\nttl = \"1m\"",
         wrong: "unlimited = true\nalgorithm = \"concurrency\"\nwindow = \"1m\"",
-        told: "p.toml:5:10: window: is no field of algorithm \"concurrency\"; write ttl = \"30s\", after which a permit ends",
+        told: "p.toml:5:10: window: is not a field of algorithm \"concurrency\"; write ttl = \"30s\", after which a permit expires",
     },
     Example {
         right: "limit = 5\nwindow = \"1h30m\"",
@@ -125,7 +125,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\nslices = 2\nhard = true",
         wrong: "limit = 5\nwindow = \"1m\"\nslices = 1\nhard = true",
-        told: "p.toml:6:8: hard: needs two slices at least; set slices = 2 or more",
+        told: "p.toml:6:8: hard: needs at least two slices; set slices = 2 or more",
     },
     Example {
         right: "algorithm = \"sliding-log\"\nlimit = 10000\nwindow = \"1m\"",
@@ -140,12 +140,12 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"week\"",
         wrong: "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"fortnight\"",
-        told: "p.toml:5:12: calendar: \"fortnight\" is not a part of the calendar; write \"hour\", \"day\", \"week\", \"month\" or \"year\"",
+        told: "p.toml:5:12: calendar: \"fortnight\" is not a calendar unit; write \"hour\", \"day\", \"week\", \"month\" or \"year\"",
     },
     Example {
         right: "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"day\"",
         wrong: "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"day\"\nwindow = \"1d\"",
-        told: "p.toml:6:10: window: stands beside calendar; remove one of the two",
+        told: "p.toml:6:10: window: cannot be combined with calendar; remove one of the two",
     },
     Example {
         right: "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"month\"\ntime_zone = \"Europe/Berlin\"",
@@ -155,22 +155,22 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"year\"\ntime_zone = \"UTC\"",
         wrong: "algorithm = \"fixed-window\"\nlimit = 5\nwindow = \"1d\"\ntime_zone = \"UTC\"",
-        told: "p.toml:6:13: time_zone: is for calendar windows; set calendar = \"day\", or remove it",
+        told: "p.toml:6:13: time_zone: applies only to calendar windows; set calendar = \"day\", or remove it",
     },
     Example {
         right: "algorithm = \"fixed-window\"\nlimit = 5\ncalendar = \"hour\"",
         wrong: "algorithm = \"sliding-window\"\nlimit = 5\ncalendar = \"hour\"",
-        told: "p.toml:5:12: calendar: is no field of algorithm \"sliding-window\"; it is for \"fixed-window\": remove it",
+        told: "p.toml:5:12: calendar: is not a field of algorithm \"sliding-window\"; it is for \"fixed-window\": remove it",
     },
     Example {
         right: "algorithm = \"token-bucket\"\nlimit = 5\nwindow = \"1m\"\nburst = 20",
         wrong: "algorithm = \"token-bucket\"\nlimit = 5\nwindow = \"1m\"\nburst = 0",
-        told: "p.toml:6:9: burst: is 0; 1 at least; to block set limit = 0",
+        told: "p.toml:6:9: burst: is 0; at least 1; to block set limit = 0",
     },
     Example {
         right: "algorithm = \"token-bucket\"\nlimit = 5\nwindow = \"1m\"",
         wrong: "algorithm = \"token-bucket\"\nlimit = 5\nwindow = \"1m\"\nslices = 5",
-        told: "p.toml:6:10: slices: is no field of algorithm \"token-bucket\"; it is for \"sliding-window\": remove it",
+        told: "p.toml:6:10: slices: is not a field of algorithm \"token-bucket\"; it is for \"sliding-window\": remove it",
     },
     Example {
         right: "algorithm = \"leaky-bucket\"\nlimit = 5\nwindow = \"1m\"\nqueue = 0",
@@ -180,17 +180,17 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "algorithm = \"leaky-bucket\"\nlimit = 5\nwindow = \"1m\"",
         wrong: "algorithm = \"leaky-bucket\"\nlimit = 5\nwindow = \"1m\"\nburst = 5",
-        told: "p.toml:6:9: burst: is no field of algorithm \"leaky-bucket\"; it is for \"token-bucket\": remove it",
+        told: "p.toml:6:9: burst: is not a field of algorithm \"leaky-bucket\"; it is for \"token-bucket\": remove it",
     },
     Example {
         right: "algorithm = \"concurrency\"\nlimit = 10000\nttl = \"30s\"",
         wrong: "algorithm = \"concurrency\"\nlimit = 10\nwindow = \"30s\"",
-        told: "p.toml:5:10: window: is no field of algorithm \"concurrency\"; write ttl = \"30s\", after which a permit ends",
+        told: "p.toml:5:10: window: is not a field of algorithm \"concurrency\"; write ttl = \"30s\", after which a permit expires",
     },
     Example {
         right: "algorithm = \"concurrency\"\nlimit = 10\nttl = \"30s\"",
         wrong: "algorithm = \"concurrency\"\nlimit = 10",
-        told: "p.toml:1:1: ttl: is missing; write ttl = \"30s\", after which a permit ends",
+        told: "p.toml:1:1: ttl: is missing; write ttl = \"30s\", after which a permit expires",
     },
     Example {
         right: "algorithm = \"concurrency\"\nlimit = 10\nttl = \"1ms\"",
@@ -220,12 +220,12 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncount = \"requests\"",
         wrong: "algorithm = \"concurrency\"\nlimit = 5\nttl = \"1m\"\ncount = \"failures\"",
-        told: "p.toml:6:9: count: permits have no failures; another algorithm, or count = \"requests\"",
+        told: "p.toml:6:9: count: a concurrency limit cannot count failures; another algorithm, or count = \"requests\"",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"1h\", escalate = 2.0, max = \"24h\" }",
         wrong: "limit = 5\nwindow = \"1m\"\nban = { for = \"1h\" }",
-        told: "p.toml:5:7: ban: is for limits that count failures; set count = \"failures\"",
+        told: "p.toml:5:7: ban: requires a limit that counts failures; set count = \"failures\"",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"1h\", escalate = 2 }",
@@ -235,7 +235,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"48h\" }",
         wrong: "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"48h\", max = \"24h\" }",
-        told: "p.toml:6:28: ban.max: is shorter than `for`; as long as `for` at least",
+        told: "p.toml:6:28: ban.max: is shorter than `for`; at least as long as `for`",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"1ms\", max = \"1ms\" }",
@@ -270,7 +270,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\nkey = [\"user\", \"ip\"]\nipv6_prefix = 1",
         wrong: "limit = 5\nwindow = \"1m\"\nkey = [\"user\"]\nipv6_prefix = 56",
-        told: "p.toml:6:15: ipv6_prefix: is for limits by the attribute \"ip\"; set key = [\"ip\"], or remove it",
+        told: "p.toml:6:15: ipv6_prefix: requires the key attribute \"ip\"; set key = [\"ip\"], or remove it",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nmatch = { plan = \"free\", tier = [1, \"2\"], beta = true, rate = 0.5 }",
@@ -295,7 +295,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\nkey = [\"ip\", \"user\"]",
         wrong: "limit = 5\nwindow = \"1m\"\nkey = [\"ip\", \"ip\"]",
-        told: "p.toml:5:7: key: \"ip\" stands twice; each name once",
+        told: "p.toml:5:7: key: \"ip\" appears twice; each name once",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nrequired = true",
@@ -328,29 +328,29 @@ const EXAMPLES: &[Example] = &[
         told: "p.toml:5:1: invalid type: map, expected a sequence; write [[limit]] and [[policy]] with two brackets: there may be several",
     },
     Example {
-        right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\nheaders = [\"x-ratelimit\", \"draft-10\"]",
+        right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\nheaders = [\"x-ratelimit\", \"draft-12\"]",
         wrong: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\nheaders = [\"draft-3\"]",
-        told: "p.toml:7:12: headers: \"draft-3\" is not a family of headers; write \"x-ratelimit\", \"draft-6\", \"draft-7\", \"draft-10\", or \"none\" alone",
+        told: "p.toml:7:12: headers: unknown header family \"draft-3\"; list x-ratelimit and one of draft-6, draft-7, draft-10 and draft-12, or only none",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\nheaders = [\"none\"]",
         wrong: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\nheaders = [\"draft-10\", \"none\"]",
-        told: "p.toml:7:24: headers: \"none\" is not a family of headers; write \"x-ratelimit\", \"draft-6\", \"draft-7\", \"draft-10\", or \"none\" alone",
+        told: "p.toml:7:24: headers: unknown header family \"none\"; list x-ratelimit and one of draft-6, draft-7, draft-10 and draft-12, or only none",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\nheaders = [\"draft-6\", \"x-ratelimit\"]",
         wrong: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\nheaders = [\"draft-7\", \"draft-6\"]",
-        told: "p.toml:7:23: headers: draft-7 and draft-6 use the same header names; write one of \"draft-6\", \"draft-7\" and \"draft-10\"",
+        told: "p.toml:7:23: headers: draft-7 and draft-6 use the same header names; list x-ratelimit and one of draft-6, draft-7, draft-10 and draft-12, or only none",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\ndeny_status = 403",
         wrong: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\ndeny_status = 399",
-        told: "p.toml:7:15: deny_status: 399 is not the status of a refusal; from 400 to 599",
+        told: "p.toml:7:15: deny_status: 399 is not an error status; from 400 to 599",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\ndeny_status = 599",
         wrong: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\ndeny_status = 600",
-        told: "p.toml:7:15: deny_status: 600 is not the status of a refusal; from 400 to 599",
+        told: "p.toml:7:15: deny_status: 600 is not an error status; from 400 to 599",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"",

@@ -58,14 +58,14 @@ pub struct AmendedLimit {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ActionError {
     /// Something was done with the receipt before. The caller's fault.
-    #[error("the id was used before: what was done with it then stands")]
+    #[error("the id has already been used")]
     Used,
     /// The receipt's life is over, or its counters were those of a node that has restarted. The caller's
     /// fault, or nobody's.
-    #[error("the id is not known, or it is older than the window of its limits or an hour")]
+    #[error("the id is unknown, or older than one hour or the window of its limits")]
     Unknown,
     /// Too much waits for owners that cannot be reached. Nobody's fault: the id is good still, ask again.
-    #[error("too many changes wait for nodes that cannot be reached, ask again")]
+    #[error("too many adjustments are queued for unreachable nodes; retry later")]
     Unreachable,
     /// The receipt does not hold what the action needs. The caller's fault.
     #[error("the id has nothing to {action}")]

@@ -96,7 +96,7 @@ pub enum CheckError {
         attribute: String,
     },
     /// All limits that the check meets are on concurrency.
-    #[error("all limits that the check meets are on concurrency")]
+    #[error("only concurrency limits match this check")]
     OnlyConcurrency,
     /// An inline limit's key attribute has no value.
     #[error("key attribute `{attribute}` of an inline limit must have a value")]

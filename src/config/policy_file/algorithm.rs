@@ -11,7 +11,7 @@ use crate::config::{error::ConfigError, raw::Span, source::Source};
 /// The window of a limit that is `unlimited` and says none: its counter is never used.
 const UNUSED_WINDOW: Nanos = Nanos::from_millis(60_000);
 /// What the end of permits looks like.
-const TTL: &str = "write ttl = \"30s\", after which a permit ends";
+const TTL: &str = "write ttl = \"30s\", after which a permit expires";
 /// What a window looks like.
 const WINDOW: &str = "write window = \"1m\"";
 
@@ -81,7 +81,7 @@ pub(super) fn algorithm_of(
         if let Some(place) = places.written(field)
             && !kinds.contains(&kind)
         {
-            let wrong = format!("is no field of algorithm {:?}", kind.name());
+            let wrong = format!("is not a field of algorithm {:?}", kind.name());
             let right = if kind == Kind::Concurrency && field == "window" {
                 TTL.to_owned()
             } else {
@@ -154,18 +154,23 @@ fn calendar_of(
         return match &raw.time_zone {
             Some(zone) => {
                 let right = "set calendar = \"day\", or remove it";
-                Err(source.mistake(&zone.span(), "time_zone", "is for calendar windows", right))
+                Err(source.mistake(
+                    &zone.span(),
+                    "time_zone",
+                    "applies only to calendar windows",
+                    right,
+                ))
             }
             None => Ok(None),
         };
     };
     if let Some(place) = places.written("window") {
         let right = "remove one of the two";
-        return Err(source.mistake(place, "window", "stands beside calendar", right));
+        return Err(source.mistake(place, "window", "cannot be combined with calendar", right));
     }
     let name = written.get_ref();
     let unit = CalendarUnit::from_name(name).ok_or_else(|| {
-        let wrong = format!("{name:?} is not a part of the calendar");
+        let wrong = format!("{name:?} is not a calendar unit");
         let all = CalendarUnit::ALL.map(CalendarUnit::name);
         let right = format!("write {}", list(&all));
         source.mistake(&written.span(), "calendar", wrong, right)

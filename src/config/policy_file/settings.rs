@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use http::StatusCode;
-use tollgate_api::{Family, HeaderFamilies};
+use tollgate_api::HeaderFamilies;
 use tollgate_limit::Policies;
 use toml::Spanned;
 
@@ -82,7 +82,7 @@ impl Settings {
             };
             if by_policy.insert(name.clone(), settings).is_some() {
                 let right = "write one [[policy]] for each";
-                let wrong = format!("policy {name:?} stands twice");
+                let wrong = format!("policy {name:?} appears twice");
                 return Err(source.mistake(&span, "name", wrong, right));
             }
         }
@@ -106,14 +106,9 @@ fn families_of(
         if alone && name.get_ref() == "none" {
             break;
         }
-        let Some(family) = Family::from_name(name.get_ref()) else {
-            let wrong = format!("{:?} is not a family of headers", name.get_ref());
+        families = families.with_name(name.get_ref()).map_err(|error| {
             let right =
-                "write \"x-ratelimit\", \"draft-6\", \"draft-7\", \"draft-10\", or \"none\" alone";
-            return Err(source.mistake(&name.span(), "headers", wrong, right));
-        };
-        families = families.with(family).map_err(|error| {
-            let right = "write one of \"draft-6\", \"draft-7\" and \"draft-10\"";
+                "list x-ratelimit and one of draft-6, draft-7, draft-10 and draft-12, or only none";
             source.mistake(&name.span(), "headers", error.to_string(), right)
         })?;
     }
@@ -135,7 +130,7 @@ fn status_of(
         (400..600).contains(&number).then_some(status)
     });
     status.ok_or_else(|| {
-        let wrong = format!("{number} is not the status of a refusal");
+        let wrong = format!("{number} is not an error status");
         source.mistake(&raw.span(), field, wrong, "from 400 to 599")
     })
 }

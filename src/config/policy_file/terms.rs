@@ -22,7 +22,7 @@ pub(super) fn number_of(
     match raw.limit.as_ref().map(Spanned::get_ref) {
         Some(_) if unlimited => {
             let right = "remove one of the two";
-            let wrong = "stands beside unlimited = true";
+            let wrong = "cannot be combined with unlimited = true";
             Err(source.mistake(places.place("limit"), "limit", wrong, right))
         }
         None if unlimited => Ok(LimitNumber::Unlimited),
@@ -53,7 +53,7 @@ pub(super) fn ipv6_prefix_of(source: &Source, raw: &RawLimit) -> Result<u8, Conf
         |wrong: String, right| Err(source.mistake(&prefix.span(), "ipv6_prefix", wrong, right));
     let key = raw.key.as_ref().map(|key| key.get_ref().as_slice());
     if !key.unwrap_or_default().iter().any(|name| name == ADDRESS) {
-        let wrong = format!("is for limits by the attribute {ADDRESS:?}");
+        let wrong = format!("requires the key attribute {ADDRESS:?}");
         return mistake(wrong, "set key = [\"ip\"], or remove it");
     }
     match u8::try_from(prefix.get_ref().0) {

@@ -168,11 +168,7 @@ async fn a_refund_of_permits_alone_names_what_gives_them_back() {
 #[tokio::test]
 async fn a_fault_of_an_action_has_its_status() {
     for (error, status, words) in [
-        (
-            ActionError::Used,
-            409,
-            "the id was used before: what was done with it then stands",
-        ),
+        (ActionError::Used, 409, "the id has already been used"),
         (ActionError::Unknown, 404, "not known"),
         (
             ActionError::Nothing { action: "settle" },

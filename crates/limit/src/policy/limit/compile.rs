@@ -64,7 +64,7 @@ pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers
             }
             let mut known = HashSet::new();
             if let Some((twice, _)) = values.iter().find(|(value, _)| !known.insert(value)) {
-                let wrong = format!("{twice:?} stands twice");
+                let wrong = format!("{twice:?} appears twice");
                 return Err(error("limit.values", wrong, "each value once"));
             }
             let mut tiers = Vec::with_capacity(values.len());
@@ -182,7 +182,7 @@ fn sliding_window(
         return Err(error("slices", "out of range", right));
     };
     if hard && slices < 2 {
-        let wrong = "needs two slices at least";
+        let wrong = "needs at least two slices";
         return Err(error("hard", wrong, "set slices = 2 or more"));
     }
     let oldest = if hard {
@@ -203,7 +203,7 @@ fn token_bucket(limit: u64, window: Nanos, burst: Option<u64>) -> Result<Algorit
         // Nothing flows, so nothing may burst: a block.
         (0, _) => 0,
         (_, None) => limit,
-        (_, Some(0)) => return Err(error("burst", "is 0", "1 at least; to block set limit = 0")),
+        (_, Some(0)) => return Err(error("burst", "is 0", "at least 1; to block set limit = 0")),
         (_, Some(burst)) => burst,
     };
     units("burst", burst)?;
@@ -255,11 +255,15 @@ fn check_kind(spec: &LimitSpec) -> Result<(), SpecError> {
     let is_concurrency = matches!(spec.algorithm, AlgorithmSpec::Concurrency { .. });
     if is_concurrency && spec.count == Counted::Failures {
         let right = "another algorithm, or count = \"requests\"";
-        return Err(error("count", "permits have no failures", right));
+        return Err(error(
+            "count",
+            "a concurrency limit cannot count failures",
+            right,
+        ));
     }
     if spec.ban.is_some() && spec.count == Counted::Requests {
         let right = "set count = \"failures\"";
-        return Err(error("ban", "is for limits that count failures", right));
+        return Err(error("ban", "requires a limit that counts failures", right));
     }
     if let CostSource::Attribute(name) = &spec.cost
         && name.is_empty()
@@ -283,7 +287,7 @@ fn check_kind(spec: &LimitSpec) -> Result<(), SpecError> {
 fn ban_of(spec: &BanSpec, limit: &LimitSpec) -> Result<Ban, SpecError> {
     if limit.count == Counted::Requests {
         let right = "set count = \"failures\"";
-        return Err(error("ban", "is for limits that count failures", right));
+        return Err(error("ban", "requires a limit that counts failures", right));
     }
     window_of("ban.for", spec.length)?;
     let longest = spec
@@ -294,7 +298,7 @@ fn ban_of(spec: &BanSpec, limit: &LimitSpec) -> Result<Ban, SpecError> {
         return Err(error(
             "ban.max",
             "is shorter than `for`",
-            "as long as `for` at least",
+            "at least as long as `for`",
         ));
     }
     if !(1.0..=1000.0).contains(&spec.escalate) {
@@ -328,7 +332,7 @@ fn share_of(spec: &SetAsideSpec) -> Result<u64, SpecError> {
     if spec.values.is_empty() || spec.values.len() > MAX_VALUES {
         return Err(error(
             "set_aside.values",
-            "has none or too many",
+            "is empty or too long",
             "from 1 to 1024 values",
         ));
     }
@@ -367,7 +371,7 @@ pub(super) fn check_key(key: &[String]) -> Result<(), SpecError> {
     match twice {
         Some((_, name)) => Err(error(
             "key",
-            format!("{name:?} stands twice"),
+            format!("{name:?} appears twice"),
             "each name once",
         )),
         None => Ok(()),
