@@ -24,6 +24,7 @@ mod disk;
 mod exact;
 mod harness;
 mod hostile;
+mod links;
 mod log;
 mod manifests;
 mod owner;
