@@ -50,7 +50,7 @@ pub enum Command {
     /// Create a cluster's CA and issue certificates
     #[command(subcommand)]
     Certs(CertsCommand),
-    /// Work on policies
+    /// Validate and inspect policy files
     #[command(subcommand)]
     Policies(PoliciesCommand),
 }
@@ -324,7 +324,7 @@ pub struct CertsIssueArguments {
     pub replace: bool,
 }
 
-/// Work on policies.
+/// Validate and inspect policy files.
 #[derive(Debug, Subcommand)]
 pub enum PoliciesCommand {
     /// Validate a policy file and show which limits apply to a request
