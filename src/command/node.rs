@@ -5,28 +5,29 @@
 //! too, the others serve HTTP alone.
 
 mod address_family;
+mod front_ends;
 mod hangup;
-mod http_threads;
 mod memory_limit;
 mod open_files;
 mod stop;
 
-use std::{net::TcpListener, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use rand::{TryRng as _, rngs::SysRng};
 use socket2::{Domain, Socket, Type};
 use tokio::{
+    net::TcpListener,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
-use tollgate_api::{Http, HttpConfig, serve, serve_stream};
+use tollgate_api::{Http, HttpConfig, front_end::Tcp, serve_stream};
 use tollgate_node::{
     Node, NodeConfig, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
 };
 use tracing::{error, info, warn};
 
-use self::{hangup::Hangup, http_threads::HttpThreads, stop::Stop};
+use self::{front_ends::FrontEnds, hangup::Hangup, stop::Stop};
 use super::{Exit, Failure};
 use crate::{
     arguments::NodeArguments,
@@ -39,8 +40,6 @@ use crate::{
 
 /// How long leaving may take; then the process ends as it is.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
-/// Whoever is held back then is answered, however long handing over keys takes.
-const WAITS_END: Duration = Duration::from_secs(5);
 /// Whoever has not taken the answer then is left: peers are still to be told of the last counts.
 const ANSWERS_END: Duration = Duration::from_secs(7);
 /// How long nobody can connect by HTTP, at most, until the owners of the keys can be asked. Mostly it takes a tenth of that.
@@ -162,10 +161,11 @@ async fn run_node(
         info!(node_id = %name, "serving before all owners of keys could be reached");
     }
     socket.listen(LISTEN_BACKLOG).map_err(cannot_bind)?;
-    let listener = TcpListener::from(socket);
-    let threads = HttpThreads::start(&listener, &http)?;
-    let here = tokio::net::TcpListener::from_std(listener)?;
-    let serving = tokio::spawn(serve(here, Arc::clone(&http), threads.shutdown()));
+    let mut front_ends = FrontEnds::new()?;
+    // `move` drops the original socket, so that draining its clones closes the port.
+    front_ends.start(http, move || {
+        Tcp::new(TcpListener::from_std(socket.try_clone()?.into())?)
+    })?;
     let watched = tokio::spawn(keep_generation(Arc::clone(&node), data));
     tokio::spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
     let exit = tokio::select! {
@@ -174,12 +174,7 @@ async fn run_node(
     };
     info!(node_id = %name, "the node leaves");
     edge.leave();
-    http.leave();
-    let answering = async {
-        threads.end().await;
-        drop(serving.await);
-    };
-    let left = timeout(LEAVE_TIMEOUT, leave(&node, &http, answering, traces));
+    let left = timeout(LEAVE_TIMEOUT, leave(&node, front_ends, traces));
     if left.await.is_err() {
         error!(node_id = %name, "leaving has taken too long");
     }
@@ -187,23 +182,14 @@ async fn run_node(
     exit
 }
 
-/// Leaves the cluster; `answering` ends when all who ask here have their answers.
-async fn leave(
-    node: &Node,
-    http: &Arc<Http<Edge, Edge>>,
-    answering: impl Future<Output = ()>,
-    traces: Option<Traces>,
-) {
-    let held = Arc::clone(http);
-    tokio::spawn(async move {
-        sleep(WAITS_END).await;
-        held.end_waits();
-    });
+/// Hands off the node's keys, drains its front ends and leaves the cluster.
+async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
+    front_ends.leave();
     let too_late = sleep(ANSWERS_END);
     node.hand_over().await;
     // Before the peers are gone, so that whoever asks here until the end gets their answers.
     tokio::select! {
-        () = answering => {}
+        () = front_ends.drain() => {}
         () = too_late => warn!("leaving before all clients have taken their answers"),
     }
     node.depart().await;
@@ -248,7 +234,7 @@ async fn keep_generation(node: Arc<Node>, data: DataDir) {
     }
 }
 
-/// Answers the streams of clients until the node stops.
+/// Serves the client protocol. Its streams share the QUIC endpoint of the peers and end with it, after the drain.
 async fn serve_clients(node: Arc<Node>, edge: Arc<Edge>) {
     while let Some(stream) = node.next_client_stream().await {
         let serving = serve_stream(stream.receive, stream.send, Arc::clone(&edge));

@@ -32,7 +32,7 @@ impl fmt::Debug for Checked {
 /// What becomes of an action.
 pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send>>;
 
-/// Decides checks.
+/// A [`Limiter`](crate::front_end::Limiter) that also has the HTTP settings of each policy.
 pub trait Checker: Send + Sync + 'static {
     /// One reading of the node's monotonic clock. The edges take one for each batch and pass it back.
     fn now(&self) -> Nanos;

@@ -19,7 +19,7 @@ use tollgate_limit::Decision;
 use tollgate_wire::frame::FrameError;
 
 use self::batch::Batch;
-use crate::checker::Checker;
+use crate::front_end::Limiter;
 
 /// The most checks of one stream that wait for a peer; then nothing more is decided or read.
 pub const MAX_WAITING: usize = 1024;
@@ -49,10 +49,10 @@ type Waiting = Pin<Box<dyn Future<Output = (u64, Decision)> + Send>>;
 ///
 /// # Errors
 /// [`StreamError`] if it did not end between two frames.
-pub async fn serve_stream<C: Checker>(
+pub async fn serve_stream<L: Limiter>(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
-    checker: Arc<C>,
+    limiter: Arc<L>,
 ) -> Result<(), StreamError> {
     let mut input = BytesMut::new();
     let mut output = Vec::new();
@@ -61,7 +61,7 @@ pub async fn serve_stream<C: Checker>(
     loop {
         let mut open = true;
         while open && end.is_none() {
-            let batch = Batch::decide(&*checker, &input, &mut output, &waiting);
+            let batch = Batch::decide(&*limiter, &input, &mut output, &waiting);
             input.advance(batch.taken);
             end = batch.error.map(|error| Err(StreamError::Frame(error)));
             // A full buffer is the only reason to go on after a write; all else needs news.

@@ -35,7 +35,6 @@ mod whole;
 use std::{
     error::Error,
     fmt,
-    net::IpAddr,
     pin::Pin,
     sync::{
         Arc,
@@ -70,29 +69,16 @@ pub use self::{
     server::{ServeError, serve},
     token::{Token, TokenError},
 };
-use crate::{checker::Checker, operator::Operator};
+use crate::{
+    checker::Checker,
+    front_end::{Origin, Reach},
+    operator::Operator,
+};
 
 /// The most bytes of a request's body.
 pub const MAX_BODY: usize = 1 << 20;
 /// The most checks of one `POST /v1/checks`.
 pub const MAX_CHECKS: usize = 1000;
-
-/// Who can reach the listener that a request came in by.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
-    /// This machine alone.
-    Loopback,
-    /// Others too.
-    Network,
-}
-
-/// Where a request came from.
-#[derive(Clone, Copy, Debug)]
-struct Origin {
-    reach: Reach,
-    /// The other end of the connection, where it has an address.
-    peer: Option<IpAddr>,
-}
 
 /// The HTTP interface of one node, shared by all its listeners.
 pub struct Http<C, O> {

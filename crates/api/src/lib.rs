@@ -1,8 +1,8 @@
-//! Who asks: HTTP, and the client protocol over any byte stream.
+//! The front ends: HTTP, and the binary client protocol. [`front_end`] has the parts for adding another.
 //!
-//! One check is one pass: parse, ask the [`Checker`], render; the only wait is the checker's own. What
-//! decides and what runs the cluster is seen through two traits alone, [`Checker`] and [`Operator`].
-//! Must not know of placement, peers, quinn or TLS, and reads no clock: time comes from the checker.
+//! A check is parsed, decided and rendered in one pass. This crate sees the node only through
+//! [`front_end::Limiter`], [`Checker`] and [`Operator`]. It knows nothing of placement, peers, QUIC or TLS,
+//! and takes the time from the limiter.
 
 mod checker;
 mod client_stream;
@@ -11,6 +11,7 @@ pub mod duration;
 mod fakes;
 mod families;
 mod fault;
+pub mod front_end;
 mod http;
 mod operator;
 
@@ -18,7 +19,8 @@ pub use self::{
     checker::{Acted, Checked, Checker},
     client_stream::{MAX_WAITING, StreamError, serve_stream},
     families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
-    http::{Http, HttpConfig, MAX_BODY, MAX_CHECKS, Reach, ServeError, Token, TokenError, serve},
+    front_end::Reach,
+    http::{Http, HttpConfig, MAX_BODY, MAX_CHECKS, ServeError, Token, TokenError, serve},
     operator::{
         Breaker, ClusterView, CounterError, CounterQuery, CounterView, FollowerMetrics, KeyTraffic,
         LatencyHistogram, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot, MotionView,

@@ -14,8 +14,9 @@ use tollgate_wire::{
 
 use super::{MAX_OUTPUT, MAX_WAITING, Waiting};
 use crate::{
-    checker::{Checked, Checker},
+    checker::Checked,
     fault::{Blame, Fault},
+    front_end::Limiter,
 };
 
 const KEY: &str = "at least one attribute";
@@ -34,8 +35,8 @@ pub(super) struct Batch {
 
 impl Batch {
     /// Decides the frames of `input` until a bound is reached or no whole frame is left.
-    pub(super) fn decide<C: Checker>(
-        checker: &C,
+    pub(super) fn decide<L: Limiter>(
+        limiter: &L,
         input: &[u8],
         output: &mut Vec<u8>,
         waiting: &FuturesUnordered<Waiting>,
@@ -46,8 +47,8 @@ impl Batch {
             let rest = input.get(taken..).unwrap_or_default();
             match frame::split(rest, MAX_CLIENT_FRAME) {
                 Ok(Some((frame, length))) => {
-                    let now = *now.get_or_insert_with(|| checker.now());
-                    match check(checker, now, &frame) {
+                    let now = *now.get_or_insert_with(|| limiter.now());
+                    match check(limiter, now, &frame) {
                         Ok(Checked::Now(decision)) => answer(output, frame.id, &decision),
                         Ok(Checked::Later(decision)) => {
                             let id = frame.id;
@@ -86,7 +87,7 @@ fn put_fault(output: &mut Vec<u8>, id: u64, fault: &client::Fault) {
     }
 }
 
-fn check<C: Checker>(checker: &C, now: Nanos, frame: &Frame<'_>) -> Result<Checked, client::Fault> {
+fn check<L: Limiter>(limiter: &L, now: Nanos, frame: &Frame<'_>) -> Result<Checked, client::Fault> {
     if !CLIENT.supports(frame.version) {
         let (oldest, newest) = (CLIENT.oldest(), CLIENT.newest());
         let message = format!(
@@ -109,7 +110,7 @@ fn check<C: Checker>(checker: &C, now: Nanos, frame: &Frame<'_>) -> Result<Check
         client::Subject::Policy { name, attributes } => {
             let attributes = attributes_of("attributes", attributes)?;
             let subject = Subject::Policy { name, attributes };
-            checker.check(
+            limiter.check(
                 now,
                 &Question {
                     subject,
@@ -123,9 +124,9 @@ fn check<C: Checker>(checker: &C, now: Nanos, frame: &Frame<'_>) -> Result<Check
         client::Subject::Inline { limit, key } => {
             let spec = spec_of(limit, key)?;
             let key = attributes_of("key", key)?;
-            checker.inline_limit(spec).and_then(|limit| {
+            limiter.inline_limit(spec).and_then(|limit| {
                 let subject = Subject::Inline { limit, key };
-                checker.check(
+                limiter.check(
                     now,
                     &Question {
                         subject,

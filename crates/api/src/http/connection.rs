@@ -22,7 +22,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::graceful::GracefulConnection,
 };
-use tokio::{net::TcpStream, sync::watch};
+use tokio::sync::watch;
 use tracing::debug;
 
 use self::{
@@ -33,7 +33,8 @@ use self::{
 };
 use crate::{
     checker::Checker,
-    http::{Http, Origin},
+    front_end::{ByteStream, Origin, Stage},
+    http::Http,
     operator::Operator,
 };
 
@@ -49,29 +50,13 @@ const MAX_HEADERS: usize = 1024;
 /// like a fault. Who asks more seldom than this may still meet it, as with every server of HTTP/1.
 const LAST_REQUEST: Duration = Duration::from_millis(250);
 
-/// How far the end of the server has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
-    /// Not at all.
-    Serving,
-    /// Requests in flight are answered, no more are taken.
-    Draining,
-    /// Connections are dropped.
-    Closing,
-}
-
 /// Serves one connection until it ends, is let go or the server closes.
 pub(super) async fn serve<C: Checker, O: Operator>(
-    stream: TcpStream,
+    stream: impl ByteStream,
     http: Arc<Http<C, O>>,
     origin: Origin,
     stages: watch::Receiver<Stage>,
 ) {
-    // Answers are gathered into one write already.
-    if let Err(error) = stream.set_nodelay(true) {
-        debug!(%error, "a connection is gone before it was served");
-        return;
-    }
     let activity = Arc::new(Activity::default());
     let (came_late, stopping) = (http.is_leaving(), stages.clone());
     // A client that is told sends nothing more on a connection that is closed just then.

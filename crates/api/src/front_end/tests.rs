@@ -1,0 +1,106 @@
+//! Front ends on in-memory streams, in virtual time.
+
+use std::{future::pending, io, sync::Arc, time::Duration};
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+    sync::{Semaphore, watch},
+    time::{sleep, timeout},
+};
+
+use super::{ByteStream, FrontEnd, Listener, Origin, Reach, Stage, serve};
+use crate::{
+    Http, HttpConfig,
+    fakes::{FakeChecker, FakeOperator},
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Accepts its connections, last first.
+struct InMemory(Vec<(DuplexStream, Origin)>);
+
+impl InMemory {
+    fn connect(&mut self, reach: Reach) -> DuplexStream {
+        let (client, server) = duplex(4096);
+        self.0.push((server, Origin::new(reach, None)));
+        client
+    }
+}
+
+impl Listener for InMemory {
+    type Stream = DuplexStream;
+
+    async fn accept(&mut self) -> io::Result<(DuplexStream, Origin)> {
+        match self.0.pop() {
+            Some(connection) => Ok(connection),
+            None => pending().await,
+        }
+    }
+}
+
+async fn read_all(mut stream: DuplexStream) -> String {
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    text
+}
+
+#[tokio::test(start_paused = true)]
+async fn http_runs_on_any_stream_and_trusts_by_origin() {
+    for (reach, status) in [(Reach::Loopback, "200"), (Reach::Network, "401")] {
+        let mut listener = InMemory(Vec::new());
+        let mut client = listener.connect(reach);
+        let request = b"GET /v1/cluster HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        client.write_all(request).await.unwrap();
+        let http = Http::new(
+            HttpConfig::default(),
+            Arc::new(FakeChecker::new()),
+            Arc::new(FakeOperator::new()),
+        );
+        serve(listener, Arc::new(http), sleep(SECOND)).await;
+        assert_eq!(read_all(client).await.split(' ').nth(1), Some(status));
+    }
+}
+
+/// A protocol that writes each stage to its client and closes only when it must.
+struct Lingering(Arc<Semaphore>);
+
+impl FrontEnd for Lingering {
+    async fn serve_connection(
+        self: Arc<Self>,
+        mut stream: impl ByteStream,
+        _: Origin,
+        mut stage: watch::Receiver<Stage>,
+    ) {
+        loop {
+            let current = *stage.borrow_and_update();
+            stream
+                .write_all(format!("{current:?};").as_bytes())
+                .await
+                .unwrap();
+            if current == Stage::Closing {
+                return;
+            }
+            stage.changed().await.unwrap();
+        }
+    }
+
+    fn connections(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.0)
+    }
+
+    fn drain_timeout(&self) -> Duration {
+        4 * SECOND
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_protocol_is_bounded_and_drained() {
+    let mut listener = InMemory(Vec::new());
+    let [excess, served] = [Reach::Network; 2].map(|reach| listener.connect(reach));
+    let front_end = Arc::new(Lingering(Arc::new(Semaphore::new(1))));
+    let mut serving = tokio::spawn(serve(listener, front_end, sleep(SECOND)));
+    timeout(4 * SECOND, &mut serving).await.unwrap_err();
+    timeout(2 * SECOND, serving).await.unwrap().unwrap();
+    assert_eq!(read_all(served).await, "Serving;Draining;Closing;");
+    assert_eq!(read_all(excess).await, "");
+}

@@ -1,0 +1,84 @@
+//! Starts the node's listeners and drains them together, whatever their protocol.
+//!
+//! There is one single-threaded runtime per CPU, the first being the node's own. Each accepts from every
+//! listening socket, so a connection stays on one thread.
+
+use std::{future::pending, io, num::NonZero, sync::Arc, thread, time::Duration};
+
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::watch,
+    task::JoinHandle,
+    time::sleep,
+};
+use tollgate_api::front_end::{FrontEnd, Listener, serve};
+
+/// The most threads that serve connections.
+const MAX_THREADS: usize = 64;
+/// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
+const WAITS_END: Duration = Duration::from_secs(5);
+
+pub(super) struct FrontEnds {
+    runtimes: Vec<Handle>,
+    front_ends: Vec<Arc<dyn FrontEnd>>,
+    listeners: Vec<JoinHandle<()>>,
+    draining: watch::Sender<bool>,
+}
+
+impl FrontEnds {
+    /// Starts the worker threads, which last as long as the process.
+    pub(super) fn new() -> io::Result<Self> {
+        let cpus = thread::available_parallelism().map_or(1, NonZero::get);
+        let mut runtimes = vec![Handle::current()];
+        for number in 1..cpus.min(MAX_THREADS) {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            runtimes.push(runtime.handle().clone());
+            thread::Builder::new()
+                .name(format!("http-{number}"))
+                .spawn(move || runtime.block_on(pending::<()>()))?;
+        }
+        Ok(Self {
+            runtimes,
+            front_ends: Vec::new(),
+            listeners: Vec::new(),
+            draining: watch::Sender::new(false),
+        })
+    }
+
+    /// Serves `front_end` on every thread. `listener` is called within each runtime, to clone the socket.
+    pub(super) fn start<L: Listener>(
+        &mut self,
+        front_end: Arc<impl FrontEnd>,
+        listener: impl Fn() -> io::Result<L>,
+    ) -> io::Result<()> {
+        for runtime in &self.runtimes {
+            let _context = runtime.enter();
+            let mut draining = self.draining.subscribe();
+            let shutdown = async move { drop(draining.wait_for(|draining| *draining).await) };
+            let serving = serve(listener()?, Arc::clone(&front_end), shutdown);
+            self.listeners.push(runtime.spawn(serving));
+        }
+        self.front_ends.push(front_end);
+        Ok(())
+    }
+
+    /// Steers clients to other nodes while still serving them.
+    pub(super) fn leave(&self) {
+        for front_end in &self.front_ends {
+            let front_end = Arc::clone(front_end);
+            front_end.leave();
+            tokio::spawn(async move {
+                sleep(WAITS_END).await;
+                front_end.end_waits();
+            });
+        }
+    }
+
+    /// Closes the listeners and waits for the requests in flight.
+    pub(super) async fn drain(self) {
+        self.draining.send_replace(true);
+        for listener in self.listeners {
+            drop(listener.await);
+        }
+    }
+}
