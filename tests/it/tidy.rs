@@ -47,13 +47,14 @@ fn every_module_has_a_header() {
 }
 
 /// What a crate of ours may know of the others.
-const EDGES: [(&str, &[&str]); 9] = [
+const EDGES: [(&str, &[&str]); 10] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
-    ("crates/node", &["limit", "wire", "cluster"]),
+    ("crates/tls", &["cluster"]),
+    ("crates/node", &["limit", "wire", "cluster", "tls"]),
     ("crates/api", &["limit", "wire"]),
-    ("crates/client", &["limit", "wire"]),
+    ("crates/client", &["limit", "wire", "tls"]),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
     ("bench", &["wire", "limit", "client"]),
     ("docker/demo", &["client"]),

@@ -4,15 +4,13 @@
 //! Invariant: the server's name decides nothing. A node proves by its certificate what it is, so any
 //! node of the cluster may be dialled by any address.
 
-mod verifier;
-
 use std::{sync::Arc, time::Duration};
 
 use quinn::{IdleTimeout, TransportConfig, VarInt, crypto::rustls::QuicClientConfig};
-use rustls::version::TLS13;
+use rustls::{RootCertStore, version::TLS13};
+use tollgate_tls::NodeVerifier;
 use tollgate_wire::version::CLIENT;
 
-use self::verifier::NodeVerifier;
 use crate::config::{ClientConfig, ConfigError};
 
 /// Nothing heard for so long: the connection is over.
@@ -32,7 +30,7 @@ const CONNECTION_WINDOW: u32 = 2 << 20;
 /// [`ConfigError::Tls`] if certificates or key cannot be used.
 pub(crate) fn quic_config(config: &ClientConfig) -> Result<quinn::ClientConfig, ConfigError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = NodeVerifier::new(&config.cluster, &config.trust, &provider)?;
+    let verifier = NodeVerifier::new(Arc::new(roots(config)?), &config.cluster);
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
@@ -47,6 +45,19 @@ pub(crate) fn quic_config(config: &ClientConfig) -> Result<quinn::ClientConfig, 
     let mut quic = quinn::ClientConfig::new(Arc::new(crypto));
     quic.transport_config(Arc::new(transport()));
     Ok(quic)
+}
+
+fn roots(config: &ClientConfig) -> Result<RootCertStore, rustls::Error> {
+    let mut roots = RootCertStore::empty();
+    for authority in &config.trust.authorities {
+        roots.add(authority.clone())?;
+    }
+    if roots.is_empty() {
+        return Err(rustls::Error::General(
+            "no trusted CA is configured".to_owned(),
+        ));
+    }
+    Ok(roots)
 }
 
 fn transport() -> TransportConfig {

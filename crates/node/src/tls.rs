@@ -5,16 +5,12 @@
 
 mod role;
 mod time;
-mod verifier;
 
 use thiserror::Error;
+pub(crate) use tollgate_tls::{NodeVerifier, verify_chain};
 
 pub use self::role::RoleError;
-pub(crate) use self::{
-    role::role_of,
-    time::ClockTime,
-    verifier::{NodeVerifier, verify_chain},
-};
+pub(crate) use self::{role::role_of, time::ClockTime};
 
 /// A configuration that cannot be made from checked credentials: a bug, or a library's limits.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]

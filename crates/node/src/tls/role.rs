@@ -5,7 +5,6 @@
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
-use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
 
 /// A certificate that gives no role: its issuer's fault.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -30,21 +29,9 @@ pub enum RoleError {
 /// [`RoleError`]: the chain gives nobody a role.
 pub(crate) fn role_of(chain: &[CertificateDer<'_>]) -> Result<(ClusterName, Role), RoleError> {
     let certificate = chain.first().ok_or(RoleError::NoCertificate)?;
-    let (_rest, parsed) =
-        X509Certificate::from_der(certificate).map_err(|_error| RoleError::Unparsable)?;
-    let names = parsed
-        .subject_alternative_name()
-        .map_err(|_error| RoleError::Unparsable)?;
-    let names = names.map(|extension| extension.value.general_names.as_slice());
-    let mut roles = names.unwrap_or_default().iter().filter_map(|name| {
-        let GeneralName::URI(uri) = name else {
-            return None;
-        };
-        Role::parse_uri(uri)
-    });
-    let role = roles.next().ok_or(RoleError::NoRole)?;
-    match roles.next() {
-        Some(_second) => Err(RoleError::SeveralRoles),
-        None => Ok(role),
-    }
+    tollgate_tls::role_of(certificate).map_err(|error| match error {
+        tollgate_tls::RoleError::Unparsable => RoleError::Unparsable,
+        tollgate_tls::RoleError::Missing | tollgate_tls::RoleError::Malformed => RoleError::NoRole,
+        tollgate_tls::RoleError::Ambiguous => RoleError::SeveralRoles,
+    })
 }

@@ -1,13 +1,12 @@
-//! Verifying a server: its chain leads to our authority, and its role is a node of our cluster.
+//! Verifies a server: its chain leads to a trusted CA, and its role is a node of the cluster.
 //!
-//! Which node exactly is the dialler's to check: only it knows whom it dialled. Names of hosts are not
-//! looked at: members are reached by address, and an address proves nothing.
+//! Host names are ignored, so a node can be reached at any address. A caller that needs a particular
+//! node checks the role after the handshake.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor,
@@ -17,44 +16,52 @@ use rustls::{
     server::ParsedCertificate,
 };
 use thiserror::Error as ThisError;
-use tollgate_cluster::{ClusterName, Role};
+use tollgate_cluster::Role;
 
-use super::role::{RoleError, role_of};
+use crate::role::{RoleError, role_of};
 
-/// A chain that is ours, but of somebody whom we do not speak to as a server.
-#[derive(Clone, Debug, PartialEq, Eq, ThisError)]
-pub(crate) enum NotAPeer {
-    /// It gives no role.
-    #[error("{0}")]
-    Role(#[from] RoleError),
-    /// It is of another cluster.
-    #[error("the certificate is of the cluster '{0}'")]
-    OtherCluster(ClusterName),
-    /// It is a client's.
-    #[error("the certificate is that of the client '{0}'")]
-    Client(String),
+/// Accepts any node of one cluster, over TLS 1.3.
+#[derive(Debug)]
+pub struct NodeVerifier {
+    roots: Arc<RootCertStore>,
+    cluster: String,
 }
 
-/// Accepts any node of one cluster.
-#[derive(Debug)]
-pub(crate) struct NodeVerifier {
-    roots: Arc<RootCertStore>,
-    cluster: ClusterName,
+/// Why a certificate from a trusted CA is rejected.
+#[derive(ThisError)]
+enum Rejection {
+    #[error(transparent)]
+    Unparsable(RoleError),
+    #[error("the certificate has no tollgate:// name, or more than one")]
+    NotOneRole,
+    #[error("the certificate does not identify a node of this cluster: its name is {0}")]
+    NotANode(String),
+}
+
+impl fmt::Debug for Rejection {
+    /// Prints the message, because rustls shows a custom error with `Debug`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 impl NodeVerifier {
-    pub(crate) const fn new(roots: Arc<RootCertStore>, cluster: ClusterName) -> Self {
-        Self { roots, cluster }
+    /// A verifier for the nodes of `cluster` whose chains end in `roots`.
+    #[must_use]
+    pub fn new(roots: Arc<RootCertStore>, cluster: impl fmt::Display) -> Self {
+        Self {
+            roots,
+            cluster: cluster.to_string(),
+        }
     }
 
-    fn check_role(&self, chain: &[CertificateDer<'_>]) -> Result<(), NotAPeer> {
-        let (cluster, role) = role_of(chain)?;
-        if cluster != self.cluster {
-            return Err(NotAPeer::OtherCluster(cluster));
-        }
-        match role {
-            Role::Node(_) => Ok(()),
-            Role::Client(name) => Err(NotAPeer::Client(name)),
+    fn check_role(&self, certificate: &CertificateDer<'_>) -> Result<(), Rejection> {
+        match role_of(certificate) {
+            Ok((cluster, Role::Node(_))) if cluster.as_str() == self.cluster => Ok(()),
+            Ok((cluster, role)) => Err(Rejection::NotANode(role.uri(&cluster))),
+            Err(RoleError::Malformed) => Err(Rejection::NotANode("malformed".to_owned())),
+            Err(RoleError::Missing | RoleError::Ambiguous) => Err(Rejection::NotOneRole),
+            Err(error @ RoleError::Unparsable) => Err(Rejection::Unparsable(error)),
         }
     }
 }
@@ -69,10 +76,9 @@ impl ServerCertVerifier for NodeVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         verify(&self.roots, end_entity, intermediates, now)?;
-        self.check_role(std::slice::from_ref(end_entity))
-            .map_err(|reason| {
-                Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(reason))))
-            })?;
+        self.check_role(end_entity).map_err(|reason| {
+            Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(reason))))
+        })?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -82,7 +88,7 @@ impl ServerCertVerifier for NodeVerifier {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        // Never asked: version 1.3 is the only one that is switched on.
+        // Unreachable: nodes and clients enable TLS 1.3 only.
         Err(Error::General("TLS 1.2 is off".to_owned()))
     }
 
@@ -98,17 +104,13 @@ impl ServerCertVerifier for NodeVerifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         algorithms().supported_schemes()
     }
-
-    fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
-        None
-    }
 }
 
 /// Whether the first certificate of `chain` is valid at `now` as a server's and leads to `roots`.
 ///
 /// # Errors
-/// What the library finds.
-pub(crate) fn verify_chain(
+/// The error of rustls if the chain is empty, expired or untrusted.
+pub fn verify_chain(
     roots: &RootCertStore,
     chain: &[CertificateDer<'_>],
     now: UnixTime,
