@@ -7,6 +7,9 @@ use tollgate_limit::{DecidedBy, Nanos, NodeId};
 use super::{of_key::OfKey, violation::Violation};
 use crate::history::{Answer, Fault, Held, SAMPLE_INTERVAL};
 
+/// This close to a change of owner, a key can pass through a node between two samples.
+const HANDOFF: Nanos = Nanos::from_millis(100);
+
 /// Who held a key, and who decided; says nothing where the history tells no holders.
 pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
     if key.holds.is_empty() {
@@ -68,7 +71,10 @@ fn no_owner(
     let at = *during.start();
     // By name: until gossip reports a restart, an entry node labels replies with the previous boot.
     let mut own = key.holds.iter().filter(|held| held.node == answer.node);
-    if !own.any(|held| overlaps(held, during)) {
+    let mut changes = key.holds.iter().flat_map(|held| [held.since, held.until]);
+    let near = at.saturating_sub(HANDOFF)..=during.end().saturating_add(HANDOFF);
+    let mut may_be_unsampled = || answer.decided.is_none() && changes.any(|it| near.contains(&it));
+    if !own.any(|held| overlaps(held, during)) && !may_be_unsampled() {
         broken.push(Violation::NoOwner {
             key: key.name.to_owned(),
             check: answer.check,

@@ -2,7 +2,7 @@
 
 use tollgate_limit::DecidedBy;
 
-use super::{Story, log};
+use super::{BootId, Copied, Held, Story, at, check, log, node};
 use tollgate_sim::Violation;
 
 #[test]
@@ -66,4 +66,33 @@ fn a_standby_asks_the_owner_if_it_can() {
     let split = || Story::of(log(3, 1_000)).cut(3, 1, 7_000, 25_000);
     two(split()).breaks(needless);
     two(split().cut(3, 2, 7_000, 25_000)).keeps();
+}
+
+#[test]
+fn sampled_holds_expose_a_false_owner_except_during_a_handoff() {
+    let decided_by_another_at = |millis: u64| {
+        let story = Story::of(log(10, 5_000)).answer(millis, 1, 2);
+        let mut history = story.but(|answer| answer.decided = None).0;
+        let (since, until) = (at(1_000), at(9_000));
+        history.holds.push(Held {
+            key: "k".into(),
+            node: node(1),
+            boot: BootId(1),
+            since,
+            until,
+        });
+        history.copies.push(Copied {
+            key: "k".into(),
+            from: node(1),
+            to: node(2),
+            since,
+            until,
+        });
+        check(&history)
+    };
+    assert_eq!(decided_by_another_at(990), []);
+    assert!(matches!(
+        *decided_by_another_at(1_200),
+        [Violation::NoOwner { .. }]
+    ));
 }
