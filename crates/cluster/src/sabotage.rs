@@ -1,9 +1,9 @@
-//! Sabotage: rules that can be broken on purpose, so that the simulator can show that it notices.
+//! Mutants: deliberate bugs that a test can switch on, to show that the simulator catches them.
 //!
-//! Each rule asks where it lives whether it is broken. Without the feature `sabotage` the answer is a
-//! constant, and nothing of this is left in the program. Knows nothing of what the rules do.
+//! Each has a hook in the code that it breaks. Without the `sabotage` feature the hooks are constant
+//! and compile to nothing.
 
-/// A rule to break.
+/// A mutant in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Sabotage {
     /// A source forgets what it handed over without waiting for the acknowledgement.
@@ -47,14 +47,51 @@ impl Sabotage {
     ];
 }
 
+/// A mutant in `tollgate-node`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum NodeMutant {
+    /// After a long pause, a node decides as owner before it knows whether it was replaced.
+    PausedOwnerDecides,
+    /// The entry node does not mark the charges of a multi-owner check as provisional.
+    PartialChargeIsFinal,
+    /// A charge whose reply arrives after the timeout is not rolled back.
+    LateChargeKept,
+    /// Requests admitted by a fallback are never reported to the owner.
+    FallbackNotReported,
+    /// A receipt that was already redeemed is accepted again.
+    ReceiptReusable,
+    /// Failures counted by a local share are reported to the owner a second time.
+    FailuresReportedTwice,
+}
+
+impl NodeMutant {
+    /// Whether this mutant is switched on in this thread.
+    #[inline]
+    #[must_use]
+    pub fn is_active(self) -> bool {
+        switch::node_mutant() == Some(self)
+    }
+}
+
 #[cfg(feature = "sabotage")]
 mod switch {
     use std::cell::Cell;
 
-    use super::Sabotage;
+    use super::{NodeMutant, Sabotage};
 
     thread_local! {
         static BROKEN: Cell<Option<Sabotage>> = const { Cell::new(None) };
+        static NODE_MUTANT: Cell<Option<NodeMutant>> = const { Cell::new(None) };
+    }
+
+    /// Switches one mutant of the node, or none, on in this thread.
+    pub fn set_node(mutant: Option<NodeMutant>) {
+        NODE_MUTANT.set(mutant);
+    }
+
+    pub(super) fn node_mutant() -> Option<NodeMutant> {
+        NODE_MUTANT.get()
     }
 
     /// Breaks one rule, or none, on this thread from here on.
@@ -71,7 +108,12 @@ mod switch {
 
 #[cfg(not(feature = "sabotage"))]
 mod switch {
-    use super::Sabotage;
+    use super::{NodeMutant, Sabotage};
+
+    #[inline]
+    pub(super) const fn node_mutant() -> Option<NodeMutant> {
+        None
+    }
 
     /// Whether this rule is broken: it is not.
     #[must_use]
@@ -83,4 +125,4 @@ mod switch {
 
 pub use self::switch::is;
 #[cfg(feature = "sabotage")]
-pub use self::switch::set;
+pub use self::switch::{set, set_node};

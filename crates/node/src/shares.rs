@@ -6,9 +6,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Amendment, LastAnswers, Substitute, substitute_for};
+use tollgate_cluster::{Amendment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
 use tollgate_limit::{
-    Applied, Ask, Change, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet, Store,
+    Applied, Ask, Change, Counter, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet, Store,
     StoreConfig, Verdict,
 };
 
@@ -70,7 +70,7 @@ impl LocalShares {
         out: &mut Vec<Series>,
     ) -> SlotSet {
         let mut left = SlotSet::new();
-        if !self.in_use.load(Ordering::Relaxed) {
+        if !self.in_use.load(Ordering::Relaxed) || NodeMutant::FallbackNotReported.is_active() {
             return left;
         }
         let end = out.len().saturating_add(most);
@@ -78,7 +78,13 @@ impl LocalShares {
             let mut part = SlotSet::new();
             part.set_shard(shard, slots.of_shard(shard));
             if out.len() < end {
-                self.counters.withdraw(now, &part, out);
+                let mut series: Vec<Series> = Vec::new();
+                self.counters.withdraw(now, &part, &mut series);
+                // The owner is sent each failure as an adjustment; a share counts it only to ban locally.
+                out.extend(series.into_iter().filter(|series| {
+                    !matches!(series.counter, Counter::Failures(_))
+                        || NodeMutant::FailuresReportedTwice.is_active()
+                }));
             } else {
                 left.extend(&part);
             }

@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
     ActionError, AlgorithmSpec, Attributes, Call, Cost, DecidedBy, Decision, Fallback, HashKey,
     Limit, LimitDecision, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt, SpecError,
@@ -105,7 +106,7 @@ impl Claims {
         let by_nobody = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;
         if decision.limits.iter().any(by_nobody) {
             Ok(Claim::Undecided)
-        } else if !decision.is_allowed() {
+        } else if !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active() {
             Err(ActionError::Used)
         } else if decision.is_degraded() {
             // Its owner does not have all counts yet. What it counted for this goes back, until it has.

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
 use tokio::time::timeout;
-use tollgate_cluster::{Answer, Attempts, Failure, Hold, NewestOwner, NextStep, Step, next_step};
+use tollgate_cluster::{
+    Answer, Attempts, Failure, Hold, NewestOwner, NextStep, Step, next_step, sabotage::NodeMutant,
+};
 use tollgate_limit::{DecidedBy, Mode, Nanos, NodeId};
 use tollgate_wire::{identity::BootId, peer::Way};
 
@@ -339,7 +341,10 @@ impl<'a> Retry<'a> {
     }
 
     fn roll_back_late_charges(self, outcome: &Outcome) {
-        if self.forward.request.mode == Mode::Peek || self.in_doubt.is_empty() {
+        if self.forward.request.mode == Mode::Peek
+            || self.in_doubt.is_empty()
+            || NodeMutant::LateChargeKept.is_active()
+        {
             return;
         }
         let used = match outcome {

@@ -1,7 +1,7 @@
 //! Decisions on this node's counters, for first attempts and retries alike.
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Answer, Step};
+use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
 
 use super::state::Outcome;
@@ -10,7 +10,7 @@ use crate::{link::Group, owner::Owner, routes::Routes};
 /// Decides in slots that this node holds. Returns `None`, with nothing charged, if a handoff has
 /// just closed one of them.
 pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Option<Outcome> {
-    if owner.pause.may_be_replaced(now) {
+    if owner.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(Outcome::Undecided);
     }
     // Read first: counts that arrive after the decision do not make it exact.

@@ -1,7 +1,7 @@
 //! The values that pass between the stages of a check.
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Answer, Settlement, Step};
+use tollgate_cluster::{Answer, Settlement, Step, sabotage::NodeMutant};
 use tollgate_limit::{AppliedLimits, Ask, CheckId, Mode, Nanos, TraceContext};
 
 use crate::link::Group;
@@ -40,7 +40,9 @@ impl Request {
         Group {
             asks,
             mode: self.mode,
-            is_provisional: is_partial && self.mode == Mode::Consume,
+            is_provisional: is_partial
+                && self.mode == Mode::Consume
+                && !NodeMutant::PartialChargeIsFinal.is_active(),
         }
     }
 }

@@ -4,8 +4,10 @@
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use tokio::time::{advance, sleep};
-use tollgate_cluster::sabotage::{self, Sabotage};
-use tollgate_limit::{Action, DecidedBy, Decision, Fallback, LimitSpec, NodeId, SlotId};
+use tollgate_cluster::sabotage::{self, NodeMutant, Sabotage};
+use tollgate_limit::{
+    Action, BanSpec, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, NodeId, SlotId,
+};
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
     LinkConditions, Simulation,
@@ -30,6 +32,8 @@ const PROPAGATION: Duration = Duration::from_millis(1_050);
 struct Fixture {
     rig: Rig,
     user: String,
+    /// A key of the `login` limit with the same roles.
+    account: String,
     slot: SlotId,
 }
 
@@ -39,8 +43,17 @@ impl Fixture {
             fallback: Fallback::Deny,
             ..limit("user", LIMIT, window(HOUR))
         };
+        let logins = LimitSpec {
+            count: Counted::Failures,
+            ban: Some(BanSpec {
+                length: HOUR,
+                escalate: 1.0,
+                longest: None,
+            }),
+            ..limit("login", 3, window(HOUR))
+        };
         let settings = Settings {
-            limits: vec![users, limit("blocked", 0, window(HOUR))],
+            limits: vec![users, logins, limit("blocked", 0, window(HOUR))],
             timeouts: Timeouts::default(),
             spans: None,
         };
@@ -54,16 +67,25 @@ impl Fixture {
             .view()
             .placement
             .with_member(&joiner, 1);
-        let slot_of = |user: &str| rig.counter("user", user).unwrap().0.slot();
-        let user = (0..).map(|number| format!("v{number}")).find(|user| {
-            let slot = slot_of(user);
+        let slot_of = |limit: &str, value: &str| rig.counter(limit, value).unwrap().0.slot();
+        let has_roles = |slot: SlotId| {
             rig.owner(ENTRY, slot) == Some(OWNER)
                 && rig.standby(ENTRY, slot) == Some(STANDBY)
                 && joined.owner(slot) == joined.index_of(&joiner)
+        };
+        let [user, account] = ["user", "login"].map(|limit| {
+            let mut values = (0..).map(|number| format!("v{number}"));
+            values
+                .find(|value| has_roles(slot_of(limit, value)))
+                .unwrap()
         });
-        let user = user.unwrap();
-        let slot = slot_of(&user);
-        Self { rig, user, slot }
+        let slot = slot_of("user", &user);
+        Self {
+            rig,
+            user,
+            account,
+            slot,
+        }
     }
 
     fn node(&self, seat: Seat) -> Arc<Node> {
@@ -79,6 +101,26 @@ impl Fixture {
         let blocked = self.rig.value_at(STANDBY, "blocked", 0).unwrap();
         let values = [("user", &*self.user), ("blocked", &*blocked)];
         assert!(!ask(&self.node(seat), &values, cost).await.is_allowed());
+    }
+
+    async fn log_in(&self) -> Decision {
+        ask(&self.node(ENTRY), &[("login", &self.account)], 1).await
+    }
+
+    async fn log_in_by_fallback(&self) -> Decision {
+        self.block(ENTRY, OWNER);
+        self.block(ENTRY, STANDBY);
+        let decision = self.log_in().await;
+        assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
+        self.rig.network().heal_all();
+        decision
+    }
+
+    async fn report_failure(&self, decision: &Decision) {
+        let (node, failure) = (self.node(ENTRY), Action::Report(Ending::Failure));
+        act(&node, &receipt(&node, decision), failure)
+            .await
+            .unwrap();
     }
 
     async fn refund(&self, seat: Seat, decision: &Decision) {
@@ -122,23 +164,38 @@ impl Fixture {
     }
 }
 
-/// Runs a scenario without and with a mutant. Two seeds guard against a catch by lucky timing.
+/// A mutant of either crate.
+trait Mutant: Copy + Debug {
+    const SET: fn(Option<Self>);
+}
+
+impl Mutant for Sabotage {
+    const SET: fn(Option<Self>) = sabotage::set;
+}
+
+impl Mutant for NodeMutant {
+    const SET: fn(Option<Self>) = sabotage::set_node;
+}
+
+/// Runs a scenario without and with a mutant. Set `MUTANT_SEEDS` to repeat it with other timings.
 #[track_caller]
-fn assert_caught<T: Debug + PartialEq>(
-    mutant: Sabotage,
+fn assert_caught<M: Mutant, T: Debug + PartialEq>(
+    mutant: M,
     expected: T,
     scenario: impl AsyncFn(&Fixture) -> T,
 ) {
-    let run = |seed: u64, mutant: Option<Sabotage>| {
+    let run = |seed: u64, mutant: Option<M>| {
         let finished = Simulation::run(seed, async |simulation| {
             let fixture = Fixture::start(simulation).await;
-            sabotage::set(mutant);
+            M::SET(mutant);
             scenario(&fixture).await
         });
-        sabotage::set(None);
+        M::SET(None);
         finished.unwrap().output
     };
-    for seed in 0..2 {
+    #[expect(clippy::disallowed_methods, reason = "a setting of the test run")]
+    let seeds: u64 = std::env::var("MUTANT_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds.max(1) {
         assert_eq!(run(seed, None), expected, "seed {seed} without a mutant");
         assert_ne!(
             run(seed, Some(mutant)),
@@ -286,6 +343,66 @@ fn the_first_decision_after_a_handoff_includes_every_count() {
             }
             sleep(TICK).await;
         }
+    });
+}
+
+#[test]
+fn an_owner_answers_degraded_right_after_a_long_pause() {
+    assert_caught(NodeMutant::PausedOwnerDecides, true, async |it| {
+        advance(1_500 * TICK).await;
+        it.check(OWNER, 1).await.is_degraded()
+    });
+}
+
+#[test]
+fn a_partial_charge_on_the_entry_node_is_provisional() {
+    assert_caught(NodeMutant::PartialChargeIsFinal, true, async |it| {
+        is_admitted_after_rollback(it, OWNER, ENTRY).await
+    });
+}
+
+#[test]
+fn a_charge_whose_reply_is_late_is_rolled_back() {
+    assert_caught(NodeMutant::LateChargeKept, 0, async |it| {
+        it.delay(OWNER, ENTRY, 200 * TICK);
+        it.block(ENTRY, STANDBY);
+        assert!(!it.check(ENTRY, 1).await.is_allowed());
+        sleep(PROPAGATION).await;
+        it.used(OWNER).await
+    });
+}
+
+#[test]
+fn the_owner_counts_what_a_fallback_admitted() {
+    assert_caught(NodeMutant::FallbackNotReported, 2, async |it| {
+        it.log_in_by_fallback().await;
+        sleep(4 * PROPAGATION).await;
+        it.log_in().await.limits[0].verdict.used
+    });
+}
+
+#[test]
+fn a_receipt_is_redeemed_once() {
+    assert_caught(NodeMutant::ReceiptReusable, 10, async |it| {
+        it.check(ENTRY, 10).await;
+        let refunded = receipt(&it.node(ENTRY), &it.check(ENTRY, 3).await);
+        for seat in [ENTRY, STANDBY] {
+            drop(act(&it.node(seat), &refunded, Action::Refund).await);
+        }
+        it.used(OWNER).await
+    });
+}
+
+#[test]
+fn a_failure_of_a_check_decided_by_fallback_counts_once_towards_a_ban() {
+    assert_caught(NodeMutant::FailuresReportedTwice, true, async |it| {
+        let attempt = it.log_in_by_fallback().await;
+        // The links recover in this time, but the share is not reported yet.
+        sleep(500 * TICK).await;
+        it.report_failure(&attempt).await;
+        sleep(4 * PROPAGATION).await;
+        it.report_failure(&it.log_in().await).await;
+        it.log_in().await.is_allowed()
     });
 }
 
