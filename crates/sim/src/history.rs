@@ -4,7 +4,7 @@
 //! Instants are of one clock that all of a run share. Knows nothing of how nodes work. What is not known is
 //! left out, and the checker then takes the side of the cluster.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use tollgate_limit::{DecidedBy, Nanos, NodeId, Reason, Rule};
 use tollgate_wire::identity::BootId;
@@ -23,6 +23,9 @@ pub struct History {
     pub amends: Vec<Amend>,
     /// What went wrong, and when.
     pub faults: Vec<Fault>,
+    /// When a link was slowed. That is no fault, but a standby, which waits half as long for the owner
+    /// as an entry node does, may time out.
+    pub slowdowns: Vec<RangeInclusive<Nanos>>,
     /// When members came and went as planned; the start too, if it is a part of the run.
     pub changes: Vec<MemberChange>,
     /// Who decided for a key as its owner, and when.
@@ -44,6 +47,7 @@ impl History {
             answers: Vec::new(),
             amends: Vec::new(),
             faults: Vec::new(),
+            slowdowns: Vec::new(),
             changes: Vec::new(),
             holds: Vec::new(),
             copies: Vec::new(),

@@ -159,6 +159,7 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     history.ends = ends(&rig, &counters, &mut trouble).await;
     (history.holds, history.copies) = holders.stop();
     let done = striker.done();
+    history.slowdowns.clone_from(&done.slowdowns);
     history.faults.clone_from(&done.faults);
     let start = MemberChange {
         node: None,

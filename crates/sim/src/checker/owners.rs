@@ -125,5 +125,7 @@ fn is_needless_beside(key: &OfKey<'_>, answer: &Answer, at: Nanos, owner: &Held)
     let excused = faults.into_iter().any(|fault| key.is_felt(fault, at));
     let recovery = key.history.terms.recovery;
     let moved = at.saturating_sub(owner.since) <= recovery;
-    owner.boot != answer.boot && !excused && !moved
+    let mut slowdowns = key.history.slowdowns.iter();
+    let slowed = slowdowns.any(|it| *it.start() <= at && at <= it.end().saturating_add(recovery));
+    owner.boot != answer.boot && !excused && !moved && !slowed
 }

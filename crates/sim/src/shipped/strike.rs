@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     sync::Arc,
     time::Duration,
 };
@@ -41,6 +42,8 @@ pub(super) struct Done {
     pub(super) kinds: BTreeMap<&'static str, u64>,
     /// What went wrong.
     pub(super) faults: Vec<Fault>,
+    /// When a link was slowed by too little to count as cut.
+    pub(super) slowdowns: Vec<RangeInclusive<Nanos>>,
     /// When planned changes began and ended.
     pub(super) changes: Vec<MemberChange>,
     /// What could not be done.
@@ -97,10 +100,12 @@ impl Striker {
         let length = step.over.saturating_sub(step.at);
         match step.what {
             What::Reorder => {
+                let since = self.now();
                 let usual = LinkConditions::default().jitter;
                 let jitter = |is_on| if is_on { REORDERING } else { usual };
                 self.with(length, |it, is_on| it.jitter = jitter(is_on))
                     .await;
+                self.done.lock().slowdowns.push(since..=self.now());
             }
             What::Copy => {
                 let copies = |is_on| if is_on { COPIES } else { 0 };
@@ -197,6 +202,8 @@ impl Striker {
         self.rig.network().set_link(sender, receiver, quick);
         if delay > SHORT_DELAY {
             self.cuts(&[(from, to)], since);
+        } else {
+            self.done.lock().slowdowns.push(since..=self.now());
         }
     }
 

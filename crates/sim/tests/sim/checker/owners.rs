@@ -96,3 +96,25 @@ fn sampled_holds_expose_a_false_owner_except_during_a_handoff() {
         [Violation::NoOwner { .. }]
     ));
 }
+
+#[test]
+fn a_slow_link_excuses_a_standby_only_while_its_effects_last() {
+    let slowed_until = |millis: u64| {
+        let story = Story::of(log(10, 5_000)).answer(8_000, 1, 2);
+        let mut history = story.but(|answer| answer.by = DecidedBy::Standby).0;
+        history.holds.push(Held {
+            key: "k".into(),
+            node: node(1),
+            boot: BootId(1),
+            since: at(0),
+            until: at(9_000),
+        });
+        history.slowdowns.push(at(1_000)..=at(millis));
+        check(&history)
+    };
+    assert_eq!(slowed_until(5_000), []);
+    assert!(matches!(
+        *slowed_until(4_999),
+        [Violation::NeedlessStandby { .. }]
+    ));
+}
