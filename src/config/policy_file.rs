@@ -84,7 +84,7 @@ impl PolicyText {
         let source = &self.0;
         let raw: RawFile = source.parse().map_err(with_form)?;
         let mut linter = Linter::new(source);
-        let shared = Arc::new(raw.attributes.over(AttributeRules::default()));
+        let shared = Arc::new(raw.attributes.clone().over(AttributeRules::default()));
         let mut overrides = HashMap::new();
         for policy in &raw.policy {
             linter.check_policy(policy);
@@ -109,6 +109,10 @@ impl PolicyText {
         }
         for (policy, limits) in by_policy {
             linter.check_limits(&limits, rules_of(policy));
+        }
+        linter.check_settings(&raw.attributes, policies.iter().map(|(_, policy)| policy));
+        for policy in &raw.policy {
+            linter.check_settings(&policy.attributes, policies.policy(policy.name.get_ref()));
         }
         let mut settings = Settings::compile(source, raw.policy, &policies)?;
         settings.warnings = linter.warnings;
@@ -149,15 +153,24 @@ fn with_form(error: ConfigError) -> ConfigError {
     if let Some((_, form)) = form {
         (*form).clone_into(&mut mistake.right);
     }
-    if mistake.wrong == ONE_TABLE && mistake.field.is_none() {
-        "write [[limit]] and [[policy]] with two brackets: there may be several"
-            .clone_into(&mut mistake.right);
-    }
-    if mistake.wrong.starts_with("invalid type: map, expected a") && mistake.wrong.contains("/v1/*")
-    {
-        "quote a name that contains a dot: \"header.x-api-key\" = \"*\""
-            .clone_into(&mut mistake.right);
-    }
+    let wrong = &mistake.wrong;
+    let advice = match mistake.field.as_deref() {
+        None if wrong == ONE_TABLE && mistake.excerpt.contains("attributes") => {
+            "put it below a [[policy]], or write [attributes] for all policies"
+        }
+        None if wrong == ONE_TABLE => {
+            "write [[limit]] and [[policy]] with two brackets: there may be several"
+        }
+        Some("key") if wrong.ends_with("expected a sequence") => "write a list: key = [\"ip\"]",
+        Some("match" | "except") if wrong.ends_with("expected a map") => {
+            "write a table: { path = \"/health\" }"
+        }
+        _ if wrong.starts_with("invalid type: map") && wrong.contains("/v1/*") => {
+            "quote a name that contains a dot: \"header.x-api-key\" = \"*\""
+        }
+        _ => "",
+    };
+    mistake.right.push_str(advice);
     ConfigError::Mistake(mistake)
 }
 

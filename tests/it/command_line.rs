@@ -204,15 +204,15 @@ fn policies_check_says_how_each_limit_meets_a_request() {
     );
     for line in [
         "api/tiers: applies: 60 per 1m, sliding-window, 10 slices, 12 of it set aside for others; \
-         cost: that of the request, else 1; counter: ip=2001:db8::/64",
+         cost: from the check (default 1); counter: ip=2001:db8::/64",
         "api/tokens: applies: 100 per month in Europe/Berlin, fixed-window; cost: 30 from tokens; \
          counter: one for all",
         "api/bad-logins: applies: 5 per 15m, sliding-log, bans for 1h, then 1.5 times as long, up to 1d, \
-         shadow: never refuses, counts failures; cost: that of the request, else 1; counter: user=u",
-        "api/open: applies: 3 at once, concurrency, each for 30s at most, asked by acquire alone, without \
-         its owner: deny; cost: that of the request, else 1; counter: user=u",
+         shadow: never refuses, counts failures; cost: from the check (default 1); counter: user=u",
+        "api/open: applies: 3 at once, concurrency, each for 30s at most, only for acquire, \
+         fallback: deny; cost: from the check (default 1); counter: user=u",
         "api/staff: passed by: plan=free does not match",
-        "api/partners: passed by: partner is absent, so that it does not match",
+        "api/partners: passed by: partner is absent, so it does not match",
     ] {
         assert!(told.contains(&format!("{line}\n")), "no {line}:\n{told}");
     }
@@ -233,7 +233,7 @@ fn policies_check_says_how_each_limit_meets_a_request() {
         &["plan=other", "priority=1", "ip=192.0.2.1:80", "tokens=x"],
     );
     for line in [
-        "api/tiers: applies: 30 per 1m, sliding-window, 10 slices; cost: that of the request, else 1; \
+        "api/tiers: applies: 30 per 1m, sliding-window, 10 slices; cost: from the check (default 1); \
          counter: ip=192.0.2.1",
         "api/tokens: refuses the check as faulty: limit `tokens` takes its cost from attribute `tokens`, \
          which is not a whole number from 0 to 2^53",
@@ -242,8 +242,8 @@ fn policies_check_says_how_each_limit_meets_a_request() {
     }
     let told = policies_check(&file, &["plan=staff", "user=u"]);
     for line in [
-        "api/staff: applies: unlimited, no limit of this policy is asked",
-        "api/bad-logins: passed by: staff exempts from the policy",
+        "api/staff: applies: unlimited, exempt from every limit of this policy",
+        "api/bad-logins: passed by: staff exempts this request",
     ] {
         assert!(told.contains(&format!("{line}\n")), "no {line}:\n{told}");
     }

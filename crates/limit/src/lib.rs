@@ -56,8 +56,8 @@ pub use self::{
     decision::{CheckId, DecidedBy, Decision, LimitDecision, NodeId},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
-        Application, Applied, AppliedLimits, Limit, MAX_LIMITS_PER_POLICY, Pattern, Policies,
-        Policy, PolicyError, Tally, parse_address, parse_network,
+        Application, Applied, AppliedLimits, Limit, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause,
+        Pattern, Policies, Policy, PolicyError, Tally, parse_address, parse_network,
     },
     question::{Call, CheckError, DEFAULT_POLICY, Question, Subject},
     receipt::{Charge, ChargedAt, Receipt, ReceiptItem, ReceiptItems},

@@ -19,6 +19,7 @@ pub use self::{
     limit::{Application, Limit, parse_address},
     networks::parse_network,
     pattern::Pattern,
+    selector::{Mismatch, MismatchCause},
     tally::Tally,
 };
 use crate::{

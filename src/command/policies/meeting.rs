@@ -4,7 +4,9 @@
 
 use std::fmt;
 
-use tollgate_limit::{Attributes, Cost, CostSource, Counted, Fallback, Limit, Policy, Rule};
+use tollgate_limit::{
+    Attributes, Cost, CostSource, Counted, Fallback, Limit, Mismatch, MismatchCause, Policy, Rule,
+};
 
 use super::words;
 
@@ -37,17 +39,26 @@ pub(super) enum Meeting {
 impl Meeting {
     pub(super) fn of(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) -> Self {
         let passed_by = |because: String| Self::PassedBy { because };
-        if let Some(attribute) = limit.mismatch(attributes) {
+        if let Some(Mismatch {
+            attribute, cause, ..
+        }) = limit.explain_mismatch(attributes)
+        {
+            let cause = match cause {
+                MismatchCause::Match => "does not match",
+                MismatchCause::Ambiguous => "is ambiguous, so it cannot be exempt",
+                MismatchCause::Except => "is excluded by `except`",
+                MismatchCause::Absent => "is excluded by `absent`",
+            };
             return passed_by(match attributes.value(attribute) {
-                Some(value) => format!("{attribute}={} does not match", value.escape_debug()),
-                None => format!("{attribute} is absent, so that it does not match"),
+                Some(value) => format!("{attribute}={} {cause}", value.escape_debug()),
+                None => format!("{attribute} is absent, so it does not match"),
             });
         }
         if limit.exempts() {
             return Self::Exempts;
         }
         if let Some(other) = policy.exemption(attributes) {
-            return passed_by(format!("{} exempts from the policy", other.name()));
+            return passed_by(format!("{} exempts this request", other.name()));
         }
         let Some(rule) = limit.rule_of(attributes) else {
             return passed_by("its tier is unlimited".to_owned());
@@ -72,20 +83,20 @@ fn rule_of(limit: &Limit, rule: &Rule) -> String {
         text.push_str(", counts failures");
     }
     if limit.is_concurrency() {
-        text.push_str(", asked by acquire alone");
+        text.push_str(", only for acquire");
     }
     text.push_str(match limit.fallback() {
         Fallback::LocalFull => "",
-        Fallback::LocalFair => ", without its owner: a fair share",
-        Fallback::Allow => ", without its owner: allow",
-        Fallback::Deny => ", without its owner: deny",
+        Fallback::LocalFair => ", fallback: a fair share",
+        Fallback::Allow => ", fallback: allow",
+        Fallback::Deny => ", fallback: deny",
     });
     text
 }
 
 fn cost_of(limit: &Limit, cost: Cost) -> String {
     match limit.cost_source() {
-        CostSource::Request => "that of the request, else 1".to_owned(),
+        CostSource::Request => "from the check (default 1)".to_owned(),
         CostSource::Attribute(_) if cost == Cost::ZERO => "0: admitted, not counted".to_owned(),
         CostSource::Attribute(name) => format!("{} from {name}", cost.units()),
     }
@@ -118,7 +129,9 @@ impl fmt::Display for Meeting {
                 cost,
                 counter,
             } => write!(f, "applies: {rule}; cost: {cost}; counter: {counter}"),
-            Self::Exempts => f.write_str("applies: unlimited, no limit of this policy is asked"),
+            Self::Exempts => {
+                f.write_str("applies: unlimited, exempt from every limit of this policy")
+            }
             Self::PassedBy { because } => write!(f, "passed by: {because}"),
             Self::Faulty { because } => write!(f, "refuses the check as faulty: {because}"),
         }

@@ -3,6 +3,7 @@
 use http::HeaderName;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use tollgate_limit::{AttributeRules, Repeated};
+use toml::Spanned;
 
 /// The table as written. A field that is left out keeps its inherited value.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -12,15 +13,22 @@ pub(super) struct RawAttributes {
     ignore_trailing_slash: Option<bool>,
     ignore_path_parameters: Option<bool>,
     normalize_checks: Option<bool>,
-    ignore_case: Option<Names>,
-    trim: Option<Names>,
+    ignore_case: Option<Spanned<Names>>,
+    trim: Option<Spanned<Names>>,
     repeated: Option<RawRepeated>,
     client_ip_header: Option<Header>,
-    mask: Option<Names>,
-    unmask: Option<Names>,
+    mask: Option<Spanned<Names>>,
+    unmask: Option<Spanned<Names>>,
 }
 
 impl RawAttributes {
+    /// The settings that name attributes.
+    pub(super) fn lists(&self) -> impl Iterator<Item = &Spanned<Names>> {
+        [&self.ignore_case, &self.trim, &self.mask, &self.unmask]
+            .into_iter()
+            .flatten()
+    }
+
     /// Returns `rules` with the fields of this table replaced.
     pub(super) fn over(self, mut rules: AttributeRules) -> AttributeRules {
         for (flag, value) in [
@@ -40,7 +48,7 @@ impl RawAttributes {
             (&mut rules.mask, self.mask),
             (&mut rules.unmask, self.unmask),
         ] {
-            if let Some(Names(names)) = value {
+            if let Some(Names(names)) = value.map(Spanned::into_inner) {
                 *list = names;
             }
         }

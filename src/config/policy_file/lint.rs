@@ -2,13 +2,14 @@
 //!
 //! These are not errors, because a caller of `/v1/check` may pass any name and any value.
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 use http::HeaderName;
-use tollgate_limit::{AttributeRules, Pattern, parse_network};
+use tollgate_limit::{AttributeRules, Pattern, Policy, parse_network};
 use toml::Spanned;
 
 use super::{
+    attributes::RawAttributes,
     conditions::Conditions,
     raw_limit::{RawLimit, RawNumber, RawPolicy},
 };
@@ -43,6 +44,20 @@ impl<'a> Linter<'a> {
             let text = "a proxy that fails open takes a 5xx status for an outage and admits the request; \
                         use a 4xx status";
             self.warn(&status.span(), "deny_status", Some(text.to_owned()));
+        }
+    }
+
+    /// Checks that the settings name attributes which these policies use.
+    pub(super) fn check_settings<'p>(
+        &mut self,
+        settings: &RawAttributes,
+        policies: impl IntoIterator<Item = &'p Policy>,
+    ) {
+        let used: BTreeSet<_> = policies.into_iter().flat_map(Policy::attributes).collect();
+        for list in settings.lists() {
+            for name in &list.get_ref().0 {
+                self.warn(&list.span(), "attributes", unused_name(name, &used));
+            }
         }
     }
 
@@ -113,15 +128,41 @@ impl<'a> Linter<'a> {
     }
 }
 
+fn unused_name(name: &str, used: &BTreeSet<&String>) -> Option<String> {
+    let is_header = name.starts_with("header.");
+    if used
+        .iter()
+        .any(|it| *it == name || (is_header && it.eq_ignore_ascii_case(name)))
+    {
+        return None;
+    }
+    let lower = name.to_ascii_lowercase();
+    Some(
+        match used
+            .iter()
+            .find(|it| it.to_ascii_lowercase().ends_with(&lower))
+        {
+            Some(similar) => format!("no limit uses {name:?}; write {similar:?}"),
+            None => format!("no limit uses {name:?}; write the name as it appears in key or match"),
+        },
+    )
+}
+
 /// Detects a name that resembles an attribute of proxied requests but is not one.
 fn misspelled_name(name: &str) -> Option<String> {
+    if name.contains('*') {
+        return Some(format!(
+            "the * in the name {name:?} is not a wildcard; write the full name"
+        ));
+    }
     let lower = name.trim().trim_start_matches('$').to_ascii_lowercase();
     let rest = name.split_once('.').map_or("", |(_, rest)| rest.trim());
     let right = match lower.split_once('.') {
         Some(("header" | "headers", _)) if rest.parse::<HeaderName>().is_err() => {
             "header.NAME".to_owned()
         }
-        Some(("header" | "headers", _)) => format!("header.{rest}"),
+        Some(("header" | "headers", "host")) => "host".to_owned(),
+        Some(("header" | "headers", _)) => format!("header.{}", rest.replace('_', "-")),
         Some(("cookie" | "cookies", _)) => format!("cookie.{rest}"),
         Some(("query" | "param" | "params" | "arg" | "args", _)) => format!("query.{rest}"),
         Some(_) => return None,
@@ -130,13 +171,15 @@ fn misspelled_name(name: &str) -> Option<String> {
             "remote_addr" | "binary_remote_addr" | "remote_address" | "client_ip" => {
                 "ip".to_owned()
             }
-            "uri" | "request_uri" => "path".to_owned(),
-            "user-agent" | "authorization" => format!("header.{lower}"),
+            "uri" | "url" | "request_uri" => "path".to_owned(),
+            "user-agent" | "user_agent" | "http_user_agent" => "header.user-agent".to_owned(),
+            "authorization" | "referer" => format!("header.{lower}"),
             other if other.starts_with("x-") => format!("header.{lower}"),
             _ => return None,
         },
     };
-    (right != name).then(|| format!("proxied requests have no attribute {name:?}; write {right:?}"))
+    (right != name)
+        .then(|| format!("{name:?} does not work for typical proxied requests; write {right:?}"))
 }
 
 /// Detects a value that uses unsupported syntax, or that the attribute never has.
@@ -164,7 +207,9 @@ fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<S
         }
         _ if value.starts_with('^') => NO_REGEX,
         _ if value.trim() != value => "starts or ends with white space; remove it",
-        "path" if !value.starts_with(['/', '*']) => "matches no request path; start it with \"/\"",
+        "path" if !value.starts_with(['/', '*']) => {
+            "matches no request path; write the path alone, as in \"/login\""
+        }
         "path" if has_any(&["?", "#"]) => {
             "matches no request path; match the query with \"query.NAME\""
         }
@@ -175,6 +220,13 @@ fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<S
             NO_REGEX
         }
         "path" if value.ends_with("/.*") && value != "/.*" && value != "*/.*" => NO_REGEX,
+        "method"
+            if ["any", "all"]
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(value)) =>
+        {
+            "is not a method; leave out method to match all"
+        }
         "host" | "method" if has_any(&[",", "|", " "]) => {
             "is compared as one value; write a list: [\"a\", \"b\"]"
         }

@@ -16,7 +16,7 @@ fn a_limit_that_cannot_match_gets_one_warning() {
             r#"except = { "path" = "/health" }"#,
         ),
         ("match = { user = '!*' }", 5, r#"absent = ["user"]"#),
-        ("match = { path = 'login' }", 5, "start it with"),
+        ("match = { path = 'login' }", 5, "the path alone"),
         ("match = { path = '/a?b=1' }", 5, "query.NAME"),
         ("match = { path = '^/a' }", 5, "use *"),
         ("match = { path = '/users/{id}' }", 5, "use *"),
@@ -24,6 +24,15 @@ fn a_limit_that_cannot_match_gets_one_warning() {
         ("match = { method = 'GET|POST' }", 5, "a list"),
         ("except = { ip = '192.0.2.0/33' }", 5, "192.0.2.0/24"),
         ("match = { peer = '192.0.2.0/24' }", 5, "\"ip\""),
+        (
+            "key = ['query.email']\n[attributes]\nmask = ['email']",
+            7,
+            "write \"query.email\"",
+        ),
+        ("key = ['header.x_a']", 5, "write \"header.x-a\""),
+        ("key = ['header.host']", 5, "write \"host\""),
+        ("absent = ['cookie.a*']", 5, "full name"),
+        ("match = { method = 'ANY' }", 5, "leave out"),
         ("key = ['IP']", 5, "write \"ip\""),
         ("key = ['headers.x-a']", 5, "write \"header.x-a\""),
         ("absent = ['X-Api-Key']", 5, "write \"header.x-api-key\""),
@@ -75,6 +84,9 @@ fn invalid_conditions_and_settings_name_the_right_form() {
     for (lines, advice) in [
         ("match = { header.x-a = 'b' }", "quote a name"),
         ("except = '/health'", "{ path = \"/health\" }"),
+        ("except = ['/a']", "write a table"),
+        ("key = 'ip'", "write a list"),
+        ("[policy.attributes]", "for all policies"),
         ("except = {}", "at least one attribute"),
         ("[attributes]\nignore_case = true", "attribute names"),
         ("[attributes]\nclient_ip_header = 'a b'", "x-real-ip"),
@@ -103,4 +115,25 @@ fn policies_check_prints_warnings_and_normalises_the_request() {
     assert!(text(&output.stdout).ends_with("counter: query.k=1\n"));
     assert!(text(&check(&["--as-given", "path=//a"]).stdout).ends_with("does not match\n"));
     assert_eq!(check(&["--strict"]).status.code(), Some(2));
+}
+
+#[test]
+fn policies_check_names_the_condition_that_excludes_a_request() {
+    let policies = tempfile::NamedTempFile::new().unwrap();
+    let limit = "unlimited = true\nmatch.path = '/a/*'\nexcept.path = '/a/b'\nabsent = ['user']";
+    std::fs::write(&policies, format!("{HEAD}{limit}")).unwrap();
+    for (path, cause) in [
+        ("path=/a/b", "`except`"),
+        ("path=/a/c", "`absent`"),
+        ("path=/a/c%2F", "ambiguous"),
+    ] {
+        let output = run(&[
+            "policies",
+            "check",
+            policies.path().to_str().unwrap(),
+            path,
+            "user=u",
+        ]);
+        assert!(text(&output.stdout).contains(cause), "{output:?}");
+    }
 }

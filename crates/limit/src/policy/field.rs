@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use percent_encoding::percent_decode_str;
+
 use crate::{
     attributes::Attributes,
     request::{AMBIGUOUS_PATH, AttributeRules, ascii_lowercase, chain, headers, path, same_name},
@@ -49,6 +51,10 @@ impl Field {
             ]),
             "method" => Some([headers::method; 2]),
             _ if headers::is_authorization(name) => Some([headers::authorization; 2]),
+            _ if name.starts_with("query.") || name.starts_with("cookie.") => Some([
+                |it| percent_decode_str(it).decode_utf8_lossy(),
+                |it| it.into(),
+            ]),
             _ => None,
         };
         let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));

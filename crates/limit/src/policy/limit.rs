@@ -18,7 +18,7 @@ use crate::{
     policy::{
         Tally,
         field::{Field, Syntax},
-        selector::{Condition, Selector},
+        selector::{Condition, Mismatch, Selector},
     },
     question::CheckError,
     request::{AttributeRules, chain, is_credential, same_name},
@@ -271,6 +271,12 @@ impl Limit {
     /// The first attribute that does not match; `None` if all do.
     #[must_use]
     pub fn mismatch(&self, attributes: &Attributes<'_>) -> Option<&str> {
+        self.explain_mismatch(attributes).map(|it| it.attribute)
+    }
+
+    /// Why the limit does not select these attributes; `None` if it does.
+    #[must_use]
+    pub fn explain_mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
         self.selector.mismatch(attributes)
     }
 

@@ -14,6 +14,29 @@ use crate::{
     spec::{LimitNumber, LimitOptions, LimitSpec},
 };
 
+/// Why a limit does not select a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mismatch<'a> {
+    /// The attribute that decided it.
+    pub attribute: &'a str,
+    /// How it did.
+    pub cause: MismatchCause,
+}
+
+/// The condition that excludes a check from a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MismatchCause {
+    /// The attribute does not satisfy `match`.
+    Match,
+    /// The path satisfies the `match` of an exemption, but is ambiguous.
+    Ambiguous,
+    /// The attribute satisfies `except`.
+    Except,
+    /// The attribute is present, and listed in `absent`.
+    Absent,
+}
+
 /// The compiled conditions of a limit.
 #[derive(Debug)]
 pub(super) struct Selector {
@@ -52,7 +75,7 @@ impl Selector {
 
     /// The first attribute that keeps the limit from applying.
     #[inline]
-    pub(super) fn mismatch(&self, attributes: &Attributes<'_>) -> Option<&str> {
+    pub(super) fn mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
         let selects = |it: &Condition| {
             if self.is_exemption {
                 it.certainly_holds(attributes)
@@ -68,17 +91,24 @@ impl Selector {
             }
         };
         let is_present = |it: &&Field| it.read(attributes).is_some_and(|it| !it.is_empty());
-        let condition = self.matches.iter().find(|it| !selects(it));
-        let condition = condition.or_else(|| {
-            self.except
-                .iter()
-                .find(|all| all.iter().all(excepts))?
-                .first()
-        });
-        let field = condition
-            .map(|it| &it.field)
-            .or_else(|| self.absent.iter().find(is_present));
-        field.map(|field| field.name.as_str())
+        let (field, cause) = if let Some(failed) = self.matches.iter().find(|it| !selects(it)) {
+            if self.is_exemption
+                && failed.field.syntax == Syntax::Path
+                && failed.may_hold(attributes)
+            {
+                (&failed.field, MismatchCause::Ambiguous)
+            } else {
+                (&failed.field, MismatchCause::Match)
+            }
+        } else if let Some(table) = self.except.iter().find(|all| all.iter().all(excepts)) {
+            (&table.first()?.field, MismatchCause::Except)
+        } else {
+            (self.absent.iter().find(is_present)?, MismatchCause::Absent)
+        };
+        Some(Mismatch {
+            attribute: &field.name,
+            cause,
+        })
     }
 }
 
