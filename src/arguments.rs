@@ -18,7 +18,7 @@ use crate::{
 #[command(
     name = "tollgate",
     version,
-    about = "A distributed, exact rate limiter with no central store"
+    about = "A distributed rate limiter with no central store"
 )]
 pub struct Arguments {
     /// The subcommand to run.

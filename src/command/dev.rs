@@ -34,7 +34,7 @@ pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
         let mut children = Children::start(&layout)?;
         if !arguments.json {
             output::note(format_args!(
-                "starting {} nodes, files in {}",
+                "starting a {}-node cluster, files in {}",
                 arguments.nodes,
                 layout.folder()
             ));

@@ -31,6 +31,7 @@ fn a_generated_log_is_counted_exactly_by_three_nodes() {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn a_generated_log_is_counted_exactly_by_five_nodes() {
     replayed(5);
 }

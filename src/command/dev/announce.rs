@@ -65,7 +65,7 @@ fn text(announcement: &Announcement<'_>, first_check: &str) -> String {
         .first()
         .map_or("", |node| node.http.as_str());
     format!(
-        "{table}\n\nThe cluster is ready. Ask it:\n\n  \
+        "{table}\n\nThe cluster is ready. Send a check:\n\n  \
          curl -i {first}/v1/check -H 'content-type: application/json' \
          -d '{first_check}'\n\n\
          Edit {dir}/policies.toml to change the limits; nodes reload it within two seconds.\n\

@@ -51,9 +51,7 @@ fn document() -> Value {
     let info = InfoBuilder::new()
         .title("Tollgate")
         .version(env!("CARGO_PKG_VERSION"))
-        .description(Some(
-            "A distributed, exact rate limiter with no central store.",
-        ))
+        .description(Some("A distributed rate limiter with no central store."))
         .license(Some(
             LicenseBuilder::new()
                 .name("MIT OR Apache-2.0")

@@ -2,7 +2,8 @@
 
 import sys
 
-from tollgate_client import Client, models as m
+from tollgate_client import Client
+from tollgate_client import models as m
 from tollgate_client.api.default import (
     get_v1_cluster,
     post_v1_acquire,
