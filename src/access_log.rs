@@ -34,7 +34,7 @@ pub(crate) use self::{
     log_set::{LogError, LogSet},
     record::Record,
     request::{pack, repeated_values},
-    text::{fitting, printable},
+    text::{attributes_as_given, fitting, printable},
     time::TimeReader,
 };
 pub use self::{

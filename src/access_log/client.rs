@@ -24,6 +24,11 @@ pub(crate) struct ClientResolver {
     header_ignored: u64,
     first_hop_used: u64,
     last_hop_used: u64,
+    /// Whether the logged value is the client, whatever it holds.
+    as_given: bool,
+    first_client: Option<String>,
+    first_client_requests: u64,
+    other_client_requests: u64,
 }
 
 impl ClientResolver {
@@ -38,8 +43,31 @@ impl ClientResolver {
         }
     }
 
+    /// A resolver that takes `ip` as logged.
+    pub(crate) fn as_given() -> Self {
+        Self {
+            as_given: true,
+            ..Self::default()
+        }
+    }
+
     /// The client of `record`, without a port; `None` if the record names none.
     pub(crate) fn resolve(&mut self, record: &Record<'_>) -> Result<Option<String>, Fault> {
+        if self.as_given {
+            return Ok(record.value("ip").map(str::to_owned));
+        }
+        let client = self.client(record)?;
+        if let Some(client) = &client {
+            if self.first_client.get_or_insert_with(|| client.clone()) == client {
+                self.first_client_requests += 1;
+            } else {
+                self.other_client_requests += 1;
+            }
+        }
+        Ok(client)
+    }
+
+    fn client(&mut self, record: &Record<'_>) -> Result<Option<String>, Fault> {
         let logged = record.value("ip").filter(|ip| *ip != "-");
         let peer = logged.map(|logged| self.peer(logged)).transpose()?;
         let lines: Vec<&str> = record.values(&self.attribute).collect();
@@ -101,7 +129,24 @@ impl ClientResolver {
             1 => Some(format!("1 request has {text}.")),
             _ => Some(format!("{count} requests have {text}.")),
         })
+        .chain(self.proxy_warning())
         .collect()
+    }
+
+    /// Warns if the only client looks like a proxy, unless an ignored header already explains it.
+    fn proxy_warning(&self) -> Option<String> {
+        let is_internal = match address(self.first_client.as_deref()?)? {
+            IpAddr::V4(ip) => ip.is_private() || ip.is_loopback() || ip.is_link_local(),
+            IpAddr::V6(ip) => {
+                ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()
+            }
+        };
+        let is_only_client = self.first_client_requests > 1 && self.other_client_requests == 0;
+        (is_internal && is_only_client && self.header_ignored == 0).then(|| {
+            "Every request has the same private or loopback client address. If the logged address \
+             is a proxy, pass --client-ip-header HEADER or --field ip=FIELD."
+                .to_owned()
+        })
     }
 
     /// Reads the client field, in which some servers log the whole `X-Forwarded-For` list.

@@ -186,7 +186,16 @@ impl<'a> Origin<'a> {
             (last, rest) = word(rest);
         }
         let client = text.strip_suffix(rest)?.trim_end().trim_matches('"');
-        let (identity, user) = word(rest);
+        // A proxy or forwarded list in parentheses follows the client, or replaces the identity.
+        let after_note = rest
+            .trim_start()
+            .strip_prefix('(')
+            .and_then(|it| it.split_once(") "));
+        let (identity, user) = match after_note.map(|(_, rest)| word(rest.trim_start())) {
+            Some((user, "")) => ("-", user),
+            Some(words) => words,
+            None => word(rest),
+        };
         let is_hop = |hop: &str| address(hop).is_some() || is_host_name(hop.trim());
         let is_address = client.rsplit(',').next().and_then(address).is_some();
         let is_client = if is_address {

@@ -61,8 +61,17 @@ impl<'a> Record<'a> {
             .iter()
             .filter(move |(name, _)| Some(name.as_ref()) == field);
         let from_request_line = field.is_none().then(|| self.request_part(source)).flatten();
+        let (is_method, is_path) = (attribute == "method", attribute == "path");
+        let may_be_request_line = (is_method || is_path) && source != attribute;
         named
-            .map(|(_, value)| value.as_ref())
+            .map(move |(_, value)| {
+                let parts = may_be_request_line.then(|| split_request(value)).flatten();
+                match parts.filter(|_| value.contains(" HTTP/")) {
+                    Some((method, _)) if is_method => method,
+                    Some((_, target)) => target,
+                    None => value.as_ref(),
+                }
+            })
             .take(if is_header { usize::MAX } else { 1 })
             .filter(move |value| match *value {
                 "" => false,

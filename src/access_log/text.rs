@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use encoding_rs::WINDOWS_1252;
-use tollgate_limit::MAX_VALUE_LENGTH;
+use tollgate_limit::{Attributes, HashKey, KeyHasher, MAX_VALUE_LENGTH};
 
 /// The most characters of a value or field name that a message quotes.
 const MAX_QUOTED: usize = 64;
@@ -22,13 +22,36 @@ pub(super) fn decode(bytes: &[u8]) -> Cow<'_, str> {
     text.into()
 }
 
-/// Truncates a value and replaces its control characters, so that `/v1/check` accepts it.
+/// Shortens a value and replaces its control characters, so that `/v1/check` accepts it.
+/// A shortened value ends with a hash of the whole, so that distinct keys stay distinct.
 pub(crate) fn fitting(value: &str) -> Cow<'_, str> {
-    let (cut, _) = value.split_at(value.floor_char_boundary(MAX_VALUE_LENGTH));
+    let mut cut = Cow::Borrowed(value);
+    if value.len() > MAX_VALUE_LENGTH {
+        let mut hasher = KeyHasher::new(&HashKey::new([0; 16]));
+        hasher.part(value.as_bytes());
+        let hash = format!("~{:016x}", hasher.finish().low());
+        let (start, _) = value.split_at(value.floor_char_boundary(MAX_VALUE_LENGTH - hash.len()));
+        cut = format!("{start}{hash}").into();
+    }
     if cut.contains(char::is_control) {
         return cut.replace(char::is_control, "?").into();
     }
-    cut.into()
+    cut
+}
+
+/// The attributes that a caller would pass to `/v1/check`: made to fit, but not normalised.
+pub(crate) fn attributes_as_given<'a>(
+    names: &'a [String],
+    field: impl Fn(&str) -> Option<Cow<'a, str>>,
+) -> Attributes<'a> {
+    let mut attributes = Attributes::new();
+    for name in names {
+        if let Some(value) = field(name) {
+            // Repeated, illegal and surplus names are left out, as for a proxied request.
+            drop(attributes.insert(name, fitting(&value).into_owned()));
+        }
+    }
+    attributes
 }
 
 /// Escapes the control and text-direction characters that a terminal would interpret.

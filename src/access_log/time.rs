@@ -13,6 +13,7 @@ use tollgate_limit::Nanos;
 
 use super::{
     fields::Fault,
+    names::TIME_NAMES,
     record::Record,
     text::{is_digits, quotable_value},
 };
@@ -92,6 +93,8 @@ pub(crate) struct TimeReader<'a> {
     date_like: Option<String>,
     /// Whether another time was near 1970, as in a trace that counts seconds from its start.
     is_relative: bool,
+    /// Whether a record had no time field.
+    pub(crate) was_missing: bool,
 }
 
 impl<'a> TimeReader<'a> {
@@ -101,14 +104,25 @@ impl<'a> TimeReader<'a> {
             format,
             date_like: None,
             is_relative: false,
+            was_missing: false,
         }
     }
 
     pub(crate) fn read(&mut self, record: &Record<'_>) -> Result<Nanos, Fault> {
-        let text = record.time(self.field).ok_or_else(|| Fault::Absent {
+        let text = record.time(self.field);
+        self.was_missing |= text.is_none();
+        let text = text.ok_or_else(|| Fault::Absent {
             name: self.field.unwrap_or("time").to_owned(),
         })?;
         let time = parse(&text, self.format)?;
+        if self.field.is_none() && is_near_epoch(time) {
+            // Beside a timestamp, a small number is a duration. A date alone is too coarse to use.
+            let names = TIME_NAMES.iter().filter(|name| **name != "date");
+            let mut times = names.filter_map(|name| parse(record.value(name)?, self.format).ok());
+            if let Some(timestamp) = times.find(|time| !is_near_epoch(*time)) {
+                return Ok(timestamp);
+            }
+        }
         // Serial dates, YYYYMMDD and YYYYMMDDhhmm from 2000 to 2099.
         if let Some((
             36_526..73_051 | 20_000_101..21_000_000 | 200_001_010_000..210_000_000_000,
@@ -117,7 +131,7 @@ impl<'a> TimeReader<'a> {
         {
             self.date_like.get_or_insert_with(|| quotable_value(&text));
         } else {
-            self.is_relative |= u128::from(time.as_nanos()) < 365 * DAY;
+            self.is_relative |= is_near_epoch(time);
         }
         Ok(time)
     }
@@ -133,6 +147,10 @@ impl<'a> TimeReader<'a> {
              spreadsheet, a pattern such as %Y%m%d, or a unit (s, ms)"
         ))
     }
+}
+
+fn is_near_epoch(time: Nanos) -> bool {
+    u128::from(time.as_nanos()) < 365 * DAY
 }
 
 /// Parses a timestamp in any of the usual formats. A time without a zone is UTC.

@@ -18,6 +18,9 @@ pub struct LogMapping {
     /// Addresses or networks of your proxies; the client is the last forwarded address outside them
     #[arg(long, value_name = "CIDR[,CIDR..]", value_delimiter = ',', value_parser = network)]
     pub trusted_proxies: Vec<IpNet>,
+    /// Use logged values without normalising them, for a log of /v1/check attributes
+    #[arg(long, conflicts_with_all = ["client_ip_header", "trusted_proxies"])]
+    pub as_given: bool,
 }
 
 /// The values of `--log` after the first. Must be declared before the `log` field, which consumes them.

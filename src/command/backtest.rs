@@ -3,6 +3,7 @@
 //! Requests are sorted by time, and each is checked against every policy at its logged time. Memory is
 //! bounded; only the sort's temporary files grow with the logs.
 
+mod coverage;
 mod engine;
 mod peaks;
 mod reading;
@@ -25,16 +26,21 @@ use super::{Exit, Failure};
 use crate::{arguments::BacktestArguments, config::PolicyFile, output, progress};
 
 pub(super) fn run(arguments: &BacktestArguments) -> Result<Exit, Failure> {
-    let report = backtest(arguments, SortBounds::default())?;
+    let mut report = backtest(arguments, SortBounds::default())?;
     if let Some(path) = &arguments.html {
         fs::write(path, report.page()).map_err(|error| at(path, &error))?;
     }
+    let tested_nothing = arguments.max_refused_share.is_some() && report.decided_nothing();
+    report.lists_fields &= !tested_nothing;
     if arguments.json {
         output::json(&report)?;
     } else {
         output::line(&report)?;
     }
-    if arguments.max_refused_share.is_some() && report.decided_nothing() {
+    for warning in &report.attribute_warnings {
+        output::note(format_args!("warning: {warning}"));
+    }
+    if tested_nothing {
         return Err(Failure::Usage(format!(
             "no limit decided any request, so --max-refused-share tested nothing. {}",
             report.fields_hint()
@@ -56,7 +62,8 @@ fn backtest(arguments: &BacktestArguments, bounds: SortBounds) -> Result<Report,
     let ordered = reading::read(arguments, &plans, bounds, &progress)?;
     progress::set_total(&progress, ordered.summary.requests);
     progress.set_message("evaluating");
-    let engine = Engine::new(file.policies);
+    let mut engine = Engine::new(file.policies);
+    engine.as_given = arguments.mapping.as_given;
     let mut tallies = tally::new(&plans.plans, ordered.first, ordered.last);
     let mut outcomes = Vec::new();
     for request in progress.wrap_iter(ordered.requests) {
@@ -66,7 +73,10 @@ fn backtest(arguments: &BacktestArguments, bounds: SortBounds) -> Result<Report,
             outcomes.clear();
             match engine.check(plan, request.time, (&values, request.cost), &mut outcomes) {
                 Ok(attributes) => tally.count(plan, request.time, &attributes, &outcomes),
-                Err(error) => tally.count_fault(&error),
+                Err(error) => {
+                    tally.observe(plan, &engine.attributes(plan, &values));
+                    tally.count_fault(&error);
+                }
             }
         }
     }

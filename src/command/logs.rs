@@ -30,6 +30,9 @@ pub(super) fn open(
 
 /// The resolver for a policy whose `client_ip_header` setting is `configured`.
 pub(super) fn client_resolver(mapping: &LogMapping, configured: Option<&str>) -> ClientResolver {
+    if mapping.as_given {
+        return ClientResolver::as_given();
+    }
     ClientResolver::new(
         mapping.client_ip_header.as_deref().or(configured),
         &mapping.trusted_proxies,

@@ -16,7 +16,10 @@ use tollgate_limit::{
 };
 
 pub(super) use self::plan::{Plan, Plans};
-use crate::{access_log::repeated_values, command::logs::field_value};
+use crate::{
+    access_log::{attributes_as_given, repeated_values},
+    command::logs::field_value,
+};
 
 /// Memory for all counters.
 pub(super) const STORE_BYTES: u64 = 256 << 20;
@@ -26,6 +29,8 @@ pub(super) const STORE_BYTES: u64 = 256 << 20;
 pub(super) struct Engine {
     policies: Policies,
     store: Store,
+    /// Whether logged values are used without normalisation.
+    pub(super) as_given: bool,
 }
 
 /// One limit's decision on one check.
@@ -55,6 +60,7 @@ impl Engine {
         Self {
             policies,
             store: Store::new(&config),
+            as_given: false,
         }
     }
 
@@ -71,13 +77,7 @@ impl Engine {
             name: plan.policy().to_owned(),
         };
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
-        let attributes = policy.request_attributes(|name| {
-            plan.field(name, values)
-                .into_iter()
-                .flat_map(|(name, field)| {
-                    repeated_values(field).map(move |value| field_value(Some(policy), name, value))
-                })
-        });
+        let attributes = self.attributes(plan, values);
         check_costs(policy, &attributes)?;
         let applied = match policy.select(&attributes, cost, Call::Check) {
             // A log does not record when a request ended, so concurrency limits are skipped.
@@ -101,6 +101,30 @@ impl Engine {
             }
         }
         Ok(attributes)
+    }
+
+    /// The attributes of a request under a policy.
+    pub(super) fn attributes<'a>(&'a self, plan: &Plan, values: &[&'a str]) -> Attributes<'a> {
+        let Some(policy) = self.policies.policy(plan.policy()) else {
+            return Attributes::new();
+        };
+        let field = |name: &str| {
+            plan.field(name, values)
+                .into_iter()
+                .flat_map(move |(name, field)| {
+                    repeated_values(field).map(move |value| field_value(Some(policy), name, value))
+                })
+        };
+        if !self.as_given {
+            return policy.request_attributes(field);
+        }
+        attributes_as_given(policy.attributes(), |name| {
+            if name.starts_with("header.") {
+                field(&name.to_ascii_lowercase()).next()
+            } else {
+                field(name).next()
+            }
+        })
     }
 
     /// What the store holds and lost.

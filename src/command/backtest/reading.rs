@@ -70,7 +70,7 @@ pub(super) fn read(
     let mut logs = logs::open(log, more_logs, mapping, options, progress)?;
     let mut sorter = Sorter::new(bounds);
     let (mut first, mut last, mut has_costs) = (Nanos::MAX, Nanos::ZERO, false);
-    logs.read(
+    let result = logs.read(
         |record| converter.request(record),
         |request| {
             first = first.min(request.time);
@@ -78,8 +78,17 @@ pub(super) fn read(
             has_costs |= request.cost != Cost::ONE;
             sorter.push(request).map_err(sort_error)
         },
-    )?;
+    );
     let read = logs.summary;
+    if converter.times.was_missing
+        && let Some(why) = &read.mostly_unreadable
+    {
+        let fields = Vec::from_iter(read.fields).join(", ");
+        return Err(LogError::Invalid(format!(
+            "{why}\nName the time field with --time FIELD. The log has these fields: {fields}."
+        )));
+    }
+    result?;
     if let Some(why) = read
         .mostly_unreadable
         .or_else(|| converter.times.ambiguity())

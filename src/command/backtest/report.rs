@@ -10,6 +10,7 @@ use tollgate_limit::{CostSource, Counted, Limit, Nanos, StoreStats};
 use self::words::every;
 pub(super) use self::words::instant;
 use super::{
+    coverage::Coverage,
     engine::Plan,
     peaks::PeakSummary,
     reading::LogSummary,
@@ -32,6 +33,11 @@ pub(super) struct Report {
     pub(super) has_costs: bool,
     /// The limits that refused a larger share than they may.
     pub(super) exceeded: Vec<String>,
+    /// One warning for each limit that uses attributes that no request has.
+    pub(super) attribute_warnings: Vec<String>,
+    /// Whether the notes may list the log's fields; not if an error does.
+    #[serde(skip)]
+    pub(super) lists_fields: bool,
 }
 
 /// The counters that were kept, and those that had to go.
@@ -80,6 +86,8 @@ pub(super) struct LimitReport {
     peaks: Vec<PeakReport>,
     #[serde(skip)]
     timeline: Timeline,
+    #[serde(skip)]
+    why_unused: String,
 }
 
 /// In what a limit differs from one that refuses what it says.
@@ -142,6 +150,13 @@ impl Report {
             exceeded.extend(names.map(|limit| format!("{}/{}", policy.name, limit.name)));
         }
         Self {
+            attribute_warnings: plans
+                .iter()
+                .zip(tallies)
+                .flat_map(|(plan, tally)| plan.limits().iter().zip(&tally.coverage))
+                .filter_map(|(limit, coverage)| coverage.warning(limit))
+                .collect(),
+            lists_fields: !log.fields.is_empty(),
             has_costs: log.has_costs || plans.iter().any(has_own_cost),
             log,
             policies,
@@ -177,9 +192,11 @@ impl PolicyReport {
     fn new(plan: &Plan, tally: &PolicyTally) -> Self {
         let mut limits = Vec::new();
         let mut skipped = Vec::new();
-        for (limit, tally) in plan.limits().iter().zip(&tally.limits) {
+        for ((limit, tally), coverage) in
+            plan.limits().iter().zip(&tally.limits).zip(&tally.coverage)
+        {
             match tally {
-                Some(tally) => limits.push(LimitReport::new(limit, tally)),
+                Some(tally) => limits.push(LimitReport::new(limit, tally, coverage)),
                 None if limit.is_concurrency() => skipped.push(limit.name().to_owned()),
                 None => {}
             }
@@ -201,7 +218,7 @@ impl LimitReport {
         self.admitted == 0 && self.refused == 0
     }
 
-    fn new(limit: &Limit, tally: &LimitTally) -> Self {
+    fn new(limit: &Limit, tally: &LimitTally, coverage: &Coverage) -> Self {
         let most_refused = tally.most_refused.first(SHOWN_KEYS).into_iter();
         let (admitted, refused) = (tally.admitted, tally.refused);
         Self {
@@ -234,6 +251,7 @@ impl LimitReport {
                 .filter_map(|peaks| peaks.summary().map(PeakReport::new))
                 .collect(),
             timeline: tally.timeline.clone(),
+            why_unused: coverage.why_unused(limit),
         }
     }
 }

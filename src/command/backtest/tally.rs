@@ -6,6 +6,7 @@
 use tollgate_limit::{Algorithm, Alignment, Attributes, Limit, Nanos, Rule};
 
 use super::{
+    coverage::Coverage,
     engine::{Outcome, Plan, counted_rule},
     peaks::Peaks,
     refused::MostRefused,
@@ -33,6 +34,8 @@ pub(super) struct PolicyTally {
     /// Its limits, in the order of the file; `None` where a log cannot say what the limit counts, or
     /// where it limits nothing.
     pub(super) limits: Vec<Option<LimitTally>>,
+    /// One for each of `limits`.
+    pub(super) coverage: Vec<Coverage>,
 }
 
 /// What one limit said.
@@ -91,6 +94,11 @@ pub(super) fn new(plans: &[Plan], first: Nanos, last: Nanos) -> Vec<PolicyTally>
         refused: 0,
         faulty: 0,
         fault: None,
+        coverage: plan
+            .limits()
+            .iter()
+            .map(|limit| Coverage::new(limit))
+            .collect(),
         limits: plan.limits().iter().map(|limit| tally(limit)).collect(),
     });
     tallies.collect()
@@ -115,6 +123,13 @@ fn periods(rule: &Rule) -> Vec<Nanos> {
 }
 
 impl PolicyTally {
+    /// Records which attributes a request has, whether or not it is valid.
+    pub(super) fn observe(&mut self, plan: &Plan, attributes: &Attributes<'_>) {
+        for (limit, coverage) in plan.limits().iter().zip(&mut self.coverage) {
+            coverage.observe(limit, attributes);
+        }
+    }
+
     /// Counts a check.
     pub(super) fn count(
         &mut self,
@@ -123,6 +138,7 @@ impl PolicyTally {
         attributes: &Attributes<'_>,
         outcomes: &[Outcome],
     ) {
+        self.observe(plan, attributes);
         if outcomes.iter().any(|outcome| outcome.refuses) {
             self.refused += 1;
         } else {

@@ -9,7 +9,8 @@ use tollgate_limit::{AttributeRules, HashKey, MAX_ATTRIBUTES, Policies, Policy};
 use super::report::Report;
 use crate::{
     access_log::{
-        ClientResolver, Fault, Fields, LogError, LogSet, ReadOptions, Record, fitting, printable,
+        ClientResolver, Fault, Fields, LogError, LogSet, ReadOptions, Record, attributes_as_given,
+        fitting, printable,
     },
     arguments::ReplayArguments,
     command::{Failure, answers::CheckBody, logs},
@@ -42,6 +43,7 @@ struct Converter {
     policies: Policies,
     fields: Fields,
     clients: ClientResolver,
+    as_given: bool,
     sequence: usize,
     /// Checks that reached [`MAX_ATTRIBUTES`], and so may lack some.
     full: u64,
@@ -88,6 +90,7 @@ impl CheckReader {
                 policy: policy.clone(),
                 policies,
                 fields,
+                as_given: mapping.as_given,
                 sequence: 0,
                 full: 0,
             },
@@ -131,13 +134,20 @@ impl Converter {
                 .collect()
         };
         let mut offered: Vec<String>;
+        let extract = |rules: &AttributeRules, names| {
+            if self.as_given {
+                attributes_as_given(names, |name| field(name).into_iter().next())
+            } else {
+                rules.extract(names, field)
+            }
+        };
         let attributes = if let Some(policy) = policy {
-            policy.request_attributes(field)
+            extract(policy.rules(), policy.attributes())
         } else {
             offered = record.attribute_names();
             offered.retain(|name| !name.contains(char::is_control));
             offered.truncate(MAX_OFFERED);
-            let attributes = AttributeRules::default().extract(&offered, field);
+            let attributes = extract(&AttributeRules::default(), offered.as_slice());
             self.full += u64::from(attributes.iter().count() == MAX_ATTRIBUTES);
             attributes
         };

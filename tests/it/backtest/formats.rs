@@ -292,3 +292,92 @@ fn a_gate_that_decided_nothing_fails_and_lists_the_fields() {
     );
     assert_eq!(files.backtest(&[]).status.code(), Some(0));
 }
+
+#[test]
+fn attributes_that_no_request_has_are_named() {
+    let policies =
+        format!("{LOGIN}absent = ['cookie.sid']\nexcept = [{{ 'header.x-team' = 'a' }}]\n");
+    let warning =
+        |template: &str| text(&Files::new(&log(template), &policies).backtest(&[]).stderr);
+    assert!(warning(COMBINED).contains("default/login uses cookie.sid, header.x-team, which no"));
+    assert_eq!(warning(CADDY), "");
+}
+
+#[test]
+fn an_unused_limit_names_the_cause() {
+    for (from, to, cause) in [
+        (
+            "path = '/login'",
+            "host = 'a.example'",
+            "(none matches; the log has no host)",
+        ),
+        ("/login", "/other", "(none matches)"),
+        ("'ip'", "'user'", "(no matching request has user)"),
+    ] {
+        let report = text(
+            &Files::new(&log(COMBINED), &LOGIN.replace(from, to))
+                .backtest(&[])
+                .stdout,
+        );
+        assert!(report.contains(cause), "{report}");
+    }
+}
+
+#[test]
+fn a_single_private_client_gets_one_warning() {
+    for (template, warnings) in [
+        ("10.0.0.1 $REST $IP", 1),
+        ("10.0.0.1 $REST \"$IP\"", 1),
+        (r#"{"time":$N,"remote_addr":"::1","xff":"$IP"}"#, 1),
+        ("10.0.0.$N $REST", 0),
+        ("203.0.113.7 $REST", 0),
+    ] {
+        let report = text(&Files::new(&log(template), LOGIN).backtest(&[]).stdout);
+        assert_eq!(report.matches("is a proxy").count(), warnings, "{template}");
+    }
+}
+
+#[test]
+fn parentheses_after_the_client_are_ignored() {
+    assert_read(
+        &[
+            "$IP (10.0.0.1) $REST",
+            "$IP (-) $REST",
+            "$IP (10.0.0.1, 10.0.0.2) $REST",
+        ],
+        &[],
+    );
+}
+
+#[test]
+fn the_path_can_be_mapped_to_a_request_line() {
+    let line =
+        r#"{"time":177253200$N,"ip":"$IP","uri":"/index.php","request":"POST /login HTTP/1.1"}"#;
+    assert_read(&[line], &["--field=path=request"]);
+}
+
+#[test]
+fn a_timestamp_is_preferred_to_a_duration() {
+    let line = r#"{"time":0.01,"timestamp":"2026-03-03T10:00:0$NZ","ip":"$IP","path":"/login"}"#;
+    assert_read(&[line], &[]);
+    let report = json(&Files::new(&log(line), LOGIN).backtest(&["--json", "--time=time"]));
+    assert_eq!(report["log"]["to"], "1970-01-01T00:00:00Z");
+}
+
+#[test]
+fn a_missing_time_names_the_option_and_the_fields() {
+    let files = Files::new(&log(r#"{"at":$N,"ip":"$IP"}"#), LOGIN);
+    assert_rejected(
+        &files,
+        &[],
+        "--time FIELD. The log has these fields: at, ip.",
+    );
+}
+
+#[test]
+fn a_failed_gate_on_one_request_lists_the_fields_once() {
+    let output = Files::new("time,peer\n1,a\n", LOGIN).backtest(&["--max-refused-share=1"]);
+    let all = text(&output.stdout) + &text(&output.stderr);
+    assert!(all.starts_with("1 request from"), "{all}");
+    assert_eq!(all.matches("fields: peer, time").count(), 1, "{all}");
+}

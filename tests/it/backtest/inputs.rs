@@ -182,3 +182,44 @@ fn replay_reads_logs_as_backtest_does() {
     fs::write(&files.log, "time,ip\n").unwrap();
     assert_eq!(run(&command).status.code(), Some(2));
 }
+
+/// Asserts that `backtest` and `replay`, with and without `--policies`, refuse two of six requests.
+fn assert_both_refuse_two(template: &str, selector: &str, options: &[&str]) {
+    let limit =
+        format!("[[limit]]\nname = 'a'\n{selector}\nlimit = 2\nwindow = '1h'\nhard = true\n");
+    let policies = format!("{limit}{limit}policy = 'other'\n");
+    let files = Files::new(&log(template), &policies);
+    let report = json(&files.backtest(&[&["--json"], options].concat()));
+    assert_eq!(report["policies"][0]["refused"], 2);
+    let cluster = Dev::start(&DevOptions {
+        nodes: 1,
+        policies: &policies,
+        more: &PATIENT,
+    });
+    let (path, urls) = (files.log.to_str().unwrap(), cluster.urls());
+    let command = ["replay", "--json", "--to", &urls, "--log", path];
+    let with_file = [
+        "--policy=other",
+        "--policies",
+        files.policies.to_str().unwrap(),
+    ];
+    for more in [&[][..], &with_file] {
+        let report = json(&run(&[&command, options, more].concat()));
+        assert_eq!(["admitted", "refused"].map(|it| &report[it]), [4, 2]);
+    }
+}
+
+#[test]
+fn as_given_skips_normalisation() {
+    assert_both_refuse_two(
+        "time,method,host,path\n$N,getUser,db:1,/a?$IP",
+        "match = { method = 'getUser', host = 'db:1' }\nkey = ['path']",
+        &["--as-given"],
+    );
+}
+
+#[test]
+fn long_values_stay_distinct() {
+    let template = format!("time,token\n$N,{}$IP", "é".repeat(600));
+    assert_both_refuse_two(&template, "key = ['token']", &[]);
+}

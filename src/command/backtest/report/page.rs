@@ -8,7 +8,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{
     LimitReport, PeakReport, PolicyReport, Report,
-    words::{every, percent, span},
+    words::{every, percent, requests, span},
 };
 use crate::output::shown;
 
@@ -45,12 +45,12 @@ impl Report {
     fn head(&self) -> Markup {
         let log = &self.log;
         html! {
-            p { (shown(log.requests)) " requests from " (log.from) " to " (log.to) " (" (log.form) ")" }
+            p { (requests(log.requests)) " from " (log.from) " to " (log.to) " (" (log.form) ")" }
             @if log.unreadable > 0 {
                 p { "Unreadable lines: " (shown(log.unreadable)) }
                 ul { @for fault in &log.faults { li { (fault) } } }
             }
-            @for note in self.notes() { p.note { (note) } }
+            @for note in self.attribute_warnings.iter().cloned().chain(self.notes()) { p.note { (note) } }
         }
     }
 
@@ -89,7 +89,7 @@ impl LimitReport {
                 @match &self.busiest_minute {
                     None => p { "Applies to no request" (self.why_none()) "." }
                     Some(busiest) => {
-                        p { "Busiest minute: " (busiest.start) ", " (shown(busiest.requests)) " requests." }
+                        p { "Busiest minute: " (busiest.start) ", " (requests(busiest.requests)) "." }
                         figure {
                             figcaption {
                                 "Requests " (every(self.timeline.step())) ": "

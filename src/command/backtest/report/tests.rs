@@ -1,8 +1,8 @@
 //! What a report says beside its numbers.
 
 use tollgate_limit::{
-    AlgorithmSpec, Counted, HashKey, KeyHash, Limit, LimitNumber, LimitSpec, Nanos, Policies,
-    StoreStats,
+    AlgorithmSpec, Attributes, Counted, HashKey, KeyHash, Limit, LimitNumber, LimitSpec, Nanos,
+    Policies, StoreStats,
 };
 
 use super::{LogSummary, Report, share};
@@ -52,7 +52,9 @@ fn report_of(
 
 #[test]
 fn nothing_is_noted_where_all_is_well() {
-    let report = report(|_| (), &StoreStats::default());
+    let observe =
+        |tally: &mut PolicyTally| tally.observe(&plans(|_| ()).plans[0], &Attributes::new());
+    let report = report(observe, &StoreStats::default());
     assert_eq!(report.notes(), Vec::<String>::new());
     let text = report.to_string();
     assert!(

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::{
     Caveat, LimitReport, PolicyReport, Report,
-    words::{percent, span},
+    words::{percent, requests, span},
 };
 use crate::output::{Table, shown};
 
@@ -27,8 +27,8 @@ impl Report {
     fn log_lines(&self) -> String {
         let log = &self.log;
         let mut lines = vec![format!(
-            "{} requests from {} to {} ({})",
-            shown(log.requests),
+            "{} from {} to {} ({})",
+            requests(log.requests),
             log.from,
             log.to,
             log.form
@@ -84,7 +84,7 @@ impl Report {
     /// What a reader must know to trust the numbers, each a sentence.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = self.log.warnings.clone();
-        if !self.log.fields.is_empty() && self.limits().any(LimitReport::is_unused) {
+        if self.lists_fields && self.limits().any(LimitReport::is_unused) {
             notes.push(self.fields_hint());
         }
         for policy in &self.policies {
@@ -110,8 +110,9 @@ impl Report {
             }
             if let Some(fault) = &policy.fault {
                 notes.push(format!(
-                    "{} requests are invalid for policy {}: {fault}.",
-                    shown(policy.faulty),
+                    "{} {} invalid for policy {}: {fault}.",
+                    requests(policy.faulty),
+                    if policy.faulty == 1 { "is" } else { "are" },
                     policy.name
                 ));
             }
@@ -147,9 +148,9 @@ impl LimitReport {
             return lines.join("\n");
         };
         lines.push(format!(
-            "  busiest minute: {}, {} requests",
+            "  busiest minute: {}, {}",
             busiest.start,
-            shown(busiest.requests)
+            requests(busiest.requests)
         ));
         let proposals = self.peaks.iter().map(|peak| peak.proposal(has_costs));
         lines.extend(proposals.map(|proposal| format!("  {proposal}")));
@@ -166,10 +167,7 @@ impl LimitReport {
 
     /// What a limit that applied to nothing waits for.
     pub(super) fn why_none(&self) -> String {
-        if self.key.is_empty() {
-            return " (none matches)".to_owned();
-        }
-        format!(" (no matching request has {})", self.key.join(" and "))
+        format!(" ({})", self.why_unused)
     }
 
     /// What the counts of refused keys are.

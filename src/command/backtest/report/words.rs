@@ -3,6 +3,8 @@
 use jiff::{SignedDuration, Timestamp};
 use tollgate_limit::Nanos;
 
+use crate::output::shown;
+
 /// An instant in UTC, to the second.
 pub(in super::super) fn instant(nanos: Nanos) -> String {
     let whole = nanos.as_nanos() / 1_000_000_000 * 1_000_000_000;
@@ -28,4 +30,10 @@ pub(super) fn every(period: Nanos) -> String {
 /// A share in percent.
 pub(super) fn percent(share: f64) -> String {
     format!("{:.2} %", share * 100.0)
+}
+
+/// `1 request` or `2 requests`.
+pub(super) fn requests(count: u64) -> String {
+    let noun = if count == 1 { "request" } else { "requests" };
+    format!("{} {noun}", shown(count))
 }
