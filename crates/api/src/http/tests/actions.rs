@@ -169,7 +169,7 @@ async fn a_refund_of_permits_alone_names_what_gives_them_back() {
 async fn a_fault_of_an_action_has_its_status() {
     for (error, status, words) in [
         (ActionError::Used, 409, "the id has already been used"),
-        (ActionError::Unknown, 404, "not known"),
+        (ActionError::Unknown, 404, "the id is unknown"),
         (
             ActionError::Nothing { action: "settle" },
             400,

@@ -166,7 +166,7 @@ const BROKEN: [(&str, &str, &str); 33] = [
     (
         "\"algorithm\":\"token-bucket\",\"window\":\"1s\",\"burst\":0",
         "burst",
-        "1 at least",
+        "at least 1",
     ),
     (
         "\"algorithm\":\"token-bucket\",\"window\":\"1s\",\"burst\":-1",
