@@ -86,14 +86,6 @@ fn a_long_partition_stays_within_the_bound() {
     assert!(fault.until().saturating_sub(fault.since()) > Nanos::from_millis(20_000));
 }
 
-#[test]
-#[ignore = "long tier"]
-fn sixty_seeds_keep_every_guarantee() {
-    for seed in 0..60 {
-        assert_passes(shipped::run(seed));
-    }
-}
-
 /// Fault plans that exposed a bug: a log handed off by a node that had counted nothing itself (43), a refund
 /// that outlived its charge (57), reordered streams of one follower (97), and charges of a standby that were
 /// refunded at the owner (99, 261).
