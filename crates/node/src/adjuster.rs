@@ -91,8 +91,14 @@ impl Adjuster {
             self.owner.await_slots(&[ask], deadline).await;
         }
         let routes = self.routes.load_full();
+        // A receipt lives as long as its longest window, so a shorter one's charge may have expired.
+        // Only the boot that made it can tell: any other owner would refund a newer charge instead.
+        let holder = routes
+            .owner(ask.key.slot())
+            .and_then(|it| routes.view.boot_of(it));
+        let is_stale = |it: &Returned| it.expires <= now && it.boot.is_some() && it.boot != holder;
         let mut sent = None;
-        if let Some(change) = change {
+        if let Some(change) = change.filter(|it| !is_stale(it)) {
             let taken = match self.owner.target(&routes, ask.key.slot()) {
                 Target::Local if self.amend_here(now, change) => Ok(None),
                 Target::Local | Target::Nobody => Err(NotTaken(room)),

@@ -86,6 +86,12 @@ fn a_long_partition_stays_within_the_bound() {
     assert!(fault.until().saturating_sub(fault.since()) > Nanos::from_millis(20_000));
 }
 
+/// A partition delays the refund of a two-limit receipt beyond the shorter window.
+#[test]
+fn an_expired_refund_frees_nothing_at_the_next_owner() {
+    assert_passes(shipped::run(611));
+}
+
 /// Fault plans that exposed a bug: a log handed off by a node that had counted nothing itself (43), a refund
 /// that outlived its charge (57), reordered streams of one follower (97), and charges of a standby that were
 /// refunded at the owner (99, 261).
