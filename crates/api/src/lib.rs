@@ -1,7 +1,7 @@
 //! The front ends: HTTP, and the binary client protocol. [`front_end`] has the parts for adding another.
 //!
 //! A check is parsed, decided and rendered in one pass. This crate sees the node only through
-//! [`front_end::Limiter`], [`Checker`] and [`Operator`]. It knows nothing of placement, peers, QUIC or TLS,
+//! [`front_end::Limiter`], [`Checker`] and [`Operator`]. It is independent of placement, peers, QUIC or TLS,
 //! and takes the time from the limiter.
 
 mod checker;

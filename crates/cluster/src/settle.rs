@@ -3,7 +3,7 @@
 //! INV-REFUSAL-KEEPS-NOTHING (P4): when a limit refuses, every charge that another step made
 //! for the same check is listed to be given back, and no other. A step decides its limits together,
 //! so a step with a refusal charged nothing. A limit in shadow refuses for itself alone: it charged
-//! nothing, and the others go on. Knows nothing of stores and messages.
+//! nothing, and the others go on. Independent of stores and messages.
 
 use smallvec::SmallVec;
 use tollgate_limit::{

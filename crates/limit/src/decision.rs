@@ -1,6 +1,6 @@
 //! The answer to one check: what each limit said, and who decided it.
 //!
-//! Pure merging: which limit makes the headline. Knows nothing of HTTP, frames or peers.
+//! Pure merging: which limit makes the headline. Independent of HTTP, frames or peers.
 
 use std::{fmt, sync::Arc};
 

@@ -1,6 +1,6 @@
 //! What a counter admits, whatever its algorithm: from what is used to a verdict.
 //!
-//! Pure. Knows nothing of words, cells or keys. Invariants: `0 <= remaining <= capacity`; a
+//! Pure. Independent of words, cells or keys. Invariants: `0 <= remaining <= capacity`; a
 //! request that fits is admitted (P9); the wait of a refusal is that of the same cost.
 
 use crate::{

@@ -2,7 +2,7 @@
 //!
 //! Each promise is one module: [`bound`] (P1, P2: never more than the formula says), [`fits`] (P9: nothing
 //! is refused that fits), [`total`] (P6: what is counted at the end), [`owners`] (one owner at a time, and a
-//! standby only where it must), [`bans`], and the deadline (P3) here. Knows nothing of how nodes work, and of the
+//! standby only where it must), [`bans`], and the deadline (P3) here. Independent of how nodes work, and of the
 //! cluster no more than the history says. Where that leaves something open, it takes the cluster's side: what
 //! it reports is broken.
 
