@@ -4,6 +4,7 @@
 //! a stream and gets its decisions from a [`Limiter`]. [`serve`] connects the two, and does the accepting,
 //! connection limiting and draining for any pair of them.
 
+mod direct;
 mod limiter;
 mod listener;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use tokio::{
 use tracing::warn;
 
 pub use self::{
+    direct::{Counting, DirectLimiter},
     limiter::Limiter,
     listener::{ByteStream, Listener, Origin, Reach, Tcp},
 };

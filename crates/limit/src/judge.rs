@@ -29,6 +29,7 @@ pub(crate) struct Terms {
     open: u64,
     /// Why a full counter refuses.
     full: Reason,
+    has_overdraft: bool,
 }
 
 impl Terms {
@@ -50,13 +51,14 @@ impl Terms {
             capacity: rule.capacity(),
             open: rule.open_capacity(),
             full,
+            has_overdraft: rule.has_overdraft(),
         }
     }
 
     /// Whether `cost` fits on top of what is used and of `pending`, which is about to be charged.
     pub(crate) fn outcome(&self, reading: &impl Reading, cost: Cost, pending: Cost) -> Outcome {
         let wanted = cost.units().saturating_add(pending.units());
-        if cost == Cost::ZERO {
+        if cost == Cost::ZERO || self.has_overdraft {
             Outcome::Allow
         } else if self.capacity == 0 {
             Outcome::Refuse(Reason::LimitIsZero)

@@ -31,6 +31,7 @@ mod bucket;
 mod calendar;
 mod counter;
 mod decision;
+mod direct;
 mod entries;
 mod fixed_window;
 mod judge;
@@ -54,6 +55,7 @@ pub use self::{
     attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
     calendar::{CalendarUnit, Zone},
     decision::{CheckId, DecidedBy, Decision, LimitDecision, NodeId},
+    direct::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
         Application, Applied, AppliedLimits, Limit, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause,

@@ -5,8 +5,12 @@
 
 use crate::{
     calendar::{CalendarUnit, Zone},
-    units::{Nanos, Window},
+    units::{Cost, Nanos, Window},
+    verdict::{Outcome, Reason, Verdict},
 };
+
+/// The ceiling that marks a fixed window with an overdraft. It is above every valid capacity.
+const OVERDRAFT: u64 = u64::MAX;
 
 /// An algorithm with its numbers, and the terms on which it decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -20,7 +24,7 @@ pub struct Rule {
     /// What reported failures lead to; `None` unless the limit counts failures and bans.
     pub ban: Option<Ban>,
     /// The largest capacity of all tiers of the limit, at least that of this one: what a bucket that they
-    /// share may hold. Buckets alone look at it.
+    /// share may hold. A fixed window uses it only to mark [an overdraft](Self::with_overdraft).
     pub ceiling: u64,
 }
 
@@ -34,6 +38,54 @@ impl Rule {
             enforcement: Enforcement::Enforced,
             ban: None,
             ceiling: algorithm.capacity(),
+        }
+    }
+
+    /// An epoch-aligned fixed window that is charged even beyond its limit, up to 2^53.
+    ///
+    /// A store admits every charge, so "admitted" still means "charged" to deduplication and rollback.
+    /// The entry node then applies the limit with [`for_caller`](Self::for_caller).
+    #[must_use]
+    pub fn with_overdraft(limit: u32, window: Window) -> Self {
+        Self {
+            ceiling: OVERDRAFT,
+            ..Self::new(Algorithm::FixedWindow(FixedWindow {
+                limit: limit.into(),
+                alignment: Alignment::Epoch(window),
+            }))
+        }
+    }
+
+    /// Whether the rule was made by [`with_overdraft`](Self::with_overdraft).
+    #[must_use]
+    pub const fn has_overdraft(&self) -> bool {
+        self.ceiling == OVERDRAFT && matches!(self.algorithm, Algorithm::FixedWindow(_))
+    }
+
+    /// Turns a store's verdict on `cost` into the caller's: an overdrawn counter refuses. Idempotent,
+    /// and without effect unless the rule has an overdraft.
+    #[must_use]
+    #[inline]
+    pub fn for_caller(&self, cost: Cost, verdict: Verdict) -> Verdict {
+        if !self.has_overdraft() {
+            return verdict;
+        }
+        let limit = self.capacity();
+        let (outcome, retry_after) = if verdict.is_allowed() && verdict.used <= limit {
+            (Outcome::Allow, verdict.retry_after)
+        } else if cost.units() <= limit {
+            let wait = Some(verdict.reset_after);
+            (Outcome::Refuse(Reason::LimitExceeded), wait)
+        } else if limit == 0 {
+            (Outcome::Refuse(Reason::LimitIsZero), None)
+        } else {
+            (Outcome::Refuse(Reason::CostExceedsLimit), None)
+        };
+        Verdict {
+            outcome,
+            retry_after,
+            remaining: limit.saturating_sub(verdict.used),
+            ..verdict
         }
     }
 

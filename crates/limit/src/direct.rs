@@ -1,0 +1,176 @@
+//! Counters that a protocol addresses directly, by arbitrary bytes and without a policy.
+
+use crate::{
+    calendar::epoch_window_at,
+    decision::DecidedBy,
+    key::{HashKey, KeyHash, KeyHasher},
+    rule::{Algorithm, Rule, TokenBucket},
+    store::Ask,
+    units::{Cost, MAX_UNITS, Nanos, Window},
+    verdict::Verdict,
+};
+
+/// A counter and its current numbers. The window is part of its identity; the other numbers are not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DirectCounter<'a> {
+    space: KeySpace,
+    name: &'a [u8],
+    entries: &'a [(&'a [u8], &'a [u8])],
+    rule: Rule,
+}
+
+impl<'a> DirectCounter<'a> {
+    /// The counter of an Envoy descriptor: a fixed window that is charged even beyond its limit.
+    #[must_use]
+    pub fn envoy(
+        domain: &'a [u8],
+        entries: &'a [(&'a [u8], &'a [u8])],
+        limit: u32,
+        window: Window,
+    ) -> Self {
+        Self {
+            space: KeySpace::Envoy,
+            name: domain,
+            entries,
+            rule: Rule::with_overdraft(limit, window),
+        }
+    }
+
+    /// The token bucket of a `CL.THROTTLE` key. `capacity` and `count` are clamped to 1 to 2^53.
+    #[must_use]
+    pub fn redis(key: &'a [u8], capacity: u64, count: u64, period: Window) -> Self {
+        Self {
+            space: KeySpace::Redis,
+            name: key,
+            entries: &[],
+            rule: Rule::new(Algorithm::TokenBucket(TokenBucket {
+                limit: count.clamp(1, MAX_UNITS),
+                window: period,
+                burst: capacity.clamp(1, MAX_UNITS),
+            })),
+        }
+    }
+
+    /// Charges `units`, saturating at 2^53. Zero units only read the counter.
+    #[must_use]
+    pub fn charge(self, units: u64) -> CounterOperation<'a> {
+        CounterOperation {
+            counter: self,
+            cost: Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO),
+            is_refund: false,
+        }
+    }
+
+    /// Refunds `units`, down to an unused counter.
+    #[must_use]
+    pub fn refund(self, units: u64) -> CounterOperation<'a> {
+        CounterOperation {
+            is_refund: true,
+            ..self.charge(units)
+        }
+    }
+
+    /// The protocol that the counter belongs to.
+    #[must_use]
+    pub const fn space(&self) -> KeySpace {
+        self.space
+    }
+
+    /// The rule that decides it.
+    #[must_use]
+    pub const fn rule(&self) -> Rule {
+        self.rule
+    }
+
+    /// Its key, which no policy, inline limit or other protocol can produce.
+    #[must_use]
+    pub fn key(&self, hash_key: &HashKey) -> KeyHash {
+        let mut hasher = KeyHasher::new(hash_key);
+        hasher.part(self.space.name().as_bytes());
+        hasher.part(&self.rule.window().span().as_nanos().to_le_bytes());
+        hasher.part(self.name);
+        for (key, value) in self.entries {
+            hasher.part(key);
+            hasher.part(value);
+        }
+        hasher.finish()
+    }
+}
+
+/// The protocol that a [`DirectCounter`] belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeySpace {
+    /// Envoy's rate limit service.
+    Envoy,
+    /// `CL.THROTTLE`.
+    Redis,
+}
+
+impl KeySpace {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Envoy => "envoy",
+            Self::Redis => "redis",
+        }
+    }
+}
+
+/// A charge, read or refund of one counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CounterOperation<'a> {
+    /// The counter.
+    pub counter: DirectCounter<'a>,
+    /// The units to charge or refund.
+    pub cost: Cost,
+    /// Whether the units are refunded.
+    pub is_refund: bool,
+}
+
+/// A counter after a [`CounterOperation`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CounterState {
+    /// Whether a bucket refused the charge, or a window's count exceeds its limit. False after a refund.
+    pub is_over: bool,
+    /// The window's limit or the bucket's capacity.
+    pub capacity: u64,
+    /// Units used, rounded up. A window's count can exceed the capacity.
+    pub used: u64,
+    /// Units that still fit, rounded down.
+    pub remaining: u64,
+    /// Time until the operation would pass; `None` if it passed or never can.
+    pub retry_after: Option<Nanos>,
+    /// Time until the window ends or the bucket is full.
+    pub reset_after: Nanos,
+    /// Who decided.
+    pub decided_by: DecidedBy,
+    /// Whether counts may be missing.
+    pub degraded: bool,
+}
+
+impl CounterState {
+    /// The state that an owner's verdict describes at Unix time `unix`.
+    #[must_use]
+    pub fn new(ask: &Ask, verdict: &Verdict, unix: Nanos) -> Self {
+        let verdict = ask.rule.for_caller(ask.cost, *verdict);
+        let is_over = !verdict.is_allowed();
+        let reset_after = if ask.rule.has_overdraft() && verdict.reset_after == Nanos::ZERO {
+            let (_start, end) = epoch_window_at(ask.rule.window(), unix);
+            end.saturating_sub(unix)
+        } else {
+            verdict.reset_after
+        };
+        Self {
+            is_over,
+            capacity: ask.rule.capacity(),
+            used: verdict.used,
+            remaining: verdict.remaining,
+            retry_after: verdict.retry_after.filter(|_| is_over),
+            reset_after,
+            decided_by: DecidedBy::Owner,
+            degraded: false,
+        }
+    }
+}
