@@ -18,7 +18,7 @@ use std::sync::{
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tollgate_cluster::{Switch, cluster_fingerprint};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, Cost, KeyHash, Limit, LimitSpec, Nanos,
@@ -47,7 +47,7 @@ use crate::{
     shares::LocalShares,
     spans::Spans,
     tls::TlsError,
-    transport::{Transport, TransportError},
+    transport::{Http3Connection, Transport, TransportError},
     view::View,
 };
 
@@ -409,6 +409,17 @@ impl Node {
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
         self.owner.states.holds(slot)
+    }
+
+    /// Adds ALPN `h3` to the QUIC port, given the current credentials, and returns the admitted connections.
+    ///
+    /// # Errors
+    /// [`TlsError`] if TLS cannot use the credentials.
+    pub fn offer_http3(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<mpsc::Receiver<Http3Connection>, TlsError> {
+        self.transport.offer_http3(credentials)
     }
 
     /// The next stream of a client of the QUIC protocol; `None` when the node has stopped.

@@ -8,6 +8,7 @@
 mod accept;
 pub(crate) mod age;
 pub mod close;
+mod http3;
 mod keys;
 mod proof;
 mod refusal;
@@ -34,6 +35,7 @@ use tollgate_wire::{
     version::{PEER, Protocol},
 };
 
+pub use self::http3::Http3Connection;
 use self::{accept::Gate, proof::Proof, refusal::role_of_connection};
 pub use crate::socket::{BindError, SOCKET_BUFFER_BYTES, bind};
 use crate::{
@@ -215,6 +217,15 @@ impl Transport {
         self.proof.replace(&self.endpoint, credentials)
     }
 
+    pub(crate) fn offer_http3(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<mpsc::Receiver<Http3Connection>, TlsError> {
+        let connections = self.proof.http3().open(ACCEPT_QUEUE);
+        self.replace_credentials(credentials)?;
+        Ok(connections)
+    }
+
     /// How long connections are used.
     pub(crate) const fn connection_age(&self) -> Duration {
         self.connection_age
@@ -315,6 +326,7 @@ impl Transport {
             peers: peers_in,
             gossip: gossip_in,
             client_connections: clients_in,
+            http3: Arc::clone(self.proof.http3()),
             log: refusal::RefusalLog::new(clock.clone()),
         };
         tokio::spawn(accept::run(self.endpoint.clone(), Arc::new(gate)));

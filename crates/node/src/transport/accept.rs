@@ -26,7 +26,9 @@ use tollgate_wire::{
 use super::{
     ClientConnection, NodeConnection, age,
     close::CloseCode,
+    http3::Http3Queue,
     refusal::{Refusal, RefusalLog, protocol_of, role_of_connection},
+    tls::ALPN_HTTP3,
 };
 use crate::{config::Clients, tls::RoleError};
 
@@ -51,6 +53,7 @@ pub(super) struct Gate {
     pub(super) peers: mpsc::Sender<NodeConnection>,
     pub(super) gossip: mpsc::Sender<NodeConnection>,
     pub(super) client_connections: mpsc::Sender<ClientConnection>,
+    pub(super) http3: Arc<Http3Queue>,
     pub(super) log: RefusalLog,
 }
 
@@ -60,6 +63,7 @@ enum Admitted {
     Peer(NodeId),
     Gossip(NodeId),
     Client(Option<String>),
+    Http3,
 }
 
 /// Accepts until the endpoint is closed.
@@ -119,6 +123,7 @@ impl Gate {
                     ClientConnection { connection, name },
                 );
             }
+            Ok(Admitted::Http3) => self.http3.push(connection, self.next_age()),
             // Its own address is among a node's seeds more often than not.
             Err(Refusal::OwnName(_)) if self.is_own(&connection) => {
                 CloseCode::Replaced.close(&connection);
@@ -132,9 +137,12 @@ impl Gate {
 
     /// Gossip connections are not limited here: who keeps them replaces them.
     fn limit_age(&self, connection: &Connection) {
+        tokio::spawn(age::limit(connection.clone(), self.next_age()));
+    }
+
+    fn next_age(&self) -> Duration {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
-        let age = age::of_accepted(self.connection_age, number);
-        tokio::spawn(age::limit(connection.clone(), age));
+        age::of_accepted(self.connection_age, number)
     }
 
     /// Whether this endpoint dialled itself.
@@ -157,6 +165,7 @@ impl Gate {
             Some(id) if CLIENT.negotiated(id).is_some() => {
                 self.client_of(role).map(Admitted::Client)
             }
+            Some(ALPN_HTTP3) => self.client_of(role).map(|_name| Admitted::Http3),
             Some(_) | None => Err(Refusal::UnknownProtocol),
         }
     }

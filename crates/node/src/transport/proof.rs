@@ -11,7 +11,7 @@ use quinn::{ClientConfig, Endpoint, ServerConfig};
 use ring::hkdf;
 use tollgate_wire::{ALPN_GOSSIP, version::PEER};
 
-use super::{keys, settings, tls};
+use super::{http3::Http3Queue, keys, settings, tls};
 use crate::{clock::TokioClock, config::Clients, credentials::Credentials, tls::TlsError};
 
 /// The credentials in force.
@@ -32,6 +32,7 @@ pub(super) struct Dialling {
 #[derive(Debug)]
 struct Accepting {
     clients: Clients,
+    http3: Arc<Http3Queue>,
     clock: TokioClock,
     token_key: hkdf::Prk,
 }
@@ -45,6 +46,7 @@ impl Proof {
     ) -> Result<(Self, ServerConfig), TlsError> {
         let accepting = Accepting {
             clients,
+            http3: Arc::default(),
             clock: clock.clone(),
             token_key: keys::token_key(credentials),
         };
@@ -55,6 +57,11 @@ impl Proof {
             accepting,
         };
         Ok((proof, server))
+    }
+
+    /// The queue that decides whether new server configurations offer HTTP/3.
+    pub(super) const fn http3(&self) -> &Arc<Http3Queue> {
+        &self.accepting.http3
     }
 
     /// What to dial with now.
@@ -91,7 +98,7 @@ impl Dialling {
 
 impl Accepting {
     fn config(&self, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
-        let tls = tls::server(credentials, self.clients, &self.clock)?;
+        let tls = tls::server(credentials, self.clients, self.http3.is_open(), &self.clock)?;
         Ok(settings::server(tls, self.token_key.clone(), &self.clock))
     }
 }

@@ -23,10 +23,14 @@ use crate::{
     tls::{ClockTime, NodeVerifier, TlsError},
 };
 
+/// The ALPN id of HTTP/3.
+pub(super) const ALPN_HTTP3: &[u8] = b"h3";
+
 /// The server side of all protocols.
 pub(super) fn server(
     credentials: &Credentials,
     clients: Clients,
+    offers_http3: bool,
     clock: &TokioClock,
 ) -> Result<QuicServerConfig, TlsError> {
     let verifier =
@@ -51,6 +55,9 @@ pub(super) fn server(
         CLIENT.alpn_ids(),
     ]
     .concat();
+    if offers_http3 {
+        config.alpn_protocols.push(ALPN_HTTP3.to_vec());
+    }
     config.max_early_data_size = 0;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
