@@ -59,11 +59,14 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct DevArguments {
     /// Number of nodes
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub nodes: u16,
     /// Policy file to copy and use instead of the sample
     #[arg(long, value_name = "FILE")]
     pub policies: Option<PathBuf>,
+    /// Folder of envoyproxy/ratelimit YAML files to copy and serve
+    #[arg(long, value_name = "DIR")]
+    pub envoy_config: Option<PathBuf>,
     /// Maximum time for a check (default: 50ms)
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub check_deadline: Option<Duration>,

@@ -29,7 +29,10 @@ pub use self::{
     data_dir::{DataDir, DataDirError},
     environment::{Advertised, Environment, NotReachable},
     error::{ConfigError, Mistake},
-    node_file::{HttpSettings, LogFormat, LogSettings, NodeFile, QuicSettings, Secret},
+    node_file::{
+        Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings,
+        LogFormat, LogSettings, NodeFile, QuicSettings, RedisSettings, Secret, SocketSettings,
+    },
     policy_file::{Digest, PolicyFile, PolicySettings, PolicyText, Settings},
     source::check_no_pipe,
 };

@@ -6,6 +6,7 @@
 
 mod announce;
 mod children;
+mod envoy_config;
 mod first_check;
 mod layout;
 mod ports;
@@ -114,6 +115,8 @@ fn keep_if_used(layout: Layout) {
         format!("manually started nodes are still running: {running}")
     } else if layout.has_new_policies() {
         "policies.toml was changed".to_owned()
+    } else if layout.has_new_envoy_config() {
+        "the Envoy configuration was changed".to_owned()
     } else {
         return;
     };

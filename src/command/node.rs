@@ -9,25 +9,24 @@ mod front_ends;
 mod hangup;
 mod memory_limit;
 mod open_files;
+mod sockets;
 mod stop;
 
 use std::{sync::Arc, time::Duration};
 
 use rand::{TryRng as _, rngs::SysRng};
-use socket2::{Domain, Socket, Type};
 use tokio::{
-    net::TcpListener,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
-use tollgate_api::{Http, HttpConfig, front_end::Tcp, serve_stream};
+use tollgate_api::{Http, HttpConfig, serve_stream};
 use tollgate_node::{
     Node, NodeConfig, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
 };
 use tracing::{error, info, warn};
 
-use self::{front_ends::FrontEnds, hangup::Hangup, stop::Stop};
+use self::{front_ends::FrontEnds, hangup::Hangup, sockets::BoundSockets, stop::Stop};
 use super::{Exit, Failure};
 use crate::{
     arguments::NodeArguments,
@@ -47,8 +46,6 @@ const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Without control a node would go on, and know nothing of the others: a new one is better.
 const NO_CONTROL: &str =
     "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
-/// Connections that wait to be accepted.
-const LISTEN_BACKLOG: i32 = 1024;
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     let file = NodeFile::load(&arguments.config, &Environment::read()?)?;
@@ -124,8 +121,7 @@ async fn run_node(
     let hangup = Hangup::new()?;
     let failed = |error: &dyn std::fmt::Display| Failure::Runtime(error.to_string());
     let http_address = plan.file.http.listen;
-    let cannot_bind = |error| Failure::Runtime(format!("cannot bind {http_address}: {error}"));
-    let socket = bind(http_address).map_err(cannot_bind)?;
+    let bound = BoundSockets::bind(&plan.file)?;
     let surroundings = Surroundings::system(plan.file.quic.listen, plan.seed);
     let mut surroundings = surroundings.map_err(|error| {
         let source = std::error::Error::source(&error).map(ToString::to_string);
@@ -149,23 +145,11 @@ async fn run_node(
     ));
     let watches = watch_files(&plan.file, &edge)?;
     tokio::spawn(hangup.run(watches));
-    let config = HttpConfig {
-        token: plan.file.http.token,
-        trusted_proxies: plan.file.http.trusted_proxies,
-        max_wait: plan.file.http.max_wait,
-        ..HttpConfig::default()
-    };
-    let http = Arc::new(Http::new(config, Arc::clone(&edge), Arc::clone(&edge)));
     // Who asks before that would be answered by the fallback.
     if has_seeds && timeout(REACH_TIMEOUT, node.owners_reached()).await.is_err() {
         info!(node_id = %name, "serving before all owners of keys could be reached");
     }
-    socket.listen(LISTEN_BACKLOG).map_err(cannot_bind)?;
-    let mut front_ends = FrontEnds::new()?;
-    // `move` drops the original socket, so that draining its clones closes the port.
-    front_ends.start(http, move || {
-        Tcp::new(TcpListener::from_std(socket.try_clone()?.into())?)
-    })?;
+    let front_ends = start_front_ends(&plan.file, &edge, bound)?;
     let watched = tokio::spawn(keep_generation(Arc::clone(&node), data));
     tokio::spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
     let exit = tokio::select! {
@@ -180,6 +164,24 @@ async fn run_node(
     }
     info!(node_id = %name, "the node has left");
     exit
+}
+
+fn start_front_ends(
+    file: &NodeFile,
+    edge: &Arc<Edge>,
+    bound: BoundSockets,
+) -> Result<FrontEnds, Failure> {
+    let config = HttpConfig {
+        token: file.http.token.clone(),
+        trusted_proxies: file.http.trusted_proxies.clone(),
+        max_wait: file.http.max_wait,
+        ..HttpConfig::default()
+    };
+    let http = Arc::new(Http::new(config, Arc::clone(edge), Arc::clone(edge)));
+    let mut front_ends = FrontEnds::new()?;
+    // Last, so that every listener accepts by the time `/readyz` responds.
+    front_ends.start(http, bound.http)?;
+    Ok(front_ends)
 }
 
 /// Hands off the node's keys, drains its front ends and leaves the cluster.
@@ -244,15 +246,6 @@ async fn serve_clients(node: Arc<Node>, edge: Arc<Edge>) {
             }
         });
     }
-}
-
-/// Takes the port. Nobody can connect until it is listened at.
-fn bind(address: std::net::SocketAddr) -> std::io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    Ok(socket)
 }
 
 /// The seed of all randomness of this run.

@@ -1,6 +1,7 @@
 //! `node.toml`: what is one node's own.
 
 mod parts;
+mod protocols;
 mod raw_node;
 
 use std::{
@@ -14,6 +15,10 @@ use tollgate_api::Token;
 use tollgate_limit::NodeId;
 use tollgate_node::{Clients, InlineLimits, Seed, Timeouts};
 
+pub use self::protocols::{
+    Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, RedisSettings,
+    SocketSettings,
+};
 use self::raw_node::RawNode;
 use super::{
     ClusterFile, DEFAULTS, Environment, PolicyFile,
@@ -50,6 +55,14 @@ pub struct NodeFile {
     pub http: HttpSettings,
     /// The QUIC port.
     pub quic: QuicSettings,
+    /// The gRPC listener.
+    pub grpc: GrpcSettings,
+    /// The Redis listener.
+    pub redis: RedisSettings,
+    /// Envoy's rate limit service, if it is enabled.
+    pub envoy: Option<EnvoySettings>,
+    /// Whether untrusted Envoy and Redis callers may refund.
+    pub open_refunds: bool,
     /// What is logged, and how.
     pub log: LogSettings,
     /// Where spans of recorded traces are sent to, by OTLP over HTTP; `None`: nowhere.
@@ -63,6 +76,8 @@ pub struct HttpSettings {
     pub listen: SocketAddr,
     /// What other members are told of it.
     pub advertise: SocketAddr,
+    /// An additional unix socket.
+    pub socket: Option<SocketSettings>,
     /// Opens the operators' calls.
     pub token: Option<Token>,
     /// The networks of the proxies that are believed whom they speak for.
@@ -82,6 +97,8 @@ pub struct QuicSettings {
     pub credentials: CredentialTexts,
     /// Who may use the client protocol.
     pub clients: Clients,
+    /// Whether the port offers HTTP/3.
+    pub http3: bool,
 }
 
 /// A text that is never shown.
@@ -151,6 +168,10 @@ impl NodeFile {
             },
             timeouts: timeouts(&source, &raw)?,
             http,
+            grpc: protocols::grpc(&source, &raw.grpc, quic.advertise)?,
+            redis: protocols::redis(&source, &raw.redis)?,
+            envoy: raw.envoy.as_ref().map(|raw| protocols::envoy(&source, raw)),
+            open_refunds: raw.open_refunds,
             quic,
             log,
             collector: parts::collector(&source, raw.traces.as_ref())?,
@@ -192,6 +213,7 @@ fn quic_settings(
         advertise,
         credentials: files.read()?,
         clients: parts::clients(source, table.clients.as_ref())?,
+        http3: table.http3.unwrap_or(true),
     })
 }
 

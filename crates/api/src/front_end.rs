@@ -7,6 +7,7 @@
 mod direct;
 mod limiter;
 mod listener;
+mod tally;
 #[cfg(test)]
 mod tests;
 
@@ -18,10 +19,12 @@ use tokio::{
 };
 use tracing::warn;
 
+pub(crate) use self::tally::ProtocolCount;
 pub use self::{
     direct::{Counting, DirectLimiter},
     limiter::Limiter,
-    listener::{ByteStream, Listener, Origin, Reach, Tcp},
+    listener::{ByteStream, Listener, Origin, Reach, Tcp, Unix},
+    tally::{Protocol, ProtocolTally},
 };
 
 /// The pause after a failed accept, as when file descriptors have run out.

@@ -48,7 +48,7 @@ use axum::{
     routing::{get, post, put},
 };
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::{body::Body, service::Service as _};
 use hyper_util::service::TowerToHyperService;
@@ -71,7 +71,7 @@ pub use self::{
 };
 use crate::{
     checker::Checker,
-    front_end::{Origin, Reach},
+    front_end::{Origin, Protocol, ProtocolTally, Reach},
     operator::Operator,
 };
 
@@ -94,6 +94,7 @@ struct Shared<C, O> {
     checker: Arc<C>,
     operator: Arc<O>,
     tally: RequestTally,
+    protocols: Arc<ProtocolTally>,
     waiting: Waiting,
     scrapes: Scrapes,
 }
@@ -113,6 +114,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             checker,
             operator,
             tally: RequestTally::default(),
+            protocols: Arc::default(),
             waiting: Waiting::default(),
             scrapes: Scrapes::default(),
         });
@@ -128,6 +130,11 @@ impl<C: Checker, O: Operator> Http<C, O> {
     /// another node. Who connects later has found none, and stays until nobody can connect.
     pub fn leave(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
+    }
+
+    /// The counts that `/metrics` reports by protocol. Other front ends add theirs here.
+    pub fn protocols(&self) -> Arc<ProtocolTally> {
+        Arc::clone(&self.shared.protocols)
     }
 
     fn is_leaving(&self) -> bool {
@@ -152,6 +159,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let call = Call::of(request.uri().path());
+        let protocol = match request.version() {
+            Version::HTTP_3 => Protocol::Http3,
+            _ => Protocol::Http,
+        };
         let asked = match (call, request.method()) {
             (Call::Check, &Method::POST) => Asked::Check(Posted::new(request)),
             (Call::ForwardAuth, _) => {
@@ -165,7 +176,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                     request,
                 )))
             }
-            (_, _) => Asked::Other(Box::pin(self.route(origin.reach, request))),
+            (_, _) => Asked::Other(Box::pin(self.route(origin, request))),
         };
         async move {
             let response = match asked {
@@ -173,16 +184,18 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 Asked::Other(answer) => answer.await,
             };
             self.shared.tally.count(call, response.status());
+            let is_error = call.is_error(response.status());
+            self.shared.protocols.count(protocol, 1, is_error.into());
             response
         }
     }
 
-    async fn route<B>(&self, reach: Reach, mut request: Request<B>) -> Response<Whole>
+    async fn route<B>(&self, origin: Origin, mut request: Request<B>) -> Response<Whole>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        request.extensions_mut().insert(reach);
+        request.extensions_mut().insert(origin);
         let routed = self.router.call(request).await;
         let (parts, body) = routed.unwrap_or_else(|never| match never {}).into_parts();
         // All of them are whole in memory already.

@@ -21,6 +21,8 @@ struct AnnouncedNode<'a> {
     pid: u32,
     http: String,
     quic: String,
+    grpc: String,
+    redis: String,
     config: String,
     log: String,
 }
@@ -33,6 +35,8 @@ pub(super) fn announce(layout: &Layout, children: &Children, json: bool) -> Resu
         pid: *process_id,
         http: format!("http://{}", node.ports.http),
         quic: node.ports.quic.to_string(),
+        grpc: node.ports.grpc.to_string(),
+        redis: node.ports.redis.to_string(),
         config: node.config.display().to_string(),
         log: node.log.display().to_string(),
     });
@@ -50,13 +54,15 @@ pub(super) fn announce(layout: &Layout, children: &Children, json: bool) -> Resu
 
 fn text(announcement: &Announcement<'_>, first_check: &str) -> String {
     let mut table = Table::default();
-    table.row(["node", "process", "http", "quic", "config"]);
+    table.row(["node", "process", "http", "quic", "grpc", "redis", "config"]);
     for node in &announcement.nodes {
         table.row([
             node.id,
             &node.pid.to_string(),
             &node.http,
             &node.quic,
+            &node.grpc,
+            &node.redis,
             &node.config,
         ]);
     }

@@ -14,6 +14,7 @@ use tollgate_cluster::ClusterName;
 use tollgate_limit::HashKey;
 
 use super::{
+    envoy_config::{self, EnvoyFiles},
     first_check::first_check,
     ports::{self, Ports},
 };
@@ -41,6 +42,8 @@ pub(super) struct Layout {
     folder: TempDir,
     /// What `policies.toml` said at first.
     policies: String,
+    /// The Envoy configuration as it was copied.
+    envoy: Option<EnvoyFiles>,
     /// The body of a check to try first.
     pub(super) first_check: String,
     pub(super) nodes: Vec<NodePlan>,
@@ -65,6 +68,11 @@ impl Layout {
         certs::make_client(&authority, path, CLIENT)?;
         let (policies, first_check) = policies(arguments.policies.as_deref())?;
         files::write_new(&path.join(POLICIES), &policies, Readers::Anyone)?;
+        let envoy = arguments.envoy_config.as_deref();
+        let envoy = envoy.map(EnvoyFiles::read).transpose()?;
+        if let Some(files) = &envoy {
+            files.write(&path.join(envoy_config::FOLDER))?;
+        }
         let ports = ports::choose(arguments.base_port, arguments.nodes)?;
         let mut nodes = Vec::new();
         for (number, ports) in (1..).zip(&ports) {
@@ -87,6 +95,7 @@ impl Layout {
         Ok(Self {
             folder,
             policies,
+            envoy,
             first_check,
             nodes,
         })
@@ -114,6 +123,14 @@ impl Layout {
     pub(super) fn has_new_policies(&self) -> bool {
         let policies = fs::read_to_string(self.folder.path().join(POLICIES));
         policies.is_ok_and(|policies| policies != self.policies)
+    }
+
+    /// Whether the copy of the Envoy configuration was edited.
+    pub(super) fn has_new_envoy_config(&self) -> bool {
+        let copy = self.folder.path().join(envoy_config::FOLDER);
+        self.envoy
+            .as_ref()
+            .is_some_and(|files| files.differ_from(&copy))
     }
 
     /// Leaves the folder where it is.
@@ -183,13 +200,22 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
             text.push_str(&format!("{name} = {value}\n"));
         }
     }
+    let envoy = match arguments.envoy_config {
+        Some(_) => format!("\n[envoy]\nconfig = \"{}\"\n", envoy_config::FOLDER),
+        None => String::new(),
+    };
     text + &format!(
         "\n[http]\nlisten = \"{http}\"\n\
+         \n[grpc]\nlisten = \"{grpc}\"\n\
+         \n[redis]\nlisten = \"{redis}\"\n\
+         {envoy}\
          \n[quic]\nlisten = \"{quic}\"\n\
          authority = \"{authority}\"\n\
          certificate = \"{id}.pem\"\n\
          key = \"{id}.key\"\n",
         http = node.ports.http,
+        grpc = node.ports.grpc,
+        redis = node.ports.redis,
         quic = node.ports.quic,
         authority = certs::AUTHORITY_CERTIFICATE,
         id = node.id,

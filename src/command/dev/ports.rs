@@ -12,13 +12,17 @@ use rand::{
 
 use crate::command::Failure;
 
-/// The two ports of a node.
+/// The ports of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ports {
     /// HTTP, over TCP.
     pub(super) http: SocketAddr,
     /// QUIC, over UDP.
     pub(super) quic: SocketAddr,
+    /// gRPC, over TCP.
+    pub(super) grpc: SocketAddr,
+    /// The Redis protocol, over TCP.
+    pub(super) redis: SocketAddr,
 }
 
 /// Between two nodes' first ports.
@@ -33,56 +37,69 @@ pub(super) fn choose(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
     if base == 0 {
         return free(nodes);
     }
-    let ports = from(base, nodes)?;
-    match ports.iter().find(|ports| !are_free(**ports)) {
-        None => Ok(ports),
-        Some(Ports { http, quic }) => Err(Failure::Runtime(format!(
+    let mut chosen = from(base, nodes)?;
+    if let Some(Ports { http, quic, .. }) = chosen.iter().find(|ports| !are_required_free(ports)) {
+        return Err(Failure::Runtime(format!(
             "port {} or {} is in use, possibly by another cluster; use `--base-port 0` to pick free ports",
             http.port(),
             quic.port()
-        ))),
+        )));
     }
+    // A taken gRPC or Redis port must not stop a user who needs neither.
+    let mut reserved = chosen.clone();
+    for address in chosen
+        .iter_mut()
+        .flat_map(|ports| [&mut ports.grpc, &mut ports.redis])
+    {
+        if !is_free(*address) {
+            *address = reserve_free(&mut reserved)?.http;
+        }
+    }
+    Ok(chosen)
 }
 
 fn from(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
     (0..nodes)
-        .map(|number| {
-            let http = number
-                .checked_mul(STEP)
-                .and_then(|offset| base.checked_add(offset))?;
-            Some(Ports {
-                http: loopback(http),
-                quic: loopback(http.checked_add(1)?),
-            })
-        })
+        .map(|number| consecutive(base.checked_add(number.checked_mul(STEP)?)?))
         .collect::<Option<_>>()
         .ok_or_else(|| Failure::Usage(format!("--base-port {base} is too high for {nodes} nodes")))
 }
 
-fn free(nodes: u16) -> Result<Vec<Ports>, Failure> {
-    let mut chosen: Vec<Ports> = Vec::new();
-    let random = StdRng::try_from_rng(&mut SysRng);
-    let mut random = random
-        .map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))?;
-    for _ in 0..MAX_TRIES * usize::from(nodes) {
-        if chosen.len() == usize::from(nodes) {
-            return Ok(chosen);
-        }
-        // Two ports in a row, the first one even: no two pairs overlap.
-        let http = random.random_range(FREE_RANGE) & !1;
-        let ports = Ports {
-            http: loopback(http),
-            quic: loopback(http | 1),
-        };
-        if !chosen.contains(&ports) && are_free(ports) {
-            chosen.push(ports);
-        }
-    }
-    Err(Failure::Runtime("no free ports were found".to_owned()))
+/// The four ports from `http` on. A gRPC or Redis port beyond 65535 becomes 0, which is never free.
+fn consecutive(http: u16) -> Option<Ports> {
+    Some(Ports {
+        http: loopback(http),
+        quic: loopback(http.checked_add(1)?),
+        grpc: loopback(http.checked_add(2).unwrap_or(0)),
+        redis: loopback(http.checked_add(3).unwrap_or(0)),
+    })
 }
 
-fn are_free(ports: Ports) -> bool {
-    TcpListener::bind(ports.http).is_ok() && UdpSocket::bind(ports.quic).is_ok()
+fn free(nodes: u16) -> Result<Vec<Ports>, Failure> {
+    let mut reserved = Vec::new();
+    (0..nodes).map(|_| reserve_free(&mut reserved)).collect()
+}
+
+/// Finds four consecutive free ports that overlap none in `reserved`, and adds them to it.
+fn reserve_free(reserved: &mut Vec<Ports>) -> Result<Ports, Failure> {
+    let mut random = StdRng::try_from_rng(&mut SysRng)
+        .map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))?;
+    let ports = (0..MAX_TRIES)
+        .map(|_| random.random_range(FREE_RANGE) & !3)
+        .filter(|http| reserved.iter().all(|it| it.http.port().abs_diff(*http) > 3))
+        .filter_map(consecutive)
+        .find(|ports| are_required_free(ports) && is_free(ports.grpc) && is_free(ports.redis))
+        .ok_or_else(|| Failure::Runtime("no free ports were found".to_owned()))?;
+    reserved.push(ports);
+    Ok(ports)
+}
+
+fn are_required_free(ports: &Ports) -> bool {
+    is_free(ports.http) && UdpSocket::bind(ports.quic).is_ok()
+}
+
+fn is_free(tcp: SocketAddr) -> bool {
+    tcp.port() != 0 && TcpListener::bind(tcp).is_ok()
 }
 
 fn loopback(port: u16) -> SocketAddr {
@@ -121,11 +138,28 @@ mod tests {
     }
 
     #[test]
+    fn a_taken_redis_port_is_replaced() {
+        let usual = free(1).unwrap()[0];
+        let base = usual.http.port();
+        assert_eq!(
+            [usual.grpc.port(), usual.redis.port()],
+            [base + 2, base + 3]
+        );
+        let _taken = std::net::TcpListener::bind(usual.redis).unwrap();
+        let chosen = choose(base, 1).unwrap()[0];
+        assert_eq!((chosen.http, chosen.grpc), (usual.http, usual.grpc));
+        std::net::TcpListener::bind(chosen.redis).unwrap();
+    }
+
+    #[test]
     fn free_ports_differ() {
         let ports = choose(0, 8).unwrap();
-        let mut numbers: Vec<_> = ports.iter().flat_map(|it| [it.http, it.quic]).collect();
+        let mut numbers: Vec<_> = ports
+            .iter()
+            .flat_map(|it| [it.http, it.quic, it.grpc, it.redis])
+            .collect();
         numbers.sort_unstable();
         numbers.dedup();
-        assert_eq!(numbers.len(), 16);
+        assert_eq!(numbers.len(), 32);
     }
 }

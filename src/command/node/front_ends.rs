@@ -13,6 +13,9 @@ use tokio::{
 };
 use tollgate_api::front_end::{FrontEnd, Listener, serve};
 
+use super::sockets::{SocketFile, Sockets};
+use crate::command::Failure;
+
 /// The most threads that serve connections.
 const MAX_THREADS: usize = 64;
 /// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
@@ -22,6 +25,7 @@ pub(super) struct FrontEnds {
     runtimes: Vec<Handle>,
     front_ends: Vec<Arc<dyn FrontEnd>>,
     listeners: Vec<JoinHandle<()>>,
+    socket_files: Vec<SocketFile>,
     draining: watch::Sender<bool>,
 }
 
@@ -41,25 +45,50 @@ impl FrontEnds {
             runtimes,
             front_ends: Vec::new(),
             listeners: Vec::new(),
+            socket_files: Vec::new(),
             draining: watch::Sender::new(false),
         })
     }
 
-    /// Serves `front_end` on every thread. `listener` is called within each runtime, to clone the socket.
-    pub(super) fn start<L: Listener>(
+    /// Serves `front_end` on its sockets, if it has any.
+    pub(super) fn start(
         &mut self,
         front_end: Arc<impl FrontEnd>,
-        listener: impl Fn() -> io::Result<L>,
-    ) -> io::Result<()> {
-        for runtime in &self.runtimes {
-            let _context = runtime.enter();
-            let mut draining = self.draining.subscribe();
-            let shutdown = async move { drop(draining.wait_for(|draining| *draining).await) };
-            let serving = serve(listener()?, Arc::clone(&front_end), shutdown);
-            self.listeners.push(runtime.spawn(serving));
+        sockets: Sockets,
+    ) -> Result<(), Failure> {
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        // The original is dropped here, so that draining its clones closes the port.
+        if let Some(port) = sockets.tcp {
+            self.listen(&front_end, || port.listener())?;
+        }
+        if let Some(file) = sockets.unix {
+            self.listen(&front_end, || file.listener())?;
+            self.socket_files.push(file);
         }
         self.front_ends.push(front_end);
         Ok(())
+    }
+
+    /// Accepts on every thread. `listener` is called within each runtime, to clone the socket.
+    fn listen<L: Listener>(
+        &mut self,
+        front_end: &Arc<impl FrontEnd>,
+        listener: impl Fn() -> Result<L, Failure>,
+    ) -> Result<(), Failure> {
+        for runtime in &self.runtimes {
+            let _context = runtime.enter();
+            let serving = serve(listener()?, Arc::clone(front_end), self.shutdown());
+            self.listeners.push(runtime.spawn(serving));
+        }
+        Ok(())
+    }
+
+    /// Completes when the drain begins.
+    fn shutdown(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut draining = self.draining.subscribe();
+        async move { drop(draining.wait_for(|draining| *draining).await) }
     }
 
     /// Steers clients to other nodes while still serving them.
@@ -76,6 +105,7 @@ impl FrontEnds {
 
     /// Closes the listeners and waits for the requests in flight.
     pub(super) async fn drain(self) {
+        drop(self.socket_files);
         self.draining.send_replace(true);
         for listener in self.listeners {
             drop(listener.await);

@@ -13,7 +13,7 @@ use tollgate_node::{Clients, Seed};
 use toml::Spanned;
 
 use super::{
-    HttpSettings, LogFormat, LogSettings,
+    HttpSettings, LogFormat, LogSettings, protocols,
     raw_node::{RawLog, RawNode, RawTraces},
 };
 use crate::{
@@ -127,22 +127,27 @@ pub(super) fn http_settings(
     )?;
     let advertise = match table.advertise.as_ref() {
         Some(_) => address(source, table.advertise.as_ref(), "http.advertise", "")?,
-        None if listen.ip().is_unspecified() => SocketAddr::new(peer.ip(), listen.port()),
-        None => listen,
+        None => reachable_at(listen, peer),
     };
-    let token = table
-        .token_file
-        .as_ref()
-        .map(|path| token(source, path))
-        .transpose()?;
+    let (socket, mode) = (table.socket.as_ref(), table.socket_mode.as_ref());
     let max_wait = table.max_wait_ms.as_ref();
     Ok(HttpSettings {
         listen,
         advertise,
-        token,
+        socket: protocols::socket(source, "http", socket, mode)?,
+        token: token(source, table.token_file.as_ref(), "http.token_file")?,
         trusted_proxies: trusted_proxies(source, table.trusted_proxies.as_deref())?,
         max_wait: millis(source, max_wait, "http.max_wait_ms", DEFAULTS.max_wait_ms)?,
     })
+}
+
+/// The address of a listener, with the peer address's IP in place of a wildcard.
+pub(super) const fn reachable_at(listen: SocketAddr, peer: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() {
+        SocketAddr::new(peer.ip(), listen.port())
+    } else {
+        listen
+    }
 }
 
 fn trusted_proxies(
@@ -174,10 +179,18 @@ fn trusted_proxies(
     raw.iter().map(network).collect()
 }
 
-fn token(source: &Source, path: &Spanned<String>) -> Result<Token, ConfigError> {
+pub(super) fn token(
+    source: &Source,
+    path: Option<&Spanned<String>>,
+    field: &str,
+) -> Result<Option<Token>, ConfigError> {
+    let Some(path) = path else {
+        return Ok(None);
+    };
     let text = read_text(&source.resolve(path.get_ref()))?;
-    Token::new(text.trim())
-        .map_err(|error| source.mistake(&path.span(), "http.token_file", error.to_string(), ""))
+    Token::new(text.trim_start_matches('\u{feff}').trim())
+        .map(Some)
+        .map_err(|error| source.mistake(&path.span(), field, error.to_string(), ""))
 }
 
 pub(super) fn seeds(source: &Source, raw: &[Spanned<String>]) -> Result<Vec<Seed>, ConfigError> {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
+use super::ChargeRefused;
 use crate::config::raw::{Span, Whole};
 
 #[derive(Debug, Deserialize)]
@@ -26,6 +27,13 @@ pub(super) struct RawNode {
     #[serde(default)]
     pub(super) http: RawHttp,
     pub(super) quic: Spanned<RawQuic>,
+    #[serde(default)]
+    pub(super) grpc: RawGrpc,
+    #[serde(default)]
+    pub(super) redis: RawRedis,
+    pub(super) envoy: Option<RawEnvoy>,
+    #[serde(default)]
+    pub(super) open_refunds: bool,
     pub(super) log: Option<RawLog>,
     pub(super) traces: Option<RawTraces>,
 }
@@ -38,6 +46,42 @@ pub(super) struct RawHttp {
     pub(super) token_file: Option<Spanned<String>>,
     pub(super) trusted_proxies: Option<Vec<Spanned<String>>>,
     pub(super) max_wait_ms: Option<Spanned<Whole>>,
+    pub(super) socket: Option<Spanned<String>>,
+    pub(super) socket_mode: Option<Spanned<String>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawGrpc {
+    pub(super) listen: Option<Spanned<String>>,
+    pub(super) advertise: Option<Spanned<String>>,
+    pub(super) socket: Option<Spanned<String>>,
+    pub(super) socket_mode: Option<Spanned<String>>,
+    pub(super) token_file: Option<Spanned<String>>,
+    pub(super) certificate: Option<Spanned<String>>,
+    pub(super) key: Option<Spanned<String>>,
+    pub(super) authority: Option<Spanned<String>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawRedis {
+    pub(super) listen: Option<Spanned<String>>,
+    pub(super) socket: Option<Spanned<String>>,
+    pub(super) socket_mode: Option<Spanned<String>>,
+    pub(super) token_file: Option<Spanned<String>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawEnvoy {
+    pub(super) config: String,
+    #[serde(default)]
+    pub(super) charge_refused: ChargeRefused,
+    #[serde(default)]
+    pub(super) merge_domains: bool,
+    #[serde(default)]
+    pub(super) metadata: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -50,6 +94,7 @@ pub(super) struct RawQuic {
     pub(super) key: String,
     pub(super) max_connection_age: Option<Spanned<Span>>,
     pub(super) clients: Option<Spanned<String>>,
+    pub(super) http3: Option<bool>,
 }
 
 #[derive(Debug, Deserialize)]

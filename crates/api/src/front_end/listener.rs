@@ -2,12 +2,12 @@
 
 use std::{
     io, iter,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
 };
 use tracing::debug;
 
@@ -39,13 +39,26 @@ pub struct Origin {
     pub reach: Reach,
     /// The client's address, if it has one.
     pub peer: Option<IpAddr>,
+    /// Whether the client came through a unix socket, which no web page can reach.
+    pub is_unix_socket: bool,
 }
 
 impl Origin {
+    /// The origin of every connection to a unix socket.
+    pub const UNIX_SOCKET: Self = Self {
+        reach: Reach::Loopback,
+        peer: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        is_unix_socket: true,
+    };
+
     /// The origin of a connection from `peer`.
     #[must_use]
     pub const fn new(reach: Reach, peer: Option<IpAddr>) -> Self {
-        Self { reach, peer }
+        Self {
+            reach,
+            peer,
+            is_unix_socket: false,
+        }
     }
 }
 
@@ -105,4 +118,34 @@ fn prepare(stream: TcpStream, peer: SocketAddr, reach: Reach) -> (TcpStream, Ori
         debug!(%error, "cannot set TCP_NODELAY");
     }
     (stream, Origin::new(reach, Some(peer.ip())))
+}
+
+/// A unix socket listener. Its clients count as 127.0.0.1.
+#[derive(Debug)]
+pub struct Unix(UnixListener);
+
+impl Unix {
+    /// Wraps a bound listener.
+    #[must_use]
+    pub const fn new(listener: UnixListener) -> Self {
+        Self(listener)
+    }
+}
+
+impl Listener for Unix {
+    type Stream = UnixStream;
+
+    async fn accept(&mut self) -> io::Result<(UnixStream, Origin)> {
+        let (stream, _) = self.0.accept().await?;
+        Ok((stream, Origin::UNIX_SOCKET))
+    }
+
+    fn into_backlog(self) -> impl Iterator<Item = (UnixStream, Origin)> {
+        let listener = self.0.into_std().ok();
+        iter::from_fn(move || {
+            let (stream, _) = listener.as_ref()?.accept().ok()?;
+            stream.set_nonblocking(true).ok()?;
+            Some((UnixStream::from_std(stream).ok()?, Origin::UNIX_SOCKET))
+        })
+    }
 }

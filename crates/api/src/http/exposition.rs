@@ -16,7 +16,10 @@ use prometheus_client::{
 };
 
 pub(super) use self::format::Format;
-use crate::operator::{Breaker, LimitMetrics, MetricsSnapshot, PeerMetrics};
+use crate::{
+    front_end::ProtocolCount,
+    operator::{Breaker, LimitMetrics, MetricsSnapshot, PeerMetrics},
+};
 
 /// Name, help and number of one counter of a peer.
 type PeerCounter = (&'static str, &'static str, fn(&PeerMetrics) -> u64);
@@ -72,9 +75,18 @@ const CERTIFICATES_HELP: [&str; 3] = [
 type Requests = Vec<(&'static str, String, u64)>;
 
 /// Renders all metrics.
-pub(super) fn render(format: Format, node: MetricsSnapshot, requests: Requests) -> String {
+pub(super) fn render(
+    format: Format,
+    node: MetricsSnapshot,
+    requests: Requests,
+    protocols: Vec<ProtocolCount>,
+) -> String {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Scrape { node, requests }));
+    registry.register_collector(Box::new(Scrape {
+        node,
+        requests,
+        protocols,
+    }));
     let mut out = String::new();
     let written = match format {
         Format::OpenMetrics => text::encode(&mut out, &registry),
@@ -89,6 +101,7 @@ pub(super) fn render(format: Format, node: MetricsSnapshot, requests: Requests) 
 struct Scrape {
     node: MetricsSnapshot,
     requests: Requests,
+    protocols: Vec<ProtocolCount>,
 }
 
 impl Collector for Scrape {
@@ -101,6 +114,7 @@ impl Collector for Scrape {
         replicas::encode(&self.node, &mut encoder)?;
         self.encode_peers(&mut encoder)?;
         self.encode_forwarding(&mut encoder)?;
+        self.encode_protocols(&mut encoder)?;
         let mut requests = Family::counter(
             &mut encoder,
             "tollgate_http_requests",
@@ -153,6 +167,20 @@ impl Scrape {
         )?;
         for limit in &self.node.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
+        }
+        Ok(())
+    }
+
+    fn encode_protocols(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let help = "Requests and commands answered, by protocol";
+        let mut calls = Family::counter(encoder, "tollgate_protocol_calls", help)?;
+        for count in &self.protocols {
+            calls.value(&[("protocol", count.protocol)], count.calls)?;
+        }
+        let help = "Calls answered with an error other than a rate limit refusal, by protocol";
+        let mut errors = Family::counter(encoder, "tollgate_protocol_errors", help)?;
+        for count in &self.protocols {
+            errors.value(&[("protocol", count.protocol)], count.errors)?;
         }
         Ok(())
     }

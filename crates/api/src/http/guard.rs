@@ -5,12 +5,12 @@
 
 use http::{HeaderMap, StatusCode, Uri, header, uri::Authority};
 
-use crate::http::{HttpConfig, Reach, problem::Problem};
+use crate::http::{HttpConfig, Origin, Reach, problem::Problem};
 
 /// Admits a request to the operators' calls, or says what it lacks.
 pub(super) fn admit(
     config: &HttpConfig,
-    reach: Reach,
+    origin: Origin,
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<(), Problem> {
@@ -24,12 +24,12 @@ pub(super) fn admit(
             }
         };
     }
-    if reach != Reach::Loopback {
+    if origin.reach != Reach::Loopback {
         return refuse(
-            "this endpoint requires a loopback listener unless `http.token_file` is set",
+            "this endpoint requires a loopback listener or unix socket unless `http.token_file` is set",
         );
     }
-    if !names_loopback(uri, headers) {
+    if !origin.is_unix_socket && !names_loopback(uri, headers) {
         return refuse("this endpoint requires a loopback `Host` unless `http.token_file` is set");
     }
     Ok(())

@@ -16,7 +16,7 @@ use crate::{
     checker::Checker,
     fault::Fault,
     http::{
-        Reach, Shared,
+        Origin, Reach, Shared,
         answer::{self, JSON},
         exposition, guard,
         problem::{PROBLEM_JSON, Problem},
@@ -50,8 +50,10 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
 ) -> Response {
     let format = exposition::Format::negotiate(&headers);
     let gathered = Arc::clone(&shared);
-    let gather =
-        move || exposition::render(format, gathered.operator.metrics(), gathered.tally.read());
+    let gather = move || {
+        let (requests, protocols) = (gathered.tally.read(), gathered.protocols.read());
+        exposition::render(format, gathered.operator.metrics(), requests, protocols)
+    };
     match shared.scrapes.text(format, gather).await {
         Some(text) => {
             let mut response = respond(StatusCode::OK, format.content_type(), text);
@@ -156,9 +158,9 @@ pub(super) fn admit<C: Checker, O: Operator>(
     request: &Request<Body>,
 ) -> Result<(), Problem> {
     // A request that came by no listener is taken for one from outside.
-    let reach = request.extensions().get::<Reach>().copied();
-    let reach = reach.unwrap_or(Reach::Network);
-    guard::admit(&shared.config, reach, request.uri(), request.headers())
+    let origin = request.extensions().get::<Origin>().copied();
+    let origin = origin.unwrap_or_else(|| Origin::new(Reach::Network, None));
+    guard::admit(&shared.config, origin, request.uri(), request.headers())
 }
 
 fn counter_query(uri: &Uri) -> Result<CounterQuery, Fault> {

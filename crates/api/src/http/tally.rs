@@ -71,6 +71,16 @@ impl Call {
         })
     }
 
+    /// Whether a response to this call reports a failure, as opposed to a decision.
+    pub(super) fn is_error(self, status: StatusCode) -> bool {
+        match status.as_u16() {
+            ..400 | 429 => false,
+            400 | 404 => true,
+            // Policies choose the status of forward-auth refusals.
+            _ => self != Self::ForwardAuth && self != Self::Readyz,
+        }
+    }
+
     /// Its path, of `ForwardAuth` the start of its paths; empty for unknown ones.
     pub(super) const fn path(self) -> &'static str {
         match self {

@@ -1,0 +1,162 @@
+//! Binds the TCP ports and unix sockets of the front ends.
+
+use std::{
+    fmt::Display,
+    fs::{self, Permissions},
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use socket2::{Domain, SockAddr, Socket, Type};
+use tokio::net::{TcpListener, UnixListener};
+use tollgate_api::front_end::{Tcp, Unix};
+use tracing::warn;
+
+use crate::{
+    command::Failure,
+    config::{Addresses, NodeFile, SocketSettings},
+};
+
+/// The most connections that wait to be accepted.
+const LISTEN_BACKLOG: i32 = 1024;
+
+/// The sockets of every protocol. They are bound before the node joins, so a conflict disturbs no peer.
+pub(super) struct BoundSockets {
+    pub(super) http: Sockets,
+    #[expect(dead_code, reason = "not served yet")]
+    pub(super) grpc: Sockets,
+    // RESP2 and RESP3.
+    #[expect(dead_code, reason = "no front end yet")]
+    pub(super) redis: Sockets,
+}
+
+impl BoundSockets {
+    pub(super) fn bind(file: &NodeFile) -> Result<Self, Failure> {
+        let http = Addresses {
+            listen: Some(file.http.listen),
+            socket: file.http.socket.clone(),
+        };
+        Ok(Self {
+            http: Sockets::bind(&http)?,
+            grpc: Sockets::bind(&file.grpc.addresses)?,
+            redis: Sockets::bind(&file.redis.addresses)?,
+        })
+    }
+}
+
+/// The sockets of one protocol.
+pub(super) struct Sockets {
+    pub(super) tcp: Option<TcpPort>,
+    pub(super) unix: Option<SocketFile>,
+}
+
+impl Sockets {
+    fn bind(addresses: &Addresses) -> Result<Self, Failure> {
+        let tcp = |address| TcpPort::bind(address).map_err(|error| cannot_bind(address, &error));
+        let unix = |socket: &SocketSettings| {
+            SocketFile::bind(socket).map_err(|error| cannot_bind(socket.path.display(), &error))
+        };
+        Ok(Self {
+            tcp: addresses.listen.map(tcp).transpose()?,
+            unix: addresses.socket.as_ref().map(unix).transpose()?,
+        })
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.tcp.is_none() && self.unix.is_none()
+    }
+}
+
+/// A bound port, which refuses connections until it has a listener.
+pub(super) struct TcpPort {
+    socket: Socket,
+    address: SocketAddr,
+}
+
+impl TcpPort {
+    fn bind(address: SocketAddr) -> io::Result<Self> {
+        let socket = nonblocking(Domain::for_address(address))?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        Ok(Self { socket, address })
+    }
+
+    /// A listener on the current runtime.
+    pub(super) fn listener(&self) -> Result<Tcp, Failure> {
+        let listening = self.socket.listen(LISTEN_BACKLOG);
+        listening
+            .and_then(|()| Tcp::new(TcpListener::from_std(self.socket.try_clone()?.into())?))
+            .map_err(|error| cannot_bind(self.address, &error))
+    }
+}
+
+/// A listening unix socket, whose file is removed on drop.
+pub(super) struct SocketFile {
+    socket: Socket,
+    path: PathBuf,
+    inode: u64,
+}
+
+impl SocketFile {
+    fn bind(SocketSettings { path, mode }: &SocketSettings) -> io::Result<Self> {
+        remove_stale(path)?;
+        let socket = nonblocking(Domain::UNIX)?;
+        socket.bind(&SockAddr::unix(path)?)?;
+        let file = Self {
+            socket,
+            path: path.clone(),
+            inode: fs::symlink_metadata(path)?.ino(),
+        };
+        // Connections are refused until `listen`, so the umask never decides who connects.
+        fs::set_permissions(path, Permissions::from_mode(*mode))?;
+        // Listen at once, or another process would take the socket for a stale one.
+        file.socket.listen(LISTEN_BACKLOG)?;
+        Ok(file)
+    }
+
+    /// A listener on the current runtime.
+    pub(super) fn listener(&self) -> Result<Unix, Failure> {
+        let socket = self.socket.try_clone().map(std::os::fd::OwnedFd::from);
+        socket
+            .and_then(|socket| UnixListener::from_std(socket.into()))
+            .map(Unix::new)
+            .map_err(|error| cannot_bind(self.path.display(), &error))
+    }
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        let is_ours = fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode);
+        if is_ours && let Err(error) = fs::remove_file(&self.path) {
+            warn!(%error, path = %self.path.display(), "cannot remove the unix socket");
+        }
+    }
+}
+
+/// Removes a socket that a crashed process left behind. Any other file at `path` is an error.
+fn remove_stale(path: &Path) -> io::Result<()> {
+    let file = match fs::symlink_metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        file => file?,
+    };
+    if !file.file_type().is_socket() {
+        return Err(io::Error::other("the path exists and is not a socket"));
+    }
+    match nonblocking(Domain::UNIX)?.connect(&SockAddr::unix(path)?) {
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
+        Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
+        Ok(()) | Err(_) => Err(io::Error::other("the socket is already in use")),
+    }
+}
+
+fn nonblocking(domain: Domain) -> io::Result<Socket> {
+    let socket = Socket::new(domain, Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+fn cannot_bind(address: impl Display, error: &io::Error) -> Failure {
+    Failure::Runtime(format!("cannot bind {address}: {error}"))
+}

@@ -1,0 +1,201 @@
+//! The `[grpc]`, `[redis]` and `[envoy]` tables of `node.toml`, and unix sockets.
+
+use std::{net::SocketAddr, os::unix, path::PathBuf};
+
+use tollgate_api::Token;
+use toml::Spanned;
+
+use super::{
+    parts,
+    raw_node::{RawEnvoy, RawGrpc, RawRedis},
+};
+use crate::config::{error::ConfigError, source::Source};
+
+/// Read and write access for the owner and the group.
+const DEFAULT_SOCKET_MODE: u32 = 0o660;
+
+/// Where a protocol listens. With neither address, it is off.
+#[derive(Clone, Debug)]
+pub struct Addresses {
+    /// The TCP address.
+    pub listen: Option<SocketAddr>,
+    /// The unix socket.
+    pub socket: Option<SocketSettings>,
+}
+
+/// A unix socket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SocketSettings {
+    /// A path that fits a socket address.
+    pub path: PathBuf,
+    /// The file's permission bits.
+    pub mode: u32,
+}
+
+/// The gRPC listener.
+#[derive(Clone, Debug)]
+pub struct GrpcSettings {
+    /// Where it listens.
+    pub addresses: Addresses,
+    /// Where other machines reach it.
+    pub advertise: Option<SocketAddr>,
+    /// The token that callers must present.
+    pub token: Option<Token>,
+    /// TLS for TCP connections.
+    pub tls: Option<GrpcTlsFiles>,
+}
+
+/// The PEM files of the gRPC listener.
+#[derive(Clone, Debug)]
+pub struct GrpcTlsFiles {
+    /// The server's certificate chain.
+    pub certificate: PathBuf,
+    /// The server's private key.
+    pub key: PathBuf,
+    /// The CA of the client certificates, which are then required.
+    pub authority: Option<PathBuf>,
+}
+
+/// The Redis listener.
+#[derive(Clone, Debug)]
+pub struct RedisSettings {
+    /// Where it listens.
+    pub addresses: Addresses,
+    /// The password that callers must present.
+    pub token: Option<Token>,
+}
+
+/// Envoy's rate limit service.
+#[derive(Clone, Debug)]
+pub struct EnvoySettings {
+    /// The folder of YAML files.
+    pub config: PathBuf,
+    /// Which counters a refused request is charged to.
+    pub charge_refused: ChargeRefused,
+    /// Whether a domain may span several files.
+    pub merge_domains: bool,
+    /// Whether responses carry `dynamic_metadata`.
+    pub metadata: bool,
+}
+
+/// The values of `envoy.charge_refused`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ChargeRefused {
+    /// Every counter of the request.
+    #[default]
+    All,
+    /// Only the counters that refused it.
+    Exceeded,
+}
+
+pub(super) fn grpc(
+    source: &Source,
+    raw: &RawGrpc,
+    peer: SocketAddr,
+) -> Result<GrpcSettings, ConfigError> {
+    let listen = address(source, raw.listen.as_ref(), "grpc.listen")?;
+    let socket = socket(
+        source,
+        "grpc",
+        raw.socket.as_ref(),
+        raw.socket_mode.as_ref(),
+    )?;
+    let advertise = address(source, raw.advertise.as_ref(), "grpc.advertise")?;
+    Ok(GrpcSettings {
+        addresses: Addresses { listen, socket },
+        advertise: advertise.or_else(|| Some(parts::reachable_at(listen?, peer))),
+        token: parts::token(source, raw.token_file.as_ref(), "grpc.token_file")?,
+        tls: grpc_tls(source, raw)?,
+    })
+}
+
+fn grpc_tls(source: &Source, raw: &RawGrpc) -> Result<Option<GrpcTlsFiles>, ConfigError> {
+    let resolve = |path: &Spanned<String>| source.resolve(path.get_ref());
+    let (field, value) = match (&raw.certificate, &raw.key, &raw.authority) {
+        (None, None, None) => return Ok(None),
+        (Some(certificate), Some(key), authority) => {
+            return Ok(Some(GrpcTlsFiles {
+                certificate: resolve(certificate),
+                key: resolve(key),
+                authority: authority.as_ref().map(resolve),
+            }));
+        }
+        (Some(certificate), None, _) => ("grpc.certificate", certificate),
+        (None, Some(key), _) => ("grpc.key", key),
+        (None, None, Some(authority)) => ("grpc.authority", authority),
+    };
+    let right = "set both grpc.certificate and grpc.key";
+    Err(source.mistake(&value.span(), field, "incomplete TLS settings", right))
+}
+
+pub(super) fn redis(source: &Source, raw: &RawRedis) -> Result<RedisSettings, ConfigError> {
+    Ok(RedisSettings {
+        addresses: Addresses {
+            listen: address(source, raw.listen.as_ref(), "redis.listen")?,
+            socket: socket(
+                source,
+                "redis",
+                raw.socket.as_ref(),
+                raw.socket_mode.as_ref(),
+            )?,
+        },
+        token: parts::token(source, raw.token_file.as_ref(), "redis.token_file")?,
+    })
+}
+
+pub(super) fn envoy(source: &Source, raw: &RawEnvoy) -> EnvoySettings {
+    EnvoySettings {
+        config: source.resolve(&raw.config),
+        charge_refused: raw.charge_refused,
+        merge_domains: raw.merge_domains,
+        metadata: raw.metadata,
+    }
+}
+
+fn address(
+    source: &Source,
+    raw: Option<&Spanned<String>>,
+    field: &str,
+) -> Result<Option<SocketAddr>, ConfigError> {
+    raw.map(|_| parts::address(source, raw, field, ""))
+        .transpose()
+}
+
+/// The `socket` and `socket_mode` of a table.
+pub(super) fn socket(
+    source: &Source,
+    table: &str,
+    path: Option<&Spanned<String>>,
+    mode: Option<&Spanned<String>>,
+) -> Result<Option<SocketSettings>, ConfigError> {
+    let mode = mode.map_or(Ok(DEFAULT_SOCKET_MODE), |mode| {
+        socket_mode(source, table, mode)
+    })?;
+    let Some(written) = path else {
+        return Ok(None);
+    };
+    let path = source.resolve(written.get_ref());
+    let wrong = if written.get_ref().is_empty() || written.get_ref().contains('\0') {
+        format!("{:?} is not a file path", written.get_ref())
+    } else if unix::net::SocketAddr::from_pathname(&path).is_err() {
+        format!("{path:?} is too long for a unix socket")
+    } else {
+        return Ok(Some(SocketSettings { path, mode }));
+    };
+    let right = "expected a path of at most 107 bytes (103 on macOS), including the folder";
+    Err(source.mistake(&written.span(), &format!("{table}.socket"), wrong, right))
+}
+
+fn socket_mode(source: &Source, table: &str, raw: &Spanned<String>) -> Result<u32, ConfigError> {
+    let text = raw.get_ref();
+    match u32::from_str_radix(text, 8) {
+        Ok(mode) if text.len() == 3 && !text.starts_with('+') => Ok(mode),
+        Ok(_) | Err(_) => Err(source.mistake(
+            &raw.span(),
+            &format!("{table}.socket_mode"),
+            format!("{text:?} is not a file mode"),
+            "expected three octal digits, such as \"660\"",
+        )),
+    }
+}
