@@ -209,6 +209,7 @@ fn add_limit(
         .iter()
         .flat_map(|it| it.get_ref().0.clone())
         .collect();
+    options.falls_back_in_minority = terms::falls_back_in_minority(source, raw.minority.as_ref())?;
     options.rules = Arc::clone(rules);
     let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
         .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;

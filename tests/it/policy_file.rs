@@ -318,9 +318,14 @@ const EXAMPLES: &[Example] = &[
         told: "p.toml:5:9: share: \"most\" is not a share; write \"full\" or \"fair\"",
     },
     Example {
+        right: "limit = 5\nwindow = \"1m\"\nminority = \"fallback\"",
+        wrong: "limit = 5\nwindow = \"1m\"\nminority = \"deny\"",
+        told: "p.toml:5:12: minority: unknown value \"deny\"; write \"decide\" or \"fallback\"",
+    },
+    Example {
         right: "limit = 5\nwindow = \"1m\" # colour = 1",
         wrong: "limit = 5\nwindow = \"1m\"\ncolour = 1",
-        told: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `except`, `absent`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `required`",
+        told: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `except`, `absent`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `minority`, `required`",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"",

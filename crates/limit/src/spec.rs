@@ -77,6 +77,8 @@ pub struct LimitOptions {
     pub absent: Vec<String>,
     /// The rules of the limit's policy. All limits of a policy should share them.
     pub rules: Arc<AttributeRules>,
+    /// Whether a node on the minority side of a partition applies the fallback instead of deciding.
+    pub falls_back_in_minority: bool,
 }
 
 /// How much a limit admits.

@@ -70,6 +70,7 @@ pub(super) struct RawLimit {
     pub(super) shadow: bool,
     pub(super) fallback: Option<Spanned<String>>,
     pub(super) share: Option<Spanned<String>>,
+    pub(super) minority: Option<Spanned<String>>,
     #[serde(default)]
     pub(super) required: bool,
 }

@@ -133,3 +133,18 @@ pub(super) fn fallback_of(
         }
     }
 }
+
+pub(super) fn falls_back_in_minority(
+    source: &Source,
+    minority: Option<&Spanned<String>>,
+) -> Result<bool, ConfigError> {
+    match minority.map(|text| (text.get_ref().as_str(), text.span())) {
+        None | Some(("decide", _)) => Ok(false),
+        Some(("fallback", _)) => Ok(true),
+        Some((other, span)) => {
+            let wrong = format!("unknown value {other:?}");
+            let right = "write \"decide\" or \"fallback\"";
+            Err(source.mistake(&span, "minority", wrong, right))
+        }
+    }
+}

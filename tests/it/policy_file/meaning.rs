@@ -241,3 +241,15 @@ fn the_digest_is_of_bytes_and_the_fingerprint_of_what_decides() {
     let raised = taken(&format!("{HEAD}limit = 6\nwindow = \"60s\"\n"));
     assert_ne!(one.policies.fingerprint(), raised.policies.fingerprint());
 }
+
+#[test]
+fn the_minority_falls_back_only_on_request() {
+    let files = ["", "minority = \"decide\"", "minority = \"fallback\""]
+        .map(|line| taken(&format!("{HEAD}limit = 10\nwindow = \"1m\"\n{line}")));
+    let falls_back = files
+        .each_ref()
+        .map(|file| limit(file).falls_back_in_minority());
+    assert_eq!(falls_back, [false, false, true]);
+    let [unset, decide, fallback] = files.map(|file| file.policies.fingerprint());
+    assert!(unset == decide && decide != fallback);
+}

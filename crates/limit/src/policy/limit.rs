@@ -49,6 +49,7 @@ pub struct Limit {
     cost: CostSource,
     counted: Counted,
     fallback: Fallback,
+    falls_back_in_minority: bool,
     fingerprint: u64,
     prefix: KeyHasher,
     tally: Arc<Tally>,
@@ -159,6 +160,7 @@ impl Limit {
             cost: spec.cost,
             counted: spec.count,
             fallback: spec.fallback,
+            falls_back_in_minority: options.falls_back_in_minority,
             fingerprint,
             prefix,
             tally: Arc::default(),
@@ -242,6 +244,12 @@ impl Limit {
         self.fallback
     }
 
+    /// Whether a node on the minority side of a partition applies the fallback instead of deciding.
+    #[must_use]
+    pub const fn falls_back_in_minority(&self) -> bool {
+        self.falls_back_in_minority
+    }
+
     pub(super) const fn rules(&self) -> &Arc<AttributeRules> {
         &self.rules
     }
@@ -309,7 +317,7 @@ impl Limit {
     }
 
     /// The end of a long secret, to recognise it by, and a keyed hash, to tell secrets apart.
-    fn mask(&self, secret: &str) -> String {
+    pub(crate) fn mask(&self, secret: &str) -> String {
         let length = secret.chars().count();
         // The end of Basic credentials is the end of a password.
         let shown = if length < MIN_LENGTH_FOR_SUFFIX || secret.starts_with("Basic ") {
