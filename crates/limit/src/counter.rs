@@ -13,7 +13,7 @@ use crate::{
     entries, fixed_window,
     judge::{self, Terms},
     rule::{Algorithm, LeakyBucket, Rule, TokenBucket},
-    units::{Cost, Nanos},
+    units::{Cost, MAX_UNITS, Nanos},
     verdict::{Mode, Outcome, Verdict},
     window,
 };
@@ -266,9 +266,13 @@ pub(crate) fn charge(
             entries::charge(words, rule.ttl, latest, (at.now, units), number);
             number
         }
-        Algorithm::FixedWindow(rule) => {
+        Algorithm::FixedWindow(window) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
-            let reading = fixed_window::Reading::at(rule, words, before, now);
+            let reading = fixed_window::Reading::at(window, words, before, now);
+            let units = match rule.has_overdraft() {
+                true => units.min(MAX_UNITS.saturating_sub(judge::Reading::used(&reading))),
+                false => units,
+            };
             fixed_window::charge(words, &reading, units);
             *latest = at.now.max(*latest);
             reading.start()

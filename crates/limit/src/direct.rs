@@ -1,14 +1,21 @@
 //! Counters that a protocol addresses directly, by arbitrary bytes and without a policy.
 
 use crate::{
-    calendar::epoch_window_at,
     decision::DecidedBy,
     key::{HashKey, KeyHash, KeyHasher},
+    policy::Limit,
+    request::is_credential,
     rule::{Algorithm, Rule, TokenBucket},
+    spec::{AlgorithmSpec, LimitNumber, LimitSpec, SpecError},
     store::Ask,
     units::{Cost, MAX_UNITS, Nanos, Window},
     verdict::Verdict,
 };
+
+/// A description shows this many entries.
+const SHOWN_ENTRIES: usize = 8;
+/// A description shows this many bytes of each part.
+const SHOWN_BYTES: usize = 64;
 
 /// A counter and its current numbers. The window is part of its identity; the other numbers are not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +102,39 @@ impl<'a> DirectCounter<'a> {
         }
         hasher.finish()
     }
+
+    /// A short, printable name for reports. `limit` masks the values of entries named like credentials.
+    #[must_use]
+    pub fn describe(&self, limit: &Limit) -> String {
+        let label = match self.space {
+            KeySpace::Envoy => "domain",
+            KeySpace::Redis => "key",
+        };
+        let mut parts = vec![format!("{label}={}", printable(self.name))];
+        for (key, value) in self.entries.iter().take(SHOWN_ENTRIES) {
+            let key = printable(key);
+            // `generic_key` is Envoy's name for a constant.
+            let value = if is_credential(&key) && key != "generic_key" {
+                printable(limit.mask(&String::from_utf8_lossy(value)).as_bytes())
+            } else {
+                printable(value)
+            };
+            parts.push(format!("{key}={value}"));
+        }
+        if self.entries.len() > SHOWN_ENTRIES {
+            parts.push("…".to_owned());
+        }
+        parts.join(", ")
+    }
+}
+
+fn printable(bytes: &[u8]) -> String {
+    let shown = bytes.get(..SHOWN_BYTES).unwrap_or(bytes);
+    let mut text = String::from_utf8_lossy(shown).replace(char::is_control, "\u{fffd}");
+    if shown.len() < bytes.len() {
+        text.push('…');
+    }
+    text
 }
 
 /// The protocol that a [`DirectCounter`] belongs to.
@@ -108,6 +148,28 @@ pub enum KeySpace {
 }
 
 impl KeySpace {
+    /// All key spaces, in declaration order.
+    pub const ALL: &[Self] = &[Self::Envoy, Self::Redis];
+
+    /// The limit that gives this protocol's counters their name in reports, their tally and their
+    /// fallback. Its numbers are unused: each counter brings its own.
+    ///
+    /// # Errors
+    /// [`SpecError`] indicates a bug.
+    pub fn limit(self, hash_key: &HashKey) -> Result<Limit, SpecError> {
+        let name = match self {
+            Self::Envoy => "descriptors",
+            Self::Redis => "throttle",
+        };
+        let window = Window::MAX;
+        let spec = LimitSpec::new(
+            name,
+            LimitNumber::One(1),
+            AlgorithmSpec::FixedWindow { window },
+        );
+        Limit::internal(&format!("({})", self.name()), spec, hash_key)
+    }
+
     const fn name(self) -> &'static str {
         match self {
             Self::Envoy => "envoy",
@@ -156,11 +218,9 @@ impl CounterState {
     pub fn new(ask: &Ask, verdict: &Verdict, unix: Nanos) -> Self {
         let verdict = ask.rule.for_caller(ask.cost, *verdict);
         let is_over = !verdict.is_allowed();
-        let reset_after = if ask.rule.has_overdraft() && verdict.reset_after == Nanos::ZERO {
-            let (_start, end) = epoch_window_at(ask.rule.window(), unix);
-            end.saturating_sub(unix)
-        } else {
-            verdict.reset_after
+        let reset_after = match verdict.reset_after {
+            Nanos::ZERO => ask.rule.window_left(unix).unwrap_or_default(),
+            reset_after => reset_after,
         };
         Self {
             is_over,
@@ -174,3 +234,6 @@ impl CounterState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,16 +6,14 @@
 //!
 //! Two series of one key are summed where they are of one window, else the later stands.
 //!
-//! Knows nothing of keys, tables or locks, and reads no clock. Invariant: wall time is that of the start
-//! carried forward by the monotonic clock, so that a window never comes back; one that has begun by the wall
-//! clock of another node has begun.
+//! Knows nothing of keys, tables or locks, and reads no clock. A counter stays in its window until that
+//! ends, even if only another node's clock has reached it. `store::wall_clock` handles clock corrections.
 
 pub(crate) mod merge;
 
 use crate::{
-    calendar::{epoch_window_at, window_at},
     judge::{self, Reading as _},
-    rule::{Alignment, FixedWindow},
+    rule::FixedWindow,
     units::{Cost, Nanos},
 };
 
@@ -50,10 +48,7 @@ impl Reading {
                 asked,
             };
         }
-        let (start, end) = match rule.alignment {
-            Alignment::Epoch(window) => epoch_window_at(window, unix),
-            Alignment::Calendar(unit, zone) => window_at(unit, zone, unix),
-        };
+        let (start, end) = rule.window_at(unix);
         Self {
             start,
             end,

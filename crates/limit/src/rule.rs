@@ -4,7 +4,7 @@
 //! every bound was checked when its parts were made.
 
 use crate::{
-    calendar::{CalendarUnit, Zone},
+    calendar::{CalendarUnit, Zone, epoch_window_at, window_at},
     units::{Cost, Nanos, Window},
     verdict::{Outcome, Reason, Verdict},
 };
@@ -87,6 +87,16 @@ impl Rule {
             remaining: limit.saturating_sub(verdict.used),
             ..verdict
         }
+    }
+
+    /// The time from Unix time `unix` to the end of its fixed window; `None` for other algorithms.
+    #[must_use]
+    pub fn window_left(&self, unix: Nanos) -> Option<Nanos> {
+        let Algorithm::FixedWindow(rule) = &self.algorithm else {
+            return None;
+        };
+        let (_start, end) = rule.window_at(unix);
+        Some(end.saturating_sub(unix))
     }
 
     /// What a counter notes of a rule that charged it: of a bucket the ceiling, of others the capacity.
@@ -268,6 +278,16 @@ pub struct FixedWindow {
     pub limit: u64,
     /// Where windows start and end.
     pub alignment: Alignment,
+}
+
+impl FixedWindow {
+    /// The start and end of the window that contains Unix time `unix`.
+    pub(crate) fn window_at(&self, unix: Nanos) -> (Nanos, Nanos) {
+        match self.alignment {
+            Alignment::Epoch(window) => epoch_window_at(window, unix),
+            Alignment::Calendar(unit, zone) => window_at(unit, zone, unix),
+        }
+    }
 }
 
 /// Where fixed windows start and end.

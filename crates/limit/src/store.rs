@@ -24,6 +24,7 @@ mod replica;
 mod shard;
 mod standoff;
 mod void;
+mod wall_clock;
 
 use std::sync::{
     Arc,
@@ -164,6 +165,7 @@ pub struct StoreStats {
 pub struct Store {
     shards: Box<[Padded]>,
     max_bytes: u64,
+    unix_origin: AtomicU64,
     next_permit: AtomicU64,
     /// The shard that the next sweep begins with.
     next_sweep: AtomicUsize,
@@ -193,6 +195,7 @@ impl Store {
         Self {
             shards: shards.collect(),
             max_bytes,
+            unix_origin: AtomicU64::new(config.unix_origin.as_nanos()),
             next_permit: AtomicU64::new(config.first_permit),
             next_sweep: AtomicUsize::new(0),
             next_due: AtomicUsize::new(0),
@@ -288,6 +291,21 @@ impl Store {
             dropped = dropped.saturating_add(shard.expire(now));
         }
         dropped
+    }
+
+    /// The Unix time of the clock's origin, which aligns fixed windows.
+    #[must_use]
+    pub fn unix_origin(&self) -> Nanos {
+        Nanos::new(self.unix_origin.load(Ordering::Relaxed))
+    }
+
+    /// Follows a corrected wall clock. A step back visits every counter,
+    /// one shard at a time, and gives no key a new allowance.
+    pub fn set_unix_origin(&self, now: Nanos, origin: Nanos) {
+        self.unix_origin.store(origin.as_nanos(), Ordering::Relaxed);
+        for shard in &self.shards {
+            shard.0.lock().set_unix_origin(now, origin);
+        }
     }
 
     /// Removes the counters of a key; whether there was one.

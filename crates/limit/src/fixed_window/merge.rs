@@ -3,8 +3,13 @@
 //! Windows are of wall time, the same for all writers. Of series of different windows the latest stands: the
 //! others are over, or their writers' wall clocks are behind.
 
-use super::{Alignment, FixedWindow, epoch_window_at};
-use crate::{calendar::CalendarUnit, counter::merge::Kept, series::SeriesWords, units::Nanos};
+use crate::{
+    calendar::{CalendarUnit, epoch_window_at},
+    counter::merge::Kept,
+    rule::{Alignment, FixedWindow},
+    series::SeriesWords,
+    units::Nanos,
+};
 
 /// More than a window of the calendar is longer than its nominal length, by a change of the clocks.
 const CLOCK_CHANGE: Nanos = CalendarUnit::Day.nominal().span();

@@ -12,8 +12,8 @@ mod standing;
 pub(super) use self::{
     identity::{Identity, Part, rule_of},
     series::{
-        Foreign, MOST_VERSION, Role, is_marked, kept, mark, role, seen, start_foreign, start_void,
-        unmark, version, void_end, writer,
+        Foreign, MOST_VERSION, Role, counter_words, is_marked, kept, mark, role, seen,
+        start_foreign, start_void, unmark, version, void_end, writer,
     },
     standing::{Standing, standing, standing_of_foreign},
 };

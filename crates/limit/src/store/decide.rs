@@ -313,7 +313,14 @@ impl Shard {
 
     fn insert_counter(&mut self, now: Nanos, cell: (KeyHash, Identity), rule: &Rule) -> &mut [u64] {
         let words = counter::words(&rule.algorithm);
-        self.insert(now, cell, (rule.noted(), now), words)
+        let window = self.window_after_rewind(now, rule);
+        let cell = self.insert(now, cell, (rule.noted(), now), words);
+        if let Some(window) = window
+            && let [start, end, _] = cell::counter_words(cell)
+        {
+            (*start, *end) = (window.0.as_nanos(), window.1.as_nanos());
+        }
+        cell
     }
 }
 

@@ -21,6 +21,7 @@ use super::{
     outbox::{Outbox, Signals},
     pressure::Losses,
     standoff::Standoff,
+    wall_clock::Corrections,
 };
 use crate::{counter::Moment, key::KeyHash, units::Nanos};
 
@@ -35,7 +36,8 @@ pub(super) struct Shard {
     pub(super) standoff: Option<Box<Standoff>>,
     budget: usize,
     /// Unix time of the clock's origin.
-    unix_origin: Nanos,
+    pub(super) unix_origin: Nanos,
+    pub(super) corrections: Corrections,
     /// The slots that are open, one bit each.
     pub(super) open: u64,
     pub(super) outbox: Outbox,
@@ -46,7 +48,7 @@ pub(super) struct Shard {
     /// At least the highest version of a total that is gone.
     highest_gone: u64,
     /// When the first total was made: versions count from there, whatever the clock's origin is.
-    first_total: Option<Nanos>,
+    pub(super) first_total: Option<Nanos>,
     pub(super) tally: Tally,
 }
 
@@ -80,6 +82,7 @@ impl Shard {
             standoff: None,
             budget,
             unix_origin,
+            corrections: Corrections::NONE,
             open: u64::MAX,
             outbox: Outbox::default(),
             writer: 1,

@@ -15,6 +15,7 @@ mod shares;
 mod slow;
 mod tiers;
 mod waits;
+mod wall_clock;
 
 use super::{Ask, Change, SHARD_COUNT, Store, StoreConfig};
 use crate::{

@@ -4,7 +4,8 @@
 //! nothing. Knows nothing of tables or locks. Invariant: the version is its writer's, and so are the words.
 
 use super::{
-    FOREIGN_FLAG, FULL_FLAG, Identity, MARK_FLAG, ROLE_MASK, VERSION_SHIFT, VOID_FLAG, words_in_use,
+    FOREIGN_FLAG, FULL_FLAG, HEADER_WORDS, Identity, MARK_FLAG, ROLE_MASK, VERSION_SHIFT,
+    VOID_FLAG, words_in_use,
 };
 use crate::{counter::merge::Kept, key::KeyHash, series::LAST_VERSION, units::Nanos};
 
@@ -114,6 +115,14 @@ pub(in crate::store) fn kept(cell: &[u64]) -> Option<Kept<'_>> {
         offset: *offset,
         words: words.get(..words_in_use(*meta, words.len()))?,
     })
+}
+
+/// The counter's own words in a total or a foreign cell; a void has none.
+pub(in crate::store) fn counter_words(cell: &mut [u64]) -> &mut [u64] {
+    match (role(cell), cell.get_mut(HEADER_WORDS..)) {
+        (Role::Total, Some(words)) | (Role::Foreign, Some([_, words @ ..])) => words,
+        _ => &mut [],
+    }
 }
 
 /// What a counter noted of the rule.

@@ -1,0 +1,99 @@
+//! Keeps fixed windows sound when the wall clock is set back.
+//!
+//! After a step into the previous window, keys stay in the later one, so neither is granted twice.
+//! After a longer step, waiting for the clock to catch up could lock keys out for days, so their
+//! counts move into the current window instead.
+
+use super::{
+    cell::{self, Role, Wrote},
+    shard::Shard,
+};
+use crate::{
+    rule::{Algorithm, Rule},
+    units::Nanos,
+};
+
+/// What a shard remembers of clock corrections, in Unix time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Corrections {
+    /// The earliest time at which the shard may have counted.
+    counting_since: Nanos,
+    /// The time just before the latest step back.
+    rewound_from: Nanos,
+    /// The time just after it.
+    rewound_to: Nanos,
+}
+
+impl Corrections {
+    pub(super) const NONE: Self = Self {
+        counting_since: Nanos::MAX,
+        rewound_from: Nanos::ZERO,
+        rewound_to: Nanos::ZERO,
+    };
+}
+
+impl Shard {
+    pub(super) fn set_unix_origin(&mut self, now: Nanos, origin: Nanos) {
+        let before = std::mem::replace(&mut self.unix_origin, origin);
+        let corrections = &mut self.corrections;
+        if let Some(first) = self.first_total {
+            let first = before.saturating_add(first);
+            corrections.counting_since = corrections.counting_since.min(first);
+        }
+        // Its victims were ranked by when their windows end.
+        self.standoff = None;
+        if origin < before {
+            corrections.rewound_from = before.saturating_add(now);
+            corrections.rewound_to = origin.saturating_add(now);
+            self.move_future_counts(now);
+        }
+    }
+
+    /// The window in which a new counter must start, if not the current one: that one has already
+    /// ended once, so the key's count in it may have been dropped.
+    pub(super) fn window_after_rewind(&self, now: Nanos, rule: &Rule) -> Option<(Nanos, Nanos)> {
+        let Algorithm::FixedWindow(rule) = &rule.algorithm else {
+            return None;
+        };
+        let (unix, corrections) = (self.unix_origin.saturating_add(now), &self.corrections);
+        if unix >= corrections.rewound_from {
+            return None;
+        }
+        let (_, end) = rule.window_at(corrections.rewound_to);
+        let later = rule.window_at(corrections.rewound_from);
+        (later.0 == end && corrections.counting_since < end).then_some(later)
+    }
+
+    /// Moves counts from windows beyond the next one into the current window.
+    fn move_future_counts(&mut self, now: Nanos) {
+        let unix = self.unix_origin.saturating_add(now);
+        let handles: Vec<_> = self.cells().map(|(handle, _)| handle).collect();
+        let mut written = Vec::new();
+        for handle in handles {
+            let Some(cell) = self.cell_mut(handle) else {
+                continue;
+            };
+            let Some(rule) = cell::rule_of(cell) else {
+                continue;
+            };
+            let Algorithm::FixedWindow(fixed) = &rule.algorithm else {
+                continue;
+            };
+            let current = fixed.window_at(unix);
+            match cell::counter_words(cell) {
+                [start, end, _] if *start > current.1.as_nanos() => {
+                    (*start, *end) = (current.0.as_nanos(), current.1.as_nanos());
+                }
+                _ => continue,
+            }
+            // A new version replaces the standby's copy.
+            if cell::role(cell) == Role::Total {
+                let change = cell::change(cell, &rule, |_| ((), Wrote::Amended(1)));
+                written.extend(cell::key_of(cell).zip(change));
+            }
+        }
+        for (key, ((), urge)) in written {
+            self.note_urge(now, key, urge);
+        }
+    }
+}
