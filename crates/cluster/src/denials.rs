@@ -135,9 +135,10 @@ impl Denials {
             if others.any(|(other, one)| other != at && one.key == ask.key) {
                 continue;
             }
+            let verdict = ask.rule.for_caller(ask.cost, *verdict);
             if verdict.is_allowed() {
                 self.handle_allowed(sent_at, ask);
-            } else if let Some(denial) = Denial::new((sent_at, heard_at), ask, *verdict, kept) {
+            } else if let Some(denial) = Denial::new((sent_at, heard_at), ask, verdict, kept) {
                 self.known.set(ask.key, denial, Denial::gives_way_to);
             }
         }
@@ -182,6 +183,19 @@ impl Denials {
         }
     }
 
+    /// Forgets the key's denial unless it tells exactly what remains under the rule of `ask`.
+    ///
+    /// A denial with units left goes stale when a smaller cost takes them, and any denial does when the
+    /// counter is charged under other numbers.
+    pub fn forget_inexact(&self, ask: &Ask) {
+        let is_inexact = |denial: &Denial| {
+            denial.rule != ask.rule || (denial.cost > Cost::ONE && !denial.rule.has_overdraft())
+        };
+        if !self.known.is_empty() {
+            self.known.remove_if(ask.key, is_inexact);
+        }
+    }
+
     /// Forgets what is over. One pass over all, a shard at a time.
     pub fn sweep(&self, now: Nanos) {
         self.known.retain(|denial| !denial.is_forgotten(now));
@@ -223,7 +237,14 @@ impl Denial {
         kept: Nanos,
     ) -> Option<Self> {
         let is_monotone = !matches!(ask.rule.algorithm, Algorithm::Concurrency(_));
-        let wait = verdict.retry_after.unwrap_or(Nanos::MAX);
+        let wait = if !ask.rule.has_overdraft() {
+            verdict.retry_after.unwrap_or(Nanos::MAX)
+        } else if ask.cost > Cost::ZERO && verdict.used > ask.rule.capacity() {
+            // Even a cost that never fits must be charged to the next window.
+            verdict.reset_after
+        } else {
+            return None;
+        };
         let expires = sent_at.saturating_add(wait.min(kept));
         let is_of_use = is_monotone && ask.rule.is_enforced() && expires > heard_at;
         is_of_use.then_some(Self {

@@ -166,6 +166,12 @@ impl LastAnswers {
         (now < answer.expires).then_some(answer.used)
     }
 
+    /// When the key's owner last answered.
+    #[must_use]
+    pub fn answered_at(&self, key: KeyHash) -> Option<Nanos> {
+        self.answers.read(key, |answer| answer.at)
+    }
+
     /// Forgets the answer for one key.
     pub fn forget(&self, key: KeyHash) {
         self.answers.remove_if(key, |_answer| true);

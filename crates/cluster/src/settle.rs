@@ -160,7 +160,7 @@ impl Settlement {
                 key: applied.key,
                 rule: applied.rule,
                 charged: if stands { applied.cost } else { Cost::ZERO },
-                verdict: answer.verdict,
+                verdict: applied.rule.for_caller(applied.cost, answer.verdict),
                 decided_by: answer.decided_by,
                 node: answer.node,
                 boot: answer.boot,

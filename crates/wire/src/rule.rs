@@ -96,8 +96,39 @@ struct RawBan {
     longest_nanos: u64,
 }
 
+impl RawRule<'_> {
+    /// A window with an overdraft is sent as a window of 2^53 with its limit, plus one, set aside.
+    ///
+    /// Release 0.1.0 then also charges beyond the limit and reports the count, so a mixed cluster needs
+    /// no negotiation. No policy has these numbers: the smallest share is a millionth, more than 2^33.
+    const fn overdraft(rule: &Rule) -> Self {
+        Self {
+            algorithm: RawAlgorithm::FixedWindow {
+                limit: MAX_UNITS,
+                window_nanos: rule.window().span().as_nanos(),
+            },
+            set_aside: rule.capacity().saturating_add(1),
+            shadow: false,
+            ban: None,
+        }
+    }
+
+    /// The inverse of [`overdraft`](Self::overdraft).
+    fn as_overdraft(&self) -> Option<Rule> {
+        let RawAlgorithm::FixedWindow { window_nanos, .. } = self.algorithm else {
+            return None;
+        };
+        let limit = u32::try_from(self.set_aside.checked_sub(1)?).ok()?;
+        let rule = Rule::with_overdraft(limit, window(window_nanos).ok()?);
+        (*self == Self::overdraft(&rule)).then_some(rule)
+    }
+}
+
 impl From<&Rule> for RawRule<'static> {
     fn from(rule: &Rule) -> Self {
+        if rule.has_overdraft() {
+            return Self::overdraft(rule);
+        }
         let tiered = (rule.ceiling != rule.capacity()).then_some(rule.ceiling);
         Self {
             algorithm: RawAlgorithm::of(&rule.algorithm, tiered),
@@ -116,6 +147,9 @@ impl TryFrom<RawRule<'_>> for Rule {
     type Error = CodecError;
 
     fn try_from(raw: RawRule<'_>) -> Result<Self, CodecError> {
+        if let Some(rule) = raw.as_overdraft() {
+            return Ok(rule);
+        }
         let ceiling = raw.algorithm.ceiling();
         let algorithm = Algorithm::try_from(raw.algorithm)?;
         let ceiling = within(ceiling.unwrap_or_else(|| algorithm.capacity()), MAX_UNITS)?;

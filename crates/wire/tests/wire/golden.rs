@@ -7,8 +7,8 @@ mod replica;
 use std::num::NonZeroU64;
 
 use tollgate_limit::{
-    Algorithm, Alignment, CalendarUnit, DecidedBy, FixedWindow, Mode, Outcome, Reason, Rule,
-    TraceContext, Verdict, Zone,
+    Algorithm, Alignment, CalendarUnit, DecidedBy, FixedWindow, MAX_UNITS, Mode, Nanos, Outcome,
+    Reason, Rule, TraceContext, Verdict, Window, Zone,
 };
 use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
@@ -101,6 +101,31 @@ fn shape(rule: Rule, golden: &str) {
         &Request::Shape { number: 1, rule },
         &format!("01 01 {golden}"),
     );
+}
+
+#[test]
+fn a_window_with_an_overdraft_is_a_version_1_rule_that_no_policy_has() {
+    const ENDLESS: &str = "02 fd0000000000002000 fd005847f80d000000";
+    let minute = Window::new(Nanos::from_millis(60_000)).unwrap();
+    for (limit, golden) in [(0, "01"), (100, "65"), (u32::MAX, "fd0000000001000000")] {
+        shape(
+            Rule::with_overdraft(limit, minute),
+            &format!("{ENDLESS} {golden} 00 00"),
+        );
+    }
+    let native = Rule::new(Algorithm::FixedWindow(FixedWindow {
+        limit: MAX_UNITS,
+        alignment: Alignment::Epoch(minute),
+    }));
+    for (set_aside, golden) in [(0, "00"), (1 << 33, "fd0000000002000000")] {
+        shape(
+            Rule {
+                set_aside,
+                ..native
+            },
+            &format!("{ENDLESS} {golden} 00 00"),
+        );
+    }
 }
 
 #[test]
