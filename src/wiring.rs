@@ -3,6 +3,7 @@
 //! The only file that knows both sides. It translates and decides nothing.
 
 mod certificates;
+mod direct;
 mod metrics;
 mod policies;
 mod reloads;
@@ -294,6 +295,15 @@ async fn counter(
     query: CounterQuery,
 ) -> Result<CounterView, CounterError> {
     let (key, rule) = counter_key(&limit, query)?;
+    read_counter(node, limit, key, rule).await
+}
+
+async fn read_counter(
+    node: &Arc<Node>,
+    limit: Arc<Limit>,
+    key: KeyHash,
+    rule: Rule,
+) -> Result<CounterView, CounterError> {
     let reading = node.counter(key, rule).await;
     let reading = reading.map_err(|_unreachable| CounterError::Unreachable)?;
     Ok(CounterView {

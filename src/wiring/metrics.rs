@@ -4,7 +4,7 @@ use tollgate_api::{
     Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
     PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
 };
-use tollgate_limit::StoreStats;
+use tollgate_limit::{KeySpace, StoreStats};
 use tollgate_node::{
     FollowerReport, LATENCY_BOUNDS_MICROS, LatencyReading, MemberReport, Node, PeerReport,
     ReplicaReport,
@@ -59,6 +59,20 @@ pub(super) fn limits(node: &Node) -> Vec<LimitMetrics> {
     let mut all_inline = LimitMetrics::inline();
     all_inline.add(node.inline_tally());
     limits.push(all_inline);
+    for space in KeySpace::ALL {
+        let limit = node.direct_limit(*space);
+        let mut metrics = LimitMetrics::new(limit.policy(), limit.name());
+        metrics.add(limit.tally());
+        // A protocol appears once it has been used.
+        if metrics
+            .allowed
+            .iter()
+            .chain(&metrics.refused)
+            .any(|(_, count)| *count > 0)
+        {
+            limits.push(metrics);
+        }
+    }
     limits
 }
 

@@ -198,10 +198,13 @@ impl Actions {
             expires: when.deadline,
             boot: None,
         });
-        self.adjuster
+        let reset = self
+            .adjuster
             .apply(when.now, when.deadline, ask, change, None)
-            .await
-            .map(drop)
+            .await;
+        // A refusal that was in flight may have been cached meanwhile.
+        self.checker.pipeline.cache.forget(key);
+        reset.map(drop)
     }
 
     /// Tells all owners at once. `room` has place for all of it.

@@ -132,6 +132,11 @@ impl Adjuster {
         deadline: Nanos,
         Ask { key, rule, .. }: Ask,
     ) -> Result<CounterReading, CounterUnreachable> {
+        // A reading says whether one more unit fits the limit, whatever may be overdrawn.
+        let rule = match rule.has_overdraft() {
+            true => Rule::new(rule.algorithm),
+            false => rule,
+        };
         let now = self.owner.clock.now();
         let placement = &routes.view.placement;
         let standby = placement.standby(key.slot());
@@ -273,7 +278,7 @@ impl Adjuster {
 }
 
 /// What a counter says that nothing was counted in.
-const fn untouched(rule: &Rule) -> Verdict {
+pub(crate) const fn untouched(rule: &Rule) -> Verdict {
     let (outcome, retry_after) = match rule.open_capacity() {
         0 => (Outcome::Refuse(Reason::LimitIsZero), None),
         _ => (Outcome::Allow, Some(Nanos::ZERO)),

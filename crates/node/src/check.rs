@@ -16,8 +16,8 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use tollgate_cluster::SwitchBoard;
 use tollgate_limit::{
-    Application, Applied, AppliedLimits, Call, CheckError, CheckId, Cost, Decision, Enforcement,
-    Mode, Nanos, Policies, Question, Subject,
+    Application, Applied, AppliedLimits, Call, CheckError, CheckId, Cost, Decision, DirectCounter,
+    Enforcement, Mode, Nanos, Policies, Question, Subject,
 };
 use tollgate_wire::identity::BootId;
 
@@ -42,6 +42,13 @@ pub(crate) struct Checker {
     boot: BootId,
     longest_wait: Nanos,
     next_number: AtomicU64,
+}
+
+/// A check of one [`DirectCounter`] that no longer borrows the counter's name.
+pub(crate) struct DirectCheck {
+    pub(crate) applied: Applied,
+    id: CheckId,
+    sample: Option<Sample>,
 }
 
 impl Checker {
@@ -80,25 +87,80 @@ impl Checker {
             .trace
             .and_then(|trace| self.spans.begin(trace, now));
         let request = Request {
-            id: CheckId {
-                boot: self.boot.0,
-                number: self.next_number.fetch_add(1, Ordering::Relaxed),
-            },
+            id: self.next_id(),
             now,
             deadline: now.saturating_add(self.longest_wait),
             mode,
             purpose,
             awaited_handoff: false,
+            is_ordered: false,
             trace: span.map(|span| span.context),
         };
-        if self.switches.is_killed() {
-            return Ok(Checked::Now(self.pipeline.bypass(request, applied)));
-        }
         let sample = match purpose {
             Purpose::Client => self.hot.sample(request.id.number, question, &applied),
             Purpose::Claim => None,
         };
-        Ok(match self.pipeline.run(request, applied) {
+        Ok(self.run(request, applied, sample, span))
+    }
+
+    pub(crate) fn prepare_direct(
+        &self,
+        counter: &DirectCounter<'_>,
+        applied: Applied,
+    ) -> DirectCheck {
+        let id = self.next_id();
+        let sample = self.hot.sample_direct(id.number, counter, &applied);
+        DirectCheck {
+            applied,
+            id,
+            sample,
+        }
+    }
+
+    /// Unlike a native check, one of cost zero reads the counter without asking whether a unit fits.
+    pub(crate) fn check_direct(
+        self: &Arc<Self>,
+        now: Nanos,
+        deadline: Nanos,
+        check: DirectCheck,
+    ) -> Checked {
+        let request = Request {
+            id: check.id,
+            now,
+            deadline,
+            mode: match check.applied.cost {
+                Cost::ZERO => Mode::Peek,
+                _ => Mode::Consume,
+            },
+            purpose: Purpose::Client,
+            awaited_handoff: false,
+            is_ordered: true,
+            trace: None,
+        };
+        let mut applied = AppliedLimits::new();
+        applied.push(check.applied);
+        self.run(request, applied, check.sample, None)
+    }
+
+    fn next_id(&self) -> CheckId {
+        CheckId {
+            boot: self.boot.0,
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    #[inline]
+    fn run(
+        self: &Arc<Self>,
+        request: Request,
+        applied: AppliedLimits,
+        sample: Option<Sample>,
+        span: Option<Begun>,
+    ) -> Checked {
+        if self.switches.is_killed() {
+            return Checked::Now(self.pipeline.bypass(request, applied));
+        }
+        match self.pipeline.run(request, applied) {
             checked if sample.is_none() && span.is_none() => checked,
             Checked::Now(decision) => Checked::Now(self.observe(decision, sample, span)),
             Checked::Later(decision) => {
@@ -106,7 +168,7 @@ impl Checker {
                 let observed = async move { checker.observe(decision.await, sample, span) };
                 Checked::Later(Box::pin(observed))
             }
-        })
+        }
     }
 
     fn observe(&self, decision: Decision, sample: Option<Sample>, span: Option<Begun>) -> Decision {

@@ -1,4 +1,4 @@
-//! The clock: monotonic nanoseconds since its origin, and wall time carried forward by them.
+//! The clock: monotonic nanoseconds since its origin, and wall time as an offset from them.
 //!
 //! It does not start at its origin but [`BEFORE`] after it: counts that come from other nodes may be older than
 //! this process, and must have an instant of this clock.
@@ -6,7 +6,13 @@
 //! The only file that asks what time it is. Tokio's clock is the system's in production and the
 //! paused one in the simulator.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::time::Instant;
 use tollgate_limit::Nanos;
@@ -14,12 +20,15 @@ use tollgate_limit::Nanos;
 /// How long before its start a clock has its origin: longer than the longest window.
 pub(crate) const BEFORE: Duration = Duration::from_secs(11 * 366 * 24 * 3600);
 
+/// A smaller difference from the system's wall clock is taken for measurement error.
+const TOLERANCE_MILLIS: u64 = 20;
+
 /// What time it is.
 pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
     /// Monotonic time since the clock's origin; never goes back.
     fn now(&self) -> Nanos;
 
-    /// Milliseconds of Unix time at the clock's origin; read once.
+    /// Milliseconds of Unix time at the clock's origin. Changes when the wall clock is corrected.
     fn unix_millis_at_origin(&self) -> u64;
 
     /// Milliseconds of Unix time at an instant of this clock.
@@ -39,7 +48,8 @@ pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
 pub struct TokioClock {
     /// What [`BEFORE`] after the origin is on tokio's clock.
     start: Instant,
-    unix_millis_at_origin: u64,
+    /// Shared by all clones.
+    unix_millis_at_origin: Arc<AtomicU64>,
     /// Whether its wall time is the system's.
     is_system: bool,
 }
@@ -51,7 +61,7 @@ impl TokioClock {
     pub fn new(unix_millis: u64) -> Self {
         Self {
             start: Instant::now(),
-            unix_millis_at_origin: unix_millis.saturating_sub(millis(BEFORE)),
+            unix_millis_at_origin: Arc::new(unix_millis.saturating_sub(millis(BEFORE)).into()),
             is_system: false,
         }
     }
@@ -81,6 +91,30 @@ impl TokioClock {
         }
     }
 
+    /// Sets the wall time of this clock and its clones. Monotonic time is unaffected.
+    pub fn set_unix_millis(&self, unix_millis: u64) {
+        let origin = unix_millis.saturating_sub(millis(self.now().into()));
+        self.unix_millis_at_origin.store(origin, Ordering::Relaxed);
+    }
+
+    /// Adopts the system's wall time if that was set, or ran on while the machine was suspended.
+    pub(crate) fn follow_system(&self) {
+        if !self.is_system {
+            return;
+        }
+        let (before, unix, after) = (self.now(), since_epoch(), self.now());
+        let was_preempted = after.saturating_sub(before).ceil_millis() > TOLERANCE_MILLIS / 4;
+        let origin = millis(unix.saturating_sub(after.into()));
+        if !was_preempted && origin.abs_diff(self.unix_millis_at_origin()) > TOLERANCE_MILLIS {
+            self.unix_millis_at_origin.store(origin, Ordering::Relaxed);
+        }
+    }
+
+    /// The Unix time of the clock's origin.
+    pub(crate) fn unix_origin(&self) -> Nanos {
+        Nanos::from_millis(self.unix_millis_at_origin())
+    }
+
     /// The instant of tokio's clock that `at` is, for its timers.
     #[must_use]
     pub fn instant(&self, at: Nanos) -> Instant {
@@ -97,7 +131,7 @@ impl Clock for TokioClock {
     }
 
     fn unix_millis_at_origin(&self) -> u64 {
-        self.unix_millis_at_origin
+        self.unix_millis_at_origin.load(Ordering::Relaxed)
     }
 }
 
@@ -115,6 +149,21 @@ fn millis(span: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_system_clock_follows_the_system_and_its_clones_do_too() {
+        let start = millis(since_epoch());
+        for wrong in [start - 3_600_000, start + 3_600_000] {
+            let mut clock = TokioClock::new(wrong);
+            let (clone, now) = (clock.clone(), clock.now());
+            clock.follow_system();
+            assert_eq!(clone.unix_millis(now), wrong);
+            clock.is_system = true;
+            clock.follow_system();
+            assert!((start..=millis(since_epoch())).contains(&clone.unix_millis(now)));
+            assert_eq!(clone.now(), now);
+        }
+    }
 
     #[test]
     fn a_wall_clock_put_right_after_the_start_dates_certificates() {

@@ -16,7 +16,8 @@ use std::sync::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AppliedLimits, Attributes, Decision, KeyHash, Limit, Nanos, Question, Subject,
+    Applied, AppliedLimits, Attributes, Decision, DirectCounter, KeyHash, Limit, Nanos, Question,
+    Subject,
 };
 
 use self::sketch::{Counted, Sketch};
@@ -93,12 +94,7 @@ impl HotKeys {
         question: &Question<'_>,
         applied: &AppliedLimits,
     ) -> Option<Sample> {
-        let weight = self.stride.load(Ordering::Relaxed);
-        // Not each so many-th: clients ask in turn, too.
-        let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        if mixed & weight.wrapping_sub(1) != 0 {
-            return None;
-        }
+        let weight = self.weight(number)?;
         let (Subject::Policy { attributes, .. }
         | Subject::Inline {
             key: attributes, ..
@@ -109,6 +105,26 @@ impl HotKeys {
             names: names.collect(),
             weight,
         })
+    }
+
+    /// The same for a check of a directly addressed counter.
+    pub(crate) fn sample_direct(
+        &self,
+        number: u64,
+        counter: &DirectCounter<'_>,
+        applied: &Applied,
+    ) -> Option<Sample> {
+        let weight = self.weight(number)?;
+        let names = SmallVec::from_iter([(applied.key, counter.describe(&applied.limit))]);
+        Some(Sample { names, weight })
+    }
+
+    /// How many checks the one with this number stands for; `None` if it is not sampled.
+    fn weight(&self, number: u64) -> Option<u64> {
+        let weight = self.stride.load(Ordering::Relaxed);
+        // Not each so many-th: clients ask in turn, too.
+        let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        (mixed & weight.wrapping_sub(1) == 0).then_some(weight)
     }
 
     /// What became of one that is looked at.

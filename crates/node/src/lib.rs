@@ -8,7 +8,7 @@
 //! membership and the joining phase, and publishes a [`View`]. *Data* (`link`, `serve`, `check`): only
 //! reads the published view; membership touches it in no other way.
 //!
-//! Imports run one way. From the top: `node` wires the parts together; `actions`; `check`, `adjuster`
+//! Imports run one way. From the top: `node` wires the parts together; `actions` and `direct`; `check`, `adjuster`
 //! and `serve`; `replica`; `owner`; `routes`, `rebalancer` and `shares`; `link`; `transport`.
 
 mod actions;
@@ -21,6 +21,7 @@ mod clock;
 mod config;
 mod counters;
 pub mod credentials;
+mod direct;
 mod frames;
 pub mod gossip;
 mod hot;
@@ -48,6 +49,7 @@ pub use self::{
     clock::{Clock, TokioClock},
     config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     counters::{LATENCY_BOUNDS_MICROS, LatencyReading},
+    direct::Counting,
     hot::{HotKey, HotReport},
     node::{MemberReport, Node, NodeReport, PeerReport, StartError},
     rebalancer::{FollowerReport, ReplicaReport},

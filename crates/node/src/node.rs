@@ -11,9 +11,12 @@ mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -21,8 +24,9 @@ use thiserror::Error;
 use tokio::sync::{Mutex, mpsc, watch};
 use tollgate_cluster::{Switch, cluster_fingerprint};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, CheckError, Cost, KeyHash, Limit, LimitSpec, Nanos,
-    NodeId, Policies, Question, Receipt, Rule, SlotId, SpecError, StoreConfig, Tally,
+    Action, ActionError, AmendedLimit, Ask, CheckError, Cost, CounterOperation, KeyHash, KeySpace,
+    Limit, LimitSpec, Nanos, NodeId, Policies, Question, Receipt, Rule, SlotId, SpecError,
+    StoreConfig, Tally,
 };
 use tollgate_wire::{
     identity::{BootId, Phase},
@@ -38,6 +42,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig, Surroundings},
     credentials::Credentials,
+    direct::{Counting, DirectCounters},
     gossip::{Control, ControlError, ControlStart, first_identity},
     hot::HotReport,
     owner::Owner,
@@ -64,6 +69,7 @@ pub struct Node {
     pub(crate) server: Arc<PeerServer>,
     adjuster: Arc<Adjuster>,
     actions: Arc<Actions>,
+    direct: Arc<DirectCounters>,
     pump: Arc<Pump>,
     clients: Mutex<ClientStreams>,
     /// Leaked, once per start: the public accessor is `const`, so it cannot go through an `Arc`.
@@ -197,6 +203,7 @@ impl Node {
         ));
         Ok(Self {
             actions: Arc::new(Actions::new(&config, &checker, &adjuster)?),
+            direct: Arc::new(DirectCounters::new(&config, &checker, &adjuster)?),
             transport: network.transport,
             clients: Mutex::new(network.clients),
             config,
@@ -222,6 +229,23 @@ impl Node {
         question: &Question<'_>,
     ) -> Result<Checked, CheckError> {
         self.checker.check(now, question, Purpose::Client)
+    }
+
+    /// Applies independent operations, those of one counter in order. Each ends within the check
+    /// deadline, and all of them within `timeout`.
+    #[must_use]
+    pub fn count(
+        &self,
+        operations: &[CounterOperation<'_>],
+        timeout: Option<Duration>,
+    ) -> Counting {
+        self.direct.count(operations, timeout)
+    }
+
+    /// The limit under which a protocol's counters are reported.
+    #[must_use]
+    pub fn direct_limit(&self, space: KeySpace) -> &Arc<Limit> {
+        self.direct.limit(space)
     }
 
     /// Does something with what a check charged. It is done even if the asker goes away.
@@ -304,6 +328,22 @@ impl Node {
     #[must_use]
     pub const fn clock(&self) -> &TokioClock {
         &self.clock
+    }
+
+    /// Realigns fixed windows if the wall clock has changed. Otherwise it costs three clock reads.
+    fn follow_wall_clock(&self) {
+        self.clock.follow_system();
+        let (before, origin) = (self.owner.store.unix_origin(), self.clock.unix_origin());
+        if before != origin {
+            let now = self.now();
+            self.owner.store.set_unix_origin(now, origin);
+            self.checker.pipeline.shares.set_unix_origin(now, origin);
+            let step_ms = origin
+                .ceil_millis()
+                .wrapping_sub(before.ceil_millis())
+                .cast_signed();
+            tracing::warn!(step_ms, "wall clock changed");
+        }
     }
 
     /// Its settings.
@@ -439,7 +479,7 @@ struct Network {
 fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreConfig {
     StoreConfig {
         max_bytes: config.max_memory_bytes,
-        unix_origin: Nanos::from_millis(clock.unix_millis_at_origin()),
+        unix_origin: clock.unix_origin(),
         // A boot id is random, so the numbers of two boots never meet.
         writer: boot.0,
         first_permit: boot.0.max(1),

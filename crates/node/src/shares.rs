@@ -99,6 +99,11 @@ impl LocalShares {
         }
     }
 
+    /// Follows a corrected wall clock.
+    pub(crate) fn set_unix_origin(&self, now: Nanos, origin: Nanos) {
+        self.counters.set_unix_origin(now, origin);
+    }
+
     /// Forgets the answers that are older than their window.
     pub(crate) fn sweep_answers(&self, now: Nanos) {
         self.last_answers.sweep(now);
@@ -119,8 +124,16 @@ impl LocalShares {
         }
     }
 
-    /// A full share starts from the last answer that this node had from the owner.
+    /// A full share starts from the last answer that this node had from the owner, unless that was about an
+    /// earlier fixed window.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
+        let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
+            let unix = self.counters.unix_origin().saturating_add(at);
+            Some(at.saturating_add(ask.rule.window_left(unix)?))
+        });
+        if window_end.is_some_and(|end| end <= now) {
+            return;
+        }
         if let Some(used) = self.last_answers.used(now, ask.key) {
             self.counters.seed(now, ask.key, &ask.rule, used);
         }

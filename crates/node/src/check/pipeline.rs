@@ -137,7 +137,7 @@ impl Pipeline {
             key: applied.key,
             rule: applied.rule,
             charged: if is_charged { applied.cost } else { Cost::ZERO },
-            verdict,
+            verdict: applied.rule.for_caller(applied.cost, verdict),
             decided_by: DecidedBy::Owner,
             node: owner.node.clone(),
             boot: owner.boot.0,
@@ -245,7 +245,7 @@ impl Pipeline {
     fn consult_cache(&self, check: &mut Check, plan: &Plan) -> Result<Option<Probe>, Wait> {
         let Request { now, deadline, .. } = check.request;
         // A check with other limits may already hold charges, so it cannot wait and start again.
-        let may_wait = check.applied.len() == 1 && now < deadline;
+        let may_wait = check.applied.len() == 1 && now < deadline && !check.request.is_ordered;
         for &limit in plan.remote().iter().flat_map(|group| &group.limits) {
             let ask = check.applied[limit].ask();
             match self.cache.denials.ask(now, deadline, &ask) {

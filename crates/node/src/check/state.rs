@@ -29,6 +29,8 @@ pub(super) struct Request {
     pub(super) purpose: Purpose,
     /// A check waits for a handoff at most once.
     pub(super) awaited_handoff: bool,
+    /// Whether the check must be sent at once, because waiting for a probe would let later ones overtake it.
+    pub(super) is_ordered: bool,
     /// The parent of the spans that peers record.
     pub(super) trace: Option<TraceContext>,
 }

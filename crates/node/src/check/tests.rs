@@ -107,6 +107,7 @@ fn request(now: Nanos, mode: Mode) -> Request {
         mode,
         purpose: Purpose::Client,
         awaited_handoff: false,
+        is_ordered: false,
         trace: None,
     }
 }

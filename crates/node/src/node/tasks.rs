@@ -134,6 +134,7 @@ async fn sweep(node: Weak<Node>) {
         ticks.tick().await;
         let Some(node) = node.upgrade() else { return };
         let now = node.clock.now();
+        node.follow_wall_clock();
         node.owner.store.sweep(now, SWEEP_SHARDS);
         node.checker.pipeline.shares.sweep(now, SWEEP_SHARDS);
         if round % SWEEPS_A_ROUND == 0 {

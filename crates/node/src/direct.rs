@@ -1,0 +1,281 @@
+//! Operations on counters that a protocol addresses directly: Envoy's and `CL.THROTTLE`'s.
+//!
+//! A charge or read is a check of one limit, and a refund is an adjustment. This module keeps the
+//! operations on one key in order. Forwarded checks of a key share a stream, so they need not wait
+//! for each other; anything else waits for the key's earlier operations.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, join_all};
+use tollgate_cluster::{Amendment, Hold, Returned};
+use tollgate_limit::{
+    Applied, Ask, Change, Cost, CounterOperation, CounterState, Decision, HashKey, KeyHash,
+    KeySpace, Limit, Nanos, SpecError, Verdict,
+};
+
+use crate::{
+    adjuster::{Adjuster, untouched},
+    check::{Checked, Checker, DirectCheck},
+    clock::Clock as _,
+    config::NodeConfig,
+    routes::Target,
+};
+
+/// The result of [`Node::count`](crate::Node::count): one state per operation, in order.
+pub enum Counting {
+    /// No operation had to wait.
+    Now(Vec<CounterState>),
+    /// At least one did.
+    Later(BoxFuture<'static, Vec<CounterState>>),
+}
+
+impl fmt::Debug for Counting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Now(states) => f.debug_tuple("Now").field(states).finish(),
+            Self::Later(_) => f.write_str("Later"),
+        }
+    }
+}
+
+/// Runs batches of [`CounterOperation`]s.
+#[derive(Debug)]
+pub(crate) struct DirectCounters {
+    checker: Arc<Checker>,
+    adjuster: Arc<Adjuster>,
+    hash_key: HashKey,
+    longest_wait: Nanos,
+    /// In the order of [`KeySpace::ALL`].
+    limits: Vec<Arc<Limit>>,
+}
+
+/// An operation that has not started.
+struct Operation {
+    /// Its position in the batch.
+    index: usize,
+    check: DirectCheck,
+    is_refund: bool,
+}
+
+/// The unfinished operations on one key.
+#[derive(Default)]
+struct KeyQueue {
+    running: Vec<BoxFuture<'static, (usize, CounterState)>>,
+    /// Whether a check started now could overtake a running operation.
+    is_blocked: bool,
+    waiting: VecDeque<Operation>,
+}
+
+impl KeyQueue {
+    fn can_start(&self, operation: &Operation) -> bool {
+        self.running.is_empty() || !(self.is_blocked || operation.is_refund)
+    }
+}
+
+impl DirectCounters {
+    pub(crate) fn new(
+        config: &NodeConfig,
+        checker: &Arc<Checker>,
+        adjuster: &Arc<Adjuster>,
+    ) -> Result<Self, SpecError> {
+        let limit = |space: &KeySpace| space.limit(&config.hash_key).map(Arc::new);
+        Ok(Self {
+            checker: Arc::clone(checker),
+            adjuster: Arc::clone(adjuster),
+            hash_key: config.hash_key,
+            longest_wait: config.timeouts.longest_wait(),
+            limits: KeySpace::ALL.iter().map(limit).collect::<Result<_, _>>()?,
+        })
+    }
+
+    pub(crate) fn limit(&self, space: KeySpace) -> &Arc<Limit> {
+        &self.limits[space as usize]
+    }
+
+    pub(crate) fn count(
+        self: &Arc<Self>,
+        operations: &[CounterOperation<'_>],
+        timeout: Option<Duration>,
+    ) -> Counting {
+        let now = self.now();
+        let deadline = timeout.map_or(Nanos::MAX, |timeout| now.saturating_add(timeout.into()));
+        let mut states = Vec::with_capacity(operations.len());
+        let mut queues = BTreeMap::<KeyHash, KeyQueue>::new();
+        for (index, operation) in operations.iter().enumerate() {
+            let operation = self.prepare(index, operation);
+            let key = operation.check.applied.key;
+            let mut queue = queues.remove(&key).unwrap_or_default();
+            if queue.waiting.is_empty() && queue.can_start(&operation) {
+                states.extend(self.start(now, deadline, operation, &mut queue));
+            } else {
+                queue.waiting.push_back(operation);
+            }
+            if !queue.running.is_empty() {
+                queues.insert(key, queue);
+            }
+        }
+        if queues.is_empty() {
+            return Counting::Now(states.into_iter().map(|(_, state)| state).collect());
+        }
+        let this = Arc::clone(self);
+        Counting::Later(Box::pin(async move {
+            let queues = queues.into_values();
+            let finished = join_all(queues.map(|queue| this.finish(deadline, queue))).await;
+            states.extend(finished.into_iter().flatten());
+            states.sort_unstable_by_key(|(index, _)| *index);
+            states.into_iter().map(|(_, state)| state).collect()
+        }))
+    }
+
+    fn prepare(&self, index: usize, operation: &CounterOperation<'_>) -> Operation {
+        let counter = &operation.counter;
+        let applied = Applied {
+            limit: Arc::clone(self.limit(counter.space())),
+            key: counter.key(&self.hash_key),
+            rule: counter.rule(),
+            cost: operation.cost,
+        };
+        Operation {
+            index,
+            check: self.checker.prepare_direct(counter, applied),
+            is_refund: operation.is_refund,
+        }
+    }
+
+    /// Returns the operation's result, or adds it to the queue's running operations.
+    fn start(
+        self: &Arc<Self>,
+        now: Nanos,
+        deadline: Nanos,
+        operation: Operation,
+        queue: &mut KeyQueue,
+    ) -> Option<(usize, CounterState)> {
+        let Operation { index, check, .. } = operation;
+        let deadline = deadline.min(now.saturating_add(self.longest_wait));
+        if operation.is_refund {
+            let this = Arc::clone(self);
+            let refund = async move { (index, this.refund(deadline, check).await) };
+            queue.running.push(Box::pin(refund));
+            queue.is_blocked = true;
+            return None;
+        }
+        let ask = check.applied.ask();
+        let is_remote = matches!(self.adjuster.owner.hold(&[ask]), Hold::No | Hold::Given(_));
+        if is_remote {
+            self.checker.pipeline.cache.denials.forget_inexact(&ask);
+        }
+        let decision = match self.checker.check_direct(now, deadline, check) {
+            Checked::Now(decision) => return Some((index, self.decided(now, &ask, &decision))),
+            Checked::Later(decision) => decision,
+        };
+        let this = Arc::clone(self);
+        queue.running.push(Box::pin(async move {
+            let decision = decision.await;
+            // An earlier operation's refusal may have been cached since this one was sent.
+            this.checker.pipeline.cache.denials.forget_inexact(&ask);
+            (index, this.decided(this.now(), &ask, &decision))
+        }));
+        // A local check that is not decided yet waits for a handoff.
+        queue.is_blocked = !is_remote;
+        None
+    }
+
+    async fn finish(
+        self: &Arc<Self>,
+        deadline: Nanos,
+        mut queue: KeyQueue,
+    ) -> Vec<(usize, CounterState)> {
+        let mut states = Vec::new();
+        while let Some(operation) = queue.waiting.pop_front() {
+            if !queue.can_start(&operation) {
+                states.extend(join_all(std::mem::take(&mut queue.running)).await);
+            }
+            states.extend(self.start(self.now(), deadline, operation, &mut queue));
+        }
+        states.extend(join_all(queue.running).await);
+        states
+    }
+
+    async fn refund(&self, deadline: Nanos, mut check: DirectCheck) -> CounterState {
+        let ask = check.applied.ask();
+        let has_effect = ask.cost > Cost::ZERO && !self.checker.switches.is_killed();
+        let mut confirmed = None;
+        if has_effect {
+            confirmed = self.send_refund(deadline, ask).await;
+            self.checker.pipeline.cache.forget(ask.key);
+        }
+        let now = self.now();
+        let mut state = if let Some(verdict) = confirmed {
+            let shares = &self.checker.pipeline.shares;
+            shares.handle_answer(now, ask.key, &ask.rule, verdict.used);
+            CounterState::new(&ask, &verdict, self.unix(now))
+        } else {
+            check.applied.cost = Cost::ZERO;
+            let read = self.checker.check_direct(now, deadline, check);
+            let decision = read.decision().await;
+            let mut state = self.decided(self.now(), &ask, &decision);
+            state.degraded |= has_effect;
+            state
+        };
+        (state.is_over, state.retry_after) = (false, None);
+        state
+    }
+
+    /// Returns the owner's state after the refund; `None` if the refund will reach the owner later.
+    async fn send_refund(&self, deadline: Nanos, ask: Ask) -> Option<Verdict> {
+        let Adjuster {
+            owner,
+            routes,
+            queue,
+            ..
+        } = &*self.adjuster;
+        let (now, slot) = (self.now(), ask.key.slot());
+        let change = Change::Refund;
+        let amendment = Amendment { ask, change };
+        let is_reachable = match owner.target(&routes.load(), slot) {
+            Target::Local => true,
+            Target::Peer(link) => link.is_usable(),
+            Target::Nobody => false,
+        };
+        if !is_reachable && self.checker.pipeline.shares.amend(now, &amendment) {
+            owner.rebalancer.owe_shares([slot]);
+            return None;
+        }
+        // A late refund must not reduce the next window's count.
+        let life = ask.rule.window_left(self.unix(now));
+        let refund = Returned {
+            amendment,
+            expires: now.saturating_add(life.unwrap_or_else(|| amendment.life())),
+            boot: None,
+        };
+        let room = queue.reserve(1);
+        if now >= deadline {
+            queue.put(now, room?, refund);
+            return None;
+        }
+        let reading = self.adjuster.apply(now, deadline, ask, Some(refund), room);
+        reading.await.ok().map(|reading| reading.verdict)
+    }
+
+    fn decided(&self, now: Nanos, ask: &Ask, decision: &Decision) -> CounterState {
+        let Some(limit) = decision.limits.first() else {
+            return CounterState::new(ask, &untouched(&ask.rule), self.unix(now));
+        };
+        let mut state = CounterState::new(ask, &limit.verdict, self.unix(now));
+        (state.decided_by, state.degraded) = (limit.decided_by, limit.degraded);
+        state
+    }
+
+    fn now(&self) -> Nanos {
+        self.adjuster.owner.clock.now()
+    }
+
+    fn unix(&self, now: Nanos) -> Nanos {
+        self.adjuster.owner.clock.unix_origin().saturating_add(now)
+    }
+}
