@@ -54,6 +54,33 @@ seeds: []
 # an unlisted proxy count as one client. Empty means loopback, which suits sidecars.
 trustedProxies: []
 
+# Envoy's rate limit service on port 7602.
+grpc:
+  enabled: false
+  # Secret with the key `token`, which callers must then present.
+  tokenSecret: ""
+  # Secret with tls.crt and tls.key, which turns on TLS.
+  tlsSecret: ""
+  # Require client certificates from the ca.crt in tlsSecret.
+  clientCertificates: false
+envoy:
+  # An existing ConfigMap of envoyproxy/ratelimit YAML files. Nodes reload it without a restart.
+  configMap: ""
+  # "all" or "exceeded": the counters that a refused request is charged to.
+  chargeRefused: all
+  mergeDomains: false
+  metadata: false
+# CL.THROTTLE on port 7603.
+redis:
+  enabled: false
+  # Secret with the key `token`, which callers must then present as their password.
+  tokenSecret: ""
+# Offer HTTP/3 on the QUIC port.
+http3: true
+# Sidecar mode only. Also listen on http.sock, and on grpc.sock and redis.sock if those protocols are enabled, in the
+# volume tollgate-sockets. Any container that mounts the volume can connect.
+unixSockets: false
+
 # There is no CPU limit, because peers may declare a throttled node down.
 resources:
   requests:
@@ -73,6 +100,14 @@ networkPolicy:
     - namespaceSelector:
         matchLabels:
           kubernetes.io/metadata.name: monitoring
+  # NetworkPolicyPeers that may reach the gRPC and Redis ports, if those are enabled.
+  clientsFrom:
+    - namespaceSelector: {}
+      podSelector:
+        matchLabels:
+          tollgate/client: "true"
+  # NetworkPolicyPeers other than nodes that may reach UDP port 7601: HTTP/3 and QUIC clients.
+  quicFrom: []
   # Sidecar mode only. The policy isolates the whole pod, so choose how traffic reaches the service: list its
   # sources in serviceFrom, or set servicePorts to [] if another NetworkPolicy already allows them.
   servicePorts: [8080]

@@ -23,12 +23,45 @@ node.toml: |
   {{- with .Values.trustedProxies }}
   trusted_proxies = {{ toJson . }}
   {{- end }}
+  {{- if .Values.unixSockets }}
+  {{- include "tollgate.socket" "http" | nindent 2 }}
+  {{- end }}
+  {{- range $name, $port := include "tollgate.protocolPorts" . | fromYaml }}
+  {{- $values := get $.Values $name }}
+
+  [{{ $name }}]
+  listen = "{{ $host }}:{{ $port }}"
+  {{- if $.Values.unixSockets }}
+  {{- include "tollgate.socket" $name | nindent 2 }}
+  {{- end }}
+  {{- if $values.tokenSecret }}
+  token_file = "/etc/tollgate/{{ $name }}-token/token"
+  {{- end }}
+  {{- if $values.tlsSecret }}
+  certificate = "/etc/tollgate/{{ $name }}-tls/tls.crt"
+  key = "/etc/tollgate/{{ $name }}-tls/tls.key"
+  {{- end }}
+  {{- if $values.clientCertificates }}
+  authority = "/etc/tollgate/{{ $name }}-tls/ca.crt"
+  {{- end }}
+  {{- end }}
+  {{- if (.Values.envoy).configMap }}
+
+  [envoy]
+  config = "/etc/tollgate/envoy"
+  charge_refused = "{{ .Values.envoy.chargeRefused | default "all" }}"
+  merge_domains = {{ .Values.envoy.mergeDomains | default false }}
+  metadata = {{ .Values.envoy.metadata | default false }}
+  {{- end }}
 
   [quic]
   listen = "{{ $host }}:7601"
   authority = "/etc/tollgate/cluster/authority.pem"
   certificate = "/run/tollgate/tls.crt"
   key = "/run/tollgate/tls.key"
+  {{- if eq (toString .Values.http3) "false" }}
+  http3 = false
+  {{- end }}
 
   [log]
   format = "json"

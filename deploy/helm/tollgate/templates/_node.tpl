@@ -96,6 +96,10 @@ ports:
   - name: tollgate-quic
     containerPort: 7601
     protocol: UDP
+  {{- range $name, $port := include "tollgate.protocolPorts" . | fromYaml }}
+  - name: tollgate-{{ $name }}
+    containerPort: {{ $port }}
+  {{- end }}
 # Succeeds once the node serves checks, even if it is still discovering peers.
 startupProbe:
   httpGet:
@@ -150,6 +154,15 @@ volumeMounts:
   {{- end }}
   - name: tollgate-data
     mountPath: /var/lib/tollgate
+  {{- range $name, $_ := include "tollgate.protocolVolumes" . | fromYaml }}
+  - name: tollgate-{{ $name }}
+    mountPath: /etc/tollgate/{{ $name }}
+    readOnly: true
+  {{- end }}
+  {{- if .Values.unixSockets }}
+  - name: tollgate-sockets
+    mountPath: /run/tollgate-sockets
+  {{- end }}
 {{- end }}
 
 {{/* The init containers of a service's pod in sidecar mode. */}}
@@ -197,4 +210,13 @@ volumeMounts:
 - name: tollgate-data
   emptyDir:
     sizeLimit: 1Mi
+{{- range $name, $source := include "tollgate.protocolVolumes" . | fromYaml }}
+- name: tollgate-{{ $name }}
+  {{- toYaml $source | nindent 2 }}
+{{- end }}
+{{- if .Values.unixSockets }}
+- name: tollgate-sockets
+  emptyDir:
+    sizeLimit: 1Mi
+{{- end }}
 {{- end }}

@@ -38,6 +38,24 @@ spec:
       ports:
         - port: 7600
     {{- end }}
+    {{- $ports := include "tollgate.protocolPorts" . | fromYaml }}
+    {{- if and $ports .Values.networkPolicy.clientsFrom }}
+    # gRPC and Redis clients.
+    - from:
+        {{- toYaml .Values.networkPolicy.clientsFrom | nindent 8 }}
+      ports:
+        {{- range $ports }}
+        - port: {{ . }}
+        {{- end }}
+    {{- end }}
+    {{- with .Values.networkPolicy.quicFrom }}
+    # HTTP/3 and QUIC clients.
+    - from:
+        {{- toYaml . | nindent 8 }}
+      ports:
+        - port: 7601
+          protocol: UDP
+    {{- end }}
     {{- if and (eq .Values.mode "sidecar") .Values.networkPolicy.servicePorts }}
     # The service in the same pod, which this policy also isolates.
     - from:

@@ -35,4 +35,8 @@ spec:
   ports:
     - name: http
       port: 7600
+    {{- range $name, $port := include "tollgate.protocolPorts" . | fromYaml }}
+    - name: {{ $name }}
+      port: {{ $port }}
+    {{- end }}
 {{- end }}

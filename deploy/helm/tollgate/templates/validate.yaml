@@ -13,6 +13,16 @@
   {{- end }}
 {{- end }}
 
+{{- if and (.Values.grpc).enabled (not (.Values.envoy).configMap) }}
+  {{- fail "grpc.enabled requires envoy.configMap, which holds the limits" }}
+{{- end }}
+{{- if and (.Values.grpc).clientCertificates (not (.Values.grpc).tlsSecret) }}
+  {{- fail "grpc.clientCertificates requires grpc.tlsSecret" }}
+{{- end }}
+{{- if and .Values.unixSockets (ne .Values.mode "sidecar") }}
+  {{- fail "unixSockets applies only in sidecar mode; other pods cannot mount the sockets" }}
+{{- end }}
+
 {{- $policy := .Values.networkPolicy }}
 {{- if and $policy.enabled (eq .Values.mode "sidecar") }}
   {{- /* Neither default is safe: a rule without sources opens the ports to everyone, and no rule cuts the service off. */}}
