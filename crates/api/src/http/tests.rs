@@ -67,7 +67,7 @@ impl Tester {
 
     async fn send_from(&self, reach: Reach, request: Request<Full<Bytes>>) -> Answer {
         let peer = Some(Ipv4Addr::LOCALHOST.into());
-        self.send_by(Origin { reach, peer }, request).await
+        self.send_by(Origin::new(reach, peer), request).await
     }
 
     pub(super) async fn send_by(&self, origin: Origin, request: Request<Full<Bytes>>) -> Answer {

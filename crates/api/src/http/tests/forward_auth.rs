@@ -61,10 +61,7 @@ fn get(path: &str) -> Builder {
 }
 
 async fn ask(tester: &Tester, peer: &str, request: Builder) -> Answer {
-    let origin = Origin {
-        reach: Reach::Network,
-        peer: peer.parse::<IpAddr>().ok(),
-    };
+    let origin = Origin::new(Reach::Network, peer.parse::<IpAddr>().ok());
     let request = request.body(Full::<Bytes>::default()).unwrap();
     tester.send_by(origin, request).await
 }
