@@ -336,8 +336,9 @@ pub enum PoliciesCommand {
 
 /// Arguments of `tollgate policies check`.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "command line flags")]
 pub struct PoliciesCheckArguments {
-    /// The policy file
+    /// The policy file, or with --envoy a folder of YAML files
     pub file: PathBuf,
     /// The request, such as ip=192.0.2.1 'path=/a?page=2' header.x-api-key=k1
     #[arg(value_name = "NAME=VALUE", value_parser = pair)]
@@ -348,6 +349,15 @@ pub struct PoliciesCheckArguments {
     /// Exit with status 2 if the file has warnings
     #[arg(long)]
     pub strict: bool,
+    /// Check a folder of envoyproxy/ratelimit configuration instead of a policy file
+    #[arg(long)]
+    pub envoy: bool,
+    /// Allow one Envoy domain in several files
+    #[arg(long, requires = "envoy")]
+    pub merge_domains: bool,
+    /// Explain which rule of this Envoy domain matches the NAME=VALUE entries
+    #[arg(long, requires = "envoy")]
+    pub domain: Option<String>,
 }
 
 fn span(text: &str) -> Result<Duration, String> {

@@ -9,7 +9,9 @@ mod cluster_file;
 mod credential_files;
 mod data_dir;
 mod environment;
+mod envoy_folder;
 mod error;
+mod grpc_tls;
 mod log_filter;
 mod node_file;
 mod policy_file;
@@ -23,11 +25,13 @@ use std::{
 
 use ipnet::IpNet;
 
+pub(crate) use self::grpc_tls::GrpcTlsTexts;
 pub use self::{
     cluster_file::ClusterFile,
     credential_files::{CredentialFiles, CredentialTexts},
     data_dir::{DataDir, DataDirError},
     environment::{Advertised, Environment, NotReachable},
+    envoy_folder::EnvoyTexts,
     error::{ConfigError, Mistake},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings,

@@ -6,7 +6,9 @@
 //! force is the last good content that was seen at rest, or that the operator said to be whole.
 
 mod certificates;
+mod envoy;
 mod expiry;
+mod grpc_tls;
 mod policies;
 mod settling;
 
@@ -18,7 +20,10 @@ use std::{
 };
 
 use self::settling::{Content, Look, Settling};
-pub(crate) use self::{certificates::CertificateSource, policies::PolicySource};
+pub(crate) use self::{
+    certificates::CertificateSource, envoy::EnvoySource, grpc_tls::GrpcTlsSource,
+    policies::PolicySource,
+};
 use crate::config::{ConfigError, Digest};
 
 /// Between two looks at files that have not changed.

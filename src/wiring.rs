@@ -29,7 +29,7 @@ use tollgate_limit::{
 use tollgate_node::{Clock as _, MemberReport, Node, PeerReport, credentials::Lifetime};
 use tracing::{error, info, warn};
 
-use self::{certificates::Certificates, policies::InForce};
+use self::{certificates::Certificates, policies::InForce, reloads::Reloads};
 use crate::{
     config::{ConfigError, PolicyFile, Settings},
     telemetry::LogLines,
@@ -41,6 +41,8 @@ pub(crate) struct Edge {
     node: Arc<Node>,
     policies: InForce,
     certificates: Certificates,
+    pub(crate) envoy_reloads: Reloads,
+    pub(crate) grpc_tls_reloads: Reloads,
     log: Arc<LogLines>,
     leaving: AtomicBool,
 }
@@ -56,6 +58,8 @@ impl Edge {
             node,
             policies: InForce::new(settings),
             certificates: Certificates::new(certificate),
+            envoy_reloads: Reloads::default(),
+            grpc_tls_reloads: Reloads::default(),
             log,
             leaving: AtomicBool::new(false),
         }
@@ -96,6 +100,11 @@ impl Edge {
         self.node.replace_policies(file.policies);
         let (old, new) = (format!("{old:016x}"), format!("{new:016x}"));
         info!(%old, %new, "new policies are in force");
+    }
+
+    /// Includes the Envoy configuration in the policies fingerprint.
+    pub(crate) fn replace_envoy_fingerprint(&self, old: u64, new: u64) {
+        self.node.replace_fingerprint_part(old, new);
     }
 
     /// Tells of policies that cannot be put in force.
@@ -180,8 +189,8 @@ impl Operator for Edge {
             this: self.node.config().node.clone(),
             placement: report.placement,
             policies: report.policies,
-            policies_error: self.policies.reloads.rejection(),
-            certificates_error: self.certificates.reloads.rejection(),
+            policies_error: self.policies.reloads.rejection(&self.envoy_reloads),
+            certificates_error: self.certificates.reloads.rejection(&self.grpc_tls_reloads),
             certificate_remaining: self.certificates.remaining().into(),
             switches: switches(&self.node),
             motion: MotionView {
@@ -247,8 +256,8 @@ impl Operator for Edge {
 
     fn metrics(&self) -> MetricsSnapshot {
         MetricsSnapshot {
-            policies: self.policies.reloads.metrics(),
-            certificates: self.certificates.reloads.metrics(),
+            policies: self.policies.reloads.metrics(&self.envoy_reloads),
+            certificates: self.certificates.reloads.metrics(&self.grpc_tls_reloads),
             certificate_remaining_seconds: seconds(self.certificates.remaining_seconds()),
             dropped_log_lines: self.log.dropped(),
             ..metrics::snapshot(&self.node)

@@ -6,6 +6,7 @@
 
 mod address_family;
 mod front_ends;
+mod grpc;
 mod hangup;
 mod memory_limit;
 mod open_files;
@@ -19,14 +20,20 @@ use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
-use tollgate_api::{Http, HttpConfig, serve_stream};
+use tollgate_api::{
+    Http, HttpConfig,
+    grpc::{Grpc, GrpcConfig},
+    serve_stream,
+};
 use tollgate_node::{
     Node, NodeConfig, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
 };
 use tracing::{error, info, warn};
 
-use self::{front_ends::FrontEnds, hangup::Hangup, sockets::BoundSockets, stop::Stop};
+use self::{
+    front_ends::FrontEnds, grpc::GrpcFiles, hangup::Hangup, sockets::BoundSockets, stop::Stop,
+};
 use super::{Exit, Failure};
 use crate::{
     arguments::NodeArguments,
@@ -72,6 +79,7 @@ struct Plan {
     config: NodeConfig,
     credentials: Credentials,
     settings: Settings,
+    grpc: GrpcFiles,
     seed: u64,
 }
 
@@ -103,6 +111,7 @@ impl Plan {
         };
         Ok(Self {
             credentials,
+            grpc: GrpcFiles::load(&file)?,
             settings: std::mem::take(&mut file.policies.settings),
             file,
             config,
@@ -143,13 +152,14 @@ async fn run_node(
         certificate,
         log,
     ));
-    let watches = watch_files(&plan.file, &edge)?;
+    let mut watches = Vec::from(watch_files(&plan.file, &edge)?);
+    let grpc = plan.grpc.activate(&plan.file, &edge, &mut watches)?;
     tokio::spawn(hangup.run(watches));
     // Who asks before that would be answered by the fallback.
     if has_seeds && timeout(REACH_TIMEOUT, node.owners_reached()).await.is_err() {
         info!(node_id = %name, "serving before all owners of keys could be reached");
     }
-    let front_ends = start_front_ends(&plan.file, &edge, bound)?;
+    let front_ends = start_front_ends(&plan.file, &edge, bound, grpc)?;
     let watched = tokio::spawn(keep_generation(Arc::clone(&node), data));
     tokio::spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
     let exit = tokio::select! {
@@ -170,6 +180,7 @@ fn start_front_ends(
     file: &NodeFile,
     edge: &Arc<Edge>,
     bound: BoundSockets,
+    grpc: GrpcConfig,
 ) -> Result<FrontEnds, Failure> {
     let config = HttpConfig {
         token: file.http.token.clone(),
@@ -179,6 +190,11 @@ fn start_front_ends(
     };
     let http = Arc::new(Http::new(config, Arc::clone(edge), Arc::clone(edge)));
     let mut front_ends = FrontEnds::new()?;
+    if let Some(service) = &grpc.envoy {
+        http.enable_envoy(Arc::clone(service));
+    }
+    let grpc = Grpc::new(grpc, edge.clone(), http.protocols());
+    front_ends.start(Arc::new(grpc), bound.grpc)?;
     // Last, so that every listener accepts by the time `/readyz` responds.
     front_ends.start(http, bound.http)?;
     Ok(front_ends)

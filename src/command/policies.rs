@@ -1,5 +1,6 @@
 //! `tollgate policies check`: whether a file is valid, and how its limits meet a request.
 
+mod envoy;
 mod meeting;
 mod words;
 
@@ -12,6 +13,9 @@ use super::{Exit, Failure};
 use crate::{arguments::PoliciesCheckArguments, config::PolicyFile, output};
 
 pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure> {
+    if arguments.envoy {
+        return envoy::check(arguments);
+    }
     // How limits meet a request does not depend on how keys are hashed.
     let file = PolicyFile::load(&arguments.file, &HashKey::new([0; 16]))?;
     print_warnings(&file);

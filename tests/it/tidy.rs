@@ -47,16 +47,17 @@ fn every_module_has_a_header() {
 }
 
 /// What a crate of ours may know of the others.
-const EDGES: [(&str, &[&str]); 10] = [
+const EDGES: [(&str, &[&str]); 11] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
     ("crates/tls", &["cluster"]),
     ("crates/node", &["limit", "wire", "cluster", "tls"]),
-    ("crates/api", &["limit", "wire"]),
+    ("crates/envoy", &[]),
+    ("crates/api", &["limit", "wire", "envoy"]),
     ("crates/client", &["limit", "wire", "tls"]),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
-    ("bench", &["wire", "limit", "client"]),
+    ("bench", &["wire", "limit", "client", "envoy"]),
     ("docker/demo", &["client"]),
 ];
 

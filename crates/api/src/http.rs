@@ -11,6 +11,7 @@ mod body;
 mod check;
 mod config;
 mod connection;
+mod envoy;
 mod exposition;
 mod forward_auth;
 mod guard;
@@ -37,7 +38,7 @@ use std::{
     fmt,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -55,6 +56,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tollgate_limit as limit;
 
+pub(crate) use self::guard::bearer;
 use self::{
     body::Posted,
     check::Bounds,
@@ -71,6 +73,7 @@ pub use self::{
 };
 use crate::{
     checker::Checker,
+    envoy::RateLimitService,
     front_end::{Origin, Protocol, ProtocolTally, Reach},
     operator::Operator,
 };
@@ -97,6 +100,7 @@ struct Shared<C, O> {
     protocols: Arc<ProtocolTally>,
     waiting: Waiting,
     scrapes: Scrapes,
+    envoy: OnceLock<Arc<RateLimitService>>,
 }
 
 /// What a request asks for: a check, or anything else, whose answer is boxed to keep checks small.
@@ -117,6 +121,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             protocols: Arc::default(),
             waiting: Waiting::default(),
             scrapes: Scrapes::default(),
+            envoy: OnceLock::new(),
         });
         Self {
             router: TowerToHyperService::new(router(&shared)),
@@ -135,6 +140,11 @@ impl<C: Checker, O: Operator> Http<C, O> {
     /// The counts that `/metrics` reports by protocol. Other front ends add theirs here.
     pub fn protocols(&self) -> Arc<ProtocolTally> {
         Arc::clone(&self.shared.protocols)
+    }
+
+    /// Serves Envoy's service on `/json`, `/v1/keys` and `/metrics`. Only the first call has an effect.
+    pub fn enable_envoy(&self, service: Arc<RateLimitService>) {
+        self.shared.envoy.get_or_init(|| service);
     }
 
     fn is_leaving(&self) -> bool {
@@ -243,6 +253,8 @@ fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Router {
         )
         .route(Call::KillSwitch.path(), put(switch::kill::<C, O>))
         .route(Call::ShadowSwitch.path(), put(switch::shadow::<C, O>))
+        .route(Call::EnvoyJson.path(), post(envoy::json::<C, O>))
+        .route(Call::Healthcheck.path(), get(envoy::healthcheck::<C, O>))
         .route(Call::Livez.path(), get(operate::livez))
         .route(Call::Readyz.path(), get(operate::readyz::<C, O>))
         .route(Call::Metrics.path(), get(operate::metrics::<C, O>))

@@ -7,11 +7,13 @@
 mod checker;
 mod client_stream;
 pub mod duration;
+pub mod envoy;
 #[cfg(test)]
 mod fakes;
 mod families;
 mod fault;
 pub mod front_end;
+pub mod grpc;
 mod http;
 mod operator;
 

@@ -381,9 +381,15 @@ impl Node {
     pub fn replace_policies(&self, mut policies: Policies) {
         policies.inherit(&self.checker.policies.load());
         let fingerprint = policies.fingerprint();
-        self.checker.policies.store(Arc::new(policies));
-        let told = &self.server.policies_fingerprint;
-        told.store(fingerprint, Ordering::Relaxed);
+        let old = self.checker.policies.swap(Arc::new(policies));
+        self.replace_fingerprint_part(old.fingerprint(), fingerprint);
+    }
+
+    /// Replaces one part of the policies fingerprint that members compare. Front ends with limits of their
+    /// own add a part, with 0 as the first `old`.
+    pub fn replace_fingerprint_part(&self, old: u64, new: u64) {
+        let fingerprint = &self.server.policies_fingerprint;
+        fingerprint.fetch_xor(old ^ new, Ordering::Relaxed);
     }
 
     /// Proves itself with other credentials from now on. Connections that stand are replaced by and by, without a

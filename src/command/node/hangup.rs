@@ -22,7 +22,7 @@ impl Hangup {
     }
 
     /// Passes it on for as long as this runs, what came before, too.
-    pub(super) async fn run(mut self, watches: [Watch; 2]) {
+    pub(super) async fn run(mut self, watches: Vec<Watch>) {
         while self.0.recv().await.is_some() {
             info!("told to look at policies and certificates at once");
             watches.iter().for_each(Watch::look_now);

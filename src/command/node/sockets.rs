@@ -25,7 +25,6 @@ const LISTEN_BACKLOG: i32 = 1024;
 /// The sockets of every protocol. They are bound before the node joins, so a conflict disturbs no peer.
 pub(super) struct BoundSockets {
     pub(super) http: Sockets,
-    #[expect(dead_code, reason = "not served yet")]
     pub(super) grpc: Sockets,
     // RESP2 and RESP3.
     #[expect(dead_code, reason = "no front end yet")]

@@ -3,10 +3,11 @@
 //! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Labels come
 //! from policies, members and enums alone.
 
+mod envoy;
 mod format;
 mod replicas;
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use prometheus_client::{
     collector::Collector,
@@ -17,6 +18,7 @@ use prometheus_client::{
 
 pub(super) use self::format::Format;
 use crate::{
+    envoy::RuleSet,
     front_end::ProtocolCount,
     operator::{Breaker, LimitMetrics, MetricsSnapshot, PeerMetrics},
 };
@@ -80,12 +82,14 @@ pub(super) fn render(
     node: MetricsSnapshot,
     requests: Requests,
     protocols: Vec<ProtocolCount>,
+    envoy: Option<Arc<RuleSet>>,
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape {
         node,
         requests,
         protocols,
+        envoy,
     }));
     let mut out = String::new();
     let written = match format {
@@ -102,6 +106,7 @@ struct Scrape {
     node: MetricsSnapshot,
     requests: Requests,
     protocols: Vec<ProtocolCount>,
+    envoy: Option<Arc<RuleSet>>,
 }
 
 impl Collector for Scrape {
@@ -115,6 +120,9 @@ impl Collector for Scrape {
         self.encode_peers(&mut encoder)?;
         self.encode_forwarding(&mut encoder)?;
         self.encode_protocols(&mut encoder)?;
+        if let Some(rules) = &self.envoy {
+            envoy::encode(rules, &mut encoder)?;
+        }
         let mut requests = Family::counter(
             &mut encoder,
             "tollgate_http_requests",

@@ -12,6 +12,7 @@ mod answers;
 mod bodies;
 mod calls;
 mod constraints;
+mod envoy;
 #[cfg(test)]
 pub(super) mod held;
 mod operation;
@@ -99,6 +100,8 @@ fn components() -> Components {
         schemas_of::<answers::Cluster>(),
         schemas_of::<answers::Traffic>(),
         schemas_of::<answers::Problem>(),
+        schemas_of::<envoy::EnvoyRequest>(),
+        schemas_of::<envoy::EnvoyResponse>(),
     ];
     for (name, schema) in schemas.into_iter().flatten() {
         components = components.schema(name, schema);

@@ -18,11 +18,12 @@ use crate::{
     http::{
         Origin, Reach, Shared,
         answer::{self, JSON},
+        envoy::DescriptorQuery,
         exposition, guard,
         problem::{PROBLEM_JSON, Problem},
         whole::Whole,
     },
-    operator::{ClusterView, CounterQuery, Operator, Readiness, Switches},
+    operator::{ClusterView, CounterQuery, CounterView, Operator, Readiness, Switches},
 };
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -52,7 +53,14 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
     let gathered = Arc::clone(&shared);
     let gather = move || {
         let (requests, protocols) = (gathered.tally.read(), gathered.protocols.read());
-        exposition::render(format, gathered.operator.metrics(), requests, protocols)
+        let envoy = gathered.envoy.get().map(|service| service.rules());
+        exposition::render(
+            format,
+            gathered.operator.metrics(),
+            requests,
+            protocols,
+            envoy,
+        )
     };
     match shared.scrapes.text(format, gather).await {
         Some(text) => {
@@ -84,49 +92,64 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
     std::future::ready(answer).await
 }
 
-/// `GET /v1/keys?policy=&limit=&attr.<name>=`.
+/// `GET /v1/keys?policy=&limit=&attr.<name>=` or `?domain=&entry.<key>=`.
 pub(super) async fn keys<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let query = admit(&shared, &request).and_then(|()| Ok(counter_query(request.uri())?));
-    match query {
-        Ok(query) => match shared.operator.counter(query.clone()).await {
-            Ok(view) => {
-                let json = to_json(&CounterBody {
-                    policy: &query.policy,
-                    owner: view.owner.as_ref().map(tollgate_limit::NodeId::as_str),
-                    standby: view.standby.as_ref().map(tollgate_limit::NodeId::as_str),
-                    reason: match view.state.verdict.outcome {
-                        Outcome::Allow => None,
-                        Outcome::Refuse(reason) => Some(reason.as_str()),
-                    },
-                });
-                // The state's members follow, written as answers write them.
-                let open = json.strip_suffix(b"}").unwrap_or(&json);
-                let mut body = BytesMut::from(open);
-                body.extend_from_slice(b",");
-                answer::write_limit_members(&mut body, &view.state);
-                body.extend_from_slice(b"}");
-                respond(StatusCode::OK, JSON, body.freeze())
+    let read = async move {
+        admit(&shared, &request)?;
+        let (policy, reading) = match DescriptorQuery::parse(request.uri())? {
+            Some(query) => (
+                query.domain(),
+                query.apply(&shared, |limiter, counter| limiter.read_counter(counter))?,
+            ),
+            None => {
+                let query = counter_query(request.uri())?;
+                (query.policy.clone(), shared.operator.counter(query))
             }
-            Err(error) => boxed(Problem::from(error).into_response()),
-        },
-        Err(problem) => boxed(problem.into_response()),
-    }
+        };
+        Ok(counter_response(&policy, &reading.await?))
+    };
+    read.await
+        .unwrap_or_else(|problem: Problem| boxed(problem.into_response()))
 }
 
-/// `DELETE /v1/keys?policy=&limit=&attr.<name>=`: answered without a body once the owner has done it.
+fn counter_response(policy: &str, view: &CounterView) -> Response {
+    let json = to_json(&CounterBody {
+        policy,
+        owner: view.owner.as_ref().map(tollgate_limit::NodeId::as_str),
+        standby: view.standby.as_ref().map(tollgate_limit::NodeId::as_str),
+        reason: match view.state.verdict.outcome {
+            Outcome::Allow => None,
+            Outcome::Refuse(reason) => Some(reason.as_str()),
+        },
+    });
+    // The state's members follow, written as answers write them.
+    let open = json.strip_suffix(b"}").unwrap_or(&json);
+    let mut body = BytesMut::from(open);
+    body.extend_from_slice(b",");
+    answer::write_limit_members(&mut body, &view.state);
+    body.extend_from_slice(b"}");
+    respond(StatusCode::OK, JSON, body.freeze())
+}
+
+/// `DELETE /v1/keys`, with the same query. Responds once the owner has reset the counter.
 pub(super) async fn reset<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let query = admit(&shared, &request).and_then(|()| Ok(counter_query(request.uri())?));
-    let reset = match query {
-        Ok(query) => shared.operator.reset(query).await.map_err(Problem::from),
-        Err(problem) => Err(problem),
+    let reset = async move {
+        admit(&shared, &request)?;
+        let resetting = match DescriptorQuery::parse(request.uri())? {
+            Some(query) => {
+                query.apply(&shared, |limiter, counter| limiter.reset_counter(counter))?
+            }
+            None => shared.operator.reset(counter_query(request.uri())?),
+        };
+        resetting.await.map_err(Problem::from)
     };
-    match reset {
+    match reset.await {
         Ok(()) => {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NO_CONTENT;
@@ -304,7 +327,7 @@ pub(super) fn to_json<T: Serialize>(value: &T) -> Vec<u8> {
     body
 }
 
-fn text(status: StatusCode, line: String) -> Response {
+pub(super) fn text(status: StatusCode, line: String) -> Response {
     respond(status, TEXT, line.into_bytes())
 }
 

@@ -23,6 +23,8 @@ pub(super) enum Call {
     Keys,
     KillSwitch,
     ShadowSwitch,
+    EnvoyJson,
+    Healthcheck,
     Livez,
     Readyz,
     Metrics,
@@ -34,7 +36,7 @@ pub(super) enum Call {
 }
 
 impl Call {
-    pub(super) const ALL: [Self; 20] = [
+    pub(super) const ALL: [Self; 22] = [
         Self::Check,
         Self::Checks,
         Self::ForwardAuth,
@@ -49,6 +51,8 @@ impl Call {
         Self::Keys,
         Self::KillSwitch,
         Self::ShadowSwitch,
+        Self::EnvoyJson,
+        Self::Healthcheck,
         Self::Livez,
         Self::Readyz,
         Self::Metrics,
@@ -77,7 +81,7 @@ impl Call {
             ..400 | 429 => false,
             400 | 404 => true,
             // Policies choose the status of forward-auth refusals.
-            _ => self != Self::ForwardAuth && self != Self::Readyz,
+            _ => !matches!(self, Self::ForwardAuth | Self::Readyz | Self::Healthcheck),
         }
     }
 
@@ -98,6 +102,8 @@ impl Call {
             Self::Keys => "/v1/keys",
             Self::KillSwitch => "/v1/switches/kill",
             Self::ShadowSwitch => "/v1/switches/shadow",
+            Self::EnvoyJson => "/json",
+            Self::Healthcheck => "/healthcheck",
             Self::Livez => "/livez",
             Self::Readyz => "/readyz",
             Self::Metrics => "/metrics",
@@ -124,6 +130,8 @@ impl Call {
             Self::Keys => "keys",
             Self::KillSwitch => "kill_switch",
             Self::ShadowSwitch => "shadow_switch",
+            Self::EnvoyJson => "envoy_json",
+            Self::Healthcheck => "healthcheck",
             Self::Livez => "livez",
             Self::Readyz => "readyz",
             Self::Metrics => "metrics",

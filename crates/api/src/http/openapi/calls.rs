@@ -2,7 +2,7 @@
 
 use utoipa::{ToSchema, openapi::HttpMethod};
 
-use super::{answers, bodies};
+use super::{answers, bodies, envoy::EnvoyRequest};
 
 /// A call.
 pub(super) struct Call {
@@ -47,6 +47,8 @@ pub(super) enum Answers {
     Decision,
     /// A decision for a proxy.
     Proxy,
+    /// A response of Envoy's rate limit service.
+    Envoy,
     /// JSON of the schema of this name.
     Json(String),
     /// Text of one of these media types.
@@ -72,6 +74,8 @@ pub(super) enum Parameter {
     Policy,
     Limit,
     Attributes,
+    /// The Envoy domain of a counter.
+    Domain,
 }
 
 /// The media type of metrics.
@@ -83,10 +87,17 @@ const RESERVING: [u16; 7] = [400, 401, 403, 404, 408, 413, 415];
 
 /// All calls.
 pub(super) fn all() -> Vec<Call> {
-    [deciding(), acting(), counters(), switches(), watching()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        deciding(),
+        acting(),
+        counters(),
+        switches(),
+        watching(),
+        envoy(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn deciding() -> Vec<Call> {
@@ -159,7 +170,12 @@ fn counters() -> Vec<Call> {
     ];
     for call in &mut calls {
         call.needs_token = true;
-        call.parameters = &[Parameter::Policy, Parameter::Limit, Parameter::Attributes];
+        call.parameters = &[
+            Parameter::Policy,
+            Parameter::Limit,
+            Parameter::Attributes,
+            Parameter::Domain,
+        ];
         call.problems = &[400, 401, 404, 503];
     }
     calls
@@ -212,6 +228,23 @@ fn watching() -> Vec<Call> {
         get("/metrics", Answers::Text(&[OPEN_METRICS, PLAIN]), metrics),
         get("/openapi.json", Answers::Object, "This document."),
         get("/", Answers::Text(&[HTML]), "The live status page."),
+    ]
+}
+
+/// The HTTP endpoints of envoyproxy/ratelimit.
+fn envoy() -> Vec<Call> {
+    let json = "Envoy's `ShouldRateLimit` as proto3 JSON.";
+    let health = "Readiness probe of envoyproxy/ratelimit: `OK`, or status 500.";
+    vec![
+        Call {
+            needs_token: false,
+            problems: &CHECKING,
+            ..post::<EnvoyRequest>("/json", Answers::Envoy, json)
+        },
+        Call {
+            problems: &[500],
+            ..get("/healthcheck", Answers::Text(&[PLAIN]), health)
+        },
     ]
 }
 

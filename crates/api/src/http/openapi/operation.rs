@@ -17,6 +17,7 @@ use super::{
     TOKEN, answers,
     bodies::Attribute,
     calls::{Answers, Call, PLAIN, Parameter},
+    envoy::EnvoyResponse,
 };
 
 const JSON: &str = "application/json";
@@ -102,11 +103,12 @@ fn said(parameter: Parameter) -> Said {
             "The policy; `default` if omitted.",
         ),
         Parameter::Limit => (
-            built
-                .name("limit")
-                .required(Required::True)
-                .schema(Some(text())),
-            "The limit.",
+            built.name("limit").schema(Some(text())),
+            "The limit. Required unless `domain` is given.",
+        ),
+        Parameter::Domain => (
+            built.name("domain").schema(Some(text())),
+            "An Envoy domain, instead of `policy` and `limit`.",
         ),
         Parameter::Attributes => (
             built
@@ -116,7 +118,8 @@ fn said(parameter: Parameter) -> Said {
                 .schema(Some(
                     ObjectBuilder::new().additional_properties(Some(Attribute::schema())),
                 )),
-            "`attr.<name>=<value>` for each key attribute of the limit.",
+            "`attr.<name>=<value>` for each key attribute of the limit. With `domain`, \
+             `entry.<key>=<value>` for each descriptor entry, in order.",
         ),
     };
     built.description(Some(does)).build()
@@ -153,6 +156,11 @@ fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
                 decision::<answers::ProxyRefusal>(described(not_passed), PROBLEM),
             ),
         ],
+        Answers::Envoy => {
+            let content = Content::new(Some(Ref::from_schema_name(EnvoyResponse::name())));
+            let response = |says| described(says).content(JSON, content.clone()).build();
+            vec![("200", response(admitted)), ("429", response(refused))]
+        }
         Answers::Json(schema) => {
             let content = Content::new(Some(Ref::from_schema_name(schema)));
             vec![("200", done().content(JSON, content).build())]
@@ -228,9 +236,12 @@ fn rated(response: ResponseBuilder) -> Response {
 }
 
 fn problem(status: u16, call: &Call) -> Response {
+    let is_envoy = matches!(call.answers, Answers::Envoy);
     let says = match status {
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
         401 => "The bearer token is missing or invalid.",
+        403 if is_envoy => "Limit overrides are disabled, or the caller may not refund.",
+        404 if is_envoy => "`envoy.config` is not set.",
         403 => "Inline limits are disabled on this node.",
         404 => "No such policy, limit or id.",
         408 => "Timed out reading the request body.",
@@ -244,6 +255,7 @@ fn problem(status: u16, call: &Call) -> Response {
         Answers::Text(_) => response.content(PLAIN, text()).build(),
         Answers::Decision
         | Answers::Proxy
+        | Answers::Envoy
         | Answers::Json(_)
         | Answers::Object
         | Answers::Nothing => {

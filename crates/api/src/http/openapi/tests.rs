@@ -87,6 +87,8 @@ async fn every_call_is_told_and_every_told_call_is_one() {
             | Call::Keys
             | Call::KillSwitch
             | Call::ShadowSwitch
+            | Call::EnvoyJson
+            | Call::Healthcheck
             | Call::Livez
             | Call::Readyz
             | Call::Metrics
@@ -102,8 +104,15 @@ async fn every_call_is_told_and_every_told_call_is_one() {
                 .uri(path.replace("{policy}", "api"))
                 .header("Host", "localhost");
             let request = request.body(http_body_util::Full::default()).unwrap();
-            let status = tester.send(request).await.status.as_u16();
-            assert!(![404, 405].contains(&status), "{method} {path}: {status}");
+            let answer = tester.send(request).await;
+            let (status, is_off) = (
+                answer.status.as_u16(),
+                answer.text.contains("`envoy.config`"),
+            );
+            assert!(
+                is_off || ![404, 405].contains(&status),
+                "{method} {path}: {status}"
+            );
         }
     }
 }

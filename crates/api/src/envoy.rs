@@ -1,0 +1,188 @@
+//! Envoy's rate limit service, independent of its transport: [gRPC](crate::grpc) or `POST /json`.
+//!
+//! A request is validated, matched against the configuration and turned into counter operations. The
+//! [`DirectLimiter`] does all counting and routing.
+
+mod metadata;
+mod plan;
+mod response;
+mod rule_set;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use arc_swap::ArcSwap;
+use thiserror::Error;
+use tollgate_envoy::{
+    Config, Unit,
+    messages::{Code, Request, Response},
+};
+use tollgate_limit::DirectCounter;
+
+use self::plan::Plan;
+pub(crate) use self::rule_set::{Outcome, RuleSet};
+use crate::front_end::DirectLimiter;
+
+const MAX_DESCRIPTORS: usize = 1000;
+const MAX_ENTRIES: usize = 64;
+
+/// Answers `ShouldRateLimit` requests.
+pub struct RateLimitService {
+    rules: ArcSwap<RuleSet>,
+    options: Options,
+    limiter: Arc<dyn DirectLimiter>,
+}
+
+/// The service's settings. All are off by default.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
+pub struct Options {
+    /// Refund the descriptors of a refused request that were within their limit.
+    pub charge_only_exceeded: bool,
+    /// Fill `dynamic_metadata`.
+    pub metadata: bool,
+    /// Let untrusted callers refund.
+    pub open_refunds: bool,
+}
+
+/// What the transport knows about a call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Caller {
+    pub(crate) is_trusted: bool,
+    /// How long the caller waits for the response.
+    pub(crate) timeout: Option<Duration>,
+}
+
+/// A rejected request. Nothing was counted.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub(crate) enum RequestError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    Forbidden(&'static str),
+}
+
+impl RateLimitService {
+    /// Creates the service.
+    pub fn new(config: Config, options: Options, limiter: Arc<dyn DirectLimiter>) -> Self {
+        let rules = ArcSwap::from_pointee(RuleSet::new(config, &RuleSet::default()));
+        Self {
+            rules,
+            options,
+            limiter,
+        }
+    }
+
+    /// Activates another configuration. Counters and metrics carry over.
+    pub fn replace_config(&self, config: Config) {
+        self.rules
+            .store(Arc::new(RuleSet::new(config, &self.rules.load())));
+    }
+
+    pub(crate) fn rules(&self) -> Arc<RuleSet> {
+        self.rules.load_full()
+    }
+
+    pub(crate) async fn should_rate_limit(
+        &self,
+        request: &Request,
+        caller: Caller,
+    ) -> Result<Response, RequestError> {
+        validate(request).map_err(RequestError::Invalid)?;
+        self.authorize(request, caller)
+            .map_err(RequestError::Forbidden)?;
+        let (rules, switches) = (self.rules.load(), self.limiter.switches());
+        if switches.kill {
+            return Ok(response::without_limits(request));
+        }
+        let mut plan = Plan::new(&rules, request);
+        self.count(&mut plan, caller.timeout).await;
+        let mut response = response::build(&plan);
+        plan.record_metrics();
+        if switches.shadow {
+            response.set_overall_code(Code::Ok);
+        }
+        response::add_headers(&mut response, &plan);
+        if self.options.metadata {
+            response.dynamic_metadata = Some(metadata::build(request, &plan));
+        }
+        Ok(response)
+    }
+
+    async fn count(&self, plan: &mut Plan<'_>, timeout: Option<Duration>) {
+        // The last quarter of the caller's timeout is left for the network.
+        let quarters = |count| timeout.map(|timeout| timeout / 4 * count);
+        let may_refund = self.options.charge_only_exceeded && plan.counted().count() > 1;
+        plan.charge(&*self.limiter, quarters(if may_refund { 2 } else { 3 }))
+            .await;
+        if may_refund && plan.is_refused() {
+            plan.refund_passed(&*self.limiter, quarters(1)).await;
+        }
+    }
+
+    /// Calls `action` with the first counter that the request would charge, if there is one.
+    pub(crate) fn with_counter<T>(
+        &self,
+        request: &Request,
+        action: impl FnOnce(&dyn DirectLimiter, &DirectCounter<'_>) -> T,
+    ) -> Option<T> {
+        let rules = self.rules.load();
+        let plan = Plan::new(&rules, request);
+        let counted = plan.counted().next()?;
+        Some(action(&*self.limiter, &counted.counter()))
+    }
+
+    fn authorize(&self, request: &Request, caller: Caller) -> Result<(), &'static str> {
+        for descriptor in &request.descriptors {
+            if descriptor.limit.is_some() && !self.limiter.allows_inline_limits() {
+                return Err("limit overrides are disabled by `inline_limits = false`");
+            }
+            if descriptor.is_negative_hits && !caller.is_trusted && !self.options.open_refunds {
+                return Err(
+                    "refunds require a token, a client certificate or `open_refunds = true`",
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for RateLimitService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RateLimitService")
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+fn validate(request: &Request) -> Result<(), String> {
+    if request.domain.is_empty() {
+        return Err("rate limit domain must not be empty".to_owned());
+    }
+    if request.descriptors.is_empty() {
+        return Err("rate limit descriptor list must not be empty".to_owned());
+    }
+    if request.descriptors.len() > MAX_DESCRIPTORS {
+        return Err(format!(
+            "a request may have at most {MAX_DESCRIPTORS} descriptors"
+        ));
+    }
+    for (index, descriptor) in request.descriptors.iter().enumerate() {
+        if descriptor.entries.len() > MAX_ENTRIES {
+            return Err(format!(
+                "descriptors[{index}] has more than {MAX_ENTRIES} entries"
+            ));
+        }
+        if descriptor
+            .limit
+            .as_ref()
+            .is_some_and(|limit| Unit::try_from(limit.unit).is_err())
+        {
+            return Err(format!(
+                "descriptors[{index}].limit.unit must be {}",
+                Unit::EXPECTED
+            ));
+        }
+    }
+    Ok(())
+}

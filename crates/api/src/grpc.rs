@@ -1,0 +1,201 @@
+//! The gRPC front end: authenticates calls and routes them to [Envoy's service](crate::envoy) or to the
+//! health service.
+
+mod connection;
+mod health;
+mod message;
+mod preface;
+#[cfg(test)]
+mod tests;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use arc_swap::ArcSwap;
+use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use tokio::sync::{Semaphore, watch};
+use tokio_rustls::rustls::ServerConfig;
+use tollgate_envoy::messages::SHOULD_RATE_LIMIT;
+use tonic::{Status, body::Body};
+
+use self::{health::Health, message::Budget};
+use crate::{
+    envoy::{Caller, RateLimitService, RequestError},
+    front_end::{ByteStream, FrontEnd, Origin, Protocol, ProtocolTally, Stage},
+    http::{Token, bearer},
+    operator::Operator,
+};
+
+const MAX_CONNECTIONS: usize = 16_384;
+/// The time allowed for the TLS handshake, the HTTP/2 preface, and each request message.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// The gRPC server of one node, shared by its listeners.
+pub struct Grpc {
+    config: GrpcConfig,
+    operator: Arc<dyn Operator>,
+    tally: Arc<ProtocolTally>,
+    connections: Arc<Semaphore>,
+    leaving: watch::Sender<bool>,
+}
+
+/// The settings of [`Grpc`]. The default is plaintext, with only the health service.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct GrpcConfig {
+    /// Envoy's rate limit service.
+    pub envoy: Option<Arc<RateLimitService>>,
+    /// The bearer token that all calls except health checks must present.
+    pub token: Option<Token>,
+    /// TLS for TCP connections. A replacement applies to new connections.
+    pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
+    /// Whether `tls` requires client certificates. Being local then does not make a caller trusted.
+    pub verifies_clients: bool,
+}
+
+/// The state that the calls of one connection share.
+struct Session {
+    server: Arc<Grpc>,
+    /// Whether the connection is trusted without a token.
+    is_trusted: bool,
+    budget: Budget,
+}
+
+impl Grpc {
+    /// Creates the server. `operator` supplies readiness, and `tally` counts calls and errors.
+    pub fn new(config: GrpcConfig, operator: Arc<dyn Operator>, tally: Arc<ProtocolTally>) -> Self {
+        Self {
+            config,
+            operator,
+            tally,
+            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            leaving: watch::Sender::new(false),
+        }
+    }
+}
+
+impl Session {
+    async fn call(&self, request: Request<Incoming>) -> Response<Body> {
+        let is_grpc = is_grpc(&request);
+        let result = if is_grpc {
+            self.route(request).await
+        } else {
+            Err(Status::invalid_argument(
+                "expected a POST request of type application/grpc",
+            ))
+        };
+        self.server
+            .tally
+            .count(Protocol::Grpc, 1, result.is_err().into());
+        let mut response = result.unwrap_or_else(Status::into_http);
+        if !is_grpc {
+            // Other HTTP clients would take gRPC's 200 for success.
+            *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        }
+        response
+    }
+
+    async fn route(&self, request: Request<Incoming>) -> Result<Response<Body>, Status> {
+        let health = |request| Health::new(Arc::clone(&self.server), &request);
+        match request.uri().path() {
+            SHOULD_RATE_LIMIT => self.should_rate_limit(request).await,
+            health::CHECK => self
+                .budget
+                .respond(health(self.budget.read(request).await?).check()?),
+            health::WATCH => Ok(message::stream(
+                health(self.budget.read(request).await?).watch(),
+            )),
+            _ => Err(Status::unimplemented("unknown method")),
+        }
+    }
+
+    async fn should_rate_limit(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Status> {
+        let caller = self.authenticate(request.headers())?;
+        let Some(envoy) = &self.server.config.envoy else {
+            return Err(Status::unimplemented(
+                "the rate limit service is off; set `envoy.config`",
+            ));
+        };
+        let request = self.budget.read(request).await?;
+        match envoy.should_rate_limit(&request, caller).await {
+            Ok(response) => self.budget.respond(response),
+            Err(RequestError::Invalid(message)) => Err(Status::invalid_argument(message)),
+            Err(RequestError::Forbidden(message)) => Err(Status::permission_denied(message)),
+        }
+    }
+
+    fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, Status> {
+        let is_trusted = match &self.server.config.token {
+            None => self.is_trusted,
+            Some(token) if bearer(headers).is_some_and(|presented| token.is(presented)) => true,
+            Some(_) => {
+                return Err(Status::unauthenticated(
+                    "missing or wrong token; send `authorization: Bearer <token>`",
+                ));
+            }
+        };
+        let timeout = headers
+            .get(GRPC_TIMEOUT)
+            .and_then(|value| parse_timeout(value.to_str().ok()?));
+        Ok(Caller {
+            is_trusted,
+            timeout,
+        })
+    }
+}
+
+impl FrontEnd for Grpc {
+    fn serve_connection(
+        self: Arc<Self>,
+        stream: impl ByteStream,
+        origin: Origin,
+        stage: watch::Receiver<Stage>,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        connection::serve(self, Box::new(stream), origin, stage)
+    }
+
+    fn connections(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.connections)
+    }
+
+    fn drain_timeout(&self) -> Duration {
+        DRAIN_TIMEOUT
+    }
+
+    fn leave(&self) {
+        self.leaving.send_replace(true);
+    }
+}
+
+impl fmt::Debug for Grpc {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Grpc")
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}
+
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    let media = request.headers().get(header::CONTENT_TYPE);
+    request.method() == Method::POST
+        && media.is_some_and(|media| media.as_bytes().starts_with(b"application/grpc"))
+}
+
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(digits.parse().ok()?)
+}

@@ -1,0 +1,253 @@
+//! The transport's bounds and shutdown, over in-memory streams in virtual time.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, future::join_all, stream};
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::{
+    body::{Frame, Incoming},
+    client::conn::http2::{self, SendRequest},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tonic::{Code, Status, body::Body};
+
+use super::{
+    Grpc, GrpcConfig, SHOULD_RATE_LIMIT,
+    health::{CHECK, WATCH},
+    parse_timeout,
+};
+use crate::{
+    MAX_BODY, Readiness,
+    fakes::FakeOperator,
+    front_end::{FrontEnd as _, Origin, Reach, Stage},
+};
+
+const EMPTY: &[u8] = &[0; 5];
+
+struct Server {
+    grpc: Arc<Grpc>,
+    operator: Arc<FakeOperator>,
+    stage: watch::Sender<Stage>,
+}
+
+impl Server {
+    fn new() -> Self {
+        let operator = Arc::new(FakeOperator::new());
+        let grpc = Arc::new(Grpc::new(
+            GrpcConfig::default(),
+            operator.clone(),
+            Arc::default(),
+        ));
+        Self {
+            grpc,
+            operator,
+            stage: watch::Sender::new(Stage::Serving),
+        }
+    }
+
+    fn stream(&self) -> DuplexStream {
+        let (client, server) = duplex(1 << 20);
+        let origin = Origin::new(Reach::Network, None);
+        tokio::spawn(Arc::clone(&self.grpc).serve_connection(
+            server,
+            origin,
+            self.stage.subscribe(),
+        ));
+        client
+    }
+
+    async fn client(&self) -> Client {
+        let (sender, connection) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(self.stream()))
+                .await
+                .unwrap();
+        tokio::spawn(connection);
+        Client(sender)
+    }
+}
+
+struct Client(SendRequest<Body>);
+
+impl Client {
+    async fn send(&self, path: &str, body: Body) -> Response<Incoming> {
+        let request =
+            Request::post(format!("http://node{path}")).header("content-type", "application/grpc");
+        let response = self.0.clone().send_request(request.body(body).unwrap());
+        timeout(Duration::from_secs(11), response)
+            .await
+            .unwrap()
+            .unwrap()
+    }
+
+    async fn code(&self, path: &str, body: Body) -> Code {
+        let (head, body) = self.send(path, body).await.into_parts();
+        let body = body.collect().await.unwrap();
+        Status::from_header_map(body.trailers().unwrap_or(&head.headers))
+            .unwrap()
+            .code()
+    }
+}
+
+fn whole(bytes: &[u8]) -> Body {
+    Body::new(Full::new(Bytes::copy_from_slice(bytes)))
+}
+
+fn stalled(bytes: &[u8]) -> Body {
+    let first = Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(bytes)));
+    Body::new(StreamBody::new(
+        stream::iter([first]).chain(stream::pending()),
+    ))
+}
+
+/// A health request of exactly 1 MiB, for an unknown service.
+fn largest() -> Vec<u8> {
+    [
+        vec![0, 0, 16, 0, 0],
+        "x".repeat(MAX_BODY - 4).encode_to_vec(),
+    ]
+    .concat()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_message_fails_only_its_own_call() {
+    let server = Server::new();
+    let client = server.client().await;
+    for (case, body, code) in [
+        ("largest", whole(&largest()), Code::NotFound),
+        (
+            "oversized",
+            stalled(&[0, 0, 16, 0, 1]),
+            Code::ResourceExhausted,
+        ),
+        ("no message", whole(&[]), Code::Internal),
+        ("two messages", whole(&[0; 10]), Code::Internal),
+        ("truncated prefix", whole(&[0, 0]), Code::Internal),
+        (
+            "truncated message",
+            whole(&[0, 0, 0, 0, 9, 10]),
+            Code::Internal,
+        ),
+        ("not protobuf", whole(&[0, 0, 0, 0, 1, 255]), Code::Internal),
+        (
+            "slow",
+            stalled(&[0, 0, 0, 0, 9, 10]),
+            Code::DeadlineExceeded,
+        ),
+        ("never closed", stalled(EMPTY), Code::DeadlineExceeded),
+    ] {
+        assert_eq!(client.code(CHECK, body).await, code, "{case}");
+        assert_eq!(
+            client.code(CHECK, whole(EMPTY)).await,
+            Code::Ok,
+            "after {case}"
+        );
+    }
+    for path in [SHOULD_RATE_LIMIT, "/other.Service/Method"] {
+        assert_eq!(client.code(path, whole(EMPTY)).await, Code::Unimplemented);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn incomplete_messages_hold_at_most_16_mib_per_connection() {
+    let (server, message) = (Server::new(), largest());
+    let client = server.client().await;
+    let codes = join_all((0..24).map(|_| client.code(CHECK, stalled(&message[..MAX_BODY])))).await;
+    let count = |code| codes.iter().filter(|found| **found == code).count();
+    assert_eq!(
+        (
+            count(Code::DeadlineExceeded),
+            count(Code::ResourceExhausted)
+        ),
+        (16, 8)
+    );
+    assert_eq!(client.code(CHECK, whole(&message)).await, Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_calls_with_separate_end_frames_succeeds() {
+    let server = Server::new();
+    let client = server.client().await;
+    assert_eq!(client.code(CHECK, whole(EMPTY)).await, Code::Ok);
+    let body = || {
+        Body::new(StreamBody::new(stream::iter([Ok::<_, Infallible>(
+            Frame::data(Bytes::from(EMPTY)),
+        )])))
+    };
+    let codes = join_all((0..1024).map(|_| client.code(CHECK, body()))).await;
+    assert_eq!(codes, [Code::Ok; 1024]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_connections_are_closed_and_idle_ones_are_kept() {
+    let server = Server::new();
+    let idle = server.client().await;
+    for (sent, seconds) in [
+        ("", 11),
+        ("PRI * HTTP", 11),
+        ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0", 81),
+    ] {
+        let mut stream = server.stream();
+        stream.write_all(sent.as_bytes()).await.unwrap();
+        let closed = timeout(
+            Duration::from_secs(seconds),
+            stream.read_to_end(&mut Vec::new()),
+        )
+        .await;
+        assert!(closed.is_ok(), "{sent:?}");
+    }
+    sleep(Duration::from_secs(3600)).await;
+    assert_eq!(idle.code(CHECK, whole(EMPTY)).await, Code::Ok);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaving_ends_watches_and_connections_but_serves_new_clients_until_the_drain() {
+    let server = Server::new();
+    let early = server.client().await;
+    let watch = early.send(WATCH, whole(EMPTY)).await;
+    sleep(Duration::from_secs(1)).await;
+    *server.operator.readiness.lock().unwrap() = Readiness::NotReady {
+        why: "leaving".to_owned(),
+    };
+    server.grpc.leave();
+    timeout(Duration::from_secs(1), server.stage.closed())
+        .await
+        .unwrap();
+    let (serving, not_serving) = ([0, 0, 0, 0, 2, 8, 1], [0, 0, 0, 0, 2, 8, 2]);
+    assert_eq!(
+        watch.collect().await.unwrap().to_bytes(),
+        [serving, not_serving].concat()
+    );
+
+    let late = server.client().await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(late.code(CHECK, whole(EMPTY)).await, Code::Ok);
+    server.stage.send_replace(Stage::Draining);
+    timeout(Duration::from_secs(1), server.stage.closed())
+        .await
+        .unwrap();
+}
+
+#[test]
+fn timeouts_are_parsed_in_every_unit() {
+    for (text, millis) in [
+        ("1H", 3_600_000),
+        ("2M", 120_000),
+        ("3S", 3000),
+        ("20m", 20),
+        ("5000u", 5),
+        ("6000000n", 6),
+    ] {
+        assert_eq!(parse_timeout(text), Some(Duration::from_millis(millis)));
+    }
+    for text in ["", "m", "20", "-1S", "99999999999H"] {
+        assert_eq!(parse_timeout(text), None);
+    }
+}
