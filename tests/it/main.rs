@@ -21,6 +21,7 @@ mod configuration;
 mod death;
 mod dev;
 mod disk;
+mod envoy;
 mod exact;
 mod harness;
 mod hostile;

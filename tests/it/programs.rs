@@ -3,6 +3,7 @@
 //! Run `.ci/install`, put its `bin` directory on `PATH`, then `cargo test --test it -- --ignored programs::`.
 
 mod chart;
+mod envoy;
 mod interop;
 mod page;
 mod proxies;
@@ -10,7 +11,7 @@ mod proxies;
 use std::{env, path::PathBuf};
 
 /// Finds a program on `PATH`, or fails the test.
-fn program(name: &str) -> PathBuf {
+pub(crate) fn program(name: &str) -> PathBuf {
     env::split_paths(&env::var_os("PATH").unwrap_or_default())
         .map(|directory| directory.join(name))
         .find(|path| path.is_file())

@@ -70,6 +70,8 @@ enum Machine {
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct DevNode {
     pub(crate) pid: u32,
+    #[serde(default)]
+    pub(crate) grpc: String,
     pub(crate) http: String,
     pub(crate) quic: String,
     pub(crate) config: PathBuf,

@@ -1,0 +1,191 @@
+//! Tokens, certificates and who may refund.
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    net::TcpStream,
+    path::Path,
+};
+
+use http::Method;
+use serde_json::json;
+use tollgate::http_client::Call;
+use tollgate_envoy::{json::parse_request, messages::Request};
+use tonic::Code;
+
+use super::{
+    LIMITS, PATIENCE, descriptor, grpc_client::GrpcClient, reconfigure, request, start, summary,
+};
+use crate::harness::{text, tollgate, until};
+
+const TOKEN: &str = "0123456789abcdef";
+
+fn body(is_refund: bool) -> String {
+    request(&[descriptor("user=a", json!({"isNegativeHits": is_refund}))]).to_string()
+}
+
+fn charge_and_refund() -> [Request; 2] {
+    [false, true].map(|is_refund| parse_request(body(is_refund).as_bytes()).unwrap())
+}
+
+fn issue_certificates(folder: &Path) {
+    fs::create_dir(folder).unwrap();
+    for arguments in [
+        "init --cluster grpc",
+        "issue --node n1",
+        "issue --client client",
+    ] {
+        let output = tollgate()
+            .arg("certs")
+            .args(arguments.split(' '))
+            .current_dir(folder)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", text(&output.stderr));
+    }
+}
+
+#[test]
+fn without_the_token_nothing_is_counted_or_refunded() {
+    let mut cluster = start(2, LIMITS);
+    fs::write(cluster.folder.join("token"), TOKEN).unwrap();
+    reconfigure(
+        &mut cluster,
+        &[
+            ("[grpc]", "token_file = 'token'\nsocket = 'grpc.sock'"),
+            ("[http]", "token_file = 'token'"),
+        ],
+    );
+    let [charge, refund] = &charge_and_refund();
+    for client in [
+        GrpcClient::new(&cluster.nodes[0].grpc),
+        GrpcClient::new(cluster.folder.join("grpc.sock").display()),
+    ] {
+        for (request, remaining) in [(charge, 9), (charge, 8), (refund, 9), (refund, 10)] {
+            assert_eq!(client.remaining(request), Err(Code::Unauthenticated));
+            assert_eq!(
+                client.with_token("0123456789abcdeX").remaining(request),
+                Err(Code::Unauthenticated)
+            );
+            assert_eq!(client.with_token(TOKEN).remaining(request), Ok(remaining));
+        }
+    }
+    let mut node = cluster.node(0);
+    assert_eq!(
+        node.metric("tollgate_protocol_errors_total{protocol=\"grpc\"}"),
+        16
+    );
+    for (is_refund, token, expected) in [
+        (false, None, "200 9"),
+        (false, None, "200 8"),
+        (true, None, "403"),
+        (true, Some(TOKEN), "200 9"),
+    ] {
+        let call = Call {
+            method: Method::POST,
+            path: "/json",
+            token,
+            body: body(is_refund).into(),
+        };
+        assert_eq!(summary(&node.call(call).unwrap()), expected);
+    }
+    assert_eq!(
+        node.get("/v1/keys?domain=site&entry.user=a")
+            .unwrap()
+            .status,
+        401
+    );
+    reconfigure(&mut cluster, &[("", "open_refunds = true")]);
+    assert_eq!(
+        summary(&cluster.node(0).post("/json", body(true)).unwrap()),
+        "200 10"
+    );
+}
+
+#[test]
+fn client_certificates_are_required_and_reloaded() {
+    let mut cluster = start(2, LIMITS);
+    let [old, new, active] = &["old", "new", "tls"].map(|name| cluster.folder.join(name));
+    issue_certificates(old);
+    issue_certificates(new);
+    fs::create_dir(active).unwrap();
+    // Saved as an editor on Windows would.
+    let install = |from: &Path, names: &[&str]| {
+        for name in names {
+            let pem = fs::read_to_string(from.join(name))
+                .unwrap()
+                .replace('\n', "\r\n");
+            fs::write(active.join(name), format!("\u{feff}{pem}")).unwrap();
+        }
+    };
+    install(old, &["n1.pem", "n1.key", "authority.pem"]);
+    let settings = "certificate = 'tls/n1.pem'\nkey = 'tls/n1.key'\nauthority = 'tls/authority.pem'\nsocket = 'grpc.sock'";
+    reconfigure(&mut cluster, &[("[grpc]", settings)]);
+    let [charge, refund] = &charge_and_refund();
+    let plain = GrpcClient::new(&cluster.nodes[0].grpc);
+    let verified = plain.with_tls(old, Some(old));
+    for (request, remaining) in [(charge, 9), (charge, 8), (refund, 9)] {
+        for client in [
+            plain.clone(),
+            plain.with_tls(old, None),
+            plain.with_tls(old, Some(new)),
+        ] {
+            assert_eq!(client.remaining(request), Err(Code::Unavailable));
+        }
+        assert_eq!(verified.remaining(request), Ok(remaining));
+    }
+    let socket = GrpcClient::new(cluster.folder.join("grpc.sock").display());
+    assert_eq!(socket.remaining(refund), Err(Code::PermissionDenied));
+    assert_eq!(socket.remaining(charge), Ok(8));
+
+    let mut node = cluster.node(0);
+    install(new, &["n1.key"]);
+    until("the mismatched key is reported", PATIENCE, || {
+        let error = node.get("/v1/cluster").unwrap().body["certificates_error"].take();
+        error
+            .as_str()?
+            .contains("grpc.key: cannot be used with")
+            .then_some(())
+    });
+    assert_eq!(verified.remaining(charge), Ok(7));
+    install(new, &["authority.pem", "n1.pem"]);
+    until("the certificates are reloaded", PATIENCE, || {
+        (node.metric("tollgate_certificates_rejected") == 0).then_some(())
+    });
+    assert_eq!(
+        plain.with_tls(new, Some(old)).remaining(charge),
+        Err(Code::Unavailable)
+    );
+    assert_eq!(plain.with_tls(new, Some(new)).remaining(charge), Ok(6));
+}
+
+#[test]
+fn clients_cannot_evade_a_limit_with_invalid_utf8_or_refund_from_a_web_page() {
+    let cluster = start(1, LIMITS);
+    let [mut charge, _] = charge_and_refund();
+    charge.descriptors[0].entries[0].value = vec![0xff; 100_000].into();
+    assert_eq!(
+        GrpcClient::new(&cluster.nodes[0].grpc).remaining(&charge),
+        Ok(9)
+    );
+    for (headers, status) in [
+        ("Host: localhost", "200"),
+        ("Host: localhost\r\nOrigin: null", "415"),
+        ("Host: rebound.example", "403"),
+    ] {
+        let mut stream =
+            TcpStream::connect(cluster.nodes[0].http.trim_start_matches("http://")).unwrap();
+        let (body, fixed) = (body(true), "Connection: close\r\nContent-Type: text/plain");
+        write!(
+            stream,
+            "POST /json HTTP/1.1\r\n{headers}\r\n{fixed}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .unwrap();
+        assert_eq!(
+            io::read_to_string(stream).unwrap().split(' ').nth(1),
+            Some(status),
+            "{headers}"
+        );
+    }
+}

@@ -1,0 +1,76 @@
+//! `tollgate policies check --envoy`.
+
+use std::{fs, path::Path};
+
+use super::LIMITS;
+use crate::harness::{text, tollgate};
+
+fn assert_check(folder: &Path, arguments: &str, code: i32, expected: &str) {
+    let output = tollgate()
+        .args(["policies", "check", "--envoy"])
+        .arg(folder)
+        .args(arguments.split_whitespace())
+        .output()
+        .unwrap();
+    let printed = text(if code == 0 {
+        &output.stdout
+    } else {
+        &output.stderr
+    });
+    assert!(
+        output.status.code() == Some(code) && printed.contains(expected),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn it_explains_which_rule_matches() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("limits"), LIMITS).unwrap();
+    for (arguments, expected) in [
+        ("site user=a", "rule `user`: 10 per year, named `per-user`"),
+        (
+            "site staff=",
+            "rule `staff`: unlimited, replaces `per-user`",
+        ),
+        (
+            "site path=/files/a user=a",
+            "1 per year, shared by all of `/files/*`",
+        ),
+        (
+            "site path=/files/a",
+            "rule `path=/files/*` has no rate_limit",
+        ),
+        (
+            "site user=a user=b",
+            "no rule under `user` matches `user=b`",
+        ),
+        ("site path=/", "no top-level rule matches `path=/`"),
+        ("site", "no entries"),
+        ("other user=a", "unknown domain `other`; configured: site"),
+    ] {
+        assert_check(folder.path(), &format!("--domain {arguments}"), 0, expected);
+    }
+    assert_check(folder.path(), "user=a", 2, "--domain");
+}
+
+#[test]
+fn it_validates_every_visible_file() {
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = temporary.path();
+    assert_check(&folder.join("nested"), "", 2, "nested: cannot be read");
+    fs::create_dir(folder.join("nested")).unwrap();
+    for (name, text) in [
+        ("a.yaml", LIMITS),
+        ("b.yaml", "\u{feff}domain: site\r\n"),
+        (".swap", "]"),
+        ("nested/c.yaml", "]"),
+    ] {
+        fs::write(folder.join(name), text).unwrap();
+    }
+    assert_check(folder, "--merge-domains", 0, "valid; limits: 9, domains: 1");
+    assert_check(folder, "", 2, "b.yaml:1:1: domain: duplicate domain `site`");
+    assert_check(folder, "", 2, "\n 1 | domain: site\n");
+    fs::write(folder.join("b.yaml"), "#".repeat((4 << 20) + 1)).unwrap();
+    assert_check(folder, "", 2, "b.yaml: file is larger");
+}
