@@ -51,6 +51,10 @@ pub(crate) enum Scope {
 /// What this process is, if not the bench.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Role {
+    /// Compare Envoy's rate limit service on one node with a bare tonic server
+    Grpc,
+    /// A bare tonic server that admits every request
+    BaselineGrpc,
     /// A bare hyper server that reads the body and gives a canned answer
     YardstickHttp(YardstickHttpOptions),
     /// A bare quinn server that answers each frame with one of fixed length

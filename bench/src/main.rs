@@ -8,6 +8,7 @@ mod arguments;
 mod bench;
 mod children;
 mod cluster;
+mod grpc;
 mod processor;
 mod report;
 mod rounds;
@@ -23,6 +24,8 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let done = match arguments.role {
         None => bench::run(&arguments.bench),
+        Some(Role::Grpc) => grpc::run(&arguments.bench),
+        Some(Role::BaselineGrpc) => grpc::baseline::run(),
         Some(Role::YardstickHttp(options)) => yardstick::http::run(&options),
         Some(Role::YardstickQuic(options)) => yardstick::quic::run(options),
     };
