@@ -70,7 +70,7 @@ pub struct DevArguments {
     /// Maximum time for a check (default: 50ms)
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub check_deadline: Option<Duration>,
-    /// Time to wait for a key's owner before failing over (default: 20ms)
+    /// Time to wait for a key's owner before failing over (default: 20ms, more on a slow network)
     #[arg(long, value_name = "DURATION", value_parser = span)]
     pub forward_timeout: Option<Duration>,
     /// Counter memory per node, in MiB (default: 256)

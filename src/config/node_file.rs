@@ -225,12 +225,14 @@ fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
         "check_deadline_ms",
         DEFAULTS.check_deadline_ms,
     )?;
-    let within = |named: Option<&_>, name, default| {
-        let timeout = parts::millis(source, named, name, default)?;
+    let within = |named: Option<&_>, name| {
+        let Some(span) = named.map(toml::Spanned::span) else {
+            return Ok(Timeouts::ADAPTIVE);
+        };
+        let timeout = parts::millis(source, named, name, 0)?;
         if timeout <= check_deadline {
             return Ok(timeout);
         }
-        let span = named.or(deadline).map_or(0..0, toml::Spanned::span);
         let wrong = format!(
             "{} ms is longer than check_deadline_ms",
             timeout.as_millis()
@@ -238,12 +240,8 @@ fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
         let right = format!("the maximum is {}", check_deadline.as_millis());
         Err(source.mistake(&span, name, wrong, right))
     };
-    let forward = raw.forward_timeout_ms.as_ref();
-    let forward = within(forward, "forward_timeout_ms", DEFAULTS.forward_timeout_ms)?;
-    let standby = match raw.standby_timeout_ms.as_ref() {
-        None => check_deadline.min(Duration::from_millis(DEFAULTS.standby_timeout_ms)),
-        named => within(named, "standby_timeout_ms", DEFAULTS.standby_timeout_ms)?,
-    };
+    let forward = within(raw.forward_timeout_ms.as_ref(), "forward_timeout_ms")?;
+    let standby = within(raw.standby_timeout_ms.as_ref(), "standby_timeout_ms")?;
     let join = raw
         .join_timeout
         .map_or(DEFAULTS.join_timeout, |span| Duration::from(span.0));

@@ -162,6 +162,12 @@ impl Joining {
     pub const fn is_done(&self) -> bool {
         self.deadline.is_none()
     }
+
+    /// Whether the member list has yet to be copied from a seed.
+    #[must_use]
+    pub fn needs_members(&self) -> bool {
+        !self.is_done() && self.answers != Answers::Copied
+    }
 }
 
 #[cfg(test)]

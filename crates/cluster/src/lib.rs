@@ -32,6 +32,7 @@ mod fallback;
 mod in_flight;
 mod joining;
 mod key_map;
+mod local_health;
 mod membership;
 mod motion;
 mod name;
@@ -39,6 +40,7 @@ mod pause;
 mod placement;
 mod plan;
 mod provisional;
+mod quorum;
 mod replica;
 mod reports;
 mod retry;
@@ -55,6 +57,7 @@ pub use self::{
     fallback::{LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for},
     in_flight::{Full, InFlight, MAX_IN_FLIGHT, Pending},
     joining::{JOIN_TIMEOUT, JoinNews, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT},
+    local_health::LocalHealth,
     membership::{Change, GRACE, Gone, MemberState, MemberView, Membership, VETO},
     motion::{FORGET_AFTER, HOLD, Hold, Motion, MotionAction, MotionView, RETRY, SlotStates},
     name::{ClusterName, Role, cluster_fingerprint},
@@ -62,6 +65,7 @@ pub use self::{
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement},
     plan::{Group, Indices, Place, Plan},
     provisional::{PROVISIONAL_FOR, ProvisionalCharges},
+    quorum::{MINORITY_TIMEOUT, Quorum},
     replica::{MAX_QUEUED, MAX_QUEUED_BYTES, Source, TakenIn, take_in},
     reports::{
         MAX_KEPT, MAX_REPORTS, OwedSlots, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,

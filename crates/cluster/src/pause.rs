@@ -13,7 +13,7 @@
 //! slots, and goes on to decide there.
 //!
 //! INV-LATE-COUNTS-NOTHING: a batch for which [`PauseWatch::is_late`] says yes must be answered "too
-//! late", and change no counter. Every batch asks, so asking is two atomic loads. Knows nothing of timers.
+//! late", and change no counter. Every batch asks, so asking is three atomic loads. Knows nothing of timers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -40,6 +40,7 @@ pub struct PauseWatch {
     longest_gap: u64,
     drain: Nanos,
     last_beat: AtomicU64,
+    rests_until: AtomicU64,
     late_until: AtomicU64,
     /// The same, for pauses in which this node may have been replaced.
     replaced_until: AtomicU64,
@@ -54,6 +55,7 @@ impl PauseWatch {
             longest_gap: check_deadline.as_nanos(),
             drain: check_deadline,
             last_beat: AtomicU64::new(now.as_nanos()),
+            rests_until: AtomicU64::new(0),
             late_until: AtomicU64::new(0),
             replaced_until: AtomicU64::new(0),
         }
@@ -73,9 +75,16 @@ impl PauseWatch {
             }
         }
         self.last_beat.fetch_max(now.as_nanos(), Ordering::Release);
+        self.rests_until.store(0, Ordering::Release);
         paused.then_some(Pause {
             length: Nanos::new(length),
         })
+    }
+
+    /// Announces that an idle process may not beat before `until`. Only the time after that counts
+    /// as a pause; an earlier beat ends the rest.
+    pub fn rest_until(&self, until: Nanos) {
+        self.rests_until.store(until.as_nanos(), Ordering::Release);
     }
 
     /// Whether what is handled at `now` may have waited through a pause.
@@ -104,8 +113,10 @@ impl PauseWatch {
     }
 
     fn gap(&self, now: Nanos) -> u64 {
+        // In this order: a beat is stored before it ends a rest.
+        let rests_until = self.rests_until.load(Ordering::Acquire);
         let last_beat = self.last_beat.load(Ordering::Acquire);
-        now.as_nanos().saturating_sub(last_beat)
+        now.as_nanos().saturating_sub(last_beat.max(rests_until))
     }
 }
 

@@ -41,7 +41,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans a check; `place_of` says where a slot is decided.
+    /// Plans a check; `place_of` says where a slot is decided, and is called for each limit in order.
     #[must_use]
     pub fn new(
         applied: &AppliedLimits,

@@ -24,6 +24,9 @@ use crate::{
 /// Who is out of this node's reach and still a member by then is heard by others, and has told the owner what it charged.
 const HEARD_BY_OTHERS: Nanos = Nanos::from_millis(8_000);
 
+/// How often the idle task looks whether its node still exists.
+const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
+
 /// The state of one counter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CounterReading {
@@ -58,11 +61,16 @@ impl Adjuster {
             let now = adjuster.owner.clock.now();
             queue.drain(|adjustment| adjuster.deliver(now, &routes.load(), adjustment));
             drop(adjuster);
+            let wait = if queue.waiting() > 0 {
+                RETRY
+            } else {
+                IDLE_WAIT
+            };
             tokio::select! {
                 biased;
                 () = queue.arrived() => {}
                 () = changed => {}
-                () = tokio::time::sleep(RETRY.into()) => {}
+                () = tokio::time::sleep(wait.into()) => {}
             }
         }
     }
@@ -174,6 +182,7 @@ impl Adjuster {
             amendment, boot, ..
         } = change.for_owner(now, self.owner.boot);
         let Amendment { ask, change } = amendment;
+        self.owner.activity.touch();
         let is_missing = boot != Some(self.owner.boot)
             && self.owner.states.hold(ask.key.slot()) == Hold::Overdue;
         if !is_missing && self.owner.store.try_amend(now, &ask, change) {

@@ -85,9 +85,9 @@ pub enum Clients {
 pub struct Timeouts {
     /// A check is answered within this.
     pub check_deadline: Duration,
-    /// An owner that has not answered by then is passed by.
+    /// An owner that has not answered by then is passed by. May be [`Self::ADAPTIVE`].
     pub forward: Duration,
-    /// A standby that has not answered by then is passed by.
+    /// A standby that has not answered by then is passed by. May be [`Self::ADAPTIVE`].
     pub standby: Duration,
     /// How long a joining node looks for others.
     pub join: Duration,
@@ -96,6 +96,19 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
+    /// A value for `forward` and `standby` that makes them follow each peer's measured round trip.
+    pub const ADAPTIVE: Duration = Duration::ZERO;
+
+    /// The defaults of the `tollgate` program: as [`Default`], with adaptive timeouts.
+    #[must_use]
+    pub fn adaptive() -> Self {
+        Self {
+            forward: Self::ADAPTIVE,
+            standby: Self::ADAPTIVE,
+            ..Self::default()
+        }
+    }
+
     /// How long a check, or a change of a counter, waits for others at most: of a short deadline three quarters.
     pub(crate) fn longest_wait(&self) -> Nanos {
         let answering = ANSWERING.min(self.check_deadline / 4);

@@ -14,7 +14,9 @@ use tracing::{debug, warn};
 
 use crate::transport::close::CloseCode;
 
-/// Bytes asked of the stream at once.
+/// Bytes asked of the stream at first. A node has ten streams for each peer, most of them quiet.
+const FIRST_READ_LENGTH: usize = 256;
+/// The most bytes asked of the stream at once.
 const READ_LENGTH: usize = 16 * 1024;
 
 /// Frames of one stream between peers.
@@ -58,11 +60,13 @@ impl FrameReader {
 
     /// Waits for bytes and reads what is there. Cancel safe.
     pub(crate) async fn fill(&mut self) -> Result<Filled, FramesError> {
+        let was_full = self.end == self.buffer.len();
         self.buffer.copy_within(self.start..self.end, 0);
         self.end -= self.start;
         self.start = 0;
-        if self.buffer.len() < self.end + READ_LENGTH {
-            self.buffer.resize(self.end + READ_LENGTH, 0);
+        let room = (self.buffer.len() * 4).clamp(FIRST_READ_LENGTH, READ_LENGTH);
+        if was_full && self.buffer.len() < self.end + room {
+            self.buffer.resize(self.end + room, 0);
         }
         match self.stream.read(&mut self.buffer[self.end..]).await? {
             Some(read) => {

@@ -49,6 +49,15 @@ const COMMANDS: usize = 64;
 pub trait LastHeard: Send + Sync + 'static {
     /// The instant of the node's clock, or `None` if it never had one.
     fn last_heard(&self, node: &NodeId) -> Option<Nanos>;
+
+    /// Asks the data plane to ping a node that gossip suspects.
+    fn probe(&self, _node: &NodeId) {}
+
+    /// The time to add to failure detection timeouts because the data plane, which also carries
+    /// gossip's packets, is running late.
+    fn slack(&self) -> Nanos {
+        Nanos::ZERO
+    }
 }
 
 impl<F: Fn(&NodeId) -> Option<Nanos> + Send + Sync + 'static> LastHeard for F {

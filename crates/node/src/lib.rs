@@ -12,6 +12,7 @@
 //! and `serve`; `replica`; `owner`; `routes`, `rebalancer` and `shares`; `link`; `transport`.
 
 mod actions;
+mod activity;
 mod adjuster;
 mod adjustments;
 pub mod certificates;
@@ -21,10 +22,12 @@ mod clock;
 mod config;
 mod counters;
 pub mod credentials;
+mod degradation;
 mod direct;
 mod frames;
 pub mod gossip;
 mod hot;
+mod latency;
 mod link;
 mod node;
 mod owner;
@@ -51,7 +54,8 @@ pub use self::{
     counters::{LATENCY_BOUNDS_MICROS, LatencyReading},
     direct::Counting,
     hot::{HotKey, HotReport},
-    node::{MemberReport, Node, NodeReport, PeerReport, StartError},
+    latency::TimeoutAdvice,
+    node::{Connectivity, MemberReport, Node, NodeReport, PeerPath, PeerReport, StartError},
     rebalancer::{FollowerReport, ReplicaReport},
     spans::{Did, MAX_SPANS, Span},
     tls::{RoleError, TlsError},

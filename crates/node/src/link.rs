@@ -12,6 +12,7 @@
 
 mod charges;
 mod connection;
+mod health;
 mod lane;
 mod late;
 mod replies;
@@ -37,6 +38,7 @@ use tollgate_wire::{
 pub(crate) use self::{
     charges::{Charges, RequestId},
     connection::{Dialler, Replicate, run},
+    health::Health,
     shapes::MAX_SHAPES,
 };
 use self::{
@@ -44,25 +46,24 @@ use self::{
     late::LateReplies,
 };
 use crate::{
+    activity::Activity,
     adjustments::{AdjustmentQueue, Reservation},
     clock::{Clock as _, TokioClock},
     counters::{Counter, Latencies},
+    transport::Tunnel,
 };
 
 /// Streams in each direction.
 const LANES: usize = 4;
 /// Amendments are numbered apart from asks: their ids have this bit.
 const AMEND: u64 = 1 << 63;
-/// The id of pings.
-const PING: u64 = AMEND - 1;
+/// The id of a ping is this bit and the instant at which it was sent.
+const PING: u64 = 1 << 62;
 /// The id of what is told of switches.
 const SWITCHES: u64 = AMEND - 2;
 
-/// A peer that is asked every second and was not heard for so long may not hear either.
-const SILENT_AFTER: Nanos = Nanos::from_millis(1_500);
-
-/// A dead node is no member any more so long after its last datagram, in a cluster of up to a thousand.
-const DEAD_BY_THEN: Nanos = Nanos::from_millis(15_000);
+/// A peer that has owed a response for this long may not be receiving either.
+const SILENT_AFTER: Nanos = Nanos::from_millis(500);
 
 /// The way to one peer.
 #[derive(Debug)]
@@ -81,7 +82,9 @@ pub(crate) struct Link {
     usable: AtomicBool,
     became_usable: Notify,
     timer: Notify,
-    last_heard: AtomicU64,
+    activity: Arc<Activity>,
+    /// Mirrors [`Health::round_trip`] for the path of a check.
+    round_trip: AtomicU64,
     pub(crate) counters: LinkCounters,
 }
 
@@ -111,9 +114,11 @@ struct State {
     /// Whether an "unsupported" response was logged for this connection.
     logged_unsupported: bool,
     late: LateReplies,
-    datagrams: u64,
+    health: Health,
+    connected_at: Nanos,
+    /// Opened when it is first needed.
+    tunnel: Option<Tunnel>,
     fingerprints: Option<Fingerprints>,
-    next_ping: Nanos,
 }
 
 /// What a peer goes by, as it told last.
@@ -185,7 +190,10 @@ impl Link {
         clock: TokioClock,
         adjustments: Arc<AdjustmentQueue>,
         switches: Arc<SwitchBoard>,
+        activity: Arc<Activity>,
     ) -> Self {
+        let mut health = Health::default();
+        health.expect(clock.now());
         Self {
             peer,
             number,
@@ -203,14 +211,16 @@ impl Link {
                 is_retired: false,
                 logged_unsupported: false,
                 late: LateReplies::default(),
-                datagrams: 0,
+                health,
+                connected_at: Nanos::ZERO,
+                tunnel: None,
                 fingerprints: None,
-                next_ping: Nanos::ZERO,
             }),
             usable: AtomicBool::new(false),
             became_usable: Notify::new(),
             timer: Notify::new(),
-            last_heard: AtomicU64::new(0),
+            activity,
+            round_trip: AtomicU64::new(0),
             counters: LinkCounters::default(),
         }
     }
@@ -238,23 +248,28 @@ impl Link {
         self.usable.load(Ordering::Acquire)
     }
 
-    /// Whether the peer would get what is sent now, as far as its answers tell: it is asked every second.
+    /// Whether the peer would receive what is sent now, as far as its responses show.
     pub(crate) fn is_heard(&self, now: Nanos) -> bool {
-        let silent = |heard| now.saturating_sub(heard) > SILENT_AFTER;
-        self.is_usable() && !self.last_heard().is_some_and(silent)
+        self.is_usable() && self.health().silence(now) <= SILENT_AFTER
     }
 
-    /// Whether the peer cannot be asked, and has not been for longer than it takes to find out that a node is dead: then it
-    /// lives.
-    pub(crate) fn lives_out_of_reach(&self) -> bool {
-        let silent = |heard| self.clock.now().saturating_sub(heard) > DEAD_BY_THEN;
-        !self.is_usable() && self.last_heard().is_some_and(silent)
+    pub(crate) fn health(&self) -> Health {
+        self.state.lock().health
     }
 
-    /// When the peer's last datagram came, as far as it was noticed.
-    pub(crate) fn last_heard(&self) -> Option<Nanos> {
-        let at = self.last_heard.load(Ordering::Relaxed);
-        (at > 0).then(|| Nanos::new(at))
+    /// The measured round trip; zero before the first connection.
+    pub(crate) fn round_trip(&self) -> Nanos {
+        Nanos::new(self.round_trip.load(Ordering::Relaxed))
+    }
+
+    /// The tunnel for relayed packets, if the peer is connected and supports it.
+    pub(crate) fn tunnel(&self) -> Option<Tunnel> {
+        let mut state = self.state.lock();
+        let connection = state.connection.as_ref()?;
+        if state.tunnel.is_none() {
+            state.tunnel = Tunnel::open(self.peer.clone(), connection.clone());
+        }
+        state.tunnel.clone()
     }
 
     /// What the peer goes by, as it told last.
@@ -352,6 +367,7 @@ impl Link {
             .in_flight
             .insert(number, now, deadline, Waiter { tell })
             .ok()?;
+        state.health.expect(now);
         let is_first = timer.is_none_or(|timer| deadline < timer);
         let asked = SentRequest {
             number,

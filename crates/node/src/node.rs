@@ -5,6 +5,9 @@
 //! fallback.
 
 mod leave;
+mod maintenance;
+mod monitor;
+mod relay;
 mod report;
 mod router;
 mod tasks;
@@ -25,17 +28,18 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tollgate_cluster::{Switch, cluster_fingerprint};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, Cost, CounterOperation, KeyHash, KeySpace,
-    Limit, LimitSpec, Nanos, NodeId, Policies, Question, Receipt, Rule, SlotId, SpecError,
-    StoreConfig, Tally,
+    Limit, LimitSpec, Nanos, Policies, Question, Receipt, Rule, SlotId, SpecError, StoreConfig,
+    Tally,
 };
 use tollgate_wire::{
     identity::{BootId, Phase},
     peer::Switches,
 };
 
-pub use self::report::{MemberReport, NodeReport, PeerReport};
+pub use self::report::{Connectivity, MemberReport, NodeReport, PeerPath, PeerReport};
 use crate::{
     actions::Actions,
+    activity::Activity,
     adjuster::{Adjuster, CounterReading, CounterUnreachable},
     check::{Checked, Checker, Forwarder, Pipeline, Purpose},
     clients::{ClientStream, ClientStreams},
@@ -115,9 +119,11 @@ impl Node {
         )?;
         let identity = first_identity(&config, boot, clock);
         let routes = Arc::new(RouteTable::new(identity.clone()));
-        let last_heard = {
-            let routes = Arc::clone(&routes);
-            move |node: &NodeId| routes.load().last_heard(node)
+        let activity = Arc::<Activity>::default();
+        let last_heard = monitor::LinkEvidence {
+            routes: Arc::clone(&routes),
+            activity: Arc::clone(&activity),
+            clock: clock.clone(),
         };
         let control = Control::start(ControlStart {
             config: Arc::new(config.clone()),
@@ -132,6 +138,7 @@ impl Node {
         })?;
         let clients = ClientStreams::start(accepted.clients);
         let network = Network {
+            activity,
             transport,
             control,
             routes,
@@ -158,7 +165,7 @@ impl Node {
         let (control, routes) = (network.control, network.routes);
         let clock = surroundings.clock.clone();
         let store = store_config(&config, &clock, boot);
-        let owner = Arc::new(Owner::new(&config, boot, &clock, &store));
+        let owner = Arc::new(Owner::new(&config, boot, &clock, &store, network.activity));
         // A node that is alone decides from its first instant on.
         owner.handle_view(&control.view());
         let shares = Arc::new(LocalShares::new(store));
@@ -476,6 +483,7 @@ impl Node {
 
 /// The parts that start before the data plane.
 struct Network {
+    activity: Arc<Activity>,
     transport: Arc<Transport>,
     control: Control,
     routes: Arc<RouteTable>,

@@ -11,9 +11,11 @@ use tollgate_limit::{
 use tollgate_wire::{identity::BootId, peer::Said};
 
 use crate::{
+    activity::Activity,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
     counters::NodeCounters,
+    degradation::Degradation,
     link::Group,
     rebalancer::Rebalancer,
     routes::{Routes, Target},
@@ -30,6 +32,8 @@ pub(crate) struct Owner {
     pub(crate) states: Arc<SlotStates>,
     pub(crate) rebalancer: Rebalancer,
     pub(crate) pause: PauseWatch,
+    pub(crate) activity: Arc<Activity>,
+    pub(crate) degradation: Degradation,
     pub(crate) counters: NodeCounters,
     provisional: ProvisionalCharges,
 }
@@ -41,6 +45,7 @@ impl Owner {
         boot: BootId,
         clock: &TokioClock,
         store: &StoreConfig,
+        activity: Arc<Activity>,
     ) -> Self {
         let (rebalancer, states) = Rebalancer::new();
         let store = Store::new(store);
@@ -53,6 +58,8 @@ impl Owner {
             states,
             rebalancer,
             pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into()),
+            activity,
+            degradation: Degradation::default(),
             counters: NodeCounters::default(),
             provisional: ProvisionalCharges::new(),
         }
@@ -131,19 +138,25 @@ impl Owner {
         is_decided
     }
 
+    /// Whether a decision as owner of these keys is degraded.
+    pub(crate) fn is_degraded(&self, now: Nanos, asks: &[Ask]) -> bool {
+        asks.iter()
+            .any(|ask| !self.states.holds(ask.key.slot()) || self.degradation.applies(now, ask))
+    }
+
     /// What is said of who has decided so; `None` where that is simply this node.
     pub(crate) fn said_as_owner(
         &self,
         now: Nanos,
-        is_overdue: bool,
+        is_degraded: bool,
         asks: &[Ask],
         verdicts: &[Verdict],
     ) -> Option<Said> {
         let mut refusing = refusing(asks, verdicts);
         let provisional = refusing.any(|ask| self.provisional.are_at(now, ask.key));
-        (is_overdue || provisional).then(|| Said {
+        (is_degraded || provisional).then(|| Said {
             provisional,
-            ..self.said(DecidedBy::Owner, is_overdue)
+            ..self.said(DecidedBy::Owner, is_degraded)
         })
     }
 
@@ -178,15 +191,19 @@ impl Owner {
 
     /// Changes what this node has counted for another, who is told of it at once.
     pub(crate) fn amend_replica(&self, now: Nanos, Amendment { ask, change }: &Amendment) {
+        self.activity.touch();
         self.store.amend(now, ask, *change);
         self.rebalancer.owe_soon(ask.key.slot());
     }
 
     /// Whether this node's copy of these counters is complete since the present boot of their owner. Of short
-    /// windows there is none. One of an owner that lives out of reach is not: others ask it.
+    /// windows there is none. It is not complete while the owner, or a majority elsewhere, may be deciding.
     pub(crate) fn has_copy(&self, routes: &Routes, asks: &[Ask]) -> bool {
+        let now = self.clock.now();
         asks.iter().all(|ask| {
-            if ask.rule.window().span() < MIN_REPLICATED_WINDOW {
+            if ask.rule.window().span() < MIN_REPLICATED_WINDOW
+                || self.degradation.applies(now, ask)
+            {
                 return false;
             }
             let slot = ask.key.slot();
@@ -194,7 +211,7 @@ impl Owner {
             let boot = owner.and_then(|owner| routes.view.boot_of(owner));
             let link = owner.and_then(|owner| routes.link(owner));
             boot.is_some_and(|boot| self.states.has_copy(slot, boot))
-                && !link.is_some_and(|link| link.lives_out_of_reach())
+                && !link.is_some_and(|link| link.health().may_be_deciding(now))
         })
     }
 

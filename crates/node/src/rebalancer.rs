@@ -134,7 +134,13 @@ impl Rebalancer {
 
     fn carry_out(&self, store: &Store, now: Nanos, action: MotionAction) {
         match action {
-            MotionAction::Open(slots) => store.open(&slots),
+            MotionAction::Open(slots) => {
+                store.open(&slots);
+                // A follower may have subscribed to these slots before this node held them.
+                for follower in self.followers.lock().all() {
+                    follower.ready.notify_one();
+                }
+            }
             MotionAction::Close(slots) => store.close(&slots),
             MotionAction::Forget(slots) => {
                 let forgotten = store.forget(&slots);
@@ -303,8 +309,11 @@ impl Rebalancer {
         }
         let followers = self.followers.lock().all();
         for follower in followers {
-            follower.source.lock().handle_changed(now, series);
-            follower.ready.notify_one();
+            let mut source = follower.source.lock();
+            source.handle_changed(now, series);
+            if source.behind() != (0, 0) {
+                follower.ready.notify_one();
+            }
         }
     }
 

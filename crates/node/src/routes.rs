@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, futures::Notified};
 use tollgate_cluster::{MemberIndex, Placement, SwitchBoard, stand_in};
-use tollgate_limit::{Ask, Nanos, NodeId, SlotId};
+use tollgate_limit::{Ask, NodeId, SlotId};
 use tollgate_wire::identity::Identity;
 use tracing::warn;
 
@@ -160,17 +160,8 @@ impl Routes {
         let Some(failed) = failed.and_then(|failed| placement.index_of(failed)) else {
             return self.reachable(owner);
         };
-        let is_partitioned = || {
-            self.link(failed)
-                .is_some_and(|link| link.lives_out_of_reach())
-        };
         match self.reachable(stand_in(&failed, owner, standby)) {
             Target::Nobody => self.reachable(stand_in(&failed, None, standby)),
-            // The owner is alive and counting. Relay through a third node, or both would count.
-            Target::Local if owner == Some(failed) && is_partitioned() => {
-                let relay = self.owners().find(|link| link.is_usable());
-                relay.map_or(Target::Local, Target::Peer)
-            }
             target @ (Target::Local | Target::Peer(_)) => target,
         }
     }
@@ -208,8 +199,8 @@ impl Routes {
         self.by_node.values()
     }
 
-    /// When a datagram of a member came last.
-    pub(crate) fn last_heard(&self, node: &NodeId) -> Option<Nanos> {
-        self.link_to(node)?.last_heard()
+    /// All other members with their links, by name.
+    pub(crate) fn peers(&self) -> impl Iterator<Item = (&Identity, &Arc<Link>)> {
+        self.view.members.iter().zip(self.links())
     }
 }

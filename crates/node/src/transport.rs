@@ -8,6 +8,7 @@
 mod accept;
 pub(crate) mod age;
 pub mod close;
+mod detour;
 mod http3;
 mod keys;
 mod proof;
@@ -15,6 +16,7 @@ mod refusal;
 mod runtime;
 mod settings;
 mod tls;
+mod tunnel;
 
 #[cfg(test)]
 mod tests;
@@ -37,6 +39,7 @@ use tollgate_wire::{
 
 pub use self::http3::Http3Connection;
 use self::{accept::Gate, proof::Proof, refusal::role_of_connection};
+pub(crate) use self::{detour::DetourSocket, tunnel::Tunnel};
 pub use crate::socket::{BindError, SOCKET_BUFFER_BYTES, bind};
 use crate::{
     clock::TokioClock,
@@ -170,6 +173,7 @@ const NOBODY_REFUSES: [quinn::TransportErrorCode; 4] = [
 #[derive(Debug)]
 pub struct Transport {
     endpoint: Endpoint,
+    pub(crate) socket: Arc<DetourSocket>,
     proof: Proof,
     connection_age: Duration,
     cluster: ClusterName,
@@ -189,14 +193,19 @@ impl Transport {
     ) -> Result<(Arc<Self>, Accepted), TransportError> {
         let clock = &surroundings.clock;
         let (proof, server) = Proof::new(credentials, clients, clock)?;
+        let socket = Arc::new(DetourSocket::new(
+            surroundings.socket.clone(),
+            clock.clone(),
+        )?);
         let endpoint = Endpoint::new_with_abstract_socket(
             settings::endpoint(credentials, surroundings.seed),
             Some(server),
-            surroundings.socket.clone(),
+            socket.clone(),
             Arc::new(runtime::Pinned::new(surroundings.runtime.clone())),
         )?;
         let transport = Arc::new(Self {
             endpoint,
+            socket,
             proof,
             connection_age,
             cluster: credentials.cluster().clone(),
@@ -224,6 +233,11 @@ impl Transport {
         let connections = self.proof.http3().open(ACCEPT_QUEUE);
         self.replace_credentials(credentials)?;
         Ok(connections)
+    }
+
+    /// Whether this node's certificate has expired.
+    pub(crate) fn is_expired(&self, clock: &TokioClock) -> bool {
+        self.proof.dialling().expires_unix_seconds < clock.calendar_seconds()
     }
 
     /// How long connections are used.

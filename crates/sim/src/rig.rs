@@ -20,7 +20,7 @@ use tollgate_cluster::ClusterName;
 use tollgate_limit::{Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, SpecError};
 use tollgate_node::{
     Node, Span, StartError, Timeouts,
-    certificates::{AUTHORITY_SPAN, Authority, IssueError, Validity},
+    certificates::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Validity},
     credentials::{Credentials, CredentialsError},
 };
 
@@ -189,7 +189,7 @@ impl Rig {
         let occupant = match seats.entry(seat) {
             std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
             std::collections::btree_map::Entry::Vacant(entry) => entry.insert(Occupant {
-                credentials: self.credentials(seat)?,
+                credentials: self.credentials(seat, LEAF_SPAN)?,
                 boots: 0,
                 node: None,
                 leaving: None,

@@ -110,7 +110,7 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
 async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError> {
     let settings = Settings {
         limits: load::limits(simulation.seed_of_part(0)),
-        timeouts: Timeouts::default(),
+        timeouts: Timeouts::adaptive(),
         spans: None,
     };
     let rig = Rig::new(simulation, settings)?;

@@ -59,14 +59,23 @@ impl Claims {
         hash_key: &HashKey,
     ) -> Result<Self, SpecError> {
         let [short, middle, long] = LIVES;
+        let limits = [
+            limit(short, hash_key)?,
+            limit(middle, hash_key)?,
+            limit(long, hash_key)?,
+        ];
+        let rules = limits
+            .iter()
+            .filter_map(|limit| limit.usual_rule().copied());
+        adjuster
+            .owner
+            .degradation
+            .exempt
+            .get_or_init(|| rules.collect());
         Ok(Self {
             checker,
             adjuster,
-            limits: [
-                limit(short, hash_key)?,
-                limit(middle, hash_key)?,
-                limit(long, hash_key)?,
-            ],
+            limits,
         })
     }
 

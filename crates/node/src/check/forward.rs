@@ -4,7 +4,7 @@
 //! first attempt is sent before anything is awaited, so checks of one key keep their order. Charges
 //! in late responses are rolled back, except the one that the check was answered with.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
@@ -24,6 +24,7 @@ use crate::{
     clock::Clock as _,
     config::Timeouts,
     gossip::Control,
+    latency,
     link::{Charges, Group, Link, PeerCheck, RequestId, Response, SentRequest},
     owner::Owner,
     routes::{RouteTable, Routes, Target},
@@ -77,20 +78,26 @@ impl Forwarder {
         if now >= forward.request.deadline {
             return None;
         }
-        let timeout = match forward.way {
-            Way::Owner | Way::Relayed { .. } => self.timeouts.forward,
-            Way::Standby { .. } => self.timeouts.standby,
-        };
         let check = PeerCheck {
             group: forward.group(),
             deadline: now
-                .saturating_add(timeout.into())
+                .saturating_add(self.timeout(forward))
                 .min(forward.request.deadline),
             way: forward.way,
             repeats,
             trace: forward.request.trace,
         };
         forward.link.send(now, check)
+    }
+
+    fn timeout(&self, forward: &Forward) -> Nanos {
+        let budget = forward.request.deadline.saturating_sub(forward.request.now);
+        latency::timeout(
+            &self.timeouts,
+            forward.way,
+            forward.link.round_trip(),
+            budget,
+        )
     }
 
     /// Waits until a node has decided or nothing is left to try.
@@ -203,12 +210,13 @@ impl<'a> Retry<'a> {
             owner,
             routes: table,
             control,
-            timeouts,
             ..
         } = self.forwarder;
         let (now, deadline) = (owner.clock.now(), self.forward.request.deadline);
         let left = deadline.saturating_sub(now);
-        let wait = timeouts.forward.min(left.into());
+        // Waiting for a connection or a view must leave time for the standby.
+        let wait =
+            Duration::from(self.forwarder.timeout(self.forward)).min(Duration::from(left) / 2);
         let routes = table.load_full();
         let target = self.current_owner(&routes);
         let newest = match target {

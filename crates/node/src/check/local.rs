@@ -14,8 +14,11 @@ pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Op
         return Some(Outcome::Undecided);
     }
     // Read first: counts that arrive after the decision do not make it exact.
-    let slots = group.asks.iter().map(|ask| ask.key.slot());
-    let degraded: SmallVec<[bool; 16]> = slots.map(|slot| !owner.states.holds(slot)).collect();
+    let degraded: SmallVec<[bool; 16]> = group
+        .asks
+        .chunks(1)
+        .map(|ask| owner.is_degraded(now, ask))
+        .collect();
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
     if !owner.try_decide(now, group, &mut verdicts) {
         return None;

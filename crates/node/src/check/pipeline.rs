@@ -114,6 +114,7 @@ impl Pipeline {
     }
 
     pub(super) fn run(self: &Arc<Self>, request: Request, applied: AppliedLimits) -> Checked {
+        self.owner.activity.touch();
         if let [only] = applied.as_slice()
             && let Some(decision) = self.shortcut(&request, only)
         {
@@ -127,10 +128,11 @@ impl Pipeline {
     pub(super) fn shortcut(&self, request: &Request, applied: &Applied) -> Option<Decision> {
         let Request { id, now, mode, .. } = *request;
         let owner = &self.owner;
-        if !owner.states.holds(applied.key.slot()) || owner.pause.may_be_replaced(now) {
+        let ask = applied.ask();
+        if owner.is_degraded(now, std::slice::from_ref(&ask)) || owner.pause.may_be_replaced(now) {
             return None;
         }
-        let verdict = owner.store.try_decide(now, &applied.ask(), mode)?;
+        let verdict = owner.store.try_decide(now, &ask, mode)?;
         let is_charged = mode == Mode::Consume && verdict.is_allowed();
         let limits = vec![LimitDecision {
             limit: Arc::clone(&applied.limit),
@@ -199,7 +201,14 @@ impl Pipeline {
     /// Groups the limits by owner. Returns `None` if the check should wait for a handoff first.
     fn plan<'a>(&self, routes: &'a Routes, check: &Check, peers: &mut Peers<'a>) -> Option<Plan> {
         let mut must_wait = false;
+        let mut limits = check.applied.iter();
         let plan = Plan::new(&check.applied, check.request.mode, |slot| {
+            if limits
+                .next()
+                .is_some_and(|limit| self.lacks_majority(limit))
+            {
+                return Place::Nobody;
+            }
             let link = match self.owner.states.hold(slot) {
                 Hold::Yes | Hold::Overdue => return Place::Here,
                 Hold::Awaiting => {
@@ -221,6 +230,11 @@ impl Pipeline {
             }))
         });
         (!must_wait).then_some(plan)
+    }
+
+    /// Whether a limit uses its fallback because this node is in a minority.
+    fn lacks_majority(&self, applied: &Applied) -> bool {
+        self.owner.degradation.is_minority() && applied.limit.falls_back_in_minority()
     }
 
     /// Decides the limits that this node owns, then those that no node owns.
@@ -460,11 +474,14 @@ impl Pipeline {
     fn fall_back(&self, now: Nanos, check: &mut Check, limits: &[usize]) {
         let Self { owner, shares, .. } = self;
         let members = self.routes.load().view.placement.members().len();
+        let members = members.max(owner.degradation.minority_of());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
         let fallback = shares.fall_back(now, &applied, check.request.mode, members);
-        if fallback.is_charged {
-            let slots = applied.iter().map(|applied| applied.key.slot());
-            owner.rebalancer.owe_shares(slots);
+        for applied in applied.iter().filter(|_| fallback.is_charged) {
+            match self.lacks_majority(applied) {
+                true => owner.rebalancer.hold_share(applied.key.slot()),
+                false => owner.rebalancer.owe_shares([applied.key.slot()]),
+            }
         }
         let verdicts = fallback.verdicts.into_iter();
         let answers =

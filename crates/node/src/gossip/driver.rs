@@ -13,10 +13,10 @@ mod packets;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use foca::{AccumulatingRuntime, Foca, NoCustomBroadcast};
+use foca::{AccumulatingRuntime, Foca, NoCustomBroadcast, Timer};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::{sync::mpsc, time::sleep_until};
-use tollgate_cluster::{Membership, cluster_fingerprint};
+use tollgate_cluster::{LocalHealth, Membership, cluster_fingerprint};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
@@ -67,6 +67,11 @@ pub(super) struct Driver {
     publisher: Publisher,
     /// Whether the view is older than what is known.
     unpublished: bool,
+    /// Changes of other members wait until then, so that a burst of them causes one rebalance.
+    coalesce_until: Option<Nanos>,
+    /// The gossip timer, while there is no news to spread.
+    parked: Option<Timer<Gossiped>>,
+    health: LocalHealth,
     /// Whose state is being copied.
     copying: BTreeSet<NodeId>,
     /// Nodes with other cluster settings that the log names already.
@@ -131,6 +136,9 @@ impl Driver {
             joiner,
             publisher,
             unpublished: false,
+            coalesce_until: None,
+            parked: None,
+            health: LocalHealth::default(),
             copying: BTreeSet::new(),
             told_settings: BTreeSet::new(),
             told_twin: OnceAMinute::default(),
@@ -186,7 +194,8 @@ impl Driver {
         let deadlines = [
             self.timers.next_deadline(),
             self.membership.poll_timeout(),
-            self.pool.poll_timeout(),
+            self.pool.poll_timeout(self.slack(now)),
+            self.coalesce_until,
             self.joiner.poll_timeout(self.is_seeking()),
             self.life.next_goodbye(),
         ];
@@ -230,6 +239,13 @@ impl Driver {
     /// Everything that is due.
     fn handle_time(&mut self, now: Nanos) {
         while let Some(timer) = self.timers.pop_due(now) {
+            if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
+                self.parked = Some(timer);
+                continue;
+            }
+            if self.is_refuted(now, &timer) {
+                continue;
+            }
             if let Err(error) = self.foca.handle_timer(timer, &mut self.outbox) {
                 tracing::debug!(%error, "a gossip timer went wrong");
             }
@@ -244,14 +260,45 @@ impl Driver {
                 self.joiner.handle_alone(now);
             }
         }
-        self.pool.handle_timeout(now);
+        self.pool.handle_timeout(now, self.slack(now));
         self.pool.forget_unused(now);
     }
 
-    /// Whether others are looked for: while joining, and while there is nobody.
+    /// Sets one of foca's timers. Those that detect failures are longer while this node runs late.
+    fn schedule(&mut self, now: Nanos, mut after: Nanos, timer: Timer<Gossiped>) {
+        if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
+            self.last_heard.probe(&member_id.0.node);
+        }
+        if matches!(
+            timer,
+            Timer::ProbeRandomMember(_)
+                | Timer::SendIndirectProbe { .. }
+                | Timer::ChangeSuspectToDown { .. }
+        ) {
+            after = after.saturating_add(self.slack(now));
+        }
+        self.timers.set(now.saturating_add(after), timer);
+    }
+
+    /// Whether the timer would declare a suspect down that has responded to this node meanwhile. It
+    /// stays a suspect, and the next failed probe sets the timer again.
+    fn is_refuted(&self, now: Nanos, timer: &Timer<Gossiped>) -> bool {
+        let Timer::ChangeSuspectToDown { member_id, .. } = timer else {
+            return false;
+        };
+        let suspicion = timing::suspicion(self.sized_for).saturating_add(self.slack(now));
+        let heard = self.last_heard.last_heard(&member_id.0.node);
+        heard.is_some_and(|heard| now.saturating_sub(heard) < suspicion)
+    }
+
+    fn slack(&self, now: Nanos) -> Nanos {
+        self.health.slack(now).max(self.last_heard.slack())
+    }
+
+    /// Whether others are looked for: until the member list is copied, and while there is nobody.
     fn is_seeking(&self) -> bool {
         matches!(self.life, Life::Member)
-            && (!self.joiner.is_done() || self.foca.num_members() == 0)
+            && (self.joiner.needs_members() || self.foca.num_members() == 0)
     }
 }
 

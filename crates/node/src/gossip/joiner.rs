@@ -97,6 +97,11 @@ impl Joiner {
         self.joining.is_done()
     }
 
+    /// Whether the member list has yet to be copied.
+    pub(super) fn needs_members(&self) -> bool {
+        self.joining.needs_members()
+    }
+
     /// An active member has become known: ask at once.
     pub(super) fn handle_active_known(&mut self, now: Nanos) {
         if !self.is_done() {

@@ -153,7 +153,7 @@ impl Pool {
     }
 
     /// Asks again, on fresh connections, whoever has not answered; closes what was replaced.
-    pub(super) fn handle_timeout(&mut self, now: Nanos) {
+    pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
         let age = self.transport.connection_age().into();
         for peer in self.peers.values() {
             peer.close_replaced(now, age);
@@ -161,7 +161,7 @@ impl Pool {
         let late = self
             .peers
             .values_mut()
-            .filter_map(|peer| peer.take_late_ask(now));
+            .filter_map(|peer| peer.take_late_ask(now.saturating_sub(slack)));
         let late: Vec<_> = late.collect();
         for (to, packet) in late {
             self.dial(now, &to, packet);
@@ -169,8 +169,9 @@ impl Pool {
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
-    pub(super) fn poll_timeout(&self) -> Option<Nanos> {
-        self.peers.values().filter_map(Peer::ask_is_late_at).min()
+    pub(super) fn poll_timeout(&self, slack: Nanos) -> Option<Nanos> {
+        let first = self.peers.values().filter_map(Peer::ask_is_late_at).min();
+        first.map(|at| at.saturating_add(slack))
     }
 
     /// When a node was last heard on a gossip connection.

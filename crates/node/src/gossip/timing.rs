@@ -71,6 +71,13 @@ pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
 }
 
+/// The minimum time between two views: 5 ms for each member above eight, up to 500 ms. Every view
+/// costs messages to all members.
+pub(super) fn coalescing(members: usize) -> Option<Nanos> {
+    let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
+    (above > 0).then(|| Nanos::from_millis(5 * above))
+}
+
 fn periodic(frequency: Duration, members: usize) -> Option<PeriodicParams> {
     NonZeroUsize::new(members).map(|num_members| PeriodicParams {
         frequency,

@@ -4,7 +4,11 @@
 //! and tells all in flight; a new one is pinged at once, and the answer closes the breaker. A connection that is too
 //! old is replaced without that: the next one is up before it goes, and what was asked on it is still heard.
 
-use std::{fmt::Debug, sync::Arc, time::Duration};
+use std::{
+    fmt::Debug,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
@@ -14,6 +18,7 @@ use tokio::{
     task::{AbortHandle, JoinSet},
 };
 use tollgate_cluster::{Failure, Returned};
+use tollgate_limit::Nanos;
 use tollgate_wire::{
     frame,
     identity::{BootId, Identity},
@@ -30,7 +35,7 @@ use crate::{
     adjustments::Reservation,
     clock::Clock as _,
     frames::{Filled, FrameReader},
-    transport::{Transport, age, close::CloseCode, peer_protocol},
+    transport::{DialError, Transport, age, close::CloseCode, may_heal, peer_protocol},
 };
 
 /// The first wait before dialling again; doubled each time, with jitter.
@@ -70,7 +75,7 @@ pub(crate) async fn run(link: Arc<Link>, dialler: Dialler, identity: watch::Rece
 
 async fn keep(link: &Arc<Link>, dialler: &Dialler, mut identity: watch::Receiver<Identity>) {
     let mut tasks = JoinSet::new();
-    tasks.spawn(timer::run(Arc::downgrade(link)));
+    tasks.spawn(timer::run(Arc::clone(link)));
     let mut random = StdRng::seed_from_u64(dialler.seed);
     let mut backoff = FIRST_BACKOFF;
     loop {
@@ -84,7 +89,10 @@ async fn keep(link: &Arc<Link>, dialler: &Dialler, mut identity: watch::Receiver
             },
             connected = connect(dialler, &peer) => connected,
         };
-        if let Some(connected) = connected {
+        if matches!(&connected, Err(DialError::Handshake(error)) if !may_heal(error)) {
+            link.handle_rejected();
+        }
+        if let Ok(Some(connected)) = connected {
             match converse(link, dialler, connected, (&mut identity, &peer)).await {
                 End::Gone => return,
                 End::NewAddress => {
@@ -129,10 +137,11 @@ type Streams = [(SendStream, RecvStream); LANES];
 /// A connection on which nothing was asked yet.
 type Connected = (Connection, Streams);
 
-async fn connect(dialler: &Dialler, peer: &Identity) -> Option<Connected> {
-    let connection = dialler.transport.connect_peer(peer).await.ok()?;
-    let streams = open_streams(&connection, &dialler.hello).await?;
-    Some((connection, streams))
+/// Returns `None` if the connection ended right after the handshake.
+async fn connect(dialler: &Dialler, peer: &Identity) -> Result<Option<Connected>, DialError> {
+    let connection = dialler.transport.connect_peer(peer).await?;
+    let streams = open_streams(&connection, &dialler.hello).await;
+    Ok(streams.map(|streams| (connection, streams)))
 }
 
 async fn open_streams(connection: &Connection, hello: &Hello) -> Option<Streams> {
@@ -152,7 +161,7 @@ async fn open_streams(connection: &Connection, hello: &Hello) -> Option<Streams>
 async fn next(dialler: Dialler, last: Connection, age: Duration, peer: Identity) -> Connected {
     age::outlived(&last, age).await;
     loop {
-        if let Some(connected) = connect(&dialler, &peer).await {
+        if let Ok(Some(connected)) = connect(&dialler, &peer).await {
             return connected;
         }
         // The old one is good until the other side ends it.
@@ -193,6 +202,9 @@ async fn converse(
             },
             reason = talk.connection.closed() => {
                 debug!(peer = %peer.node, %reason, "peer connection closed");
+                if !may_heal(&reason) {
+                    link.handle_rejected();
+                }
                 break end_of(&reason);
             }
             _ended = talk.tasks.join_next() => break End::Lost,
@@ -281,6 +293,7 @@ async fn read(link: Arc<Link>, receive: RecvStream) {
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {
         let now = link.clock.now();
+        link.state.lock().health.handle_response(now);
         loop {
             match frames.next() {
                 Ok(None) => break,
@@ -307,6 +320,11 @@ impl Link {
         self.hand_back(returned);
     }
 
+    /// One side rejected the other's certificate or settings.
+    fn handle_rejected(&self) {
+        self.state.lock().health.handle_unreliable(self.clock.now());
+    }
+
     /// The peer is no member any more: nothing is taken from here on.
     fn retire(&self) {
         let mut state = self.state.lock();
@@ -328,19 +346,20 @@ impl Link {
         self.counters.connects.raise();
         let mut state = self.state.lock();
         state.connection = Some(connection.clone());
-        state.datagrams = 0;
+        state.connected_at = now;
+        state.tunnel = None;
         state.logged_unsupported = false;
-        self.listen(&mut state, now);
-        if state.breaker.is_open() {
-            // The answer tells that it is back.
-            drop(state);
-            self.ping(now);
-        } else {
-            self.refresh(&state);
-            drop(state);
+        let handshake = Nanos::from(connection.rtt());
+        let round_trip = state.health.round_trip().unwrap_or(handshake);
+        self.round_trip
+            .store(round_trip.as_nanos(), Ordering::Relaxed);
+        self.refresh(&state);
+        drop(state);
+        if self.is_usable() {
             let version = peer_protocol(connection).map(|protocol| protocol.newest());
             info!(peer = %self.peer, version, "peer connected");
         }
+        self.ping(now);
         self.tell_switches();
         outlets
     }
@@ -348,6 +367,9 @@ impl Link {
     fn handle_lost(&self, end: End) {
         let mut state = self.state.lock();
         state.connection = None;
+        state.tunnel = None;
+        state.health.expect(self.clock.now());
+        self.activity.wake();
         let turn = state.breaker.handle_lost();
         self.refresh(&state);
         let State { in_flight, .. } = &mut *state;

@@ -1,6 +1,9 @@
 //! What the peer answers: told to those who wait, or settled late.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Amendment, Failure, QueueFull, Returned};
@@ -57,11 +60,15 @@ impl Link {
                 placement,
                 policies,
             } => {
-                if id == PING {
-                    self.handle_pong(Fingerprints {
-                        placement,
-                        policies,
-                    });
+                if id & PING != 0 {
+                    self.handle_pong(
+                        now,
+                        Nanos::new(id & !PING),
+                        Fingerprints {
+                            placement,
+                            policies,
+                        },
+                    );
                 }
                 return Ok(());
             }
@@ -80,7 +87,11 @@ impl Link {
 
     fn tell(&self, now: Nanos, number: u64, heard: Response) {
         let mut state = self.state.lock();
-        match state.in_flight.take(number) {
+        let pending = state.in_flight.take(number);
+        if pending.is_none() || heard == Response::Failed(Failure::TooLate) {
+            state.health.handle_unreliable(now);
+        }
+        match pending {
             Some(pending) => {
                 state.breaker.handle_answer();
                 if heard == Response::Failed(Failure::Timeout) {
@@ -202,6 +213,7 @@ impl Link {
         if is_sent {
             self.send_amendment(sequence, &amendment);
         }
+        self.activity.wake();
         Ok(sequence)
     }
 
@@ -236,9 +248,13 @@ impl Link {
         }
     }
 
-    fn handle_pong(&self, fingerprints: Fingerprints) {
+    fn handle_pong(&self, now: Nanos, sent_at: Nanos, fingerprints: Fingerprints) {
         let mut state = self.state.lock();
         state.fingerprints = Some(fingerprints);
+        state.health.handle_round_trip(now.saturating_sub(sent_at));
+        let round_trip = state.health.round_trip().unwrap_or_default();
+        self.round_trip
+            .store(round_trip.as_nanos(), Ordering::Relaxed);
         if let Some(turn) = state.breaker.handle_pong() {
             self.turn(&state, turn);
         }

@@ -1,39 +1,28 @@
-//! The one timer of a link: timeouts, pings, give-backs sent again, signs of life.
+//! The timed work of a link: timeouts, pings and retransmitted adjustments.
 
-use std::sync::{Arc, Weak, atomic::Ordering};
+use std::sync::{Arc, atomic::Ordering};
 
-use tollgate_cluster::{Failure, Turn};
+use tollgate_cluster::{Failure, PING_INTERVAL, Turn};
 use tollgate_limit::Nanos;
 use tollgate_wire::peer::{Request, put_request};
 use tracing::{debug, info, warn};
 
 use super::{Link, PING, Response, SWITCHES, State};
-use crate::clock::Clock as _;
+use crate::{clock::Clock as _, transport::close::CloseCode};
 
-/// How often a link looks for signs of life, pings a silent peer and sends give-backs again.
-const TICK: Nanos = Nanos::from_millis(100);
-/// How often a peer that answers is asked what it goes by.
-const STATUS_INTERVAL: Nanos = Nanos::from_millis(1000);
+/// A connection is replaced after this much silence, as QUIC's retransmissions have become rare
+/// and the checks that they would deliver can no longer be rolled back.
+const REDIAL_AFTER: Nanos = Nanos::from_millis(2_000);
 /// A timeout that our own loop noticed later than this says nothing of the peer.
 const OWN_LATENESS: Nanos = Nanos::from_millis(10);
 
-/// Runs until the link is gone.
-pub(super) async fn run(link: Weak<Link>) {
-    let mut next_tick = Nanos::ZERO;
+/// Times out the requests in flight. It has no timer while there are none.
+pub(super) async fn run(link: Arc<Link>) {
     loop {
-        let Some(strong) = link.upgrade() else { return };
-        let now = strong.clock.now();
-        let in_flight = strong.expire(now);
-        if now >= next_tick {
-            strong.tick(now);
-            next_tick = now.saturating_add(TICK);
-        }
-        let wake = in_flight.map_or(next_tick, |deadline| deadline.min(next_tick));
-        let wake = strong.clock.instant(wake);
-        tokio::select! {
-            biased;
-            () = strong.timer.notified() => {}
-            () = tokio::time::sleep_until(wake) => {}
+        let changed = link.timer.notified();
+        match link.expire(link.clock.now()) {
+            Some(next) => drop(tokio::time::timeout_at(link.clock.instant(next), changed).await),
+            None => changed.await,
         }
     }
 }
@@ -49,8 +38,7 @@ impl Link {
         {
             return state.in_flight.next_deadline();
         }
-        self.listen(&mut state, now);
-        let last_heard = Nanos::new(self.last_heard.load(Ordering::Relaxed));
+        let last_heard = state.health.last_heard.unwrap_or_default();
         let State {
             in_flight,
             breaker,
@@ -61,7 +49,9 @@ impl Link {
         in_flight.expire(now, |number, pending| {
             self.counters.timeouts.raise();
             late.handle_timeout(now, number, pending.sent_at);
-            if now.saturating_sub(pending.deadline) > OWN_LATENESS {
+            let was_too_short =
+                pending.deadline.saturating_sub(pending.sent_at) <= self.round_trip();
+            if was_too_short || now.saturating_sub(pending.deadline) > OWN_LATENESS {
                 breaker.handle_late_timeout();
             } else {
                 turns.extend(breaker.handle_timeout(pending.sent_at, last_heard));
@@ -78,45 +68,47 @@ impl Link {
         for turn in turns {
             self.turn(&state, turn);
         }
+        drop(state);
+        self.probe(now);
         next
     }
 
-    fn tick(self: &Arc<Self>, now: Nanos) {
+    /// Repeats what the peer has not acknowledged. Returns whether to call it again in [`PING_INTERVAL`].
+    pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
         if self.owes_switches.swap(false, Ordering::Relaxed) {
             self.tell_switches();
         }
         let mut state = self.state.lock();
-        self.listen(&mut state, now);
         state.amendments.expire(now);
-        if state.connection.is_none() {
-            return;
-        }
-        let is_ping_due = state.breaker.ping_due(now) || state.next_ping <= now;
-        if is_ping_due {
-            state.next_ping = now.saturating_add(STATUS_INTERVAL);
+        let Some(connection) = &state.connection else {
+            return true;
+        };
+        let silence = state.health.silence(now);
+        if silence.min(now.saturating_sub(state.connected_at)) > REDIAL_AFTER.saturating_add(slack)
+        {
+            CloseCode::Replaced.close(connection);
         }
         let due: Vec<_> = match self.is_usable() {
-            true => state.amendments.due(now, TICK).collect(),
+            true => state.amendments.due(now, PING_INTERVAL).collect(),
             false => Vec::new(),
         };
+        let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);
+        let is_amending = !state.amendments.is_empty();
         drop(state);
-        if is_ping_due {
+        if is_failing || !due.is_empty() {
             self.ping(now);
         }
         for (sequence, amendment) in due {
             self.send_amendment(sequence, &amendment);
         }
+        is_failing || is_amending
     }
 
-    /// Notices datagrams of the peer since the last look.
-    pub(super) fn listen(&self, state: &mut State, now: Nanos) {
-        let Some(connection) = &state.connection else {
-            return;
-        };
-        let datagrams = connection.stats().udp_rx.datagrams;
-        if datagrams != state.datagrams {
-            state.datagrams = datagrams;
-            self.last_heard.store(now.as_nanos(), Ordering::Relaxed);
+    /// Pings a peer whose health is in doubt, at most once in [`PING_INTERVAL`].
+    pub(crate) fn probe(&self, now: Nanos) {
+        if now.saturating_sub(self.health().last_ping) >= PING_INTERVAL {
+            self.ping(now);
+            self.activity.wake();
         }
     }
 
@@ -133,11 +125,18 @@ impl Link {
     }
 
     /// Pings the peer: an answer closes the breaker.
-    pub(super) fn ping(&self, now: Nanos) {
-        let deadline = now.saturating_add(TICK);
+    pub(crate) fn ping(&self, now: Nanos) {
+        let mut state = self.state.lock();
+        state.health.last_ping = now;
+        state.health.expect(now);
+        if state.connection.is_none() {
+            return;
+        }
+        drop(state);
+        let (id, deadline) = (PING | now.as_nanos(), now.saturating_add(PING_INTERVAL));
         let [lane, ..] = &self.lanes;
-        let put = lane
-            .put(|writer| writer.frame(PING, deadline, |body| put_request(body, &Request::Ping)));
+        let put =
+            lane.put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)));
         if put.is_err() {
             debug!(peer = %self.peer, "ping waits: the stream takes nothing");
         }
@@ -203,6 +202,7 @@ mod tests {
             clock,
             Arc::default(),
             Arc::clone(&switches),
+            Arc::default(),
         ));
         let outlet = link.lanes[0].connect();
         let fill = || {
@@ -214,9 +214,9 @@ mod tests {
         switches.set((&by, 0), Switch::Kill, true);
         link.tell_switches();
         assert!(!sent(&link, &outlet).await.contains(&SWITCHES));
-        link.tick(Nanos::ZERO);
+        link.tick(Nanos::ZERO, Nanos::ZERO);
         assert_eq!(sent(&link, &outlet).await, [SWITCHES]);
-        link.tick(Nanos::ZERO);
+        link.tick(Nanos::ZERO, Nanos::ZERO);
         fill().unwrap();
         assert_eq!(sent(&link, &outlet).await, [1], "it was told once");
     }

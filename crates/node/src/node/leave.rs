@@ -30,6 +30,7 @@ impl Node {
         self.control.leave().await;
         let rebalancer = &self.owner.rebalancer;
         rebalancer.hurry();
+        self.owner.activity.touch();
         let until = self.clock.now().saturating_add(DRAIN.into());
         let until = self.clock.instant(until);
         while !self.view().members.is_empty() {
@@ -50,6 +51,7 @@ impl Node {
     /// any more. Takes a second and the timeouts of control and transport at most.
     pub async fn depart(&self) {
         self.owner.rebalancer.hurry();
+        self.owner.activity.touch();
         let told = tokio::time::timeout(LAST_CHANGES, self.all_told());
         if told.await.is_err() {
             warn!("leaving before all changes of counters were told");

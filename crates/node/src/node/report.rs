@@ -1,6 +1,6 @@
 //! What a node tells of itself: plain numbers for metrics and for the members' list.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tollgate_limit::{NodeId, StoreStats};
 use tollgate_wire::identity::Identity;
@@ -8,6 +8,7 @@ use tollgate_wire::identity::Identity;
 use super::Node;
 use crate::{
     counters::LatencyReading,
+    latency::{self, TimeoutAdvice},
     link::Fingerprints,
     rebalancer::{FollowerReport, ReplicaReport},
 };
@@ -81,7 +82,51 @@ pub struct PeerReport {
     pub follower: Option<FollowerReport>,
 }
 
+/// How a node reaches the rest of the cluster.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Connectivity {
+    /// Whether it cannot reach a majority of the last stable membership.
+    pub minority: bool,
+    /// The other members, by id.
+    pub peers: Vec<PeerPath>,
+}
+
+/// The network path to one peer.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PeerPath {
+    /// The peer.
+    pub id: NodeId,
+    /// The shortest of the last three pings.
+    pub round_trip: Option<Duration>,
+    /// The member that relays packets because the direct link has failed.
+    pub relayed_by: Option<NodeId>,
+    /// The setting to raise if checks cannot wait for that round trip.
+    pub advice: Option<TimeoutAdvice>,
+}
+
 impl Node {
+    /// Its view of the network as of now.
+    #[must_use]
+    pub fn connectivity(&self) -> Connectivity {
+        let routes = self.routes.load();
+        let peers = routes.peers().map(|(member, link)| {
+            let round_trip = link.health().round_trip();
+            let relay = self.transport.socket.relay_to(member.peer);
+            PeerPath {
+                id: member.node.clone(),
+                round_trip: round_trip.map(Duration::from),
+                relayed_by: relay.filter(|_| link.is_heard(self.now())),
+                advice: round_trip.and_then(|it| latency::advice(&self.config.timeouts, it)),
+            }
+        });
+        Connectivity {
+            minority: self.owner.degradation.is_minority(),
+            peers: peers.collect(),
+        }
+    }
+
     /// Its numbers as of now.
     #[must_use]
     pub fn report(&self) -> NodeReport {

@@ -10,6 +10,7 @@ use tracing::info;
 
 use crate::{
     adjustments::AdjustmentQueue,
+    clock::Clock as _,
     link::{self, Dialler, Link},
     owner::Owner,
     routes::{RouteTable, Routes},
@@ -47,10 +48,16 @@ impl Router {
                 info!(version, "cluster protocol version changed");
             }
             // Before anybody asks by the new routes.
+            let (now, last) = (self.owner.clock.now(), self.routes.load_full());
+            self.owner
+                .degradation
+                .handle_view(now, &last.view, &view, &self.owner.states);
+            drop(last);
             self.owner.handle_view(&view);
             self.keep(&mut kept, &view);
             self.routes
                 .publish(Routes::new(view, kept.values().map(|kept| &kept.link)));
+            self.owner.activity.wake();
             if views.changed().await.is_err() {
                 return;
             }
@@ -83,6 +90,7 @@ impl Router {
             self.owner.clock.clone(),
             Arc::clone(&self.adjustments),
             Arc::clone(&self.switches),
+            Arc::clone(&self.owner.activity),
         ));
         let mut dialler = self.dialler.clone();
         dialler.hello.link = self.links;

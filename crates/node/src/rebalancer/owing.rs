@@ -44,6 +44,24 @@ impl Rebalancer {
         Extend::extend(&mut self.shared.lock().fresh, slots);
     }
 
+    /// As [`owe_shares`](Self::owe_shares), but not reported before [`release_held_shares`](Self::release_held_shares).
+    pub(crate) fn hold_share(&self, slot: SlotId) {
+        self.shared.lock().held.insert(slot);
+    }
+
+    /// Removes the slots of held shares from a set: withdrawing a share would reset it.
+    pub(crate) fn without_held_shares(&self, mut slots: SlotSet) -> SlotSet {
+        slots.subtract(&self.shared.lock().held);
+        slots
+    }
+
+    pub(crate) fn release_held_shares(&self) {
+        let mut shared = self.shared.lock();
+        if !shared.held.is_empty() {
+            self.owed.mark_all(&std::mem::take(&mut shared.held));
+        }
+    }
+
     /// What the shares have counted has rested for once more.
     pub(crate) fn rest_shares(&self) {
         let mut shared = self.shared.lock();
@@ -53,6 +71,7 @@ impl Rebalancer {
 
     /// This node goes: what is counted for others by now is told at once.
     pub(crate) fn hurry(&self) {
+        self.release_held_shares();
         self.rest_shares();
         self.rest_shares();
         self.reports.lock().rest_no_more();

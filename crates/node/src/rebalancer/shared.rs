@@ -10,7 +10,9 @@ use tollgate_limit::SlotSet;
 pub(super) struct Shared {
     /// Since the last rest.
     pub(super) fresh: SlotSet,
-    /// Before it.
+    /// Those that keep counting locally for as long as this node is in a minority.
+    pub(super) held: SlotSet,
+    /// Before the last rest.
     rested: SlotSet,
 }
 

@@ -1,11 +1,8 @@
 //! The pump: sends what has changed to those who follow, and reports what was counted without an owner.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::sync::{Arc, Weak};
 
-use tokio::time::{MissedTickBehavior, sleep_until};
+use tokio::time::sleep_until;
 use tollgate_limit::{Nanos, Series};
 use tollgate_wire::identity::Phase;
 
@@ -14,16 +11,12 @@ use crate::{
     clock::Clock as _, gossip::Control, owner::Owner, routes::RouteTable, shares::LocalShares,
 };
 
-/// How often the pump looks for what is due.
-const PUMP: Duration = Duration::from_millis(5);
 /// Counters that are taken at once.
 const AT_ONCE: usize = 1_024;
 /// Takes in one turn: what is left waits for the next.
 const TAKES: usize = 16;
-/// How often the motion is told what is still to be reported, and how long shares rest at least.
-const OWED_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// How long the motion's timer sleeps at most.
-const LONGEST_WAIT: Nanos = Nanos::from_millis(1_000);
+const LONGEST_WAIT: Nanos = Nanos::from_millis(5_000);
 
 /// The periodic work of replication. Its tasks end when it is dropped.
 #[derive(Debug)]
@@ -35,24 +28,26 @@ pub(crate) struct Pump {
 }
 
 impl Pump {
-    /// Sends changes and reports as they become due.
-    pub(crate) async fn run(pump: Weak<Self>) {
-        let mut ticks = tokio::time::interval(PUMP);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut series = Vec::new();
-        let mut next_owed = Nanos::ZERO;
-        loop {
-            ticks.tick().await;
-            let Some(pump) = pump.upgrade() else { return };
-            send_changes(&pump.owner, &mut series);
-            let now = pump.owner.clock.now();
-            report_owed(&pump.owner, &pump.shares, &pump.routes.load(), now);
-            if now >= next_owed {
-                next_owed = now.saturating_add(OWED_INTERVAL);
-                pump.owner.rebalancer.rest_shares();
-                pump.owner.rebalancer.tell_owed(&pump.owner.store, now);
-            }
+    /// Sends the changes and reports that are due. Returns whether more may follow.
+    pub(crate) fn send(&self, series: &mut Vec<Series>) -> bool {
+        send_changes(&self.owner, series);
+        report_owed(
+            &self.owner,
+            &self.shares,
+            &self.routes.load(),
+            self.owner.clock.now(),
+        );
+        !series.is_empty() || !self.owner.rebalancer.reports.lock().is_settled()
+    }
+
+    /// Makes the fallback counts that have rested since the last call due for reporting.
+    pub(crate) fn release_shares(&self, now: Nanos) {
+        let rebalancer = &self.owner.rebalancer;
+        if !self.owner.degradation.is_minority() {
+            rebalancer.release_held_shares();
         }
+        rebalancer.rest_shares();
+        rebalancer.tell_owed(&self.owner.store, now);
     }
 
     /// Tells the motion of the time when it wants to be told, until the node is gone.

@@ -41,7 +41,8 @@ fn make(
         rebalancer, store, ..
     } = owner;
     let mut withdrawn = std::mem::take(&mut report.kept);
-    let left = shares.withdraw(now, &report.slots, report.room, &mut withdrawn);
+    let slots = rebalancer.without_held_shares(report.slots.clone());
+    let left = shares.withdraw(now, &slots, report.room, &mut withdrawn);
     rebalancer.owed.mark_all(&left);
     let Some(to) = report.to.clone() else {
         rebalancer.take_in(store, now, &withdrawn);

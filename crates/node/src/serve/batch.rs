@@ -206,6 +206,7 @@ impl Stream {
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
         let server = batch.server;
+        server.owner.activity.touch();
         let (caller, number) = self.origin(id, head.way);
         let boot = match &mut self.relayed {
             _ if caller == self.caller => &self.boot,
@@ -238,11 +239,11 @@ impl Stream {
                 mode: head.mode,
                 is_provisional: head.is_provisional,
             };
+            let is_degraded = server.owner.is_degraded(batch.now, &self.asks);
             if server.owner.try_decide(batch.now, group, verdicts) {
                 server.owner.counters.decided_for_peers.raise();
                 decided.record(batch.now, number, verdicts);
-                let is_overdue = hold == Hold::Overdue;
-                if is_overdue {
+                if is_degraded {
                     decided.mark_degraded(number);
                 }
                 if let Some(begun) = begin_span(&mut self.traced, server, id, batch.now) {
@@ -250,7 +251,7 @@ impl Stream {
                 }
                 let said = server
                     .owner
-                    .said_as_owner(batch.now, is_overdue, &self.asks, verdicts);
+                    .said_as_owner(batch.now, is_degraded, &self.asks, verdicts);
                 return put_all(out, id, said.as_ref(), verdicts);
             }
         }
@@ -343,6 +344,7 @@ impl Stream {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
         };
+        batch.server.owner.activity.touch();
         let amended = &self.boot.amended;
         Ok(batch.server.amend_for(
             amended,

@@ -75,7 +75,7 @@ impl Later {
                 return None;
             }
             match self.course(now) {
-                Course::Decide { degraded } => match self.decide(now, degraded) {
+                Course::Decide { .. } => match self.decide(now) {
                     Some(answer) => return Some(answer),
                     // A slot was closed this instant.
                     None => self.server.owner.await_moved(self.deadline).await,
@@ -131,7 +131,7 @@ impl Later {
     }
 
     /// Decides in slots that this node holds; `None` if one was closed meanwhile.
-    fn decide(&self, now: Nanos, is_overdue: bool) -> Option<Answer> {
+    fn decide(&self, now: Nanos) -> Option<Answer> {
         let number = self.number;
         let mut decided = self.boot.decided.lock();
         if let Some(verdicts) = decided.verdicts(number) {
@@ -144,6 +144,7 @@ impl Later {
             self.server.owner.counters.too_late.raise();
             return Some(Answer::Other(Reply::TooLate));
         }
+        let is_degraded = self.server.owner.is_degraded(now, &self.asks);
         let mut verdicts = Verdicts::new();
         if !self
             .server
@@ -153,14 +154,14 @@ impl Later {
             return None;
         }
         decided.record(now, number, &verdicts);
-        if is_overdue {
+        if is_degraded {
             decided.mark_degraded(number);
         }
         self.server.owner.counters.decided_for_peers.raise();
         let said = self
             .server
             .owner
-            .said_as_owner(now, is_overdue, &self.asks, &verdicts);
+            .said_as_owner(now, is_degraded, &self.asks, &verdicts);
         Some(Answer::Verdicts(said, verdicts))
     }
 
@@ -285,7 +286,7 @@ impl Later {
         }
         // Meanwhile it may have become the holder.
         if self.server.owner.hold(&self.asks) == Hold::Yes
-            && let Some(answer) = self.decide(now, false)
+            && let Some(answer) = self.decide(now)
         {
             return Some(answer);
         }

@@ -26,6 +26,7 @@ pub(super) struct Proof {
 pub(super) struct Dialling {
     pub(super) peer: ClientConfig,
     pub(super) gossip: ClientConfig,
+    pub(super) expires_unix_seconds: u64,
 }
 
 /// What the accepting side needs beside credentials.
@@ -86,6 +87,7 @@ impl Proof {
 impl Dialling {
     fn new(credentials: &Credentials, clock: &TokioClock) -> Result<Self, TlsError> {
         Ok(Self {
+            expires_unix_seconds: credentials.lifetime().until_unix_seconds,
             peer: settings::peer_client(tls::client(credentials, PEER.alpn_ids(), clock)?),
             gossip: settings::gossip_client(tls::client(
                 credentials,

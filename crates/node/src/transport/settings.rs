@@ -1,7 +1,6 @@
 //! The settings of QUIC, each with its reason.
 //!
-//! Knows nothing of who connects. The accepting side serves all protocols with one set, so its idle
-//! timeout is the longest; the dialler's shorter one wins, for the smaller of the two counts.
+//! The accepting side serves all protocols with one set.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,13 +13,10 @@ use ring::hkdf;
 use super::keys;
 use crate::{clock::TokioClock, credentials::Credentials, tls::ClockTime};
 
-/// A data connection on which nothing came for so long is lost.
-pub(super) const DATA_IDLE: Duration = Duration::from_secs(3);
-/// The dialler of a data connection says something this often, so that a second without any datagram
-/// means something.
-pub(super) const DATA_KEEP_ALIVE: Duration = Duration::from_millis(300);
-/// A gossip connection that nobody used for so long is given up; it is not kept alive.
-pub(super) const GOSSIP_IDLE: Duration = Duration::from_secs(30);
+/// A connection on which nothing arrived for this long is closed.
+const IDLE: Duration = Duration::from_secs(30);
+/// Keeps an unused data connection and its firewall state alive. It does not detect failures.
+const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 
 /// The assumed round trip before one was measured: a first packet that was lost is sent again soon.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
@@ -43,6 +39,8 @@ pub(super) fn endpoint(credentials: &Credentials, seed: u64) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(keys::reset_key(credentials)));
     let connection_ids = keys::connection_id_key(credentials);
     config.cid_generator(move || Box::new(keys::connection_ids(connection_ids)));
+    // After a restart all peers need a reset at once. A reset is smaller than the packet that causes it.
+    config.min_reset_interval(Duration::ZERO);
     config.rng_seed(Some(seed_bytes(seed)));
     config
 }
@@ -54,7 +52,7 @@ pub(super) fn server(
     clock: &TokioClock,
 ) -> ServerConfig {
     let mut config = ServerConfig::new(Arc::new(tls), Arc::new(token_key));
-    config.transport_config(Arc::new(transport(GOSSIP_IDLE)));
+    config.transport_config(Arc::new(transport()));
     config.migration(false);
     config.max_incoming(MAX_INCOMING);
     config.incoming_buffer_size(INCOMING_BUFFER);
@@ -65,7 +63,7 @@ pub(super) fn server(
 
 /// The dialling side of data connections.
 pub(super) fn peer_client(tls: QuicClientConfig) -> ClientConfig {
-    let mut settings = transport(DATA_IDLE);
+    let mut settings = transport();
     settings.keep_alive_interval(Some(DATA_KEEP_ALIVE));
     settings.datagram_receive_buffer_size(None);
     client(tls, settings)
@@ -73,7 +71,7 @@ pub(super) fn peer_client(tls: QuicClientConfig) -> ClientConfig {
 
 /// The dialling side of gossip connections.
 pub(super) fn gossip_client(tls: QuicClientConfig) -> ClientConfig {
-    client(tls, transport(GOSSIP_IDLE))
+    client(tls, transport())
 }
 
 fn client(tls: QuicClientConfig, settings: TransportConfig) -> ClientConfig {
@@ -82,9 +80,9 @@ fn client(tls: QuicClientConfig, settings: TransportConfig) -> ClientConfig {
     config
 }
 
-fn transport(idle: Duration) -> TransportConfig {
+fn transport() -> TransportConfig {
     let mut settings = TransportConfig::default();
-    settings.max_idle_timeout(IdleTimeout::try_from(idle).ok());
+    settings.max_idle_timeout(IdleTimeout::try_from(IDLE).ok());
     settings.initial_rtt(INITIAL_RTT);
     settings.max_concurrent_bidi_streams(MAX_BIDI_STREAMS);
     settings.max_concurrent_uni_streams(MAX_UNI_STREAMS);

@@ -2,9 +2,9 @@
 //!
 //! `X_open` is what was answered degraded. `X_crash` is what [`crash`] says. `X_dual` is what was admitted by owners of
 //! which the one that admitted last need not have known: those that were owners at the same time, and standbys. An owner
-//! that was cut off had told nothing since.
+//! that was cut off had told nothing since. It is at most what arrives within [`DETECTION`] for each fault.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tollgate_limit::{DecidedBy, Nanos, NodeId, SEND_AFTER};
 
@@ -20,6 +20,9 @@ pub(super) const PUMP: Nanos = Nanos::from_millis(5);
 pub(super) const MIN_COPIED_WINDOW: Nanos = Nanos::from_millis(2_000);
 /// Within so long, and the delay of a message, who is handed a key decides for it.
 const HAND_OVER: Nanos = Nanos::from_millis(20);
+
+/// Within this time of a fault, all but one of the nodes that decide a key mark their responses degraded.
+const DETECTION: Nanos = Nanos::from_millis(2_000);
 
 /// The terms of the formula for one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +43,7 @@ impl Allowance {
         let open = admissions.iter().filter(|answer| answer.degraded);
         Self {
             crash: crash(key, &known, to, most),
-            dual: dual(key, &known),
+            dual: dual(key, &known).min(undetected(key, to)),
             open: sum(open.copied()),
         }
     }
@@ -55,6 +58,30 @@ impl Allowance {
 pub(super) fn sum<'a>(answers: impl Iterator<Item = &'a Answer>) -> u64 {
     let units = answers.map(Answer::admitted);
     units.fold(0, u64::saturating_add)
+}
+
+/// The most units that can have arrived before the faults up to `to` were detected.
+fn undetected(key: &OfKey<'_>, to: Nanos) -> u64 {
+    let onsets: BTreeSet<_> = key.history.faults.iter().map(Fault::since).collect();
+    onsets
+        .range(..=to)
+        .fold(0, |sum, _| sum.saturating_add(key.peak_arrivals))
+}
+
+/// The most units that are requested in any interval of [`DETECTION`]. `answers` are sorted by arrival.
+pub(super) fn peak_arrivals(answers: &[&Answer]) -> u64 {
+    let mut expiring = answers.iter().peekable();
+    let (mut inside, mut peak) = (0_u64, 0);
+    for answer in answers {
+        inside = inside.saturating_add(answer.cost);
+        while let Some(old) =
+            expiring.next_if(|it| it.asked.saturating_add(DETECTION) < answer.asked)
+        {
+            inside = inside.saturating_sub(old.cost);
+        }
+        peak = peak.max(inside);
+    }
+    peak
 }
 
 /// What the last to admit need not have known of.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tollgate_limit::{Nanos, NodeId, Rule};
 
-use super::allowance::is_untold;
+use super::allowance::{is_untold, peak_arrivals};
 use crate::history::{Amend, Amended, Answer, Copied, Fault, Held, History, Said};
 
 /// One key of a history.
@@ -23,6 +23,8 @@ pub(super) struct OfKey<'a> {
     pub(super) copies: Vec<&'a Copied>,
     /// The checks for which [`is_untold`] holds. Computed once, since every window asks.
     pub(super) unreplicated: BTreeSet<u64>,
+    /// See [`peak_arrivals`].
+    pub(super) peak_arrivals: u64,
     /// The admissions by check.
     by_check: BTreeMap<u64, &'a Answer>,
     /// The answers whose charge was rolled back because another limit refused.
@@ -45,6 +47,7 @@ impl<'a> OfKey<'a> {
         let rolled_back = answers.iter().filter(|it| it.said == Said::Given);
         let mut key = Self {
             unreplicated: BTreeSet::new(),
+            peak_arrivals: peak_arrivals(&answers),
             by_check: admissions.iter().map(|it| (it.check, *it)).collect(),
             rolled_back: rolled_back.copied().collect(),
             history,

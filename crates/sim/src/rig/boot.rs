@@ -1,12 +1,12 @@
 //! One boot of a node: what it is told, and what it gets from outside.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use quinn::TokioRuntime;
 use tollgate_limit::HashKey;
 use tollgate_node::{
     Clients, ControlHost, InlineLimits, Node, NodeConfig, Seed, Surroundings, TokioClock,
-    certificates::{LEAF_SPAN, Validity},
+    certificates::Validity,
     credentials::{CredentialPem, Credentials, Holder},
     seeds::{LookUp, Resolve},
 };
@@ -61,11 +61,14 @@ impl Rig {
         Ok(Node::start(config, credentials, policies, surroundings)?)
     }
 
-    /// The certificate and keys of a seat.
-    pub(super) fn credentials(&self, seat: Seat) -> Result<Credentials, RigError> {
+    /// Issues a certificate for a seat that expires `span` after the start of the run.
+    ///
+    /// # Errors
+    /// [`RigError`].
+    pub fn credentials(&self, seat: Seat, span: Duration) -> Result<Credentials, RigError> {
         let (cluster, authority) = (&self.shared.cluster, &self.shared.authority);
         let node = &seat.node_id()?;
-        let pem = authority.issue_node(node, Validity::new(UNIX_SECONDS, LEAF_SPAN))?;
+        let pem = authority.issue_node(node, Validity::new(UNIX_SECONDS, span))?;
         let authority = authority.pem().certificate;
         let pem = CredentialPem {
             authority: &authority,
@@ -90,7 +93,7 @@ pub(super) fn seeds(seats: &BTreeMap<Seat, Occupant>, seat: Seat) -> Vec<Seed> {
     addresses.take(MAX_SEEDS).collect()
 }
 
-fn milliseconds(time: std::time::Duration) -> u64 {
+fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -21,7 +21,7 @@ pub(super) const SPARE_SEATS: u8 = 2;
 const SHORTEST: Duration = Duration::from_secs(1);
 /// The longest that one lasts, in milliseconds.
 const LONGEST: u64 = 6_000;
-/// Length of a long partition in milliseconds. Relaying through a third node starts within 20 s.
+/// Length of a long partition in milliseconds.
 const LONG_PARTITION_MS: std::ops::Range<u64> = 22_000..35_000;
 /// Length of an isolation in milliseconds: from being suspected to well after being declared down.
 const ISOLATION_MS: std::ops::Range<u64> = 1_500..10_000;

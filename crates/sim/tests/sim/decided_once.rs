@@ -8,11 +8,12 @@ use tollgate_sim::Simulation;
 
 use crate::cluster::{Cluster, await_that, check};
 
-const NODES: u8 = 3;
+/// A third node would relay the reply.
+const NODES: u8 = 2;
 const ENTRY: usize = 0;
 const OWNER: usize = 1;
 
-/// A check that outlives a connection: it waits until nothing was heard for the idle timeout (3 s), and
+/// A check that outlives a connection: it waits until nothing was heard for two seconds, and
 /// is then sent again on the next connection.
 const PATIENT: Timeouts = Timeouts {
     check_deadline: Duration::from_secs(20),

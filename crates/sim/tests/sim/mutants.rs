@@ -272,7 +272,9 @@ fn a_check_that_is_retried_through_the_standby_counts_once() {
 
 #[test]
 fn a_check_that_timed_out_during_a_pause_is_not_counted() {
-    assert_caught(Sabotage::PausedNodeCounts, 0, async |it| {
+    assert_caught(Sabotage::PausedNodeCounts, 1, async |it| {
+        // An idle node has no heartbeat by which to notice a short pause.
+        it.check(ENTRY, 1).await;
         it.delay(ENTRY, OWNER, 8 * TICK);
         // A late reply would make the entry node roll the charge back.
         it.block(OWNER, ENTRY);
@@ -282,6 +284,20 @@ fn a_check_that_timed_out_during_a_pause_is_not_counted() {
         });
         assert!(!decision.is_allowed());
         sleep(100 * TICK).await;
+        it.used(OWNER).await
+    });
+}
+
+#[test]
+fn a_check_that_timed_out_during_an_idle_owners_pause_is_rolled_back() {
+    assert_caught(NodeMutant::LateChargeKept, 0, async |it| {
+        it.delay(ENTRY, OWNER, 8 * TICK);
+        let (decision, ()) = tokio::join!(it.check(ENTRY, 1), async {
+            sleep(4 * TICK).await;
+            advance(100 * TICK).await;
+        });
+        assert!(!decision.is_allowed());
+        sleep(300 * TICK).await;
         it.used(OWNER).await
     });
 }

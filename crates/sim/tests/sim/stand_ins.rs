@@ -144,7 +144,7 @@ fn a_standby_out_of_reach_keeps_no_refund_for_ever() {
     });
 }
 
-/// Where only two cannot reach each other nobody is given up, and both decide; until it is sure that both live.
+/// When only the link between owner and standby fails, neither is declared down.
 #[test]
 fn an_owner_that_lives_out_of_reach_is_asked_by_way_of_others() {
     let limits = [limit("user", LIMIT, window(HOUR))];
@@ -159,8 +159,9 @@ fn an_owner_that_lives_out_of_reach_is_asked_by_way_of_others() {
         };
         let [entry, owner, other] = [ENTRY, OWNER, OTHER].map(|node| cluster.address(node));
         simulation.network().block_both(owner, other);
-        sleep(Duration::from_secs(5)).await;
         assert_eq!(asked().await, (DecidedBy::Standby, false));
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(asked().await, (DecidedBy::Owner, false));
         sleep(Duration::from_secs(15)).await;
         assert_eq!(cluster.nodes[OTHER].report().members.len(), 3);
         assert_eq!(asked().await, (DecidedBy::Owner, false));
@@ -173,10 +174,7 @@ fn an_owner_that_lives_out_of_reach_is_asked_by_way_of_others() {
 
         // Now the standby reaches nobody, and is not given up yet.
         simulation.network().block_both(entry, other);
-        // What the owner refused is known for a second.
-        sleep(Duration::from_secs(1)).await;
-        let first = asked().await;
-        assert_eq!(first, (DecidedBy::Fallback, true), "it waits in vain");
+        sleep(Duration::from_secs(2)).await;
         assert_eq!(asked().await, (DecidedBy::Standby, true));
         simulation.network().heal_all();
         cluster.settle().await;

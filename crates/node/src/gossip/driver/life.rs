@@ -57,6 +57,7 @@ impl Driver {
     pub(super) fn notice_sleep(&mut self, now: Nanos, deadline: Nanos) {
         let late = now.saturating_sub(deadline);
         self.hearing.handle_late(late);
+        self.health.handle_wake(now, deadline);
         if late > timing::suspicion(self.sized_for) {
             tracing::warn!(
                 late_ms = late.ceil_millis(),
@@ -88,6 +89,7 @@ impl Driver {
         self.foca = library(renewed.clone(), &mut self.random);
         self.outbox = foca::AccumulatingRuntime::new();
         self.timers = Timers::default();
+        self.parked = None;
         self.sized_for = 1;
         self.joiner.restart(now, known, up);
         self.hearing = Hearing::new(now);
@@ -202,5 +204,6 @@ impl Driver {
     pub(super) fn be(&mut self, own: Identity) {
         self.membership.handle_own(own);
         self.unpublished = true;
+        self.coalesce_until = None;
     }
 }

@@ -22,7 +22,7 @@ impl Driver {
     pub(super) fn drain(&mut self, now: Nanos) {
         while self.outbox.backlog() > 0 {
             while let Some((after, timer)) = self.outbox.to_schedule() {
-                self.timers.set(now.saturating_add(after.into()), timer);
+                self.schedule(now, after.into(), timer);
             }
             while let Some((to, bytes)) = self.outbox.to_send() {
                 let own = self.membership.own();
@@ -47,6 +47,9 @@ impl Driver {
                 self.handle_news(now, news);
             }
         }
+        if let Some(timer) = self.parked.take_if(|_| self.foca.updates_backlog() > 0) {
+            self.timers.set(now, timer);
+        }
     }
 
     /// Whether a member is told that it was given up, and was not: the library says so at the end of each suspicion, even
@@ -61,7 +64,7 @@ impl Driver {
         self.drain(now);
         self.publish_news(now);
         // After what is known was published: it is by that view that the data plane must be warm.
-        if self.warm.is_some_and(|warm| self.is_as_now(warm)) {
+        if self.coalesce_until.is_none() && self.warm.is_some_and(|warm| self.is_as_now(warm)) {
             self.joiner.handle_warm();
         }
         if matches!(self.life, Life::Member)
@@ -78,12 +81,18 @@ impl Driver {
     fn publish_news(&mut self, now: Nanos) {
         self.resize();
         self.weigh_doubts(now);
+        self.coalesce_until.take_if(|until| *until <= now);
+        if self.coalesce_until.is_some() {
+            return;
+        }
         while let Some(change) = self.membership.poll_change() {
             log::tell(&change);
             self.unpublished = true;
         }
         if std::mem::take(&mut self.unpublished) {
             self.publisher.publish(&self.membership);
+            self.coalesce_until =
+                timing::coalescing(self.sized_for).map(|it| now.saturating_add(it));
         }
     }
 
@@ -142,6 +151,7 @@ impl Driver {
         });
         let doubted: Vec<_> = doubted.map(|member| member.identity.node.clone()).collect();
         for node in doubted {
+            self.last_heard.probe(&node);
             let heard = [
                 self.last_heard.last_heard(&node),
                 self.pool.last_heard(&node),

@@ -2,7 +2,7 @@
 
 use tollgate_limit::DecidedBy;
 
-use super::{BootId, Copied, Held, Story, at, check, log, node};
+use super::{BootId, Copied, Fault, Held, Story, at, check, log, node};
 use tollgate_sim::Violation;
 
 #[test]
@@ -117,4 +117,28 @@ fn a_slow_link_excuses_a_standby_only_while_its_effects_last() {
         *slowed_until(4_999),
         [Violation::NeedlessStandby { .. }]
     ));
+}
+
+#[test]
+fn unmarked_excess_is_limited_to_two_seconds_of_arrivals() {
+    let is_excessive = |by_standby: u64| {
+        let mut story = Story::of(log(10, 60_000)).fault(Fault::Cut {
+            from: node(1),
+            to: node(2),
+            since: at(500),
+            until: at(60_000),
+        });
+        // Two seconds hold three checks.
+        for number in 1..=by_standby {
+            story = story
+                .answer(number * 900, 1, 2)
+                .but(|it| it.by = DecidedBy::Standby);
+        }
+        story = (10..20).fold(story, |story, number| story.admit(number * 900, 1));
+        check(&story.0)
+            .iter()
+            .any(|it| matches!(it, Violation::TooMany { .. }))
+    };
+    assert!(!is_excessive(3));
+    assert!(is_excessive(4));
 }

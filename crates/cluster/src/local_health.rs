@@ -1,0 +1,61 @@
+//! Local health awareness, after Lifeguard (arXiv 1707.00788).
+//!
+//! A node whose own timers fire late cannot tell a slow peer from its own delay, so it waits longer
+//! before it suspects one.
+
+use tollgate_limit::Nanos;
+
+/// Timers on a healthy host can be this late.
+const TOLERANCE: Nanos = Nanos::from_millis(10);
+/// An indirect probe has four hops, and each may be delayed as much as this node is.
+const HOPS: u64 = 4;
+const MAX_SLACK: Nanos = Nanos::from_millis(4_000);
+const HALF_LIFE: Nanos = Nanos::from_millis(2_000);
+
+/// The recent lateness of one thread's timers.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LocalHealth {
+    peak: Nanos,
+    at: Nanos,
+}
+
+impl LocalHealth {
+    /// Records that a timer set for `due` fired at `now`.
+    pub fn handle_wake(&mut self, now: Nanos, due: Nanos) {
+        let late = now.saturating_sub(due).saturating_sub(TOLERANCE);
+        let peak = Nanos::new(late.as_nanos().saturating_mul(HOPS)).min(MAX_SLACK);
+        if peak >= self.slack(now) {
+            *self = Self { peak, at: now };
+        }
+    }
+
+    /// The time to add to failure detection timeouts: at most 4 s, halving every 2 s.
+    #[must_use]
+    pub fn slack(&self, now: Nanos) -> Nanos {
+        let halvings = now
+            .saturating_sub(self.at)
+            .as_nanos()
+            .checked_div(HALF_LIFE.as_nanos());
+        let slack = halvings.and_then(|it| self.peak.as_nanos().checked_shr(it.try_into().ok()?));
+        Nanos::new(slack.unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slack_follows_lateness_and_decays() {
+        let (mut health, ms) = (LocalHealth::default(), Nanos::from_millis);
+        health.handle_wake(ms(10), ms(0));
+        assert_eq!(health.slack(ms(10)), Nanos::ZERO);
+        health.handle_wake(ms(1_000), ms(890));
+        health.handle_wake(ms(1_500), ms(1_500));
+        assert_eq!(health.slack(ms(1_500)), ms(400));
+        assert_eq!(health.slack(ms(5_000)), ms(100));
+        assert_eq!(health.slack(ms(900_000)), Nanos::ZERO);
+        health.handle_wake(ms(900_000), ms(0));
+        assert_eq!(health.slack(ms(900_000)), MAX_SLACK);
+    }
+}

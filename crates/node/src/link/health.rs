@@ -1,0 +1,71 @@
+//! What a peer's responses, and their absence, say about it.
+
+use tollgate_limit::Nanos;
+
+/// A peer that responds after a failure counts as unreliable, not dead, for this long.
+const UNRELIABLE_FOR: Nanos = Nanos::from_millis(5_000);
+/// A crashed node has left the membership by then, in a cluster of up to a thousand.
+const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
+/// Round trips below this never affect a timeout.
+const SHORT_ROUND_TRIP: Nanos = Nanos::from_millis(8);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Health {
+    pub(crate) last_heard: Option<Nanos>,
+    /// Since when a response has been expected and none has arrived.
+    pub(crate) silent_since: Option<Nanos>,
+    pub(crate) last_ping: Nanos,
+    /// The latest round trips, newest first.
+    samples: [Option<Nanos>; 3],
+    unreliable_until: Nanos,
+}
+
+impl Health {
+    /// A response is expected from now on.
+    pub(super) fn expect(&mut self, since: Nanos) {
+        if self.last_heard.is_none_or(|heard| heard <= since) {
+            self.silent_since.get_or_insert(since);
+        }
+    }
+
+    pub(super) const fn handle_response(&mut self, now: Nanos) {
+        self.last_heard = Some(now);
+        self.silent_since = None;
+    }
+
+    pub(super) fn handle_round_trip(&mut self, sample: Nanos) {
+        self.samples.rotate_right(1);
+        self.samples[0] = Some(sample);
+    }
+
+    /// The peer is running but did not serve this node: it responded late or rejected a connection.
+    pub(super) const fn handle_unreliable(&mut self, now: Nanos) {
+        self.unreliable_until = now.saturating_add(UNRELIABLE_FOR);
+    }
+
+    pub(crate) fn silence(&self, now: Nanos) -> Nanos {
+        now.saturating_sub(self.silent_since.unwrap_or(now))
+    }
+
+    /// The shortest recent round trip, which leaves out queueing and retransmission.
+    pub(crate) fn round_trip(&self) -> Option<Nanos> {
+        self.samples.into_iter().flatten().min()
+    }
+
+    /// Whether the latest round trip is long and the earlier ones do not confirm it.
+    pub(crate) fn needs_sample(&self) -> bool {
+        let Some(latest) = self.samples[0] else {
+            return true;
+        };
+        let confirms = |sample: &Option<Nanos>| {
+            sample
+                .is_some_and(|it| it.as_nanos().abs_diff(latest.as_nanos()) < latest.as_nanos() / 4)
+        };
+        latest > SHORT_ROUND_TRIP && !self.samples.iter().all(confirms)
+    }
+
+    /// Whether a peer that fails to respond is probably still running and serving others.
+    pub(crate) fn may_be_deciding(&self, now: Nanos) -> bool {
+        now < self.unreliable_until || self.silence(now) > DETECTION_BOUND
+    }
+}

@@ -1,0 +1,178 @@
+//! The one periodic task of the data plane: pause detection, replication, link monitoring and expiry.
+//!
+//! It runs every 5 ms while counters change, every 100 ms while a link is in trouble, and otherwise
+//! every 500 ms.
+
+use std::sync::{Arc, Weak};
+
+use tokio::time::{sleep_until, timeout_at};
+use tollgate_cluster::{LocalHealth, PING_INTERVAL};
+use tollgate_limit::{Nanos, SEND_AFTER, Series};
+use tracing::{debug, warn};
+
+use super::{Node, monitor::Monitor};
+use crate::clock::Clock as _;
+
+const BUSY_TICK: Nanos = Nanos::from_millis(5);
+const IDLE_TICK: Nanos = Nanos::from_millis(500);
+/// A node stays busy until its last change has been replicated.
+const BUSY_FOR: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));
+/// How long fallback counts rest before they are reported.
+const SHARES_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// One shard is swept for each such interval, so that a round takes ten seconds.
+const SWEEP_MS_PER_SHARD: u64 = 9;
+/// How often expired entries are dropped from the caches.
+const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
+/// A node that is paused again within this time is starved, and counts as such for as long.
+const STARVED_FOR: Nanos = Nanos::from_millis(250);
+/// How long pauses are counted before the log names them again at level warn.
+const PAUSES_QUIET: Nanos = Nanos::from_millis(60_000);
+
+#[derive(Debug, Default)]
+struct Maintenance {
+    health: LocalHealth,
+    pauses: UntoldPauses,
+    resumed_at: Nanos,
+    busy_until: Nanos,
+    last_turn: Nanos,
+    next_shares: Nanos,
+    next_caches: Nanos,
+    series: Vec<Series>,
+}
+
+/// Runs until the node is dropped.
+pub(super) async fn run(node: Weak<Node>, seed: u64) {
+    let (mut state, mut monitor) = (Maintenance::default(), Monitor::new(seed));
+    let mut due = Nanos::MAX;
+    while let Some(node) = node.upgrade() {
+        let now = node.clock.now();
+        state.health.handle_wake(now, due);
+        state.detect_pause(&node, now);
+        let is_busy = state.replicate(&node, now);
+        let mut interval = PING_INTERVAL;
+        if now >= state.last_turn.saturating_add(PING_INTERVAL) {
+            let slack = state.health.slack(now);
+            node.owner.activity.set_slack(slack);
+            if !monitor.turn(&node, now, slack) && now >= due {
+                interval = IDLE_TICK;
+            }
+            state.sweep(&node, now);
+        }
+        due = match is_busy {
+            true => now.saturating_add(BUSY_TICK),
+            false => state.last_turn.saturating_add(interval),
+        };
+        let (wake, activity) = (node.clock.instant(due), Arc::clone(&node.owner.activity));
+        if is_busy {
+            drop(node);
+            sleep_until(wake).await;
+        } else {
+            node.owner.pause.rest_until(due);
+            drop(node);
+            drop(timeout_at(wake, activity.woken()).await);
+        }
+    }
+}
+
+impl Maintenance {
+    fn detect_pause(&mut self, node: &Node, now: Nanos) {
+        let Some(pause) = node.owner.pause.beat(now) else {
+            return;
+        };
+        node.owner.counters.pauses.raise();
+        self.pauses.tell(now, pause.length);
+        let ran_for = now
+            .saturating_sub(pause.length)
+            .saturating_sub(self.resumed_at);
+        if ran_for < STARVED_FOR && !node.view().members.is_empty() {
+            node.owner
+                .degradation
+                .set_starved(now.saturating_add(STARVED_FOR));
+        }
+        self.resumed_at = now;
+    }
+
+    /// Returns whether more changes or reports are to be sent soon.
+    fn replicate(&mut self, node: &Node, now: Nanos) -> bool {
+        if now >= self.next_shares {
+            self.next_shares = now.saturating_add(SHARES_INTERVAL);
+            node.pump.release_shares(now);
+        }
+        if node.owner.activity.take() {
+            self.busy_until = now.saturating_add(BUSY_FOR);
+        }
+        node.pump.send(&mut self.series) || now < self.busy_until
+    }
+
+    fn sweep(&mut self, node: &Node, now: Nanos) {
+        let elapsed = now.saturating_sub(self.last_turn).min(IDLE_TICK);
+        let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
+        self.last_turn = now;
+        node.follow_wall_clock();
+        node.owner.store.sweep(now, shards);
+        node.checker.pipeline.shares.sweep(now, shards);
+        if now >= self.next_caches {
+            self.next_caches = now.saturating_add(CACHES_INTERVAL);
+            node.server.boots.sweep(now);
+            node.checker.pipeline.shares.sweep_answers(now);
+            node.checker.pipeline.cache.denials.sweep(now);
+        }
+    }
+}
+
+/// Pauses since the log last named any at level warn: one line each [`PAUSES_QUIET`].
+#[derive(Debug, Default)]
+struct UntoldPauses {
+    told: Option<Nanos>,
+    number: u64,
+    longest: Nanos,
+}
+
+impl UntoldPauses {
+    fn tell(&mut self, now: Nanos, length: Nanos) {
+        let length_ms = length.ceil_millis();
+        match self.add(now, length) {
+            Some((pauses, longest)) => warn!(
+                pauses,
+                longest_ms = longest.ceil_millis(),
+                "this process was paused: what waited is answered as too late"
+            ),
+            None => debug!(length_ms, "this process was paused again"),
+        }
+    }
+
+    /// The number of pauses and the longest, if they are due.
+    fn add(&mut self, now: Nanos, length: Nanos) -> Option<(u64, Nanos)> {
+        self.number = self.number.saturating_add(1);
+        self.longest = self.longest.max(length);
+        if self
+            .told
+            .is_some_and(|told| now.saturating_sub(told) < PAUSES_QUIET)
+        {
+            return None;
+        }
+        self.told = Some(now);
+        let (number, longest) = (self.number, self.longest);
+        (self.number, self.longest) = (0, Nanos::default());
+        Some((number, longest))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::Nanos;
+
+    use super::UntoldPauses;
+
+    #[test]
+    fn pauses_are_told_at_once_and_then_together_once_a_minute() {
+        let at = |second: u64| Nanos::from_millis(second * 1_000);
+        let long = Nanos::from_millis;
+        let mut untold = UntoldPauses::default();
+        assert_eq!(untold.add(at(1), long(60)), Some((1, long(60))));
+        assert_eq!(untold.add(at(2), long(400)), None);
+        assert_eq!(untold.add(at(60), long(70)), None);
+        assert_eq!(untold.add(at(61), long(80)), Some((3, long(400))));
+        assert_eq!(untold.add(at(130), long(90)), Some((1, long(90))));
+    }
+}

@@ -1,0 +1,212 @@
+//! Watches the links: chooses which peers to ping, bypasses broken links and counts the quorum.
+//!
+//! A healthy node pings one or two peers a turn, whatever the size of the cluster. When a peer falls
+//! silent it pings all others once, to learn whether it has lost one peer or the majority.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use rand::{
+    SeedableRng as _,
+    rngs::StdRng,
+    seq::{IteratorRandom as _, SliceRandom as _},
+};
+use tollgate_cluster::{PING_INTERVAL, Quorum};
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_wire::identity::{Identity, Phase};
+use tracing::{info, warn};
+
+use super::Node;
+use crate::{
+    activity::Activity,
+    clock::{Clock as _, TokioClock},
+    gossip::LastHeard,
+    latency,
+    link::{Fingerprints, Health, Link},
+    routes::RouteTable,
+    transport::DetourSocket,
+};
+
+/// A peer that has been silent for this long is also tried through a relay.
+const SUSPECT_AFTER: Nanos = Nanos::from_millis(250);
+/// A peer that has been silent for this long does not count towards the quorum.
+const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
+/// The minimum time between routine pings of one peer.
+const PING_SPACING: Nanos = Nanos::from_millis(900);
+/// Fingerprints are refreshed once this node's own have been stable for this long.
+const STABLE_AFTER: Nanos = Nanos::from_millis(400);
+/// The most pings of one turn that refresh a fingerprint.
+const MAX_REFRESHES: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct Monitor {
+    quorum: Quorum,
+    random: StdRng,
+    fingerprints: Option<Fingerprints>,
+    stable_from: Nanos,
+    next_detours: Nanos,
+}
+
+/// One peer during a turn.
+struct Peer<'a> {
+    member: &'a Identity,
+    link: &'a Link,
+    health: Health,
+    /// Its silence, less what its distance and this node's own lateness explain.
+    overdue: Nanos,
+    has_detour: bool,
+}
+
+impl Peer<'_> {
+    fn is_suspect(&self) -> bool {
+        self.overdue >= SUSPECT_AFTER
+    }
+}
+
+impl Monitor {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            quorum: Quorum::default(),
+            random: StdRng::seed_from_u64(seed),
+            fingerprints: None,
+            stable_from: Nanos::ZERO,
+            next_detours: Nanos::ZERO,
+        }
+    }
+
+    /// Takes a turn. Returns whether a link needs another one soon.
+    pub(super) fn turn(&mut self, node: &Node, now: Nanos, slack: Nanos) -> bool {
+        let (routes, socket) = (node.routes.load(), &node.transport.socket);
+        socket.expire(now);
+        let mut has_work = false;
+        let peers = routes.peers().map(|(member, link)| {
+            has_work |= link.tick(now, slack);
+            let health = link.health();
+            let excused = link.round_trip().min(SUSPECT_AFTER).saturating_add(slack);
+            Peer {
+                member,
+                link,
+                health,
+                overdue: health.silence(now).saturating_sub(excused),
+                has_detour: socket.relay_to(member.peer).is_some(),
+            }
+        });
+        let peers: Vec<_> = peers.collect();
+        let fingerprints = Fingerprints {
+            placement: routes.view.placement.fingerprint(),
+            policies: node.server.policies_fingerprint.load(Ordering::Relaxed),
+        };
+        if self.fingerprints.replace(fingerprints) != Some(fingerprints) {
+            self.stable_from = now.saturating_add(STABLE_AFTER);
+        }
+        self.divert(socket, now, &peers);
+        self.count_quorum(node, now, &routes.view.identity, &peers);
+        self.ping(node, now, &peers) || has_work
+    }
+
+    /// Returns whether more refreshes were due than one turn may send.
+    fn ping(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
+        let suspects = peers
+            .iter()
+            .filter(|peer| peer.is_suspect() && peer.member.phase == Phase::Active);
+        let trouble = suspects.filter_map(|peer| peer.health.silent_since).max();
+        let (mut stale, mut routine) = (Vec::new(), Vec::new());
+        for peer in peers
+            .iter()
+            .filter(|peer| peer.health.silence(now) <= PING_INTERVAL)
+        {
+            let is_rested = now.saturating_sub(peer.health.last_ping) >= PING_SPACING;
+            if peer.health.last_heard <= trouble || is_rested && peer.has_detour {
+                peer.link.ping(now);
+            } else if is_rested
+                && now >= self.stable_from
+                && peer.link.fingerprints() != self.fingerprints
+            {
+                stale.push(peer);
+            } else if is_rested {
+                routine.push(peer);
+            }
+        }
+        // Random among equals: neighbouring names are often on the same side of a partition.
+        routine.shuffle(&mut self.random);
+        routine.sort_by_key(|peer| peer.health.last_ping);
+        stale.sort_by_key(|peer| peer.health.last_ping);
+        let slow = routine.iter().skip(1).find(|peer| {
+            peer.health.needs_sample()
+                || latency::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
+        });
+        for peer in stale
+            .iter()
+            .take(MAX_REFRESHES)
+            .chain(routine.first())
+            .chain(slow)
+        {
+            peer.link.ping(now);
+        }
+        stale.len() > MAX_REFRESHES
+    }
+
+    /// Tries another relay for each silent peer.
+    fn divert(&mut self, socket: &DetourSocket, now: Nanos, peers: &[Peer<'_>]) {
+        if now < self.next_detours {
+            return;
+        }
+        for peer in peers.iter().filter(|peer| peer.is_suspect()) {
+            let relays = peers
+                .iter()
+                .filter(|it| it.link.is_usable() && !it.is_suspect() && !it.has_detour);
+            if let Some(tunnel) = relays
+                .choose(&mut self.random)
+                .and_then(|it| it.link.tunnel())
+            {
+                socket.divert(now, peer.member.peer, tunnel);
+                self.next_detours = now.saturating_add(SUSPECT_AFTER);
+            }
+        }
+    }
+
+    fn count_quorum(&mut self, node: &Node, now: Nanos, own: &Identity, peers: &[Peer<'_>]) {
+        self.quorum.handle_member(now, &own.node, own.phase, true);
+        for peer in peers {
+            let is_reachable = peer.health.last_heard.is_some() && peer.overdue < UNREACHABLE_AFTER;
+            self.quorum
+                .handle_member(now, &peer.member.node, peer.member.phase, is_reachable);
+        }
+        self.quorum.count(now);
+        // A node that is locked out has no reason to think that the others are gone.
+        if !node.transport.is_expired(&node.clock) {
+            self.quorum.shrink(now);
+        }
+        let is_minority = self.quorum.is_minority();
+        match node.owner.degradation.is_minority() != is_minority {
+            true if is_minority => {
+                warn!("lost the majority of the cluster: responses are degraded")
+            }
+            true => info!("regained the majority of the cluster"),
+            false => {}
+        }
+        node.owner.degradation.set_quorum(&self.quorum);
+    }
+}
+
+/// Lets gossip consult the links before it declares a member down.
+pub(super) struct LinkEvidence {
+    pub(super) routes: Arc<RouteTable>,
+    pub(super) activity: Arc<Activity>,
+    pub(super) clock: TokioClock,
+}
+
+impl LastHeard for LinkEvidence {
+    fn last_heard(&self, node: &NodeId) -> Option<Nanos> {
+        self.routes.load().link_to(node)?.health().last_heard
+    }
+
+    fn probe(&self, node: &NodeId) {
+        if let Some(link) = self.routes.load().link_to(node) {
+            link.probe(self.clock.now());
+        }
+    }
+
+    fn slack(&self) -> Nanos {
+        self.activity.slack()
+    }
+}

@@ -1,0 +1,58 @@
+//! Receives relayed packets from a peer, and passes them on or delivers them.
+//!
+//! Packets go only to members, over authenticated connections, and take one relay at most.
+
+use std::sync::Arc;
+
+use quinn::RecvStream;
+use tollgate_limit::NodeId;
+use tollgate_wire::relay::{Hop, Relayed};
+
+use crate::{
+    frames::{Filled, FrameReader, FramesError, StreamError},
+    routes::RouteTable,
+    transport::{DetourSocket, NodeConnection},
+};
+
+#[derive(Clone, Debug)]
+pub(super) struct Relay {
+    pub(super) routes: Arc<RouteTable>,
+    pub(super) socket: Arc<DetourSocket>,
+}
+
+impl Relay {
+    /// Serves an accepted peer connection until it ends.
+    pub(super) async fn serve(self, peer: NodeConnection) {
+        while let Ok(stream) = peer.connection.accept_uni().await {
+            if let Err(error) = self.read(stream, &peer.node).await {
+                error.close(&peer.connection, &peer.node);
+            }
+        }
+    }
+
+    async fn read(&self, stream: RecvStream, peer: &NodeId) -> Result<(), StreamError> {
+        let mut frames = FrameReader::new(stream);
+        while frames.fill().await? == Filled::More {
+            while let Some(frame) = frames.next().map_err(FramesError::from)? {
+                self.route(Relayed::read(frame.body)?, peer);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the packet was dropped.
+    fn route(&self, relayed: Relayed<'_>, sender: &NodeId) -> Option<()> {
+        let routes = self.routes.load();
+        let (source, back) = routes.peers().find(|(member, _)| member.node == *sender)?;
+        match relayed.hop {
+            Hop::From(origin) => self.socket.deliver(origin, relayed, back.tunnel()),
+            Hop::To(address) if self.socket.relay_to(address).is_some() => return None,
+            Hop::To(address) => {
+                let (_, link) = routes.peers().find(|(member, _)| member.peer == address)?;
+                let hop = Hop::From(source.peer);
+                link.tunnel()?.send(Relayed { hop, ..relayed });
+            }
+        }
+        Some(())
+    }
+}
