@@ -62,6 +62,10 @@ fn change(criterion: &mut Criterion) {
                 bench.iter(|| placement.with_member(black_box(node), 1));
             });
         }
+        let grown = self::members(nodes + 10);
+        group.bench_function(BenchmarkId::new("ten join", nodes), |bench| {
+            bench.iter(|| placement.with_members(black_box(&grown)));
+        });
         if let Some((node, _)) = members.first() {
             group.bench_function(BenchmarkId::new("leave", nodes), |bench| {
                 bench.iter(|| placement.without_member(black_box(node)));

@@ -17,7 +17,6 @@
 mod by_member;
 mod follow;
 mod forgetting;
-mod grouped;
 mod moves;
 mod passed;
 mod peers;
@@ -26,7 +25,10 @@ mod states;
 mod view;
 mod wanted;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
@@ -143,10 +145,12 @@ pub struct Motion {
     elsewhere: (Nanos, SlotSet),
     /// What followers have ordered.
     wanted: BTreeMap<NodeId, Wanted>,
-    /// What was offered at least once since it is another's.
+    /// Slots that need no first offer: it was sent, or will be when the stream to their owner is up.
     offered: SlotSet,
     /// What the sources were told that this node wants copied.
     subscribed: ByMember,
+    /// The sources whose subscription may be out of date.
+    resubscribe: BTreeSet<NodeId>,
     /// What is copied of which start of an owner.
     copied: BTreeMap<NodeId, (BootId, SlotSet)>,
     /// Of what something is still to be reported.
@@ -171,7 +175,10 @@ impl Motion {
 
     /// The view has changed.
     pub fn handle_view(&mut self, now: Nanos, view: &MotionView) {
-        let before = self.view.replace(Reading::new(view));
+        let reading = Reading::new(view, self.view.as_ref());
+        let before = self.view.replace(reading);
+        let sources = self.connected.keys().chain(self.copied.keys());
+        self.resubscribe.extend(sources.cloned());
         self.follow_view(now, before.as_ref());
         if let Some(before) = before.filter(Reading::is_active) {
             self.last_active = Some(before);
@@ -186,11 +193,13 @@ impl Motion {
         }
         self.asked.remove(source);
         self.subscribed.remove(source);
+        self.resubscribe.insert(source.clone());
         self.connected.insert(source.clone(), boot);
         let awaited = self.awaiting.of(source);
         self.ask(source, &awaited);
-        let astray = self.astray();
-        self.offer(&astray, Some(source));
+        if let Some(view) = &self.view {
+            self.offer(&view.owned_by(source, &self.astray()));
+        }
         self.settle(now);
     }
 
@@ -288,7 +297,7 @@ impl Motion {
         // another lately is there, whatever was offered before.
         if !view.is_joining(member) {
             let mut new = own.without(&self.held);
-            new.subtract(&self.lately_passed(now, member));
+            new.subtract(&self.lately_passed(now, Some(member)));
             taken.extend(&new);
             new.subtract(&self.awaiting.all());
             self.awaiting.add(member, &new);
@@ -330,7 +339,7 @@ impl Motion {
         self.settle(now);
     }
 
-    /// When to call [`handle_timeout`](Self::handle_timeout) next.
+    /// When to call [`handle_timeout`](Self::handle_timeout) next, or `None` if no timed work is pending.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Nanos> {
         let at = [self.repeat_at, self.forgetting.poll_timeout()];

@@ -10,6 +10,8 @@
 
 mod score;
 
+use std::cmp::Reverse;
+
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 
 use self::score::{Draws, Weighted, fingerprint_of};
@@ -65,14 +67,11 @@ impl Ranks {
 
 /// Who owns what: the immutable table slot -> (owner, standby), 256 KiB.
 ///
-/// A look-up is one read of the table, whatever the number of members. A build costs one hash for
-/// each slot and draw; [`with_member`](Self::with_member) three for each slot,
-/// [`without_member`](Self::without_member) one for each draw in the slots that the member had.
+/// A look-up is one read of the table, whatever the number of members. A full build hashes every slot
+/// for every member; [`with_members`](Self::with_members) does so only for the members that join.
 #[derive(Clone, Debug)]
 pub struct Placement {
     members: Vec<Member>,
-    /// In the order of `members`.
-    weighted: Vec<Weighted>,
     /// In the order of `members`.
     slots_owned: Vec<usize>,
     ranks: Box<[Ranks]>,
@@ -84,88 +83,59 @@ impl Placement {
     /// a weight of 0 is 1, and of more than [`MAX_MEMBERS`] the first by node id count.
     #[must_use]
     pub fn new(members: &[(NodeId, u8)]) -> Self {
-        let mut members: Vec<Member> = members
-            .iter()
-            .map(|(node, weight)| Member {
-                node: node.clone(),
-                weight: (*weight).max(1),
-            })
-            .collect();
-        // Stable, so that the first of equals stays.
-        members.sort_by(|one, other| one.node.cmp(&other.node));
-        members.dedup_by(|later, first| later.node == first.node);
-        members.truncate(MAX_MEMBERS);
+        Self::of(Vec::new(), vec![Ranks::EMPTY; SLOT_COUNT].into()).with_members(members)
+    }
+
+    /// The same result as [`new`](Self::new), computed from this placement in one pass for any number of changes.
+    ///
+    /// Only the slots that lose their owner or standby are ranked from scratch.
+    #[must_use]
+    pub fn with_members(&self, members: &[(NodeId, u8)]) -> Self {
+        let members = normalized(members);
+        if members == self.members {
+            return self.clone();
+        }
         let weighted: Vec<Weighted> = members.iter().map(Weighted::from).collect();
-        let ranks = (0..=u16::MAX).map(|slot| first_two(&weighted, slot));
-        let ranks = ranks.collect();
-        Self::of(members, weighted, ranks)
+        // A member whose weight changes leaves and joins again.
+        let mut new_index = vec![MemberIndex::NOBODY; self.members.len()];
+        let mut joiners = Vec::new();
+        for (index, member) in (0..).map(MemberIndex).zip(&members) {
+            let old = self.find(&member.node).ok();
+            let old = old.filter(|old| self.members.get(*old) == Some(member));
+            match old.and_then(|old| new_index.get_mut(old)) {
+                Some(new) => *new = index,
+                None => joiners.push(index),
+            }
+        }
+        let survivor = |old: MemberIndex| new_index.get(old.index())?.known();
+        let mut table = self.ranks.clone();
+        for (ranks, slot) in table.iter_mut().zip(0..=u16::MAX) {
+            *ranks = match (survivor(ranks.owner), survivor(ranks.standby)) {
+                (Some(owner), Some(standby)) if joiners.is_empty() => Ranks { owner, standby },
+                (Some(owner), Some(standby)) => {
+                    insert(&weighted, slot, Ranks { owner, standby }, &joiners)
+                }
+                (None, _) | (_, None) => first_two(&weighted, slot),
+            };
+        }
+        Self::of(members, table)
     }
 
     /// The placement with one member more, or with another weight for a member. Unchanged if that
     /// would make more than [`MAX_MEMBERS`].
     #[must_use]
     pub fn with_member(&self, node: &NodeId, weight: u8) -> Self {
-        let weight = weight.max(1);
-        let place = match self.find(node) {
-            Ok(at) if self.members.get(at).is_some_and(|m| m.weight == weight) => {
-                return self.clone();
-            }
-            Ok(_other_weight) => return self.without_member(node).with_member(node, weight),
-            Err(_place) if self.members.len() >= MAX_MEMBERS => return self.clone(),
-            Err(place) => place,
-        };
-        let member = Member {
-            node: node.clone(),
-            weight,
-        };
-        let mut members = self.members.clone();
-        let mut weighted = self.weighted.clone();
-        weighted.insert(place, Weighted::from(&member));
-        members.insert(place, member);
-        let joiner = MemberIndex::at(place);
-        let moved = |index: MemberIndex| match index.known() {
-            Some(index) if index >= joiner => MemberIndex::at(index.index().saturating_add(1)),
-            Some(index) => index,
-            None => MemberIndex::NOBODY,
-        };
-        let ranks = (0..=u16::MAX).zip(&self.ranks).map(|(slot, ranks)| {
-            let ranks = Ranks {
-                owner: moved(ranks.owner),
-                standby: moved(ranks.standby),
-            };
-            insert(&weighted, slot, ranks, joiner)
-        });
-        let ranks = ranks.collect();
-        Self::of(members, weighted, ranks)
+        let mut members = self.members_except(node);
+        if members.len() < MAX_MEMBERS {
+            members.push((node.clone(), weight));
+        }
+        self.with_members(&members)
     }
 
     /// The placement with one member less.
     #[must_use]
     pub fn without_member(&self, node: &NodeId) -> Self {
-        let Ok(place) = self.find(node) else {
-            return self.clone();
-        };
-        let mut members = self.members.clone();
-        let mut weighted = self.weighted.clone();
-        members.remove(place);
-        weighted.remove(place);
-        let leaver = MemberIndex::at(place);
-        let moved = |index: MemberIndex| match index.known() {
-            Some(index) if index > leaver => MemberIndex::at(index.index().saturating_sub(1)),
-            Some(index) => index,
-            None => MemberIndex::NOBODY,
-        };
-        let ranks = (0..=u16::MAX).zip(&self.ranks).map(|(slot, ranks)| {
-            if ranks.owner == leaver || ranks.standby == leaver {
-                return first_two(&weighted, slot);
-            }
-            Ranks {
-                owner: moved(ranks.owner),
-                standby: moved(ranks.standby),
-            }
-        });
-        let ranks = ranks.collect();
-        Self::of(members, weighted, ranks)
+        self.with_members(&self.members_except(node))
     }
 
     /// Rank 0 of a slot; `None` without members.
@@ -215,7 +185,14 @@ impl Placement {
             .binary_search_by(|member| member.node.cmp(node))
     }
 
-    fn of(members: Vec<Member>, weighted: Vec<Weighted>, ranks: Box<[Ranks]>) -> Self {
+    fn members_except(&self, node: &NodeId) -> Vec<(NodeId, u8)> {
+        let others = self.members.iter().filter(|member| member.node != *node);
+        others
+            .map(|member| (member.node.clone(), member.weight))
+            .collect()
+    }
+
+    fn of(members: Vec<Member>, ranks: Box<[Ranks]>) -> Self {
         debug_assert_eq!(ranks.len(), SLOT_COUNT, "every slot has its ranks");
         let mut slots_owned = vec![0_usize; members.len()];
         for rank in &ranks {
@@ -226,12 +203,27 @@ impl Placement {
         let fingerprint = fingerprint_of(&members);
         Self {
             members,
-            weighted,
             slots_owned,
             ranks,
             fingerprint,
         }
     }
+}
+
+/// Sorts, deduplicates and bounds a member list.
+fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
+    let mut members: Vec<Member> = members
+        .iter()
+        .map(|(node, weight)| Member {
+            node: node.clone(),
+            weight: (*weight).max(1),
+        })
+        .collect();
+    // Stable, so that the first of equals stays.
+    members.sort_by(|one, other| one.node.cmp(&other.node));
+    members.dedup_by(|later, first| later.node == first.node);
+    members.truncate(MAX_MEMBERS);
+    members
 }
 
 /// The first two ranks of a slot among all members.
@@ -252,26 +244,26 @@ fn first_two(members: &[Weighted], slot: u16) -> Ranks {
     ranks
 }
 
-/// The first two ranks of a slot, given those without the joiner.
-fn insert(members: &[Weighted], slot: u16, ranks: Ranks, joiner: MemberIndex) -> Ranks {
+/// The first two ranks of a slot, given those without the joiners.
+fn insert(members: &[Weighted], slot: u16, mut ranks: Ranks, joiners: &[MemberIndex]) -> Ranks {
     let draws = Draws::of(slot);
-    let score = |index: MemberIndex| members.get(index.index()).map(|m| m.score(&draws));
-    let joiner_score = score(joiner);
-    let wins = |over: MemberIndex| {
-        let over_score = score(over);
-        joiner_score > over_score || (joiner_score == over_score && joiner < over)
+    let priority = |index: MemberIndex| {
+        let member = members.get(index.index());
+        (
+            member.map_or(0, |member| member.score(&draws)),
+            Reverse(index),
+        )
     };
-    if wins(ranks.owner) {
-        return Ranks {
-            owner: joiner,
-            standby: ranks.owner,
-        };
-    }
-    if wins(ranks.standby) {
-        return Ranks {
-            standby: joiner,
-            ..ranks
-        };
+    let mut threshold = priority(ranks.standby);
+    for &joiner in joiners {
+        let candidate = priority(joiner);
+        if candidate > threshold {
+            ranks.standby = joiner;
+            if candidate > priority(ranks.owner) {
+                std::mem::swap(&mut ranks.owner, &mut ranks.standby);
+            }
+            threshold = priority(ranks.standby);
+        }
     }
     ranks
 }

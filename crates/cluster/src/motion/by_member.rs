@@ -4,13 +4,36 @@
 
 use std::collections::BTreeMap;
 
-use tollgate_limit::{NodeId, SlotSet};
+use tollgate_limit::{NodeId, SlotId, SlotSet};
+
+use crate::placement::{MemberIndex, Placement};
 
 /// A set of slots for each of some members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ByMember(BTreeMap<NodeId, SlotSet>);
 
 impl ByMember {
+    /// Groups slots by a member of a placement, and leaves out those that have none.
+    pub(super) fn group(
+        placement: &Placement,
+        slots: &SlotSet,
+        member_of: impl Fn(SlotId) -> Option<MemberIndex>,
+    ) -> Self {
+        let mut groups = vec![SlotSet::new(); placement.members().len()];
+        for slot in slots.iter() {
+            if let Some(group) = member_of(slot).and_then(|member| groups.get_mut(member.index())) {
+                group.insert(slot);
+            }
+        }
+        let groups = placement.members().iter().zip(groups);
+        let groups = groups.filter(|(_, slots)| !slots.is_empty());
+        Self(
+            groups
+                .map(|(member, slots)| (member.node.clone(), slots))
+                .collect(),
+        )
+    }
+
     pub(super) fn add(&mut self, member: &NodeId, slots: &SlotSet) {
         if slots.is_empty() {
             return;
@@ -72,15 +95,5 @@ impl ByMember {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&NodeId, &SlotSet)> {
         self.0.iter()
-    }
-}
-
-impl FromIterator<(NodeId, SlotSet)> for ByMember {
-    fn from_iter<T: IntoIterator<Item = (NodeId, SlotSet)>>(members: T) -> Self {
-        let mut all = Self::default();
-        for (member, slots) in members {
-            all.add(&member, &slots);
-        }
-        all
     }
 }

@@ -16,6 +16,11 @@ impl Motion {
     pub(super) fn follow_view(&mut self, now: Nanos, before: Option<&Reading>) {
         let Some(view) = &self.view else { return };
         let own = view.own.clone();
+        // A slot may have another owner now, which has had no offer.
+        let moved = before.map_or_else(SlotSet::new, |before| {
+            before.reassigned(view, &self.offered)
+        });
+        self.offered.subtract(&moved);
         let is_joining = view.phase == Phase::Joining;
         let lost = before.map_or_else(Vec::new, |before| before.lost(view));
         let put_down = before.map_or_else(Vec::new, |before| before.put_down(view));
@@ -51,11 +56,11 @@ impl Motion {
             Some(view) if !is_joining => view.sources((before, self.last_active.as_ref()), &new),
             Some(_) | None => ByMember::default(),
         };
-        new.subtract(&sources.all());
-        self.open(&new);
+        let awaited = sources.all();
+        self.open(&new.without(&awaited));
+        self.show_unless_passed(&awaited, Shown::Awaiting);
         for (source, slots) in sources.iter() {
             self.awaiting.add(source, slots);
-            self.show_unless_passed(slots, Shown::Awaiting);
             self.ask(source, slots);
         }
     }
@@ -64,12 +69,11 @@ impl Motion {
     /// date and sees what is needed.
     pub(super) fn settle(&mut self, now: Nanos) {
         self.serve(now);
-        let new = self.astray().without(&self.offered);
-        self.offer(&new, None);
+        let astray = self.astray();
+        self.offer(&astray.without(&self.offered));
         self.subscribe();
-        let needed = self.needed();
-        self.forgetting.handle_needed(now, &needed);
-        self.repeat_at = if self.is_unfinished() {
+        self.forgetting.handle_needed(now, self.needed());
+        self.repeat_at = if !astray.is_empty() || self.is_unfinished() {
             Some(self.repeat_at.unwrap_or_else(|| now.saturating_add(RETRY)))
         } else {
             None
@@ -85,7 +89,7 @@ impl Motion {
             self.ask(source, slots);
         }
         let astray = self.astray();
-        self.offer(&astray, None);
+        self.offer(&astray);
     }
 
     /// The slots with counts that their owner must have and, as far as is known, has not: held or not.
@@ -103,11 +107,13 @@ impl Motion {
 
     /// The slots that this node has a part in, or counts of that must not be lost.
     pub(super) fn needed(&self) -> SlotSet {
-        let mut needed = self.view.as_ref().map_or_else(SlotSet::new, Reading::near);
+        let mut needed = self
+            .view
+            .as_ref()
+            .map_or_else(SlotSet::new, |view| view.near.clone());
         for more in [&self.held, &self.kept, &self.owed] {
             needed.extend(more);
         }
-        needed.extend(&self.awaiting.all());
         needed
     }
 
@@ -171,19 +177,16 @@ impl Motion {
             let is_relayed = own.is_none_or(|own| !passed.relayed.without(own).is_empty());
             is_back_soon || is_relayed || !passed.in_flight.is_empty()
         };
-        !self.awaiting.is_empty()
-            || !self.wanted.is_empty()
-            || self.passed.values().any(is_open)
-            || !self.astray().is_empty()
+        !self.awaiting.is_empty() || !self.wanted.is_empty() || self.passed.values().any(is_open)
     }
 
     /// Slots that were handed over stay shown as given until they are back.
     fn show_unless_passed(&mut self, slots: &SlotSet, shown: Shown) {
-        let mut relayed = SlotSet::new();
+        let mut slots = slots.clone();
         for passed in self.passed.values() {
-            relayed.extend(&passed.relayed);
+            slots.subtract(&passed.relayed);
         }
-        self.queue.show(&slots.without(&relayed), shown);
+        self.queue.show(&slots, shown);
     }
 
     fn all_passed(&self) -> SlotSet {

@@ -15,20 +15,22 @@ const MAX_WAITING: usize = 64;
 /// Slots that wait to be forgotten.
 #[derive(Debug, Default)]
 pub(super) struct Forgetting {
-    /// The slots of which there may be counters.
-    used: SlotSet,
+    /// The slots that were needed after the last event.
+    needed: SlotSet,
     /// In the order of their instants; no slot is in two.
     waiting: VecDeque<(Nanos, SlotSet)>,
 }
 
 impl Forgetting {
     /// Just these slots are needed from now on.
-    pub(super) fn handle_needed(&mut self, now: Nanos, needed: &SlotSet) {
-        self.used.extend(needed);
-        let mut idle = self.used.without(needed);
+    pub(super) fn handle_needed(&mut self, now: Nanos, needed: SlotSet) {
+        if needed == self.needed {
+            return;
+        }
+        let (idle, added) = (self.needed.without(&needed), needed.without(&self.needed));
+        self.needed = needed;
         for (_, slots) in &mut self.waiting {
-            slots.subtract(needed);
-            idle.subtract(slots);
+            slots.subtract(&added);
         }
         self.waiting.retain(|(_, slots)| !slots.is_empty());
         if idle.is_empty() {
@@ -49,7 +51,6 @@ impl Forgetting {
         while let Some((_, slots)) = self.waiting.pop_front_if(|(at, _)| *at <= now) {
             due.extend(&slots);
         }
-        self.used.subtract(&due);
         due
     }
 

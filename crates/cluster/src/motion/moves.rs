@@ -65,6 +65,15 @@ impl Motion {
     /// Hands followers what they ordered: what this node holds at once. Of the rest it says so, to the owner,
     /// when it does not wait for it itself; if it seems that another one holds it, after a while.
     pub(super) fn serve(&mut self, now: Nanos) {
+        if self.wanted.is_empty() {
+            return;
+        }
+        let awaited = self.awaiting.all();
+        let mut recently_given = self.lately_passed(now, None);
+        let mut elsewhere = self.asked.all();
+        if now < self.elsewhere.0.saturating_add(PATIENCE) {
+            elsewhere.extend(&self.elsewhere.1);
+        }
         let followers: Vec<NodeId> = self.wanted.keys().cloned().collect();
         for follower in followers {
             let Some(wanted) = self.wanted.get_mut(&follower) else {
@@ -78,16 +87,21 @@ impl Motion {
             }
             let has_waited = wanted.has_waited(now, PATIENCE);
             let mut given = slots.without(&self.held);
-            given.subtract(&self.awaiting.all());
+            given.subtract(&awaited);
             if !has_waited {
-                given.subtract(&self.asked.all());
-                given.subtract(&self.held_elsewhere(now, &follower));
+                given.subtract(&elsewhere);
+                let mut given_to_others = given.common(&recently_given);
+                if let Some(passed) = self.passed.get(&follower) {
+                    given_to_others.subtract(&passed.slots);
+                }
+                given.subtract(&given_to_others);
             }
             if let Some(view) = &self.view {
                 given = view.owned_by(&follower, &given);
             }
             given.extend(&slots.common(&self.held));
             self.give(now, &follower, &given);
+            recently_given.extend(&given);
         }
     }
 
@@ -100,51 +114,44 @@ impl Motion {
         }
     }
 
-    /// Offers slots to their owners, or to one of them; who cannot be told is told when it can.
-    pub(super) fn offer(&mut self, slots: &SlotSet, only: Option<&NodeId>) {
+    /// Offers slots to their owners. An owner without a stream gets its offer when the stream is up.
+    pub(super) fn offer(&mut self, slots: &SlotSet) {
         let Some(view) = self.view.as_ref().filter(|_| !slots.is_empty()) else {
             return;
         };
+        self.offered.extend(slots);
         for (owner, slots) in view.by_owner(slots).iter() {
-            let is_meant = only.is_none_or(|only| only == owner);
-            if is_meant && self.connected.contains_key(owner) {
-                self.offered.extend(slots);
+            if self.connected.contains_key(owner) {
                 self.queue
                     .act(MotionAction::Offer(owner.clone(), slots.clone()));
             }
         }
     }
 
-    /// Keeps the sources told what to copy: what the view says, and what they are to hand over until they
-    /// have.
+    /// Subscribes to the slots that the view assigns to this node as replicas, and to those that it awaits.
     pub(super) fn subscribe(&mut self) {
         let Some(view) = &self.view else { return };
-        let mut desired = view.copies.clone();
-        for (source, slots) in self.awaiting.iter() {
-            desired.add(source, slots);
-        }
-        let copied: Vec<NodeId> = self.copied.keys().cloned().collect();
-        for source in copied {
-            let desired = desired.of(&source);
-            if let Some((_, copied)) = self.copied.get_mut(&source) {
-                let no_more = copied.without(&desired);
-                copied.subtract(&no_more);
-                self.states.show_no_copy(&no_more);
+        // Any event can end the wait for a source, so the awaited sources are visited again next time.
+        let awaited = self.awaiting.iter().map(|(source, _)| source.clone());
+        let stale = std::mem::replace(&mut self.resubscribe, awaited.collect());
+        for source in stale.union(&self.resubscribe) {
+            let mut desired = view.copies.of(source);
+            desired.extend(&self.awaiting.of(source));
+            let is_connected = self.connected.contains_key(source);
+            if is_connected && desired == self.subscribed.of(source) {
+                continue;
             }
-        }
-        let known = self.subscribed.iter().chain(desired.iter());
-        let sources: std::collections::BTreeSet<_> = known.map(|(source, _)| source).collect();
-        let mut news = Vec::new();
-        for source in sources {
-            let desired = desired.of(source);
-            if self.connected.contains_key(source) && desired != self.subscribed.of(source) {
-                news.push((source.clone(), desired));
+            if let Some((_, copied)) = self.copied.get_mut(source) {
+                let obsolete = copied.without(&desired);
+                copied.subtract(&obsolete);
+                self.states.show_no_copy(&obsolete);
             }
-        }
-        for (source, desired) in news {
-            self.subscribed.remove(&source);
-            self.subscribed.add(&source, &desired);
-            self.queue.act(MotionAction::Subscribe(source, desired));
+            if is_connected {
+                self.subscribed.remove(source);
+                self.subscribed.add(source, &desired);
+                self.queue
+                    .act(MotionAction::Subscribe(source.clone(), desired));
+            }
         }
     }
 
@@ -236,24 +243,13 @@ impl Motion {
         });
     }
 
-    /// What others than this member were given lately.
-    pub(super) fn lately_passed(&self, now: Nanos, member: &NodeId) -> SlotSet {
+    /// The slots that were recently handed over, except to one member.
+    pub(super) fn lately_passed(&self, now: Nanos, except: Option<&NodeId>) -> SlotSet {
         let mut slots = SlotSet::new();
         for (node, passed) in &self.passed {
-            if node != member && !passed.had(now, PATIENCE) {
+            if Some(node) != except && !passed.had(now, PATIENCE) {
                 slots.extend(&passed.slots);
             }
-        }
-        slots
-    }
-
-    /// What others than this follower seem to hold: what they were given, and what came to them while this
-    /// node waited.
-    fn held_elsewhere(&self, now: Nanos, follower: &NodeId) -> SlotSet {
-        let mut slots = self.lately_passed(now, follower);
-        let (since, elsewhere) = &self.elsewhere;
-        if now < since.saturating_add(PATIENCE) {
-            slots.extend(elsewhere);
         }
         slots
     }

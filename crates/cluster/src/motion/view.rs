@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
-use super::{MotionView, by_member::ByMember, grouped::Grouped};
+use super::{MotionView, by_member::ByMember};
 use crate::{
     placement::{MemberIndex, Placement},
     sabotage::{self, Sabotage},
@@ -27,10 +27,19 @@ pub(super) struct Reading {
     pub(super) own: SlotSet,
     /// The slots to be copied, by their owners: those that this node is standby of, or joins for.
     pub(super) copies: ByMember,
+    /// The union of `own` and `copies`.
+    pub(super) near: SlotSet,
+    /// The fingerprints of the current and the prospective placement, which determine those three.
+    fingerprints: (u64, Option<u64>),
 }
 
 impl Reading {
-    pub(super) fn new(view: &MotionView) -> Self {
+    pub(super) fn new(view: &MotionView, before: Option<&Self>) -> Self {
+        let placement = &*view.placement;
+        let prospective = view
+            .prospective
+            .as_deref()
+            .filter(|_| view.phase == Phase::Joining);
         let members = view.members.iter().cloned();
         let members = members.map(|(node, boot, phase)| (node, (boot, phase)));
         let mut reading = Self {
@@ -46,46 +55,59 @@ impl Reading {
             },
             own: SlotSet::new(),
             copies: ByMember::default(),
+            near: SlotSet::new(),
+            fingerprints: (
+                placement.fingerprint(),
+                prospective.map(Placement::fingerprint),
+            ),
         };
-        let to_come = prospective_own(view);
-        let mut copies = Grouped::default();
-        let copied = match (&to_come, view.own) {
-            (Some(to_come), _) => to_come.clone(),
-            (None, Some(own)) => SlotSet::which(|slot| view.placement.standby(slot) == Some(own)),
-            (None, None) => SlotSet::new(),
-        };
-        if let Some(own) = view.own {
-            reading.own = SlotSet::which(|slot| view.placement.owner(slot) == Some(own));
+        if let Some(before) = before.filter(|before| {
+            (before.fingerprints, before.place) == (reading.fingerprints, view.own)
+        }) {
+            reading.own.clone_from(&before.own);
+            reading.copies.clone_from(&before.copies);
+            reading.near.clone_from(&before.near);
+            return reading;
         }
-        for slot in copied.without(&reading.own).iter() {
-            if let Some(owner) = view.placement.owner(slot) {
-                copies.add(owner, slot);
-            }
+        let to_come = prospective.and_then(|prospective| reading.own_in(prospective));
+        let mut copied = SlotSet::new();
+        if view.own.is_some() {
+            reading.own = SlotSet::which(|slot| placement.owner(slot) == view.own);
+            copied = SlotSet::which(|slot| placement.standby(slot) == view.own);
         }
-        copies.add_to(&mut reading.copies, |at| name_at(&view.placement, at));
+        reading.copies =
+            reading.by_owner(&to_come.as_ref().unwrap_or(&copied).without(&reading.own));
         if let Some(to_come) = to_come.filter(|_| sabotage::is(Sabotage::JoiningNodeOwns)) {
             reading.own = to_come;
         }
+        reading.near = reading.copies.all();
+        reading.near.extend(&reading.own);
         reading
     }
 
-    /// The slots of which this node is to keep what it has.
-    pub(super) fn near(&self) -> SlotSet {
-        let mut near = self.copies.all();
-        near.extend(&self.own);
-        near
+    /// The slots that this node will own once it has joined.
+    fn own_in(&self, prospective: &Placement) -> Option<SlotSet> {
+        let mut members = prospective.members().iter();
+        let own = members.find(|member| !self.members.contains_key(&member.node))?;
+        let own = prospective.index_of(&own.node);
+        Some(SlotSet::which(|slot| prospective.owner(slot) == own))
     }
 
     /// Some slots by their owners; those that nobody owns are left out.
     pub(super) fn by_owner(&self, slots: &SlotSet) -> ByMember {
-        let (mut by_owner, mut named) = (Grouped::default(), ByMember::default());
-        for slot in slots.iter() {
-            if let Some(owner) = self.placement.owner(slot) {
-                by_owner.add(owner, slot);
-            }
-        }
-        by_owner.add_to(&mut named, |at| name_at(&self.placement, at));
-        named
+        ByMember::group(&self.placement, slots, |slot| self.placement.owner(slot))
+    }
+
+    /// Those of some slots that have a different owner in a later view.
+    pub(super) fn reassigned(&self, after: &Self, slots: &SlotSet) -> SlotSet {
+        slots
+            .iter()
+            .filter(|slot| self.owner(*slot) != after.owner(*slot))
+            .collect()
+    }
+
+    fn owner(&self, slot: SlotId) -> Option<&NodeId> {
+        self.placement.member(self.placement.owner(slot)?)
     }
 
     /// Those of some slots that a member owns, or nobody.
@@ -113,27 +135,21 @@ impl Reading {
         } else {
             before
         };
-        let still_there = before.map_or_else(Vec::new, |before| before.still_there(self));
-        let (mut previous, mut next) = (Grouped::default(), Grouped::default());
-        for slot in slots.iter() {
-            let heir = before.and_then(|before| before.heir(slot, &still_there));
-            match heir {
-                Some(heir) if before.and_then(|before| before.place) == Some(heir) => {}
-                Some(heir) => previous.add(heir, slot),
-                // Who would own it without this node.
-                None if !was_active => {
-                    if let Some(standby) = self.placement.standby(slot) {
-                        next.add(standby, slot);
-                    }
-                }
-                None => {}
+        let Some(before) = before else {
+            return self.standbys(slots);
+        };
+        let still_there = before.still_there(self);
+        let heir = |slot| before.heir(slot, &still_there);
+        let mut sources = ByMember::group(&before.placement, slots, |slot| {
+            heir(slot).filter(|heir| before.place != Some(*heir))
+        });
+        if !was_active {
+            // Ask the member that would own the slot without this node.
+            let orphans = slots.iter().filter(|slot| heir(*slot).is_none()).collect();
+            for (standby, slots) in self.standbys(&orphans).iter() {
+                sources.add(standby, slots);
             }
         }
-        let mut sources = ByMember::default();
-        if let Some(before) = before {
-            previous.add_to(&mut sources, |at| name_at(&before.placement, at));
-        }
-        next.add_to(&mut sources, |at| name_at(&self.placement, at));
         sources
     }
 
@@ -151,14 +167,7 @@ impl Reading {
 
     /// Some slots of this node by who would own them without it, if somebody would.
     pub(super) fn standbys(&self, slots: &SlotSet) -> ByMember {
-        let (mut by_standby, mut named) = (Grouped::default(), ByMember::default());
-        for slot in slots.iter() {
-            if let Some(standby) = self.placement.standby(slot) {
-                by_standby.add(standby, slot);
-            }
-        }
-        by_standby.add_to(&mut named, |at| name_at(&self.placement, at));
-        named
+        ByMember::group(&self.placement, slots, |slot| self.placement.standby(slot))
     }
 
     /// Whether anybody owns anything, or is about to.
@@ -200,7 +209,7 @@ impl Reading {
     /// The slots that another member owns by this view and not by another one, in which it is still there: it is
     /// to hand them over.
     pub(super) fn passing_from_others(&self, after: &Self) -> SlotSet {
-        if Arc::ptr_eq(&self.placement, &after.placement) {
+        if self.placement.fingerprint() == after.placement.fingerprint() {
             return SlotSet::new();
         }
         let still_there = self.still_there(after);
@@ -227,23 +236,4 @@ impl Reading {
         };
         members.map(|member| is_there(&member.node)).collect()
     }
-}
-
-/// What a joining node is going to own.
-fn prospective_own(view: &MotionView) -> Option<SlotSet> {
-    let prospective = view.prospective.as_ref()?;
-    if view.phase != Phase::Joining {
-        return None;
-    }
-    // Of the members to come it is the one that is no other.
-    let is_other = |node: &NodeId| view.members.iter().any(|(other, ..)| other == node);
-    let mut members = prospective.members().iter();
-    let own = members.find(|member| !is_other(&member.node))?;
-    let own = prospective.index_of(&own.node);
-    Some(SlotSet::which(|slot| prospective.owner(slot) == own))
-}
-
-/// The member at a place.
-fn name_at(placement: &Placement, at: usize) -> Option<NodeId> {
-    Some(placement.members().get(at)?.node.clone())
 }

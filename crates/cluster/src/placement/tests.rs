@@ -197,12 +197,26 @@ fn equal_scores_rank_by_node_id() {
     };
     assert_eq!(first_two(&equals, 7), ranks(0, 1));
     for (before, joiner) in [(ranks(1, 2), 0), (ranks(0, 2), 1), (ranks(0, 1), 2)] {
-        assert_eq!(insert(&equals, 7, before, MemberIndex(joiner)), ranks(0, 1));
+        assert_eq!(
+            insert(&equals, 7, before, &[MemberIndex(joiner)]),
+            ranks(0, 1)
+        );
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn several_changes_at_once_equal_a_full_build(
+        before in prop::collection::vec((0_usize..12, 1_u8..3), 0..16),
+        after in prop::collection::vec((0_usize..12, 1_u8..3), 0..16),
+    ) {
+        let named = |(number, weight)| (node(number), weight);
+        let before: Vec<_> = before.into_iter().map(named).collect();
+        let after: Vec<_> = after.into_iter().map(named).collect();
+        assert_same(&Placement::new(&before).with_members(&after), &Placement::new(&after));
+    }
 
     /// INV-SAME-PLACEMENT: whatever comes and goes in whatever order, only the set counts.
     #[test]
