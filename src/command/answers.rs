@@ -77,6 +77,8 @@ pub(super) struct ClusterAnswer {
     pub(super) switches: SwitchesAnswer,
     #[serde(default)]
     pub(super) motion: MotionAnswer,
+    #[serde(default)]
+    pub(super) warnings: Vec<String>,
     pub(super) members: Vec<MemberAnswer>,
 }
 
@@ -121,6 +123,8 @@ pub(super) struct MemberAnswer {
     pub(super) policies: Option<String>,
     #[serde(default)]
     pub(super) replication_lag_ms: Option<u64>,
+    #[serde(default)]
+    pub(super) round_trip_ms: Option<f64>,
 }
 
 impl ClusterAnswer {

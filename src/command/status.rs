@@ -41,6 +41,9 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
         cluster.policies
     ))?;
     output::line(members(&cluster))?;
+    for warning in &cluster.warnings {
+        output::line(format_args!("\nwarning: {warning}"))?;
+    }
     for line in cluster.unsettled() {
         output::line(format_args!("\n{line}"))?;
     }
@@ -83,6 +86,7 @@ fn members(cluster: &ClusterAnswer) -> Table {
         "placement",
         "policies",
         "lag",
+        "rtt",
     ]);
     let known = |fingerprint: &Option<String>| {
         let unknown = || "unknown".to_owned();
@@ -101,6 +105,9 @@ fn members(cluster: &ClusterAnswer) -> Table {
             known(&member.placement),
             known(&member.policies),
             lag(member.replication_lag_ms),
+            member
+                .round_trip_ms
+                .map_or_else(|| "-".to_owned(), |millis| format!("{millis:.1}ms")),
         ]);
     }
     table

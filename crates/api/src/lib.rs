@@ -24,9 +24,9 @@ pub use self::{
     front_end::Reach,
     http::{Http, HttpConfig, MAX_BODY, MAX_CHECKS, ServeError, Token, TokenError, serve},
     operator::{
-        Breaker, ClusterView, CounterError, CounterQuery, CounterView, FollowerMetrics, KeyTraffic,
-        LatencyHistogram, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot, MotionView,
-        Operator, OwnerMetrics, PeerMetrics, Readiness, ReloadMetrics, ReplicaMetrics,
-        StoreMetrics, Switch, Switches, TrafficView,
+        Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
+        FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic, MemberView,
+        MetricsSnapshot, MotionView, Operator, OwnerMetrics, PathView, PeerMetrics, Readiness,
+        ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches, TrafficView,
     },
 };

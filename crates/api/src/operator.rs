@@ -8,12 +8,14 @@ use thiserror::Error;
 use tollgate_limit::{AttributeError, LimitDecision, Nanos, NodeId};
 use tollgate_wire::identity::Phase;
 
+pub use self::connectivity::{ConnectivityView, PathView, ShortTimeout};
 pub use self::metrics::{
     Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
     PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
 };
 pub use self::traffic::{KeyTraffic, LimitTraffic, TrafficView};
 
+mod connectivity;
 mod metrics;
 mod traffic;
 
@@ -21,6 +23,11 @@ mod traffic;
 pub trait Operator: Send + Sync + 'static {
     /// The cluster as this node sees it: `GET /v1/cluster`.
     fn cluster(&self) -> ClusterView;
+
+    /// Round trips and partitions, for `GET /v1/cluster` and `GET /metrics`. Empty by default.
+    fn connectivity(&self) -> ConnectivityView {
+        ConnectivityView::default()
+    }
 
     /// What this node is asked for: `GET /v1/traffic`.
     fn traffic(&self) -> TrafficView;

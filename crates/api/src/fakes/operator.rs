@@ -15,10 +15,10 @@ use tollgate_wire::identity::Phase;
 
 use super::{REFUSED, node, spec};
 use crate::{
-    Breaker, ClusterView, CounterError, CounterQuery, CounterView, FollowerMetrics, KeyTraffic,
-    LatencyHistogram, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot, MotionView,
-    Operator, OwnerMetrics, PeerMetrics, Readiness, ReloadMetrics, ReplicaMetrics, StoreMetrics,
-    Switch, Switches, TrafficView,
+    Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
+    FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic, MemberView,
+    MetricsSnapshot, MotionView, Operator, OwnerMetrics, PathView, PeerMetrics, Readiness,
+    ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches, TrafficView,
 };
 
 pub(crate) struct FakeOperator {
@@ -79,6 +79,32 @@ impl Operator for FakeOperator {
                 policies: None,
                 replication_lag_ms: Some(22),
             }],
+        }
+    }
+
+    fn connectivity(&self) -> ConnectivityView {
+        let path = |round_trip_us, relay: Option<&str>| {
+            let round_trip = Duration::from_micros(round_trip_us);
+            let deadline = Duration::from_millis(50);
+            PathView {
+                round_trip: Some(round_trip),
+                relayed_by: relay.map(node),
+                short_timeout: Some(ShortTimeout::new(
+                    "check_deadline_ms",
+                    deadline,
+                    round_trip * 2,
+                )),
+            }
+        };
+        let peers = [
+            (node("n1"), path(70_250, Some("n3"))),
+            (node("n2"), path(125_000, None)),
+            (node("n3"), path(60_000, None)),
+            (node("n4"), PathView::default()),
+        ];
+        ConnectivityView {
+            minority: true,
+            peers: peers.into(),
         }
     }
 

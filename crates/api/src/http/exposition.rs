@@ -3,6 +3,7 @@
 //! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Labels come
 //! from policies, members and enums alone.
 
+mod connectivity;
 mod envoy;
 mod format;
 mod replicas;
@@ -20,7 +21,7 @@ pub(super) use self::format::Format;
 use crate::{
     envoy::RuleSet,
     front_end::ProtocolCount,
-    operator::{Breaker, LimitMetrics, MetricsSnapshot, PeerMetrics},
+    operator::{Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, PeerMetrics},
 };
 
 /// Name, help and number of one counter of a peer.
@@ -79,14 +80,15 @@ type Requests = Vec<(&'static str, String, u64)>;
 /// Renders all metrics.
 pub(super) fn render(
     format: Format,
-    node: MetricsSnapshot,
+    operator: &dyn Operator,
     requests: Requests,
     protocols: Vec<ProtocolCount>,
     envoy: Option<Arc<RuleSet>>,
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape {
-        node,
+        node: operator.metrics(),
+        connectivity: operator.connectivity(),
         requests,
         protocols,
         envoy,
@@ -104,6 +106,7 @@ pub(super) fn render(
 #[derive(Debug)]
 struct Scrape {
     node: MetricsSnapshot,
+    connectivity: ConnectivityView,
     requests: Requests,
     protocols: Vec<ProtocolCount>,
     envoy: Option<Arc<RuleSet>>,
@@ -118,6 +121,7 @@ impl Collector for Scrape {
         self.encode_owner(&mut encoder)?;
         replicas::encode(&self.node, &mut encoder)?;
         self.encode_peers(&mut encoder)?;
+        connectivity::encode(&self.connectivity, &mut encoder)?;
         self.encode_forwarding(&mut encoder)?;
         self.encode_protocols(&mut encoder)?;
         if let Some(rules) = &self.envoy {

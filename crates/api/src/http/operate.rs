@@ -23,7 +23,10 @@ use crate::{
         problem::{PROBLEM_JSON, Problem},
         whole::Whole,
     },
-    operator::{ClusterView, CounterQuery, CounterView, Operator, Readiness, Switches},
+    operator::{
+        ClusterView, ConnectivityView, CounterQuery, CounterView, Operator, PathView, Readiness,
+        Switches,
+    },
 };
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -54,13 +57,7 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
     let gather = move || {
         let (requests, protocols) = (gathered.tally.read(), gathered.protocols.read());
         let envoy = gathered.envoy.get().map(|service| service.rules());
-        exposition::render(
-            format,
-            gathered.operator.metrics(),
-            requests,
-            protocols,
-            envoy,
-        )
+        exposition::render(format, &*gathered.operator, requests, protocols, envoy)
     };
     match shared.scrapes.text(format, gather).await {
         Some(text) => {
@@ -86,7 +83,14 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
 ) -> Response {
     let view = admit(&shared, &request).map(|()| shared.operator.cluster());
     let answer = match view {
-        Ok(view) => respond(StatusCode::OK, JSON, to_json(&ClusterBody::from(&view))),
+        Ok(view) => {
+            let connectivity = shared.operator.connectivity();
+            respond(
+                StatusCode::OK,
+                JSON,
+                to_json(&ClusterBody::new(&view, &connectivity)),
+            )
+        }
         Err(problem) => boxed(problem.into_response()),
     };
     std::future::ready(answer).await
@@ -242,6 +246,8 @@ struct ClusterBody<'a> {
     certificate_remaining_ms: u64,
     switches: SwitchesBody,
     motion: MotionBody,
+    minority: bool,
+    warnings: Vec<String>,
     members: Vec<MemberBody<'a>>,
 }
 
@@ -281,10 +287,43 @@ struct MemberBody<'a> {
     placement: Option<String>,
     policies: Option<String>,
     replication_lag_ms: Option<u64>,
+    #[serde(flatten)]
+    path: PathBody<'a>,
 }
 
-impl<'a> From<&'a ClusterView> for ClusterBody<'a> {
-    fn from(view: &'a ClusterView) -> Self {
+#[derive(Default, Serialize)]
+struct PathBody<'a> {
+    round_trip_ms: Option<f64>,
+    relayed_by: Option<&'a str>,
+    short_timeout: Option<ShortTimeoutBody>,
+}
+
+#[derive(Serialize)]
+struct ShortTimeoutBody {
+    setting: &'static str,
+    current_ms: u64,
+    needed_ms: u64,
+}
+
+impl<'a> From<&'a PathView> for PathBody<'a> {
+    fn from(path: &'a PathView) -> Self {
+        Self {
+            round_trip_ms: path
+                .round_trip
+                .map(|time| (time.as_secs_f64() * 1e6).round() / 1e3),
+            relayed_by: path.relayed_by.as_ref().map(tollgate_limit::NodeId::as_str),
+            short_timeout: path.short_timeout.map(|short| ShortTimeoutBody {
+                setting: short.setting,
+                current_ms: short.current_ms,
+                needed_ms: short.needed_ms,
+            }),
+        }
+    }
+}
+
+impl<'a> ClusterBody<'a> {
+    fn new(view: &'a ClusterView, connectivity: &'a ConnectivityView) -> Self {
+        let path_to = |peer| connectivity.peers.get(peer).map(PathBody::from);
         let members = view.members.iter().map(|member| MemberBody {
             id: member.id.as_str(),
             boot: hex(member.boot),
@@ -297,6 +336,7 @@ impl<'a> From<&'a ClusterView> for ClusterBody<'a> {
             placement: member.placement.map(hex),
             policies: member.policies.map(hex),
             replication_lag_ms: member.replication_lag_ms,
+            path: path_to(&member.id).unwrap_or_default(),
         });
         Self {
             this: view.this.as_str(),
@@ -311,6 +351,8 @@ impl<'a> From<&'a ClusterView> for ClusterBody<'a> {
                 slots_out: view.motion.outgoing,
                 warm: view.motion.is_warm,
             },
+            minority: connectivity.minority,
+            warnings: connectivity.warnings(),
             members: members.collect(),
         }
     }

@@ -222,6 +222,12 @@ pub(super) struct Cluster {
     certificate_remaining_ms: u64,
     switches: Switches,
     motion: Motion,
+    /// Whether the responding node has lost the majority of the last stable membership.
+    #[schema(required = false)]
+    minority: bool,
+    /// Human-readable descriptions of connectivity problems.
+    #[schema(required = false)]
+    warnings: Vec<String>,
     members: Vec<Member>,
 }
 
@@ -265,6 +271,21 @@ pub(super) struct Member {
     /// responding node.
     #[schema(required = true)]
     replication_lag_ms: Option<u64>,
+    /// The recent minimum round-trip time; `null` for the responding node and until it is measured.
+    round_trip_ms: Option<f64>,
+    /// The member that relays traffic to this one while the direct link is broken.
+    relayed_by: Option<String>,
+    short_timeout: Option<ShortTimeout>,
+}
+
+/// A setting of the responding node that does not cover the round trip to a member.
+#[derive(ToSchema)]
+pub(super) struct ShortTimeout {
+    /// Its name in `node.toml`.
+    setting: String,
+    current_ms: u64,
+    /// A value that covers the round trip.
+    needed_ms: u64,
 }
 
 #[derive(ToSchema)]

@@ -59,6 +59,12 @@ function plot(points) {
   return svg;
 }
 
+function roundTrip(member) {
+  const time = member.round_trip_ms === null ? "-" : `${member.round_trip_ms.toFixed(1)} ms`;
+  const text = member.relayed_by ? `${time} via ${member.relayed_by}` : time;
+  return cell(text, member.relayed_by || member.short_timeout ? "number trouble" : "number");
+}
+
 function showMembers(cluster) {
   const same = (value, own) => (value === null ? "unknown" : value === own ? value.slice(0, 8) : `${value.slice(0, 8)} differs`);
   fill("members", cluster.members.map((member) => [
@@ -70,7 +76,10 @@ function showMembers(cluster) {
     cell(same(member.placement, cluster.placement)),
     cell(same(member.policies, cluster.policies)),
     cell(member.replication_lag_ms === null ? "-" : `${member.replication_lag_ms} ms`, "number"),
+    roundTrip(member),
   ]));
+  byId("warnings").textContent = cluster.warnings.map((warning) => `Warning: ${warning}`).join("\n");
+  byId("warnings").hidden = cluster.warnings.length === 0;
   const active = cluster.members.filter((member) => member.phase === "active").length;
   const troubles = [cluster.policies_error, cluster.certificates_error].filter(Boolean);
   const summary = byId("summary");

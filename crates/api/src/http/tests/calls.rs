@@ -88,14 +88,23 @@ async fn the_cluster_is_told() {
     let member = json!({
         "id": "n1", "boot": "0000000000000001", "phase": "active", "reachable": true,
         "peer": "127.0.0.1:7601", "api": "127.0.0.1:7600", "weight": 1, "slots": 65536,
-        "placement": "0000000000000abc", "policies": null, "replication_lag_ms": 22
+        "placement": "0000000000000abc", "policies": null, "replication_lag_ms": 22,
+        "round_trip_ms": 70.25, "relayed_by": "n3",
+        "short_timeout": {"setting": "check_deadline_ms", "current_ms": 50, "needed_ms": 141}
     });
     let view = json!({
         "self": "n1", "placement": "0000000000000abc", "policies": "0000000000000def",
         "policies_error": null,
         "certificates_error": "n1.pem: wrong", "certificate_remaining_ms": 23,
         "switches": {"kill": false, "shadow": false},
-        "motion": {"slots_in": 20, "slots_out": 21, "warm": true}, "members": [member]
+        "motion": {"slots_in": 20, "slots_out": 21, "warm": true}, "members": [member],
+        "minority": true,
+        "warnings": [
+            "this node cannot reach a majority of the cluster, so its responses are degraded",
+            "the direct link to n1 is down; n3 relays its traffic",
+            "check_deadline_ms = 50 does not cover the round trip to n2, so limits can be exceeded; \
+             set it to at least 250",
+        ]
     });
     assert_eq!(answer.json(), view);
 }

@@ -99,6 +99,22 @@ fn value(samples: &Samples, name: &str, labels: &[(&str, &str)]) -> Option<f64> 
     samples.get(&(name.to_owned(), labels.collect())).copied()
 }
 
+#[tokio::test]
+async fn connectivity_is_reported_by_peer() {
+    let samples = parse(&Tester::new().get("/metrics").await.text);
+    assert_eq!(value(&samples, "tollgate_cluster_minority", &[]), Some(1.0));
+    let of = |peer| {
+        let labels = [("peer", peer), ("setting", "check_deadline_ms")];
+        [
+            value(&samples, "tollgate_peer_round_trip_seconds", &labels[..1]),
+            value(&samples, "tollgate_peer_relayed", &labels[..1]),
+            value(&samples, "tollgate_peer_timeout_needed_seconds", &labels),
+        ]
+    };
+    assert_eq!(of("n1"), [Some(0.07025), Some(1.0), Some(0.141)]);
+    assert_eq!(of("n4"), [None, Some(0.0), None]);
+}
+
 /// With thousands of limits they take longer than a check may.
 #[tokio::test]
 async fn checks_are_answered_while_metrics_are_gathered() {

@@ -1,0 +1,80 @@
+//! Round trips to peers, and the warnings that follow from them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tollgate_limit::{Nanos, NodeId};
+
+/// How well a node reaches the rest of its cluster.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ConnectivityView {
+    /// Whether the node has lost the majority of the last stable membership.
+    pub minority: bool,
+    /// The path to each peer.
+    pub peers: BTreeMap<NodeId, PathView>,
+}
+
+/// The network path to one peer.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PathView {
+    /// The recent minimum round-trip time, once it has been measured.
+    pub round_trip: Option<Duration>,
+    /// The member that relays packets while the direct link is broken.
+    pub relayed_by: Option<NodeId>,
+    /// A setting that does not cover the round trip.
+    pub short_timeout: Option<ShortTimeout>,
+}
+
+/// A timeout setting that is too short for a peer's round trip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShortTimeout {
+    pub(crate) setting: &'static str,
+    pub(crate) current_ms: u64,
+    pub(crate) needed_ms: u64,
+}
+
+impl ShortTimeout {
+    /// Takes the setting's name in `node.toml`. Rounds both values up to whole milliseconds.
+    #[must_use]
+    pub fn new(setting: &'static str, current: Duration, needed: Duration) -> Self {
+        Self {
+            setting,
+            current_ms: Nanos::from(current).ceil_millis(),
+            needed_ms: Nanos::from(needed).ceil_millis(),
+        }
+    }
+}
+
+impl ConnectivityView {
+    /// One sentence for each problem. A short setting is reported once, for the peer that needs the most.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.minority {
+            warnings.push(
+                "this node cannot reach a majority of the cluster, so its responses are degraded"
+                    .to_owned(),
+            );
+        }
+        let mut worst = BTreeMap::new();
+        for (peer, path) in &self.peers {
+            if let Some(relay) = &path.relayed_by {
+                warnings.push(format!(
+                    "the direct link to {peer} is down; {relay} relays its traffic"
+                ));
+            }
+            if let Some(short) = path.short_timeout {
+                let candidate = (short.needed_ms, short.current_ms, peer);
+                let known = worst.entry(short.setting).or_insert(candidate);
+                *known = candidate.max(*known);
+            }
+        }
+        warnings.extend(worst.into_iter().map(|(setting, (needed, current, peer))| {
+            format!(
+                "{setting} = {current} does not cover the round trip to {peer}, so limits can be exceeded; \
+                 set it to at least {needed}"
+            )
+        }));
+        warnings
+    }
+}
