@@ -44,21 +44,24 @@ pub(super) async fn wait(nodes: &[NodePlan]) -> Result<(), NotSettled> {
     .map_err(|_elapsed| NotSettled::Timeout)
 }
 
+/// Moves the first unsettled node to the front, so that polling costs one request until that node settles.
 async fn is_settled(nodes: &mut [Connection]) -> bool {
     let wanted = nodes.len();
-    let mut placement = None;
-    for node in nodes {
-        let Ok(answer) = node.call(Call::read("/v1/cluster")).await else {
-            return false;
-        };
-        let Ok(cluster) = serde_json::from_slice::<ClusterAnswer>(&answer.body) else {
-            return false;
-        };
-        let same = placement.get_or_insert_with(|| cluster.placement.clone());
-        let is_moving = cluster.motion.slots_in + cluster.motion.slots_out > 0;
-        if cluster.active() != wanted || *same != cluster.placement || is_moving {
+    let mut first = None;
+    for (index, node) in nodes.iter_mut().enumerate() {
+        let placement = settled_placement(node, wanted).await;
+        if placement.is_none() || (index > 0 && placement != first) {
+            nodes.rotate_left(index);
             return false;
         }
+        first = placement;
     }
     true
+}
+
+async fn settled_placement(node: &mut Connection, wanted: usize) -> Option<String> {
+    let answer = node.call(Call::read("/v1/cluster")).await.ok()?;
+    let cluster: ClusterAnswer = serde_json::from_slice(&answer.body).ok()?;
+    let is_moving = cluster.motion.slots_in + cluster.motion.slots_out > 0;
+    (cluster.active() == wanted && !is_moving).then_some(cluster.placement)
 }
