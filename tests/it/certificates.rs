@@ -77,13 +77,13 @@ fn until_taken(cluster: &Dev, reloads: u64) {
     }
 }
 
-/// Ends one of three nodes and starts it again; it reads its files anew.
+/// Ends a node and starts it again; it reads its files anew.
 fn restart(cluster: &mut Dev, number: usize) {
     cluster.stop(number);
     cluster.restart(number);
-    for seen_by in 0..3 {
+    for seen_by in 0..cluster.nodes.len() {
         cluster.until_seen(seen_by, "it is back", PATIENCE, |seen| {
-            seen.active().len() == 3
+            seen.active().len() == cluster.nodes.len()
         });
     }
 }
@@ -234,11 +234,8 @@ fn wrong_certificates_change_nothing_and_are_told() {
     cluster.until_logged(0, "this node's certificate expires soon", 1);
 }
 
-/// A node is refused only after it has connected.
-#[test]
-#[ignore = "long tier"]
-fn who_is_refused_waits_longer_each_time() {
-    let mut cluster = start(3);
+/// Lets the first node's certificate expire while it replaces its connections every second.
+pub(crate) fn expire_first_node(cluster: &mut Dev) {
     let config = cluster.nodes[0].config.clone();
     let before = fs::read_to_string(&config).unwrap();
     fs::write(
@@ -246,7 +243,7 @@ fn who_is_refused_waits_longer_each_time() {
         before.replace("[quic]\n", "[quic]\nmax_connection_age = \"1s\"\n"),
     )
     .unwrap();
-    restart(&mut cluster, 0);
+    restart(cluster, 0);
     let read = |name: &str| fs::read_to_string(cluster.folder.join(name)).unwrap();
     let authority = Authority::from_pem(&Pem {
         certificate: read("authority.pem"),
@@ -255,12 +252,19 @@ fn who_is_refused_waits_longer_each_time() {
     let soon = Validity::new(TokioClock::system_unix_seconds(), Duration::from_secs(5));
     let node = NodeId::new("n1").unwrap();
     put(
-        &cluster,
+        cluster,
         &authority.unwrap().issue_node(&node, soon).unwrap(),
     );
     let expired = "this node's certificate has expired";
     cluster.until_logged(0, expired, 1);
+}
 
+/// A node is refused only after it has connected.
+#[test]
+#[ignore = "long tier"]
+fn who_is_refused_waits_longer_each_time() {
+    let mut cluster = start(3);
+    expire_first_node(&mut cluster);
     let mut node = cluster.node(0);
     let mut of_peer = |what| node.metric(&format!("tollgate_peer_{what}_total{{peer=\"n2\"}}"));
     until("it is refused", PATIENCE, || {

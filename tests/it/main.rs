@@ -23,6 +23,7 @@ mod dev;
 mod disk;
 mod envoy;
 mod exact;
+mod fleet;
 mod harness;
 mod hostile;
 mod links;

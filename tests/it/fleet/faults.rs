@@ -1,0 +1,122 @@
+//! Five nodes under faults that let two nodes decide the same key.
+
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{
+    PATIENCE, hold,
+    load::{Load, Totals},
+    network::Network,
+    settle, start,
+    workers::Workers,
+};
+use crate::{certificates::expire_first_node, harness::Dev};
+
+/// Enough to cover the 20 pairs of owner and standby.
+const KEYS: u32 = 60;
+/// Checks a second for each key.
+const RATE: u32 = 5;
+const LIMIT: u32 = 40;
+/// The checks that arrive for one key in two seconds.
+const EXCESS: u32 = 2 * RATE;
+
+#[test]
+#[ignore = "long tier"]
+fn a_broken_link_is_bypassed() {
+    let (cluster, network) = five_behind_a_proxy(LIMIT);
+    let load = Load::start(&cluster, 0..2, KEYS, RATE);
+    load.advance(RATE);
+    network.cut(&[0], &[1]);
+    load.advance(12 * RATE);
+    let totals = load.finish();
+    check("broken link", &totals, LIMIT);
+    assert!(totals.max(|key| key.admitted) <= LIMIT + EXCESS);
+    assert_eq!(
+        cluster.node(0).metric("tollgate_peer_relayed{peer=\"n2\"}"),
+        1
+    );
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_node_restarts_behind_a_broken_link() {
+    let (mut cluster, network) = five_behind_a_proxy(LIMIT);
+    let load = Load::start(&cluster, 0..2, KEYS, RATE);
+    network.cut(&[0], &[1]);
+    load.advance(LIMIT / 2);
+    cluster.stop(1);
+    cluster.restart(1);
+    load.advance(12 * RATE);
+    let mut totals = load.finish();
+    totals.errors.retain(|(entry, _)| *entry != 1);
+    check("broken link and restart", &totals, LIMIT);
+    assert!(totals.max(|key| key.admitted) <= LIMIT + EXCESS);
+    settle(&cluster, 0..5);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_minority_of_a_partition_is_degraded() {
+    // The majority exhausts this limit, while the minority admits for the whole minute.
+    let limit = 30 * RATE;
+    let (cluster, network) = five_behind_a_proxy(limit);
+    let minorities =
+        || [0, 1, 2, 3, 4].map(|node| cluster.node(node).metric("tollgate_cluster_minority "));
+    let load = Load::start(&cluster, 0..5, KEYS, RATE);
+    network.cut(&[0, 1], &[2, 3, 4]);
+    load.advance(60 * RATE);
+    check("two against three", &load.finish(), limit);
+    assert_eq!(minorities(), [1, 1, 0, 0, 0]);
+    network.heal();
+    println!("healed in {:.1?}", settle(&cluster, 0..5));
+    assert_eq!(minorities(), [0; 5]);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_node_with_an_expired_certificate_is_degraded() {
+    let mut cluster = start(5, LIMIT);
+    expire_first_node(&mut cluster);
+    let load = Load::start(&cluster, 0..2, KEYS, RATE);
+    cluster.until_seen(1, "the node is excluded", PATIENCE, |seen| {
+        seen.active().len() == 4
+    });
+    load.advance(2 * LIMIT);
+    check("expired certificate", &load.finish(), LIMIT);
+}
+
+/// Signals imitate an exhausted CPU quota: the node runs for 5 ms of every 100 ms.
+#[test]
+#[ignore = "long tier"]
+fn a_starved_node_is_degraded() {
+    let cluster = start(5, LIMIT);
+    let node = Pid::from_raw(cluster.nodes[0].pid.cast_signed()).unwrap();
+    let load = Load::start(&cluster, 0..5, KEYS, RATE);
+    load.advance(RATE);
+    let mut throttle = Workers::default();
+    throttle.repeat(move || {
+        for (signal, millis) in [(Signal::STOP, 95), (Signal::CONT, 5)] {
+            kill_process(node, signal).unwrap();
+            hold(Duration::from_millis(millis));
+        }
+    });
+    load.advance(2 * LIMIT);
+    check("5% of a CPU", &load.finish(), LIMIT);
+}
+
+fn five_behind_a_proxy(limit: u32) -> (Dev, Network) {
+    let mut cluster = start(5, limit);
+    let network = Network::interpose(&mut cluster, Duration::ZERO);
+    settle(&cluster, 0..5);
+    (cluster, network)
+}
+
+#[track_caller]
+fn check(fault: &str, totals: &Totals, limit: u32) {
+    println!("{fault}, limit {limit}: {totals}");
+    assert_eq!(totals.errors.first(), None);
+    assert!(totals.max(|key| key.unmarked) <= limit + EXCESS);
+    // A check that times out can be charged twice, but the cluster must keep admitting.
+    assert!(totals.min(|key| key.admitted) >= limit / 2);
+}

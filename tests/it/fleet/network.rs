@@ -1,0 +1,114 @@
+//! A UDP proxy between the nodes that delays packets and breaks links, without root or kernel modules.
+//!
+//! Each node advertises a socket of the proxy. A packet leaves through its sender's socket, so nodes see only
+//! advertised addresses.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::{SocketAddr, UdpSocket},
+    sync::{Arc, Mutex, mpsc},
+    time::Duration,
+};
+
+use super::{PATIENCE, hold, workers::Workers};
+use crate::harness::{Dev, Signal, is_node, now, send_signal, until};
+
+/// The most packets on their way to one node. Beyond this, the socket's buffer fills and drops them.
+const MAX_QUEUED: usize = 4_096;
+/// How soon an idle worker notices that the test has ended.
+const WAKE_UP: Duration = Duration::from_millis(100);
+
+pub(super) struct Network {
+    /// Pairs of sender and receiver.
+    broken: Arc<Mutex<BTreeSet<(usize, usize)>>>,
+    _workers: Workers,
+}
+
+impl Network {
+    /// Restarts all nodes of a cluster behind the proxy.
+    pub(super) fn interpose(cluster: &mut Dev, round_trip: Duration) -> Self {
+        let nodes: Arc<[SocketAddr]> = cluster
+            .nodes
+            .iter()
+            .map(|node| node.quic.parse().unwrap())
+            .collect();
+        let sockets: Arc<[_]> = nodes
+            .iter()
+            .map(|_| UdpSocket::bind("127.0.0.1:0").unwrap())
+            .collect();
+        let public: Vec<_> = sockets
+            .iter()
+            .map(|socket| socket.local_addr().unwrap().to_string())
+            .collect();
+        let network = Self::start(&nodes, &sockets, round_trip / 2);
+        // Otherwise `dev` reports each exit.
+        send_signal(cluster.process_id(), Signal::Stop);
+        restart_all(cluster, |node, config| {
+            let mut seeds = public.clone();
+            let own = seeds.remove(node);
+            config
+                .replace("\nseeds = ", &format!("\nseeds = {seeds:?} # "))
+                .replace("[quic]\n", &format!("[quic]\nadvertise = {own:?}\n"))
+        });
+        network
+    }
+
+    /// Drops all packets between two groups of nodes.
+    pub(super) fn cut(&self, left: &[usize], right: &[usize]) {
+        let pairs = left
+            .iter()
+            .flat_map(|&a| right.iter().flat_map(move |&b| [(a, b), (b, a)]));
+        self.broken.lock().unwrap().extend(pairs);
+    }
+
+    pub(super) fn heal(&self) {
+        self.broken.lock().unwrap().clear();
+    }
+
+    fn start(nodes: &Arc<[SocketAddr]>, sockets: &Arc<[UdpSocket]>, delay: Duration) -> Self {
+        let broken = Arc::new(Mutex::new(BTreeSet::new()));
+        let mut workers = Workers::default();
+        for (to, socket) in sockets.iter().enumerate() {
+            let socket = socket.try_clone().unwrap();
+            socket.set_read_timeout(Some(WAKE_UP)).unwrap();
+            let (queue, queued) = mpsc::sync_channel(MAX_QUEUED);
+            let mut buffer = vec![0; usize::from(u16::MAX)];
+            workers.repeat(move || {
+                if let Ok((length, sender)) = socket.recv_from(&mut buffer) {
+                    drop(queue.send((now() + delay, sender, buffer[..length].to_vec())));
+                }
+            });
+            let (nodes, sockets, broken) =
+                (Arc::clone(nodes), Arc::clone(sockets), Arc::clone(&broken));
+            workers.repeat(move || {
+                if let Ok((due, sender, packet)) = queued.recv()
+                    && let Some(from) = nodes.iter().position(|node| *node == sender)
+                    && !broken.lock().unwrap().contains(&(from, to))
+                {
+                    hold(due.saturating_duration_since(now()));
+                    sockets[from].send_to(&packet, nodes[to]).unwrap();
+                }
+            });
+        }
+        Self {
+            broken,
+            _workers: workers,
+        }
+    }
+}
+
+/// Kills all nodes, edits their configuration files and starts them again.
+pub(super) fn restart_all(cluster: &mut Dev, edit: impl Fn(usize, String) -> String) {
+    for node in &cluster.nodes {
+        send_signal(node.pid, Signal::Kill);
+        until("the node exits", PATIENCE, || {
+            (!is_node(node)).then_some(())
+        });
+    }
+    for node in 0..cluster.nodes.len() {
+        let path = &cluster.nodes[node].config;
+        fs::write(path, edit(node, fs::read_to_string(path).unwrap())).unwrap();
+        cluster.restart(node);
+    }
+}
