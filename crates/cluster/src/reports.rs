@@ -282,6 +282,15 @@ impl Reports {
         self.under_way.is_empty() && self.owed.is_empty() && self.marked.is_empty()
     }
 
+    /// All slots for which [`is_owed`](Self::is_owed) is true.
+    #[must_use]
+    pub fn owed_slots(&self) -> SlotSet {
+        let mut slots = self.marked.snapshot();
+        slots.extend(&self.owed);
+        slots.extend(&self.reporting);
+        slots
+    }
+
     /// Whether what was counted in a slot may not be known to its owner: then it must not be forgotten.
     #[must_use]
     pub fn is_owed(&self, slot: SlotId) -> bool {

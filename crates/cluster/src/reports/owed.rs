@@ -46,6 +46,16 @@ impl OwedSlots {
         word.is_some_and(|word| word.load(Ordering::Acquire) & bit != 0)
     }
 
+    pub(super) fn snapshot(&self) -> SlotSet {
+        let mut slots = SlotSet::new();
+        if !self.is_empty() {
+            for (shard, word) in self.words.iter().enumerate() {
+                slots.set_shard(shard, word.load(Ordering::Acquire));
+            }
+        }
+        slots
+    }
+
     /// Takes all marks off.
     pub(super) fn take_into(&self, slots: &mut SlotSet) {
         if !self.any.swap(false, Ordering::AcqRel) {

@@ -161,6 +161,11 @@ impl World {
         for (slot, counted) in &self.counted {
             let is_known = self.had.get(slot) >= Some(counted);
             prop_assert!(is_known || self.reports.is_owed(SlotId::new(*slot)));
+            let slot = SlotId::new(*slot);
+            prop_assert_eq!(
+                self.reports.owed_slots().contains(slot),
+                self.reports.is_owed(slot)
+            );
         }
         Ok(())
     }
