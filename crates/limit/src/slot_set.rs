@@ -1,109 +1,107 @@
-//! Sets of slots: one bit for each of the 65 536.
+//! Sets of slots, as a bitmap with one 64-bit word for each shard.
 //!
-//! What is subscribed, moved and acknowledged is told by these. Knows nothing of owners. Invariants: 8 KiB
-//! whatever is in it; that it is empty, as most are when they are asked, is known without a look.
+//! A node keeps several sets for each peer, and in a large cluster each has only a few slots. Such a set stores
+//! just its non-zero words, so memory and time follow its size. A large set takes 8 KiB.
+
+use std::borrow::Cow;
 
 use crate::key::{SLOT_COUNT, SlotId};
 
-/// Words of a set.
-const WORDS: usize = SLOT_COUNT / BITS;
 const BITS: usize = 64;
+const WORDS: usize = SLOT_COUNT / BITS;
+/// The most non-zero words of a sparse set. Beyond this, a vectorised pass over all words is faster.
+const MAX_SPARSE: usize = 64;
 
 /// A set of slots.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SlotSet {
-    words: Box<[u64; WORDS]>,
-    is_empty: bool,
+    words: Words,
+}
+
+/// The number of non-zero words determines the variant, so equal sets have equal representations.
+#[derive(Clone, PartialEq, Eq)]
+enum Words {
+    /// The non-zero words, sorted by shard.
+    Sparse(Vec<(usize, u64)>),
+    Dense {
+        words: Box<[u64]>,
+        non_zero: usize,
+    },
 }
 
 impl SlotSet {
-    /// None.
+    /// The empty set. Does not allocate.
     #[must_use]
-    pub fn new() -> Self {
+    pub const fn new() -> Self {
         Self {
-            words: Box::new([0; WORDS]),
-            is_empty: true,
+            words: Words::Sparse(Vec::new()),
         }
     }
 
-    /// All of them.
+    /// The set of all slots.
     #[must_use]
     pub fn all() -> Self {
         Self {
-            words: Box::new([u64::MAX; WORDS]),
-            is_empty: false,
+            words: Words::Dense {
+                words: vec![u64::MAX; WORDS].into(),
+                non_zero: WORDS,
+            },
         }
     }
 
-    /// Those of which `is_in` says so, asked once for each of all slots.
+    /// The slots for which `is_in` returns true. Calls it once for every slot.
     #[must_use]
     pub fn which(is_in: impl Fn(SlotId) -> bool) -> Self {
         let mut set = Self::new();
-        let mut slots = (0..=u16::MAX).map(SlotId::new);
-        for word in set.words.iter_mut() {
-            for (bit, slot) in (0..u64::BITS).zip(&mut slots) {
-                *word |= u64::from(is_in(slot)).rotate_left(bit);
-            }
+        for (shard, first) in (0..=u16::MAX).step_by(BITS).enumerate() {
+            let word = (0..64).fold(0, |word, bit| {
+                word | u64::from(is_in(SlotId::new(first | bit))).rotate_left(bit.into())
+            });
+            set.set_shard(shard, word);
         }
-        set.look_again();
         set
     }
 
-    /// Adds a slot; whether it is new.
+    /// Adds a slot and returns whether it is new.
     pub fn insert(&mut self, slot: SlotId) -> bool {
-        let (word, bit) = place(slot);
-        let Some(word) = self.words.get_mut(word) else {
-            return false;
-        };
-        let is_new = *word & bit == 0;
-        *word |= bit;
-        self.is_empty = false;
-        is_new
+        let (shard, bit) = place(slot);
+        self.update(shard, |word| word | bit) & bit == 0
     }
 
-    /// Takes a slot out; whether it was in it.
+    /// Removes a slot and returns whether it was present.
     pub fn remove(&mut self, slot: SlotId) -> bool {
-        let (word, bit) = place(slot);
-        let Some(word) = self.words.get_mut(word) else {
-            return false;
-        };
-        let was_in = *word & bit != 0;
-        *word &= !bit;
-        if was_in && *word == 0 {
-            self.look_again();
-        }
-        was_in
+        let (shard, bit) = place(slot);
+        self.update(shard, |word| word & !bit) & bit != 0
     }
 
-    /// Whether a slot is in it.
+    /// Whether the set contains a slot.
     #[must_use]
     pub fn contains(&self, slot: SlotId) -> bool {
-        let (word, bit) = place(slot);
-        self.words.get(word).is_some_and(|word| word & bit != 0)
+        let (shard, bit) = place(slot);
+        self.of_shard(shard) & bit != 0
     }
 
-    /// Whether none is in it.
+    /// Whether the set is empty.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.is_empty
+        matches!(&self.words, Words::Sparse(words) if words.is_empty())
     }
 
-    /// How many are in it.
+    /// The number of slots.
     #[must_use]
     pub fn len(&self) -> usize {
-        let ones = self.words.iter().map(|word| word.count_ones());
+        let ones = self.non_zero().map(|(_, word)| word.count_ones());
         ones.filter_map(|ones| usize::try_from(ones).ok())
             .fold(0, usize::saturating_add)
     }
 
-    /// Those in it, in order.
+    /// The slots in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = SlotId> {
-        self.shards().flat_map(|shard| {
+        self.non_zero().flat_map(|(shard, mut word)| {
             let first = shard.saturating_mul(BITS);
-            let mut word = self.of_shard(shard);
             std::iter::from_fn(move || {
                 let bit = usize::try_from(word.trailing_zeros()).ok()?;
-                // Without its lowest one; none is left of 0.
+                // Clears the lowest bit, or ends the iteration at zero.
                 word &= word.checked_sub(1)?;
                 let slot = u16::try_from(first.saturating_add(bit)).ok()?;
                 Some(SlotId::new(slot))
@@ -111,30 +109,51 @@ impl SlotSet {
         })
     }
 
-    /// Adds all of another set.
+    /// Adds the slots of another set.
     pub fn extend(&mut self, other: &Self) {
-        self.zip(other, |own, other| own | other);
+        match (&self.words, &other.words) {
+            (_, Words::Sparse(words)) => {
+                for (shard, bits) in words {
+                    self.update(*shard, |word| word | bits);
+                }
+            }
+            (Words::Sparse(_), Words::Dense { .. }) => {
+                let smaller = std::mem::replace(self, other.clone());
+                Self::extend(self, &smaller);
+            }
+            (Words::Dense { .. }, Words::Dense { .. }) => self.zip(other, |own, other| own | other),
+        }
     }
 
-    /// Takes all of another set out.
+    /// Removes the slots of another set.
     pub fn subtract(&mut self, other: &Self) {
-        self.zip(other, |own, other| own & !other);
+        match &other.words {
+            Words::Sparse(words) if words.len() < self.shard_count() => {
+                for (shard, bits) in words {
+                    self.update(*shard, |word| word & !bits);
+                }
+            }
+            Words::Sparse(_) | Words::Dense { .. } => self.zip(other, |own, other| own & !other),
+        }
     }
 
-    /// Keeps what is in both.
+    /// Keeps only the slots that are also in another set.
     pub fn intersect(&mut self, other: &Self) {
-        self.zip(other, |own, other| own & other);
+        *self = self.common(other);
     }
 
-    /// What is in this set and in another.
+    /// The intersection of two sets.
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
+        if other.shard_count() < self.shard_count() {
+            return other.common(self);
+        }
         let mut common = self.clone();
-        common.intersect(other);
+        common.zip(other, |own, other| own & other);
         common
     }
 
-    /// What is in this set and not in another.
+    /// The slots of this set that are not in another.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         let mut rest = self.clone();
@@ -142,42 +161,129 @@ impl SlotSet {
         rest
     }
 
-    /// The slots of one of 1 024 shards of 64 slots, as bits: what shard and word have in common.
+    /// The slots of one of the 1,024 shards, as bits.
     #[must_use]
     pub fn of_shard(&self, shard: usize) -> u64 {
-        self.words.get(shard).copied().unwrap_or(0)
+        match &self.words {
+            Words::Sparse(words) => {
+                let found = words.binary_search_by_key(&shard, |(shard, _)| *shard);
+                found
+                    .ok()
+                    .and_then(|at| words.get(at))
+                    .map_or(0, |(_, word)| *word)
+            }
+            Words::Dense { words, .. } => words.get(shard).copied().unwrap_or(0),
+        }
     }
 
-    /// Sets the slots of one shard.
+    /// Replaces the slots of one shard.
     pub fn set_shard(&mut self, shard: usize, slots: u64) {
-        let Some(word) = self.words.get_mut(shard) else {
-            return;
-        };
-        let before = std::mem::replace(word, slots);
-        if slots > 0 {
-            self.is_empty = false;
-        } else if before > 0 {
-            self.look_again();
+        if shard < WORDS {
+            self.update(shard, |_| slots);
         }
     }
 
-    /// The shards of which a slot is in it, in order.
+    /// The shards that have a slot in the set, in ascending order.
     pub fn shards(&self) -> impl Iterator<Item = usize> {
-        let words = self.words.iter().enumerate();
-        words.filter(|(_, word)| **word != 0).map(|(at, _)| at)
+        self.non_zero().map(|(shard, _)| shard)
     }
 
-    fn zip(&mut self, other: &Self, join: impl Fn(u64, u64) -> u64) {
-        let mut all = 0;
-        for (own, other) in self.words.iter_mut().zip(other.words.iter()) {
-            *own = join(*own, *other);
-            all |= *own;
+    const fn shard_count(&self) -> usize {
+        match &self.words {
+            Words::Sparse(words) => words.len(),
+            Words::Dense { non_zero, .. } => *non_zero,
         }
-        self.is_empty = all == 0;
     }
 
-    fn look_again(&mut self) {
-        self.is_empty = self.words.iter().all(|word| *word == 0);
+    fn non_zero(&self) -> impl Iterator<Item = (usize, u64)> {
+        let (sparse, dense): (&[(usize, u64)], &[u64]) = match &self.words {
+            Words::Sparse(words) => (words, &[]),
+            Words::Dense { words, .. } => (&[], words),
+        };
+        let dense = dense.iter().copied().enumerate();
+        sparse
+            .iter()
+            .copied()
+            .chain(dense.filter(|(_, word)| *word != 0))
+    }
+
+    /// Changes the word of one shard and returns its previous value.
+    fn update(&mut self, shard: usize, change: impl FnOnce(u64) -> u64) -> u64 {
+        let before = self.of_shard(shard);
+        let after = change(before);
+        if after == before {
+            return before;
+        }
+        match &mut self.words {
+            Words::Sparse(words) => {
+                let at = words.partition_point(|(other, _)| *other < shard);
+                if before != 0 {
+                    words.remove(at);
+                }
+                if after != 0 {
+                    words.insert(at, (shard, after));
+                }
+            }
+            Words::Dense { words, non_zero } => {
+                if let Some(word) = words.get_mut(shard) {
+                    *word = after;
+                    *non_zero = non_zero
+                        .wrapping_add((before == 0).into())
+                        .wrapping_sub((after == 0).into());
+                }
+            }
+        }
+        self.normalize();
+        before
+    }
+
+    /// Combines each stored word with the other set's word for the same shard.
+    fn zip(&mut self, other: &Self, join: impl Fn(u64, u64) -> u64) {
+        match &mut self.words {
+            Words::Sparse(words) => words.retain_mut(|(shard, word)| {
+                *word = join(*word, other.of_shard(*shard));
+                *word != 0
+            }),
+            Words::Dense { words, non_zero } => {
+                let mut count = 0_usize;
+                for (own, other) in words.iter_mut().zip(other.dense().iter()) {
+                    *own = join(*own, *other);
+                    count = count.wrapping_add((*own != 0).into());
+                }
+                *non_zero = count;
+            }
+        }
+        self.normalize();
+    }
+
+    fn dense(&self) -> Cow<'_, [u64]> {
+        match &self.words {
+            Words::Sparse(sparse) => {
+                let mut words = vec![0; WORDS];
+                for (shard, bits) in sparse {
+                    if let Some(word) = words.get_mut(*shard) {
+                        *word = *bits;
+                    }
+                }
+                Cow::Owned(words)
+            }
+            Words::Dense { words, .. } => Cow::Borrowed(words),
+        }
+    }
+
+    /// Switches to the representation that fits the set's size.
+    fn normalize(&mut self) {
+        let non_zero = self.shard_count();
+        self.words = match self.words {
+            Words::Sparse(_) if non_zero > MAX_SPARSE => Words::Dense {
+                words: self.dense().into(),
+                non_zero,
+            },
+            Words::Dense { .. } if non_zero <= MAX_SPARSE => {
+                Words::Sparse(self.non_zero().take(non_zero).collect())
+            }
+            Words::Sparse(_) | Words::Dense { .. } => return,
+        };
     }
 }
 
@@ -232,11 +338,17 @@ mod tests {
         set.iter().map(SlotId::number).collect()
     }
 
+    /// Sets on both sides of the size at which the representation changes.
+    fn overlapping_slots() -> impl Strategy<Value = BTreeSet<u16>> {
+        let slot = (0..200_u16, 0..2_u16).prop_map(|(group, bit)| group * 329 + bit);
+        prop::collection::btree_set(slot, 0..200)
+    }
+
     proptest! {
         #[test]
         fn it_is_a_set(
-            one in prop::collection::btree_set(any::<u16>(), 0..100),
-            other in prop::collection::btree_set(any::<u16>(), 0..100),
+            one in overlapping_slots(),
+            other in overlapping_slots(),
             slot: u16,
         ) {
             let (first, second) = (set(&one), set(&other));
@@ -248,6 +360,7 @@ mod tests {
             let both = |join: fn(&mut SlotSet, &SlotSet)| {
                 let mut joined = first.clone();
                 join(&mut joined, &second);
+                assert_eq!(joined, set(&numbers(&joined)));
                 numbers(&joined)
             };
             prop_assert_eq!(both(SlotSet::extend), one.union(&other).copied().collect());
