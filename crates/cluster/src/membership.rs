@@ -295,7 +295,7 @@ impl Membership {
         self.changes.push_back(change);
     }
 
-    /// Brings the placement up to the set of active members, by single changes if there are few.
+    /// Brings the placement up to the set of active members.
     fn rebuild(&mut self) {
         self.stale = false;
         let active = self.members().map(|member| member.identity);
@@ -303,30 +303,11 @@ impl Membership {
             .filter(|identity| identity.phase == Phase::Active)
             .map(|identity| (identity.node.clone(), identity.weight.max(1)))
             .collect();
-        let placed: BTreeMap<NodeId, u8> = self.placement.members().iter().map(pair).collect();
-        let joined = active
-            .iter()
-            .filter(|(node, w)| placed.get(node) != Some(w));
-        let joined: Vec<_> = joined.collect();
-        let left: Vec<_> = placed.keys().filter(|n| !active.contains_key(n)).collect();
-        if joined.is_empty() && left.is_empty() {
-            return;
+        let active: Vec<_> = active.into_iter().collect();
+        let placed: Vec<_> = self.placement.members().iter().map(pair).collect();
+        if placed != active {
+            self.placement = Arc::new(self.placement.with_members(&active));
         }
-        // A single change costs about as much as three members of a full build.
-        let changes = joined.len().saturating_add(left.len());
-        if changes.saturating_mul(3) > active.len() {
-            let active: Vec<_> = active.into_iter().collect();
-            self.placement = Arc::new(Placement::new(&active));
-            return;
-        }
-        let mut placement = Placement::clone(&self.placement);
-        for node in left {
-            placement = placement.without_member(node);
-        }
-        for (node, weight) in joined {
-            placement = placement.with_member(node, *weight);
-        }
-        self.placement = Arc::new(placement);
     }
 }
 

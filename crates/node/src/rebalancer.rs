@@ -20,7 +20,9 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified};
-use tollgate_cluster::{Motion, MotionAction, OwedSlots, Reports, SlotStates, TakenIn, take_in};
+use tollgate_cluster::{
+    Motion, MotionAction, OwedSlots, Placement, Reports, SlotStates, TakenIn, take_in,
+};
 use tollgate_limit::{Nanos, NodeId, Series, SlotSet, Store};
 use tollgate_wire::{identity::BootId, replica::Order};
 use tracing::debug;
@@ -42,6 +44,8 @@ pub(crate) struct Rebalancer {
     motion: Mutex<Motion>,
     /// The view that the motion goes by.
     seen: Mutex<Seen>,
+    /// While joining: the placement with this node in it.
+    prospective: Mutex<Option<Arc<Placement>>>,
     /// The streams to those that this node follows.
     sources: Mutex<BTreeMap<NodeId, Arc<Orders>>>,
     /// The streams of those that follow this node.
@@ -89,6 +93,7 @@ impl Rebalancer {
         let rebalancer = Self {
             motion: Mutex::new(motion),
             seen: Mutex::default(),
+            prospective: Mutex::default(),
             sources: Mutex::default(),
             followers: Mutex::default(),
             changing: Mutex::default(),
@@ -113,7 +118,7 @@ impl Rebalancer {
     /// The view has changed.
     pub(crate) fn handle_view(&self, store: &Store, now: Nanos, view: &View) {
         let seen = Seen::of(view);
-        let view = motion_view(view);
+        let view = motion_view(view, &mut self.prospective.lock());
         self.handle(store, now, |motion| {
             motion.handle_view(now, &view);
             *self.seen.lock() = seen;

@@ -1,6 +1,9 @@
 //! Turns each new view into routes: starts links to new members and drops those to former ones.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tokio::sync::watch;
 use tollgate_cluster::SwitchBoard;
@@ -65,7 +68,8 @@ impl Router {
     }
 
     fn keep(&mut self, kept: &mut BTreeMap<NodeId, Kept>, view: &View) {
-        kept.retain(|node, _| view.members.iter().any(|member| member.node == *node));
+        let members: BTreeSet<_> = view.members.iter().map(|member| &member.node).collect();
+        kept.retain(|node, _| members.contains(node));
         for member in view.members.iter() {
             match kept.get(&member.node) {
                 Some(known) => {

@@ -4,7 +4,6 @@
 //! `report`'s. Invariant: a slot is marked before the first charge in it is answered, and stays so until the
 //! report of it was acknowledged or the slot has come to this node.
 
-use tollgate_cluster::Reports;
 use tollgate_limit::{Nanos, SlotId, SlotSet, Store};
 
 use super::Rebalancer;
@@ -88,13 +87,13 @@ impl Rebalancer {
     pub(crate) fn untold(&self) -> SlotSet {
         // In this order: what rests meanwhile is seen twice, not missed.
         let mut untold = self.shared.lock().slots();
-        untold.extend(&owed_slots(&self.reports.lock()));
+        untold.extend(&self.reports.lock().owed_slots());
         untold
     }
 
     /// Tells the motion what is still to be reported, if there is or was something.
     pub(crate) fn tell_owed(&self, store: &Store, now: Nanos) {
-        let owed = owed_slots(&self.reports.lock());
+        let owed = self.reports.lock().owed_slots();
         let mut told = self.told_owed.lock();
         if *told != owed {
             told.clone_from(&owed);
@@ -102,13 +101,4 @@ impl Rebalancer {
             self.handle(store, now, |motion| motion.handle_owed(now, &owed));
         }
     }
-}
-
-/// All slots that are owed.
-fn owed_slots(reports: &Reports) -> SlotSet {
-    if reports.is_settled() {
-        return SlotSet::new();
-    }
-    let all = (0..=u16::MAX).map(SlotId::new);
-    all.filter(|slot| reports.is_owed(*slot)).collect()
 }
