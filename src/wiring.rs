@@ -3,6 +3,7 @@
 //! The only file that knows both sides. It translates and decides nothing.
 
 mod certificates;
+mod connectivity;
 mod direct;
 mod metrics;
 mod policies;
@@ -19,8 +20,9 @@ use std::{
 
 use http::StatusCode;
 use tollgate_api::{
-    Acted, Checked, Checker, ClusterView, CounterError, CounterQuery, CounterView, HeaderFamilies,
-    MemberView, MetricsSnapshot, MotionView, Operator, Readiness, Switch, Switches, TrafficView,
+    Acted, Checked, Checker, ClusterView, ConnectivityView, CounterError, CounterQuery,
+    CounterView, HeaderFamilies, MemberView, MetricsSnapshot, MotionView, Operator, Readiness,
+    Switch, Switches, TrafficView,
 };
 use tollgate_limit::{
     Action, Attributes, CheckError, Cost, DecidedBy, HashKey, KeyHash, Limit, LimitDecision,
@@ -204,6 +206,10 @@ impl Operator for Edge {
                 .map(|member| member_view(member, &report.peers))
                 .collect(),
         }
+    }
+
+    fn connectivity(&self) -> ConnectivityView {
+        connectivity::view(self.node.connectivity())
     }
 
     fn traffic(&self) -> TrafficView {

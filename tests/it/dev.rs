@@ -116,6 +116,12 @@ fn a_node_that_is_told_to_end_leaves_and_the_commands_see_it() {
         "{}",
         text(&status.stdout)
     );
+    until("status shows the round trip to n2", LEAVE, || {
+        let status = text(&run(&["status", "--to", url]).stdout);
+        let mut rows = status.lines();
+        rows.any(|row| row.starts_with("n2 ") && row.ends_with("ms"))
+            .then_some(())
+    });
     send_signal(cluster.nodes[1].pid, Signal::Terminate);
     until("n2 ends", LEAVE, || {
         (!is_node(&cluster.nodes[1])).then_some(())
