@@ -8,6 +8,7 @@ pub mod access_log;
 pub mod arguments;
 pub mod command;
 pub mod config;
+mod http3;
 pub mod http_client;
 mod output;
 mod progress;

@@ -17,17 +17,20 @@ use std::{sync::Arc, time::Duration};
 
 use rand::{TryRng as _, rngs::SysRng};
 use tokio::{
+    sync::mpsc,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
 use tollgate_api::{
     Http, HttpConfig,
     grpc::{Grpc, GrpcConfig},
+    redis::{Redis, RedisConfig},
     serve_stream,
 };
 use tollgate_node::{
     Node, NodeConfig, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
+    transport::Http3Connection,
 };
 use tracing::{error, info, warn};
 
@@ -38,6 +41,7 @@ use super::{Exit, Failure};
 use crate::{
     arguments::NodeArguments,
     config::{DataDir, DataDirError, Environment, NodeFile, Settings},
+    http3,
     telemetry::{Log, LogLines},
     traces::Traces,
     watch::{CertificateSource, PolicySource, Watch},
@@ -142,10 +146,22 @@ async fn run_node(
     let name = plan.config.node.clone();
     let certificate = plan.credentials.lifetime();
     let has_seeds = !plan.config.seeds.is_empty();
-    let node = Node::start(plan.config, plan.credentials, policies, surroundings);
+    let node = Node::start(
+        plan.config,
+        plan.credentials.clone(),
+        policies,
+        surroundings,
+    );
     let node = node.map_err(|error| failed(&error))?;
+    let http3 = plan
+        .file
+        .quic
+        .http3
+        .then(|| node.offer_http3(&plan.credentials));
+    let http3 = http3.transpose().map_err(|error| failed(&error))?;
     info!(node_id = %name, cluster = %plan.file.cluster.name, http = %http_address,
-        quic = %plan.file.quic.listen, seed = plan.seed, "the node has started");
+        quic = %plan.file.quic.listen, grpc = plan.file.grpc.advertise.map(display),
+        redis = plan.file.redis.addresses.listen.map(display), seed = plan.seed, "the node has started");
     let edge = Arc::new(Edge::new(
         Arc::clone(&node),
         plan.settings,
@@ -159,7 +175,7 @@ async fn run_node(
     if has_seeds && timeout(REACH_TIMEOUT, node.owners_reached()).await.is_err() {
         info!(node_id = %name, "serving before all owners of keys could be reached");
     }
-    let front_ends = start_front_ends(&plan.file, &edge, bound, grpc)?;
+    let front_ends = start_front_ends(&plan.file, &edge, bound, grpc, http3)?;
     let watched = tokio::spawn(keep_generation(Arc::clone(&node), data));
     tokio::spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
     let exit = tokio::select! {
@@ -181,6 +197,7 @@ fn start_front_ends(
     edge: &Arc<Edge>,
     bound: BoundSockets,
     grpc: GrpcConfig,
+    http3: Option<mpsc::Receiver<Http3Connection>>,
 ) -> Result<FrontEnds, Failure> {
     let config = HttpConfig {
         token: file.http.token.clone(),
@@ -195,6 +212,14 @@ fn start_front_ends(
     }
     let grpc = Grpc::new(grpc, edge.clone(), http.protocols());
     front_ends.start(Arc::new(grpc), bound.grpc)?;
+    let mut config = RedisConfig::default();
+    config.token.clone_from(&file.redis.token);
+    config.open_refunds = file.open_refunds;
+    let redis = Redis::new(config, edge.clone(), http.protocols());
+    front_ends.start(Arc::new(redis), bound.redis)?;
+    if let Some(connections) = http3 {
+        front_ends.spawn(|draining| http3::serve(connections, Arc::clone(&http), draining));
+    }
     // Last, so that every listener accepts by the time `/readyz` responds.
     front_ends.start(http, bound.http)?;
     Ok(front_ends)

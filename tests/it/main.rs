@@ -27,6 +27,7 @@ mod fleet;
 mod harness;
 mod hostile;
 mod links;
+mod listeners;
 mod log;
 mod manifests;
 mod owner;

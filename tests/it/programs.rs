@@ -4,9 +4,11 @@
 
 mod chart;
 mod envoy;
+mod http3;
 mod interop;
 mod page;
 mod proxies;
+mod redis;
 
 use std::{env, path::PathBuf};
 

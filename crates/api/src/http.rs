@@ -16,6 +16,7 @@ mod exposition;
 mod forward_auth;
 mod guard;
 mod json;
+mod multiplexed;
 mod openapi;
 mod operate;
 mod page;
@@ -68,6 +69,7 @@ use self::{
 };
 pub use self::{
     config::HttpConfig,
+    multiplexed::Multiplexed,
     server::{ServeError, serve},
     token::{Token, TokenError},
 };
@@ -169,10 +171,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let call = Call::of(request.uri().path());
-        let protocol = match request.version() {
-            Version::HTTP_3 => Protocol::Http3,
-            _ => Protocol::Http,
-        };
+        let version = request.version();
         let asked = match (call, request.method()) {
             (Call::Check, &Method::POST) => Asked::Check(Posted::new(request)),
             (Call::ForwardAuth, _) => {
@@ -193,9 +192,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 Asked::Check(posted) => self.shared.check(posted).await,
                 Asked::Other(answer) => answer.await,
             };
-            self.shared.tally.count(call, response.status());
-            let is_error = call.is_error(response.status());
-            self.shared.protocols.count(protocol, 1, is_error.into());
+            self.shared.count(call, version, response.status());
             response
         }
     }
@@ -226,6 +223,16 @@ impl<C: Checker, O> Shared<C, O> {
             config: &self.config,
             waiting: &self.waiting,
         }
+    }
+
+    fn count(&self, call: Call, version: Version, status: StatusCode) {
+        let protocol = match version {
+            Version::HTTP_3 => Protocol::Http3,
+            _ => Protocol::Http,
+        };
+        self.tally.count(call, status);
+        self.protocols
+            .count(protocol, 1, call.is_error(status).into());
     }
 
     async fn check<B: Body<Data = Bytes>>(&self, posted: Posted<B>) -> Response<Whole> {

@@ -16,13 +16,16 @@ pub mod front_end;
 pub mod grpc;
 mod http;
 mod operator;
+pub mod redis;
 
 pub use self::{
     checker::{Acted, Checked, Checker},
     client_stream::{MAX_WAITING, StreamError, serve_stream},
     families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
     front_end::Reach,
-    http::{Http, HttpConfig, MAX_BODY, MAX_CHECKS, ServeError, Token, TokenError, serve},
+    http::{
+        Http, HttpConfig, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, Token, TokenError, serve,
+    },
     operator::{
         Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
         FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic, MemberView,

@@ -71,6 +71,15 @@ impl FrontEnds {
         Ok(())
     }
 
+    /// Runs a server that has its own source of connections. It must return once it has drained.
+    pub(super) fn spawn<F>(&mut self, server: impl FnOnce(watch::Receiver<bool>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.listeners
+            .push(tokio::spawn(server(self.draining.subscribe())));
+    }
+
     /// Accepts on every thread. `listener` is called within each runtime, to clone the socket.
     fn listen<L: Listener>(
         &mut self,

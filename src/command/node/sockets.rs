@@ -26,8 +26,6 @@ const LISTEN_BACKLOG: i32 = 1024;
 pub(super) struct BoundSockets {
     pub(super) http: Sockets,
     pub(super) grpc: Sockets,
-    // RESP2 and RESP3.
-    #[expect(dead_code, reason = "no front end yet")]
     pub(super) redis: Sockets,
 }
 

@@ -74,6 +74,9 @@ pub(crate) struct DevNode {
     pub(crate) grpc: String,
     pub(crate) http: String,
     pub(crate) quic: String,
+    /// Empty for release 0.1.0.
+    #[serde(default)]
+    pub(crate) redis: String,
     pub(crate) config: PathBuf,
 }
 

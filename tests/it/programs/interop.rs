@@ -19,7 +19,7 @@ fn cluster(nodes: u16) -> Dev {
 }
 
 /// Runs a command that must succeed and returns its output.
-fn succeed(command: &mut Command) -> String {
+pub(super) fn succeed(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let (out, errors) = (text(&output.stdout), text(&output.stderr));
     assert!(output.status.success(), "{command:?}\n{out}{errors}");

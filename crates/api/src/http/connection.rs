@@ -6,7 +6,7 @@
 
 mod activity;
 mod aside;
-mod unread;
+pub(super) mod unread;
 mod watched;
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};

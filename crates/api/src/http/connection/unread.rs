@@ -29,15 +29,15 @@ const GROWTH: u64 = 32;
 
 /// The room for answers of one connection.
 #[derive(Debug)]
-pub(super) struct Room(Arc<Semaphore>);
+pub(in crate::http) struct Room(Arc<Semaphore>);
 
 impl Room {
-    pub(super) fn new() -> Self {
+    pub(in crate::http) fn new() -> Self {
         Self(Arc::new(Semaphore::new(ROOM as usize)))
     }
 
     /// Waits until there is room for the answer, if it may be a long one. Cancel safe.
-    pub(super) async fn reserve<B: Body>(
+    pub(in crate::http) async fn reserve<B: Body>(
         &self,
         request: &Request<B>,
     ) -> Option<OwnedSemaphorePermit> {

@@ -1,0 +1,99 @@
+//! The Redis protocol: redis-cell's `CL.THROTTLE`, and the connection commands that clients send.
+//!
+//! `reader` splits input into commands, `session` executes them into a `batch`, whose checks go to the
+//! limiter in one call, and `connection` does the I/O.
+
+mod batch;
+mod commands;
+mod connection;
+mod error;
+mod reader;
+mod reply;
+mod session;
+#[cfg(test)]
+mod tests;
+mod throttle;
+
+use std::{
+    fmt,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
+
+use tokio::sync::{Semaphore, watch};
+
+pub use self::reader::{Arguments, MAX_ARGUMENTS, MAX_COMMAND_BYTES, ProtocolError, parse_command};
+use crate::{
+    Token,
+    front_end::{ByteStream, DirectLimiter, FrontEnd, Origin, ProtocolTally, Stage},
+};
+
+const MAX_CONNECTIONS: usize = 16_384;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Who may do what over the Redis protocol.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RedisConfig {
+    /// The password that `AUTH` must present. Default none.
+    pub token: Option<Token>,
+    /// Whether callers on a network listener may refund without a token. Default `false`.
+    pub open_refunds: bool,
+}
+
+/// The Redis front end of one node, shared by all of its listeners.
+pub struct Redis {
+    config: RedisConfig,
+    limiter: Arc<dyn DirectLimiter>,
+    tally: Arc<ProtocolTally>,
+    connections: Arc<Semaphore>,
+    next_client_id: AtomicU64,
+}
+
+impl Redis {
+    /// A front end that decides with `limiter` and counts its commands in `tally`.
+    #[must_use]
+    pub fn new(
+        config: RedisConfig,
+        limiter: Arc<dyn DirectLimiter>,
+        tally: Arc<ProtocolTally>,
+    ) -> Self {
+        Self {
+            config,
+            limiter,
+            tally,
+            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            next_client_id: AtomicU64::new(1),
+        }
+    }
+}
+
+impl FrontEnd for Redis {
+    async fn serve_connection(
+        self: Arc<Self>,
+        stream: impl ByteStream,
+        origin: Origin,
+        mut stage: watch::Receiver<Stage>,
+    ) {
+        let session = session::Session::new(&self, origin);
+        if let Err(error) = connection::serve(Box::new(stream), session, &mut stage).await {
+            tracing::debug!(%error, "a Redis connection failed");
+        }
+    }
+
+    fn connections(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.connections)
+    }
+
+    fn drain_timeout(&self) -> Duration {
+        DRAIN_TIMEOUT
+    }
+}
+
+impl fmt::Debug for Redis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Redis")
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,97 @@
+//! The I/O of one connection: buffers, backpressure, timeouts and shutdown. An idle connection has no timer.
+
+use std::{io, pin::Pin, time::Duration};
+
+use futures_util::future::OptionFuture;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::watch,
+    task::yield_now,
+    time::{Sleep, sleep, timeout},
+};
+
+use super::{reply::Replies, session::Session};
+use crate::front_end::{ByteStream, Stage};
+
+const READ_BYTES: usize = 16 << 10;
+/// Reading stops at this many bytes of unsent replies. It continues below that, because many clients write
+/// a whole pipeline before they read.
+const MAX_UNSENT: usize = 1 << 20;
+/// Other tasks get a turn after a batch of this many bytes.
+const YIELD_BYTES: usize = 4 << 10;
+/// The time to complete a command once it has begun.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client may leave its replies unread.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long input is discarded before closing. Unread input causes a reset, which can destroy the last reply.
+const LINGER: Duration = Duration::from_millis(250);
+
+pub(super) async fn serve(
+    stream: Box<dyn ByteStream>,
+    mut session: Session<'_>,
+    stage: &mut watch::Receiver<Stage>,
+) -> io::Result<()> {
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    let (mut input, mut output) = (Vec::new(), Replies::default());
+    let mut command_deadline: Option<Pin<Box<Sleep>>> = None;
+    let mut expects_input = true;
+    loop {
+        while !input.is_empty() && output.0.len() < MAX_UNSENT {
+            let consumed = session.answer(&input, &mut output).await;
+            if consumed == 0 {
+                break;
+            }
+            consume(&mut input, consumed);
+            command_deadline = None;
+            if consumed >= YIELD_BYTES {
+                yield_now().await;
+            }
+        }
+        let may_read = expects_input && !session.is_closed() && output.0.len() < MAX_UNSENT;
+        if !may_read && output.0.is_empty() {
+            break;
+        }
+        if may_read && !input.is_empty() && command_deadline.is_none() {
+            command_deadline = Some(Box::pin(sleep(COMMAND_TIMEOUT)));
+        }
+        input.reserve(READ_BYTES);
+        tokio::select! {
+            biased;
+            written = write(&mut writer, &output.0), if !output.0.is_empty() => {
+                consume(&mut output.0, written?);
+            }
+            read = reader.read_buf(&mut input), if may_read => {
+                // A busy client must not hide the drain.
+                expects_input = read? > 0 && matches!(stage.has_changed(), Ok(false));
+            }
+            Some(()) = OptionFuture::from(command_deadline.as_mut()), if may_read => {
+                session.time_out(&mut output);
+            }
+            changed = stage.changed() => {
+                if changed.is_err() || *stage.borrow() == Stage::Closing {
+                    return Ok(());
+                }
+                expects_input = false;
+            }
+        }
+    }
+    writer.shutdown().await?;
+    drop(timeout(LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await);
+    Ok(())
+}
+
+/// Writes some of `bytes`. Cancel safe.
+async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<usize> {
+    match timeout(WRITE_TIMEOUT, writer.write(bytes)).await?? {
+        0 => Err(io::ErrorKind::WriteZero.into()),
+        written => Ok(written),
+    }
+}
+
+/// Removes the first bytes of a buffer. Once it is empty, the memory of a large pipeline is released.
+fn consume(buffer: &mut Vec<u8>, bytes: usize) {
+    buffer.drain(..bytes);
+    if buffer.is_empty() {
+        buffer.shrink_to(2 * READ_BYTES);
+    }
+}

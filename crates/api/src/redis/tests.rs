@@ -1,0 +1,151 @@
+//! The Redis front end on in-memory streams, in virtual time, over a real store.
+
+mod commands;
+mod connection;
+mod reader;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+    sync::watch,
+};
+use tollgate_limit::{
+    Ask, Cost, CounterOperation, CounterState, DirectCounter, HashKey, Mode, Nanos, Store,
+    StoreConfig,
+};
+
+use super::{Redis, RedisConfig};
+use crate::{
+    CounterError, CounterView, Switches,
+    front_end::{Counting, DirectLimiter, FrontEnd as _, Origin, Reach, Stage},
+};
+
+/// Charges a store whose clock stands still. Refunds are only counted.
+struct FakeLimiter {
+    store: Store,
+    calls: AtomicUsize,
+    refunds: AtomicUsize,
+    is_shadow: bool,
+    allows_inline_limits: bool,
+}
+
+impl Default for FakeLimiter {
+    fn default() -> Self {
+        Self {
+            store: Store::new(&StoreConfig::default()),
+            calls: 0.into(),
+            refunds: 0.into(),
+            is_shadow: false,
+            allows_inline_limits: true,
+        }
+    }
+}
+
+impl DirectLimiter for FakeLimiter {
+    fn count(&self, operations: &[CounterOperation<'_>], _: Option<Duration>) -> Counting {
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        let states = operations.iter().map(|operation| {
+            self.refunds
+                .fetch_add(operation.is_refund.into(), Ordering::Relaxed);
+            let ask = Ask {
+                key: operation.counter.key(&HashKey::new([7; 16])),
+                rule: operation.counter.rule(),
+                cost: if operation.is_refund {
+                    Cost::ZERO
+                } else {
+                    operation.cost
+                },
+            };
+            CounterState::new(
+                &ask,
+                &self.store.decide(Nanos::ZERO, &ask, Mode::Consume),
+                Nanos::ZERO,
+            )
+        });
+        Counting::Now(states.collect())
+    }
+
+    fn read_counter(
+        &self,
+        _: &DirectCounter<'_>,
+    ) -> BoxFuture<'static, Result<CounterView, CounterError>> {
+        panic!("no Redis command reads a counter")
+    }
+
+    fn reset_counter(&self, _: &DirectCounter<'_>) -> BoxFuture<'static, Result<(), CounterError>> {
+        panic!("no Redis command resets a counter")
+    }
+
+    fn switches(&self) -> Switches {
+        Switches {
+            kill: false,
+            shadow: self.is_shadow,
+        }
+    }
+
+    fn allows_inline_limits(&self) -> bool {
+        self.allows_inline_limits
+    }
+}
+
+struct Server {
+    redis: Arc<Redis>,
+    limiter: Arc<FakeLimiter>,
+    stage: watch::Sender<Stage>,
+    origin: Origin,
+}
+
+impl Server {
+    fn new() -> Self {
+        Self::with(RedisConfig::default(), FakeLimiter::default())
+    }
+
+    fn with(config: RedisConfig, limiter: FakeLimiter) -> Self {
+        let limiter = Arc::new(limiter);
+        Self {
+            redis: Arc::new(Redis::new(config, limiter.clone(), Arc::default())),
+            limiter,
+            stage: watch::Sender::new(Stage::Serving),
+            origin: Origin::new(Reach::Network, None),
+        }
+    }
+
+    /// Connects and writes `input`.
+    async fn send(&self, input: &str) -> DuplexStream {
+        let (mut client, stream) = duplex(4096);
+        tokio::spawn(Arc::clone(&self.redis).serve_connection(
+            stream,
+            self.origin,
+            self.stage.subscribe(),
+        ));
+        client.write_all(input.as_bytes()).await.unwrap();
+        client
+    }
+
+    /// All replies to `input` on a new connection.
+    async fn ask(&self, input: &str) -> String {
+        let mut client = self.send(input).await;
+        client.shutdown().await.unwrap();
+        replies(&mut client).await
+    }
+
+    fn limiter_calls(&self) -> usize {
+        self.limiter.calls.load(Ordering::Relaxed)
+    }
+}
+
+/// Reads until the server closes the connection. Line ends become `|`.
+async fn replies(client: &mut DuplexStream) -> String {
+    let mut text = String::new();
+    let reading = tokio::time::timeout(Duration::from_secs(3600), client.read_to_string(&mut text));
+    reading.await.expect("the connection stayed open").unwrap();
+    text.replace("\r\n", "|")
+}

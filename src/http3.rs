@@ -1,0 +1,137 @@
+//! HTTP/3 on the QUIC port. This is the only module that uses the `h3` crate, whose API is unstable.
+//!
+//! The node admits the connections and `tollgate-api` answers the requests; this module does the framing.
+
+mod bounded;
+mod request;
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use h3::error::Code;
+use h3_quinn::{VarInt, quinn::Connection};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tollgate_api::{
+    Http, Multiplexed, Reach,
+    front_end::{FrontEnd as _, Origin},
+};
+use tollgate_node::transport::Http3Connection;
+use tracing::debug;
+
+use self::bounded::BoundedConnection;
+use crate::wiring::Edge;
+
+/// The most concurrent requests of one connection.
+const MAX_STREAMS: u16 = 128;
+/// The most bytes of a request's headers.
+const MAX_HEAD: u64 = 64 << 10;
+/// `h3` remembers each request that failed before its headers, so a connection ends after this many failures.
+const MAX_FAILED_REQUESTS: usize = 10_000;
+/// How long the last responses get to arrive. Closing a QUIC connection discards unacknowledged data.
+const LINGER: Duration = Duration::from_secs(1);
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Serves `connections` until `draining` is set, and returns once their requests are answered.
+pub(crate) async fn serve(
+    mut connections: mpsc::Receiver<Http3Connection>,
+    http: Arc<Http<Edge, Edge>>,
+    draining: watch::Receiver<bool>,
+) {
+    let mut tasks = JoinSet::new();
+    let mut shutdown = pin!(until_set(draining.clone()));
+    loop {
+        let accepted = tokio::select! {
+            Some(accepted) = connections.recv() => accepted,
+            Some(_) = tasks.join_next() => continue,
+            () = &mut shutdown => break,
+        };
+        let Ok(permit) = http.connections().try_acquire_owned() else {
+            accepted
+                .connection
+                .close(varint(Code::H3_EXCESSIVE_LOAD), b"too many connections");
+            continue;
+        };
+        let serving = serve_connection(accepted, Arc::clone(&http), draining.clone());
+        tasks.spawn(async move {
+            if let Err(error) = serving.await {
+                debug!(%error, "an HTTP/3 connection ended");
+            }
+            drop(permit);
+        });
+    }
+    drop(connections);
+    while tasks.join_next().await.is_some() {}
+}
+
+async fn serve_connection(
+    accepted: Http3Connection,
+    http: Arc<Http<Edge, Edge>>,
+    draining: watch::Receiver<bool>,
+) -> Result<(), BoxError> {
+    let quic = accepted.connection;
+    quic.set_max_concurrent_bi_streams(MAX_STREAMS.into());
+    // Even on loopback, a client certificate does not open the operator endpoints.
+    let origin = Origin::new(Reach::Network, Some(quic.remote_address().ip()));
+    let handler = Arc::new(Multiplexed::new(http, origin));
+    let config = handler.config();
+    let mut builder = h3::server::builder();
+    builder.max_field_section_size(MAX_HEAD).send_grease(false);
+    let handshake = builder.build::<_, Bytes>(BoundedConnection::new(quic.clone()));
+    let mut server = timeout(config.header_timeout, handshake).await??;
+
+    let mut expiry = pin!(timeout(accepted.max_age, until_set(draining)));
+    let (mut requests, mut failures) = (JoinSet::new(), 0);
+    while failures < MAX_FAILED_REQUESTS {
+        tokio::select! {
+            // QUIC's stream limit alone would not bound requests that the client cancels.
+            next = server.accept(), if requests.len() < MAX_STREAMS.into() => {
+                let Some(resolver) = next? else { break };
+                requests.spawn(request::serve(resolver, Arc::clone(&handler)));
+            }
+            Some(result) = requests.join_next() => {
+                if let Err(error) = result? {
+                    debug!(%error, "an HTTP/3 request failed");
+                    failures += 1;
+                }
+            }
+            () = sleep(config.idle_timeout), if requests.is_empty() => break,
+            _ = &mut expiry => break,
+        }
+    }
+
+    // GOAWAY names the first stream that is not processed: one past the last accepted.
+    timeout(config.header_timeout, server.shutdown(1)).await??;
+    let finishing = async {
+        while requests.join_next().await.is_some() {}
+        sleep(LINGER).await;
+    };
+    tokio::select! {
+        () = finishing => {}
+        () = reject_requests(&quic) => {}
+    }
+    Ok(())
+}
+
+/// Rejects new requests as safe to retry, until the client closes the connection. `h3` would still accept the
+/// stream that GOAWAY named, and the client's retry would then be counted twice.
+async fn reject_requests(quic: &Connection) {
+    let code = varint(Code::H3_REQUEST_REJECTED);
+    while let Ok((mut send, mut receive)) = quic.accept_bi().await {
+        if let Err(error) = send.reset(code).and_then(|()| receive.stop(code)) {
+            debug!(%error, "cannot reject an HTTP/3 request");
+        }
+    }
+}
+
+async fn until_set(mut flag: watch::Receiver<bool>) {
+    drop(flag.wait_for(|is_set| *is_set).await);
+}
+
+fn varint(code: Code) -> VarInt {
+    VarInt::from_u64(code.value()).unwrap_or(VarInt::MAX)
+}
