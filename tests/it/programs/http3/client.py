@@ -142,6 +142,8 @@ async def same_as_tcp() -> None:
         await client.request("GET /v1/forward-auth/default")
         assert remaining("127.0.0.1") == 2
 
+    # quinn returns the credit of finished streams in batches, so only a new connection is sure to have all 128.
+    async with connect() as client:
         # The 128th concurrent stream is served while the others are still open.
         held = [client.begin("POST /v1/check") for _ in range(127)]
         assert (await client.request("GET /livez")).status == 200
