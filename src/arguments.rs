@@ -313,6 +313,9 @@ pub struct CertsIssueArguments {
     /// Issue a client certificate with this name
     #[arg(long, value_name = "NAME")]
     pub client: Option<String>,
+    /// Let the client reserve, settle, refund, acquire, release and report, which can lift limits
+    #[arg(long, conflicts_with = "node")]
+    pub allow_adjust: bool,
     /// Directory containing the CA created by `certs init`
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub authority: PathBuf,

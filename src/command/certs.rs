@@ -103,7 +103,11 @@ pub(super) fn issue(arguments: &CertsIssueArguments) -> Result<Exit, Failure> {
         issued.push((name, issue_node(&authority, name, validity)?));
     }
     if let Some(name) = &arguments.client {
-        let pem = authority.issue_client(name, validity);
+        let pem = if arguments.allow_adjust {
+            authority.issue_adjusting_client(name, validity)
+        } else {
+            authority.issue_client(name, validity)
+        };
         issued.push((name, pem.map_err(|error| failed(&error))?));
     }
     let files = || {
@@ -129,9 +133,9 @@ pub(super) fn make_node(authority: &Authority, folder: &Path, name: &str) -> Res
     write_pem(folder, name, &pem).map(drop)
 }
 
-/// Issues a client's certificate, valid for a year, and writes it and its key.
+/// Issues a client certificate with the adjust right, valid for a year, and writes it and its key.
 pub(super) fn make_client(authority: &Authority, folder: &Path, name: &str) -> Result<(), Failure> {
-    let pem = authority.issue_client(name, validity(LEAF_SPAN));
+    let pem = authority.issue_adjusting_client(name, validity(LEAF_SPAN));
     write_pem(folder, name, &pem.map_err(|error| failed(&error))?).map(drop)
 }
 

@@ -193,13 +193,13 @@ impl Authority {
     /// # Errors
     /// [`IssueError::Failed`] if the system has no randomness.
     pub fn issue_node(&self, node: &NodeId, validity: Validity) -> Result<Pem, IssueError> {
-        let role = Role::Node(node.clone());
+        let uris = vec![Role::Node(node.clone()).uri(&self.cluster)];
         let usages = [
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         let names = [node.as_str(), self.cluster.as_str()];
-        self.issue(&role, node.as_str(), &usages, &names, validity)
+        self.issue(uris, node.as_str(), &usages, &names, validity)
     }
 
     /// A certificate for a client of this name.
@@ -208,11 +208,34 @@ impl Authority {
     /// [`IssueError::ClientName`] if the name is not `[A-Za-z0-9._-]{1,64}`, [`IssueError::Failed`]
     /// if the system has no randomness.
     pub fn issue_client(&self, name: &str, validity: Validity) -> Result<Pem, IssueError> {
+        self.issue_client_with(name, None, validity)
+    }
+
+    /// A certificate for a client that may also reserve, settle, refund, acquire, release and report.
+    ///
+    /// # Errors
+    /// As [`Self::issue_client`].
+    pub fn issue_adjusting_client(
+        &self,
+        name: &str,
+        validity: Validity,
+    ) -> Result<Pem, IssueError> {
+        let right = tollgate_tls::adjust_right_uri(&self.cluster);
+        self.issue_client_with(name, Some(right), validity)
+    }
+
+    fn issue_client_with(
+        &self,
+        name: &str,
+        right: Option<String>,
+        validity: Validity,
+    ) -> Result<Pem, IssueError> {
         // A client's name has the form of a node's.
         NodeId::new(name).ok_or(IssueError::ClientName)?;
-        let role = Role::Client(name.to_owned());
+        let mut uris = vec![Role::Client(name.to_owned()).uri(&self.cluster)];
+        uris.extend(right);
         self.issue(
-            &role,
+            uris,
             name,
             &[ExtendedKeyUsagePurpose::ClientAuth],
             &[],
@@ -222,7 +245,7 @@ impl Authority {
 
     fn issue(
         &self,
-        role: &Role,
+        uris: Vec<String>,
         name: &str,
         usages: &[ExtendedKeyUsagePurpose],
         dns_names: &[&str],
@@ -233,9 +256,11 @@ impl Authority {
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages.to_vec();
         parameters.use_authority_key_identifier_extension = true;
-        parameters
-            .subject_alt_names
-            .push(SanType::URI(role.uri(&self.cluster).try_into()?));
+        for uri in uris {
+            parameters
+                .subject_alt_names
+                .push(SanType::URI(uri.try_into()?));
+        }
         for dns_name in dns_names.iter().filter(|name| is_dns_name(name)) {
             let dns_name = SanType::DnsName((*dns_name).try_into()?);
             if !parameters.subject_alt_names.contains(&dns_name) {

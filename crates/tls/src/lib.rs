@@ -7,6 +7,6 @@ mod role;
 mod verifier;
 
 pub use self::{
-    role::{RoleError, role_of},
+    role::{RoleError, adjust_right_uri, has_adjust_right, role_of},
     verifier::{NodeVerifier, verify_chain},
 };

@@ -1,4 +1,4 @@
-//! Reads the role from a certificate's URI names, without verifying the certificate.
+//! Reads the role and rights from a certificate's URI names, without verifying the certificate.
 
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
@@ -27,18 +27,7 @@ pub enum RoleError {
 /// # Errors
 /// [`RoleError`] unless there is exactly one role.
 pub fn role_of(certificate: &CertificateDer<'_>) -> Result<(ClusterName, Role), RoleError> {
-    let (_rest, parsed) =
-        X509Certificate::from_der(certificate).map_err(|_error| RoleError::Unparsable)?;
-    let names = parsed
-        .subject_alternative_name()
-        .map_err(|_error| RoleError::Unparsable)?;
-    let names = names.map(|extension| extension.value.general_names.as_slice());
-    let mut uris = names.unwrap_or_default().iter().filter_map(|name| {
-        let GeneralName::URI(uri) = name else {
-            return None;
-        };
-        Some(*uri)
-    });
+    let mut uris = uri_names(certificate)?.into_iter();
     let mut roles = uris.clone().filter_map(Role::parse_uri);
     match (roles.next(), roles.next()) {
         (Some(role), None) => Ok(role),
@@ -46,4 +35,37 @@ pub fn role_of(certificate: &CertificateDer<'_>) -> Result<(ClusterName, Role), 
         (None, _) if uris.any(|uri| uri.starts_with("tollgate://")) => Err(RoleError::Malformed),
         (None, _) => Err(RoleError::Missing),
     }
+}
+
+/// The URI name that grants a client the calls that can lift a limit.
+///
+/// It is a second name beside the role, so nodes that do not know it still accept the certificate.
+#[must_use]
+pub fn adjust_right_uri(cluster: &ClusterName) -> String {
+    format!("tollgate://{cluster}/right/adjust")
+}
+
+/// Whether a certificate has [`adjust_right_uri`] for the cluster of its role.
+#[must_use]
+pub fn has_adjust_right(certificate: &CertificateDer<'_>) -> bool {
+    let (Ok((cluster, _role)), Ok(uris)) = (role_of(certificate), uri_names(certificate)) else {
+        return false;
+    };
+    uris.contains(&adjust_right_uri(&cluster).as_str())
+}
+
+fn uri_names<'a>(certificate: &'a CertificateDer<'_>) -> Result<Vec<&'a str>, RoleError> {
+    let (_rest, parsed) =
+        X509Certificate::from_der(certificate).map_err(|_error| RoleError::Unparsable)?;
+    let names = parsed
+        .subject_alternative_name()
+        .map_err(|_error| RoleError::Unparsable)?;
+    let names = names.map(|extension| extension.value.general_names.as_slice());
+    let uris = names.unwrap_or_default().iter().filter_map(|name| {
+        let GeneralName::URI(uri) = name else {
+            return None;
+        };
+        Some(*uri)
+    });
+    Ok(uris.collect())
 }

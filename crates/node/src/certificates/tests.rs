@@ -57,6 +57,24 @@ fn roles_stand_in_the_certificates() {
 }
 
 #[test]
+fn the_adjust_right_is_granted_only_on_request_and_only_for_the_same_cluster() {
+    let authority = authority();
+    let granted = der(&authority.issue_adjusting_client("billing", leaf()).unwrap());
+    assert!(tollgate_tls::has_adjust_right(&granted));
+    let (_, role) = tls::role_of(&[granted]).unwrap();
+    assert_eq!(role, Role::Client("billing".to_owned()));
+
+    let foreign = "tollgate://staging/right/adjust".to_owned();
+    for issued in [
+        authority.issue_client("adjust", leaf()),
+        authority.issue_node(&NodeId::new("n1").unwrap(), leaf()),
+        authority.issue_client_with("billing", Some(foreign), leaf()),
+    ] {
+        assert!(!tollgate_tls::has_adjust_right(&der(&issued.unwrap())));
+    }
+}
+
+#[test]
 fn only_legal_dns_names_are_given() {
     let authority = authority();
     let names = |node: &str| {
