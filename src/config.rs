@@ -58,10 +58,6 @@ pub struct Defaults {
     pub weight: u8,
     /// A check is answered within this.
     pub check_deadline_ms: u64,
-    /// An owner that has not answered by then is passed by.
-    pub forward_timeout_ms: u64,
-    /// A standby that has not answered by then is passed by; the check's deadline if that is shorter.
-    pub standby_timeout_ms: u64,
     /// How long a joining node looks for others.
     pub join_timeout: Duration,
     /// How long a connection is used before another one takes its place.
@@ -88,8 +84,6 @@ pub const DEFAULTS: Defaults = Defaults {
     max_memory_mb: 256,
     weight: 1,
     check_deadline_ms: 50,
-    forward_timeout_ms: 20,
-    standby_timeout_ms: 20,
     join_timeout: Duration::from_secs(3),
     max_connection_age: Duration::from_secs(12 * 3600),
     data_dir: "data",

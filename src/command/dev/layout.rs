@@ -6,7 +6,6 @@ mod tests;
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use tempfile::TempDir;
@@ -24,7 +23,7 @@ use crate::{
         Failure, certs,
         files::{self, Readers},
     },
-    config::{DEFAULTS, DataDir, PolicyFile},
+    config::{DataDir, PolicyFile},
 };
 
 /// The policies where none are named.
@@ -151,17 +150,6 @@ fn last_words(log: &str) -> String {
     }
 }
 
-/// How long nodes wait for an owner: as told, and less than by default where the deadline is shorter.
-fn forward_timeout(arguments: &DevArguments) -> Option<Duration> {
-    let default = Duration::from_millis(DEFAULTS.forward_timeout_ms);
-    let short = arguments
-        .check_deadline
-        .filter(|deadline| *deadline < default);
-    // The other half is for what is decided without the owner.
-    let fitting = short.map(|deadline| (deadline / 2).max(Duration::from_millis(1)));
-    arguments.forward_timeout.or(fitting)
-}
-
 /// Checks the policies before any node is started, and finds a first check for them.
 fn policies(file: Option<&Path>) -> Result<(String, String), Failure> {
     let text = match file {
@@ -189,7 +177,7 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
         seeds = seeds.join(", "),
     );
     let deadline = arguments.check_deadline.map(|span| span.as_millis());
-    let forward = forward_timeout(arguments).map(|span| span.as_millis());
+    let forward = arguments.forward_timeout.map(|span| span.as_millis());
     let memory = arguments.max_memory_mb.map(u128::from);
     for (name, value) in [
         ("check_deadline_ms", deadline),
