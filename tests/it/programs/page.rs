@@ -10,6 +10,7 @@ use self::browser::{Page, SOON};
 use super::program;
 use crate::{
     harness::{Dev, Signal, is_node, send_signal, until},
+    listeners::redis,
     watching::cluster_with_traffic,
 };
 
@@ -20,6 +21,7 @@ const TOKEN: &str = "of-the-operators-alone";
 fn shows_members_and_traffic() {
     let chromium = &program("chromium");
     let cluster = cluster_with_traffic(Dev::start_alone);
+    redis(&cluster, 0, "CL.THROTTLE k 5 20 60\nGET k");
     let mut page = Page::open(chromium, &cluster.nodes[0].http);
     let shown = until("the page shows the cluster and a chart", SOON, || {
         let html = page.say("document.body.innerHTML")?;
@@ -30,6 +32,7 @@ fn shows_members_and_traffic() {
             "<td>n3</td>",
             ">ip=192.0.2.9</td>",
             "<polyline",
+            r#"<td>redis</td><td class="number">3</td><td class="number">1</td>"#,
         ];
         expected
             .iter()

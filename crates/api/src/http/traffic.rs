@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     checker::Checker,
+    front_end::ProtocolCount,
     operator::{KeyTraffic, LimitTraffic, Operator, TrafficView},
 };
 
@@ -27,7 +28,8 @@ pub(super) async fn traffic<C: Checker, O: Operator>(
     let answer = match admit(&shared, &request) {
         Ok(()) => {
             let view = shared.operator.traffic();
-            respond(StatusCode::OK, JSON, to_json(&TrafficBody::from(&view)))
+            let body = TrafficBody::new(&view, shared.protocols.read());
+            respond(StatusCode::OK, JSON, to_json(&body))
         }
         Err(problem) => boxed(problem.into_response()),
     };
@@ -39,6 +41,7 @@ struct TrafficBody<'a> {
     #[serde(rename = "self")]
     this: &'a str,
     limits: Vec<LimitBody<'a>>,
+    protocols: Vec<ProtocolCount>,
     /// How long the hottest keys were counted.
     counted_ms: u64,
     hottest: Vec<KeyBody<'a>>,
@@ -63,8 +66,8 @@ struct KeyBody<'a> {
     refused: u64,
 }
 
-impl<'a> From<&'a TrafficView> for TrafficBody<'a> {
-    fn from(view: &'a TrafficView) -> Self {
+impl<'a> TrafficBody<'a> {
+    fn new(view: &'a TrafficView, protocols: Vec<ProtocolCount>) -> Self {
         let mut refused: Vec<_> = view.keys.iter().filter(|key| key.refused > 0).collect();
         refused.sort_by_key(|key| std::cmp::Reverse(key.refused));
         let mut limits: Vec<_> = view.limits.iter().map(LimitBody::from).collect();
@@ -73,6 +76,7 @@ impl<'a> From<&'a TrafficView> for TrafficBody<'a> {
         Self {
             this: view.this.as_str(),
             limits,
+            protocols,
             counted_ms: view.counted.ceil_millis(),
             hottest: view
                 .keys
@@ -135,7 +139,7 @@ mod tests {
             counted: Nanos::ZERO,
             keys: Vec::new(),
         };
-        let told = TrafficBody::from(&view).limits;
+        let told = TrafficBody::new(&view, Vec::new()).limits;
         let told: Vec<_> = told.iter().map(|it| (it.policy, it.name)).collect();
         assert_eq!(
             told,

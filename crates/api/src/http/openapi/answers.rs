@@ -303,10 +303,21 @@ pub(super) struct Traffic {
     #[schema(rename = "self")]
     this: String,
     limits: Vec<LimitTraffic>,
+    protocols: Vec<ProtocolTraffic>,
     /// The period that `hottest` and `most_refused` cover.
     counted_ms: u64,
     hottest: Vec<KeyTraffic>,
     most_refused: Vec<KeyTraffic>,
+}
+
+/// Totals for one protocol since the node started.
+#[derive(ToSchema)]
+pub(super) struct ProtocolTraffic {
+    /// `http`, `http3`, `grpc` or `redis`.
+    protocol: String,
+    calls: u64,
+    /// Calls that failed. A rate limit refusal is not an error.
+    errors: u64,
 }
 
 /// Totals for one limit since the node started.

@@ -113,6 +113,14 @@ function showLimits(traffic, now) {
   before = { now, totals };
 }
 
+function showProtocols(protocols) {
+  fill("protocols", protocols.map(({ protocol, calls, errors }) => [
+    cell(protocol),
+    cell(calls.toLocaleString("en"), "number"),
+    cell(errors.toLocaleString("en"), "number"),
+  ]));
+}
+
 function showKeys(id, keys, counted) {
   fill(id, keys.slice(0, 10).map((key) => [
     cell(key.limit),
@@ -127,6 +135,7 @@ async function show() {
     const [cluster, traffic] = await Promise.all([call("/v1/cluster"), call("/v1/traffic")]);
     showMembers(cluster);
     showLimits(traffic, performance.now());
+    showProtocols(traffic.protocols);
     showKeys("hottest", traffic.hottest, traffic.counted_ms);
     showKeys("refused", traffic.most_refused, traffic.counted_ms);
     byId("login").hidden = true;
