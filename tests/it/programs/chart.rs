@@ -1,6 +1,6 @@
 //! Renders the Helm chart with different values.
 
-use std::{fs, process::Command};
+use std::{fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
 
@@ -54,11 +54,7 @@ fn ipv6_switches_both_listeners() {
         (json!({"ipv6": null}), "0.0.0.0"),
         (json!({"ipv6": true}), "[::]"),
     ] {
-        let objects = render(&values).unwrap();
-        let file = objects
-            .iter()
-            .find_map(|object| object["data"]["node.toml"].as_str());
-        let config: Value = toml::from_str(file.unwrap()).unwrap();
+        let config = node_file(&render(&values).unwrap());
         assert_eq!(config["http"]["listen"], format!("{host}:7600"));
         assert_eq!(config["quic"]["listen"], format!("{host}:7601"));
     }
@@ -84,6 +80,65 @@ fn the_counter_budget_must_be_below_the_memory_limit() {
     assert_rejected(&values(256, &json!("512MB")), "not a Kubernetes quantity");
     render(&values(2048, &Value::Null)).unwrap();
     render(&json!({"maxMemoryMb": 2048, "resources": null})).unwrap();
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn enabled_protocols_get_their_files_ports_and_policy() {
+    let mut values = json!({
+        "grpc": {"enabled": true, "tokenSecret": "a", "tlsSecret": "b", "clientCertificates": true},
+        "envoy": {"configMap": "c"},
+        "redis": {"enabled": true, "tokenSecret": "d"},
+        "http3": false,
+    });
+    let objects = render(&values).unwrap();
+    let config = node_file(&objects);
+    let daemons = objects.iter().find(|it| it["kind"] == "DaemonSet").unwrap();
+    let pod = &daemons["spec"]["template"]["spec"];
+    for (path, kind, source) in [
+        (&config["grpc"]["token_file"], "/secret/secretName", "a"),
+        (&config["grpc"]["key"], "/secret/secretName", "b"),
+        (&config["grpc"]["authority"], "/secret/secretName", "b"),
+        (&config["envoy"]["config"], "/configMap/name", "c"),
+        (&config["redis"]["token_file"], "/secret/secretName", "d"),
+    ] {
+        let path = Path::new(path.as_str().unwrap());
+        let mut mounts = pod["containers"][0]["volumeMounts"]
+            .as_array()
+            .unwrap()
+            .iter();
+        let mount = mounts.find(|it| path.starts_with(it["mountPath"].as_str().unwrap()));
+        let mut volumes = pod["volumes"].as_array().unwrap().iter();
+        let volume = volumes.find(|it| it["name"] == mount.unwrap()["name"]);
+        assert_eq!(volume.unwrap().pointer(kind).unwrap(), source);
+    }
+    assert_eq!(config["redis"]["listen"], "0.0.0.0:7603");
+    assert_eq!(config["quic"]["http3"], false);
+    let grpc = json!({"name": "grpc", "port": 7602});
+    assert!(objects.iter().any(|it| it["spec"]["ports"][1] == grpc));
+    let rule = &network_policy(&values)["ingress"][2];
+    assert_eq!(rule["ports"], json!([{"port": 7602}, {"port": 7603}]));
+
+    // A rule without sources would open the ports to everyone.
+    values["networkPolicy"] = json!({"clientsFrom": [], "servicePorts": []});
+    assert_eq!(network_policy(&values), network_policy(&json!({})));
+
+    values["unixSockets"] = json!(true);
+    assert_rejected(&values, "only in sidecar mode");
+    values["mode"] = json!("sidecar");
+    let config = node_file(&render(&values).unwrap());
+    assert_eq!(config["grpc"]["socket"], "/run/tollgate-sockets/grpc.sock");
+
+    assert_rejected(&json!({"grpc": {"enabled": true}}), "envoy.configMap");
+    let unset = json!({"grpc": null, "envoy": null, "redis": null, "http3": null});
+    assert_eq!(render(&unset), render(&json!({})));
+}
+
+fn node_file(objects: &[Value]) -> Value {
+    let file = objects
+        .iter()
+        .find_map(|object| object["data"]["node.toml"].as_str());
+    toml::from_str(file.unwrap()).unwrap()
 }
 
 /// Returns the rendered objects, or Helm's error message.

@@ -27,8 +27,15 @@ fn aioquic(cluster: &Dev, scenario: &[&str]) {
 #[test]
 #[ignore = "needs aioquic"]
 fn responses_equal_those_over_tcp() {
+    // With more nodes, the second of two equal refusals could come from the negative cache.
+    aioquic(&cluster(1), &["same_as_tcp"]);
+}
+
+#[test]
+#[ignore = "needs aioquic"]
+fn concurrent_requests_share_the_count_of_the_cluster() {
     let cluster = cluster(3);
-    aioquic(&cluster, &["same_as_tcp"]);
+    aioquic(&cluster, &["concurrent"]);
     assert!(!cluster.node(2).check("flooded").unwrap().is_allowed());
     assert!(
         cluster

@@ -142,6 +142,8 @@ async def same_as_tcp() -> None:
         await client.request("GET /v1/forward-auth/default")
         assert remaining("127.0.0.1") == 2
 
+
+async def concurrent() -> None:
     # quinn returns the credit of finished streams in batches, so only a new connection is sure to have all 128.
     async with connect() as client:
         # The 128th concurrent stream is served while the others are still open.
