@@ -1,13 +1,21 @@
 //! The command line.
 
 mod logs;
+mod node;
+mod operator;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use tollgate_api::duration;
 
-pub use self::logs::{LogMapping, MoreLogs};
+pub use self::{
+    logs::{LogMapping, MoreLogs},
+    node::NodeArguments,
+    operator::{
+        KeyArguments, KeysCommand, OperatorTarget, SwitchArguments, SwitchName, SwitchState,
+    },
+};
 use crate::{
     access_log::{Form, TimeFormat},
     http_client::NodeUrl,
@@ -33,6 +41,8 @@ pub enum Command {
     Dev(DevArguments),
     /// Run one node
     Node(NodeArguments),
+    /// Print a new cluster secret
+    Keygen(KeygenArguments),
     /// Send one check; exit with 0 if admitted, 1 if refused, 2 on error
     Check(CheckArguments),
     /// Send logged requests to a running cluster and report what it refuses
@@ -43,6 +53,11 @@ pub enum Command {
     Status(StatusArguments),
     /// Show live cluster traffic and the busiest keys
     Top(TopArguments),
+    /// Show or reset the counter of one key
+    #[command(subcommand)]
+    Keys(KeysCommand),
+    /// Show or set the cluster's kill and shadow switches
+    Switch(SwitchArguments),
     /// Probe a node; exit with 0 if it is ready, 1 otherwise
     Health(HealthArguments),
     /// Load-test a running cluster and report throughput and latency
@@ -53,6 +68,11 @@ pub enum Command {
     /// Validate and inspect policy files
     #[command(subcommand)]
     Policies(PoliciesCommand),
+    /// Print a shell completion script
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
 }
 
 /// Arguments of `tollgate dev`.
@@ -84,15 +104,18 @@ pub struct DevArguments {
     pub json: bool,
 }
 
-/// Arguments of `tollgate node`.
+/// Arguments of `tollgate keygen`.
 #[derive(Debug, Args)]
-pub struct NodeArguments {
-    /// Path of node.toml
+pub struct KeygenArguments {
+    /// Create a replacement for the secret in FILE that keeps the cluster's counters
     #[arg(long, value_name = "FILE")]
-    pub config: PathBuf,
-    /// Shut down when standard input closes; used by `tollgate dev`
-    #[arg(long, hide = true)]
-    pub until_stdin_ends: bool,
+    pub rotate: Option<PathBuf>,
+    /// Write the secret to a new file that only you can read
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+    /// Succeed without changes if the output file already holds a secret
+    #[arg(long, requires = "out", conflicts_with = "rotate")]
+    pub keep: bool,
 }
 
 /// Arguments of `tollgate check`.
@@ -319,6 +342,9 @@ pub struct CertsIssueArguments {
     /// Directory containing the CA created by `certs init`
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub authority: PathBuf,
+    /// Issue a client certificate from this cluster secret, and also write authority.pem
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["authority", "node"])]
+    pub secret_file: Option<PathBuf>,
     /// Output directory
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,

@@ -5,11 +5,14 @@ mod backtest;
 mod bench;
 mod certs;
 mod check;
+mod completions;
 mod dev;
 mod files;
 mod health;
+mod keygen;
 mod logs;
 mod node;
+mod operator;
 mod policies;
 mod replay;
 mod status;
@@ -93,6 +96,10 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Dev(arguments) => on_runtime(dev::run(arguments)),
         Command::Node(arguments) => node::run(&arguments),
+        Command::Keygen(arguments) => keygen::run(&arguments),
+        Command::Keys(command) => on_runtime(operator::keys(command)),
+        Command::Switch(arguments) => on_runtime(operator::switch(arguments)),
+        Command::Completions { shell } => completions::run(shell),
         Command::Check(arguments) => on_runtime(check::run(arguments)),
         Command::Replay(arguments) => on_runtime(replay::run(arguments)),
         Command::Backtest(arguments) => backtest::run(&arguments),

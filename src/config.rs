@@ -16,7 +16,9 @@ mod log_filter;
 mod node_file;
 mod policy_file;
 mod raw;
+mod secret_file;
 mod source;
+pub(crate) mod values;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -35,9 +37,11 @@ pub use self::{
     error::{ConfigError, Mistake},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings,
-        LogFormat, LogSettings, NodeFile, QuicSettings, RedisSettings, Secret, SocketSettings,
+        Identity, LogFormat, LogSettings, NodeFile, QuicSettings, RedisSettings, Secret,
+        SecretOrigin, SocketSettings,
     },
     policy_file::{Digest, PolicyFile, PolicySettings, PolicyText, Settings},
+    secret_file::SecretFile,
     source::check_no_pipe,
 };
 

@@ -10,6 +10,7 @@ mod envoy;
 mod expiry;
 mod grpc_tls;
 mod policies;
+mod secret;
 mod settling;
 
 use std::{
@@ -22,7 +23,7 @@ use std::{
 use self::settling::{Content, Look, Settling};
 pub(crate) use self::{
     certificates::CertificateSource, envoy::EnvoySource, grpc_tls::GrpcTlsSource,
-    policies::PolicySource,
+    policies::PolicySource, secret::SecretSource,
 };
 use crate::config::{ConfigError, Digest};
 

@@ -33,7 +33,7 @@ use tracing::{error, info, warn};
 
 use self::{certificates::Certificates, policies::InForce, reloads::Reloads};
 use crate::{
-    config::{ConfigError, PolicyFile, Settings},
+    config::{ConfigError, Identity, PolicyFile, Settings},
     telemetry::LogLines,
 };
 
@@ -54,12 +54,13 @@ impl Edge {
         node: Arc<Node>,
         settings: Settings,
         certificate: Lifetime,
+        identity: &Identity,
         log: Arc<LogLines>,
     ) -> Self {
         Self {
             node,
             policies: InForce::new(settings),
-            certificates: Certificates::new(certificate),
+            certificates: Certificates::new(certificate, identity),
             envoy_reloads: Reloads::default(),
             grpc_tls_reloads: Reloads::default(),
             log,
@@ -210,6 +211,10 @@ impl Operator for Edge {
 
     fn connectivity(&self) -> ConnectivityView {
         connectivity::view(self.node.connectivity())
+    }
+
+    fn renews_certificate(&self) -> bool {
+        self.certificates.renews
     }
 
     fn traffic(&self) -> TrafficView {

@@ -72,6 +72,8 @@ pub(super) struct ClusterAnswer {
     pub(super) certificates_error: Option<String>,
     #[serde(default)]
     pub(super) certificate_remaining_ms: Option<u64>,
+    #[serde(default)]
+    certificate_renews: bool,
     // Nodes of an older version do not say what follows.
     #[serde(default)]
     pub(super) switches: SwitchesAnswer,
@@ -130,7 +132,8 @@ pub(super) struct MemberAnswer {
 impl ClusterAnswer {
     /// When the certificate of the node that answers expires, if that is soon.
     pub(super) fn expiry(&self) -> Option<String> {
-        let remaining = self.certificate_remaining_ms.filter(|ms| *ms <= SOON_MS)?;
+        let soon = if self.certificate_renews { 0 } else { SOON_MS };
+        let remaining = self.certificate_remaining_ms.filter(|ms| *ms <= soon)?;
         let this = &self.this;
         Some(match remaining / HOUR_MS {
             _ if remaining == 0 => format!("the certificate of {this} has expired"),

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     arguments::{CertsInitArguments, CertsIssueArguments},
+    config::SecretFile,
     output,
 };
 
@@ -92,11 +93,15 @@ pub(super) fn make_cluster(
 
 pub(super) fn issue(arguments: &CertsIssueArguments) -> Result<Exit, Failure> {
     check_span(arguments.valid_for)?;
-    let authority = Authority::from_pem(&Pem {
-        certificate: files::read(&arguments.authority.join(AUTHORITY_CERTIFICATE))?,
-        key: files::read(&arguments.authority.join(AUTHORITY_KEY))?,
-    });
-    let authority = authority.map_err(|error| failed(&error))?;
+    let secret = arguments
+        .secret_file
+        .as_deref()
+        .map(SecretFile::read)
+        .transpose()?;
+    let authority = match &secret {
+        Some(secret) => secret.authority()?,
+        None => read_authority(&arguments.authority)?,
+    };
     let validity = validity(arguments.valid_for.unwrap_or(LEAF_SPAN));
     let mut issued = Vec::new();
     for name in &arguments.node {
@@ -115,6 +120,9 @@ pub(super) fn issue(arguments: &CertsIssueArguments) -> Result<Exit, Failure> {
             .iter()
             .flat_map(|(name, _)| pem_files(&arguments.out, name))
     };
+    if let Some(secret) = &secret {
+        write_trusted(secret, arguments)?;
+    }
     if arguments.replace {
         files().try_for_each(|file| files::remove(&file))?;
     }
@@ -125,6 +133,34 @@ pub(super) fn issue(arguments: &CertsIssueArguments) -> Result<Exit, Failure> {
         }
     }
     Ok(Exit::Done)
+}
+
+fn read_authority(folder: &Path) -> Result<Authority, Failure> {
+    let authority = Authority::from_pem(&Pem {
+        certificate: files::read(&folder.join(AUTHORITY_CERTIFICATE))?,
+        key: files::read(&folder.join(AUTHORITY_KEY))?,
+    });
+    authority.map_err(|error| failed(&error))
+}
+
+/// Writes the CA certificates that a client must trust, unless they are already there.
+fn write_trusted(secret: &SecretFile, arguments: &CertsIssueArguments) -> Result<(), Failure> {
+    let path = arguments.out.join(AUTHORITY_CERTIFICATE);
+    if arguments.client.as_deref() == Some("authority") {
+        let reason = "holds the CA certificate; choose another client name";
+        return Err(Failure::Usage(format!("{} {reason}", path.display())));
+    }
+    let trusted = secret.trusted()?;
+    if !files::read(&path).is_ok_and(|existing| existing == trusted) {
+        // Never replace the certificate of a CA from `certs init`.
+        if arguments.replace && !arguments.out.join(AUTHORITY_KEY).exists() {
+            files::remove(&path)?;
+        }
+        files::refuse_existing([&path])?;
+        files::make_folder(&arguments.out)?;
+        files::write_new(&path, &trusted, Readers::Anyone)?;
+    }
+    Ok(output::line(path.display())?)
 }
 
 /// Issues a node's certificate, valid for a year, and writes it and its key.

@@ -40,11 +40,11 @@ use self::{
 use super::{Exit, Failure};
 use crate::{
     arguments::NodeArguments,
-    config::{DataDir, DataDirError, Environment, NodeFile, Settings},
+    config::{DataDir, DataDirError, Identity, NodeFile, SecretOrigin, Settings},
     http3,
     telemetry::{Log, LogLines},
     traces::Traces,
-    watch::{CertificateSource, PolicySource, Watch},
+    watch::{CertificateSource, PolicySource, SecretSource, Watch},
     wiring::Edge,
 };
 
@@ -59,7 +59,7 @@ const NO_CONTROL: &str =
     "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
-    let file = NodeFile::load(&arguments.config, &Environment::read()?)?;
+    let file = NodeFile::from_overrides(&arguments.overrides().or_variables()?)?;
     let log = Log::start(&file.log)?;
     address_family::check(file.quic.listen, file.quic.advertise, &file.seeds)?;
     open_files::allow_all();
@@ -98,7 +98,16 @@ impl Plan {
             node: &node,
             unix_seconds: TokioClock::system_unix_seconds(),
         };
-        let credentials = file.quic.credentials.check(&holder)?;
+        let credentials = file.quic.identity.credentials(&holder)?;
+        if let Identity::Secret {
+            file,
+            origin: SecretOrigin::Generated,
+            ..
+        } = &file.quic.identity
+        {
+            data.keep_secret(file.current())
+                .map_err(|error| unusable(&error))?;
+        }
         let config = NodeConfig {
             cluster: file.cluster.name.clone(),
             hash_key: file.cluster.hash_key,
@@ -161,11 +170,13 @@ async fn run_node(
     let http3 = http3.transpose().map_err(|error| failed(&error))?;
     info!(node_id = %name, cluster = %plan.file.cluster.name, http = %http_address,
         quic = %plan.file.quic.listen, grpc = plan.file.grpc.advertise.map(display),
-        redis = plan.file.redis.addresses.listen.map(display), seed = plan.seed, "the node has started");
+        redis = plan.file.redis.addresses.listen.map(display), advertise = %plan.file.quic.advertise, seed = plan.seed,
+        "the node has started");
     let edge = Arc::new(Edge::new(
         Arc::clone(&node),
         plan.settings,
         certificate,
+        &plan.file.quic.identity,
         log,
     ));
     let mut watches = Vec::from(watch_files(&plan.file, &edge)?);
@@ -247,12 +258,22 @@ fn watch_files(file: &NodeFile, edge: &Arc<Edge>) -> std::io::Result<[Watch; 2]>
         file: file.policies_path.clone(),
         edge: Arc::clone(edge),
     };
-    let texts = &file.quic.credentials;
-    let certificates = CertificateSource::new(texts.files().clone(), Arc::clone(edge));
-    Ok([
-        Watch::start(policies, file.policies.digest)?,
-        Watch::start(certificates, texts.digest())?,
-    ])
+    let edge = Arc::clone(edge);
+    let certificates = match &file.quic.identity {
+        Identity::Certificates(texts) => Watch::start(
+            CertificateSource::new(texts.files().clone(), edge),
+            texts.digest(),
+        )?,
+        Identity::Secret { file, lifetime, .. } => {
+            let source = SecretSource {
+                active: file.clone(),
+                lifetime: *lifetime,
+                edge,
+            };
+            Watch::start(source, file.digest())?
+        }
+    };
+    Ok([Watch::start(policies, file.policies.digest)?, certificates])
 }
 
 /// Keeps the largest generation that the node has had, so that its next start has a larger one.

@@ -6,11 +6,13 @@
 use std::{
     fs::{self, File, TryLockError},
     io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
 use thiserror::Error;
 use tollgate_limit::NodeId;
+use tollgate_node::certificates::ClusterSecret;
 
 /// The folder that a node keeps its files in, held until dropped.
 #[derive(Debug)]
@@ -50,6 +52,7 @@ pub enum DataDirError {
 
 const LOCK: &str = "lock";
 const NODE_ID: &str = "node_id";
+const SECRET: &str = "secret";
 const GENERATION: &str = "generation";
 
 /// They begin with a node's Unix time in milliseconds, and each is larger than the last: there must be room for more.
@@ -124,6 +127,16 @@ impl DataDir {
         self.write(GENERATION, &generation.to_string())
     }
 
+    /// Where a single node stores its generated secret.
+    pub(super) fn secret_path(data_dir: &Path) -> PathBuf {
+        data_dir.join(SECRET)
+    }
+
+    /// Stores the secret of a single node, whose counters depend on it.
+    pub(crate) fn keep_secret(&self, secret: &ClusterSecret) -> Result<(), DataDirError> {
+        self.write(SECRET, &secret.reveal())
+    }
+
     fn read(&self, name: &str) -> Result<Option<String>, DataDirError> {
         let path = self.path.join(name);
         match fs::read_to_string(&path) {
@@ -138,7 +151,12 @@ impl DataDir {
         let path = self.path.join(name);
         let beside = self.path.join(format!("{name}.new"));
         let write = || -> io::Result<()> {
-            let mut file = File::create(&beside)?;
+            let mut file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&beside)?;
             writeln!(file, "{text}")?;
             file.sync_all()?;
             fs::rename(&beside, &path)?;

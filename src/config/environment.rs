@@ -1,29 +1,40 @@
-//! The environment variables that the program reads, all of them.
-//!
-//! A plain value, so that tests hand in their own.
+//! The settings that flags and `TOLLGATE_*` variables put in place of those in `node.toml`.
 
 use std::{
+    ffi::OsString,
     net::{IpAddr, SocketAddr},
+    path::PathBuf,
     str::FromStr,
 };
 
 use tollgate_limit::NodeId;
+use tollgate_node::Seed;
 
 use super::{
     error::ConfigError,
     log_filter::{self, RIGHT_FORM},
+    values::{self, ValueError},
 };
 
-/// The node's name; goes before `node_id` of `node.toml`.
-const NODE_ID: &str = "TOLLGATE_NODE_ID";
-/// Where peers reach the node; goes before `quic.advertise` of `node.toml`.
-const QUIC_ADVERTISE: &str = "TOLLGATE_QUIC_ADVERTISE";
-/// What is logged; goes before `log.level` of `node.toml`.
-const LOG: &str = "TOLLGATE_LOG";
-
-/// What the environment says.
+/// Overrides of `node.toml`. Relative paths start at the working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
+    /// `TOLLGATE_CONFIG`.
+    pub config: Option<PathBuf>,
+    /// `TOLLGATE_POLICIES`.
+    pub policies: Option<PathBuf>,
+    /// `TOLLGATE_SECRET_FILE`.
+    pub secret_file: Option<PathBuf>,
+    /// `TOLLGATE_TOKEN_FILE`.
+    pub token_file: Option<PathBuf>,
+    /// `TOLLGATE_DATA_DIR`.
+    pub data_dir: Option<PathBuf>,
+    /// `TOLLGATE_JOIN`.
+    pub join: Option<Vec<Seed>>,
+    /// `TOLLGATE_HTTP`.
+    pub http: Option<SocketAddr>,
+    /// `TOLLGATE_QUIC`.
+    pub quic: Option<SocketAddr>,
     /// `TOLLGATE_NODE_ID`.
     pub node_id: Option<NodeId>,
     /// `TOLLGATE_QUIC_ADVERTISE`.
@@ -68,47 +79,64 @@ impl FromStr for Advertised {
 }
 
 impl Environment {
-    /// Reads the process's environment. A variable that is set to nothing is not set.
+    /// Fills the unset fields from the process's environment. An empty variable counts as unset.
     ///
     /// # Errors
-    /// [`ConfigError::Environment`]: the operator's fault.
-    pub fn read() -> Result<Self, ConfigError> {
+    /// [`ConfigError::Environment`] if a variable that is needed is invalid.
+    pub fn or_variables(self) -> Result<Self, ConfigError> {
+        let path = |text: &str| Ok(PathBuf::from(text));
+        let seeds = |text: &str| text.split(',').map(values::seed).collect();
         Ok(Self {
-            node_id: variable(NODE_ID)?.map(|name| node_id(&name)).transpose()?,
-            quic_advertise: variable(QUIC_ADVERTISE)?
-                .map(|address| quic_advertise(&address))
-                .transpose()?,
-            log_level: variable(LOG)?.map(log_level).transpose()?,
+            config: or(self.config, "TOLLGATE_CONFIG", path)?,
+            policies: or(self.policies, "TOLLGATE_POLICIES", path)?,
+            secret_file: or(self.secret_file, "TOLLGATE_SECRET_FILE", path)?,
+            token_file: or(self.token_file, "TOLLGATE_TOKEN_FILE", path)?,
+            data_dir: or(self.data_dir, "TOLLGATE_DATA_DIR", path)?,
+            join: or(self.join, "TOLLGATE_JOIN", seeds)?,
+            http: or(self.http, "TOLLGATE_HTTP", values::listen)?,
+            quic: or(self.quic, "TOLLGATE_QUIC", values::listen)?,
+            node_id: or(self.node_id, "TOLLGATE_NODE_ID", values::node_id)?,
+            quic_advertise: or(
+                self.quic_advertise,
+                "TOLLGATE_QUIC_ADVERTISE",
+                values::advertised,
+            )?,
+            log_level: or(self.log_level, LOG, log_level)?,
         })
+    }
+
+    /// The set variables that the nodes of `tollgate dev` must not inherit.
+    pub(crate) fn node_variables() -> impl Iterator<Item = OsString> {
+        let names = std::env::vars_os().map(|(name, _)| name);
+        names.filter(|name| name.as_encoded_bytes().starts_with(b"TOLLGATE_") && name != LOG)
     }
 }
 
-fn node_id(name: &str) -> Result<NodeId, ConfigError> {
-    NodeId::new(name).ok_or_else(|| ConfigError::Environment {
-        name: NODE_ID,
-        wrong: format!("{name:?} is not a node id"),
-        right: "expected 1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'".to_owned(),
+const LOG: &str = "TOLLGATE_LOG";
+
+/// The flag's value, or else the variable's.
+fn or<T>(
+    flag: Option<T>,
+    name: &'static str,
+    parse: fn(&str) -> Result<T, ValueError>,
+) -> Result<Option<T>, ConfigError> {
+    if flag.is_some() {
+        return Ok(flag);
+    }
+    let parsed = variable(name)?.as_deref().map(parse).transpose();
+    parsed.map_err(|ValueError { wrong, right }| ConfigError::Environment {
+        name,
+        wrong,
+        right: right.to_owned(),
     })
 }
 
-fn quic_advertise(text: &str) -> Result<Advertised, ConfigError> {
-    text.parse()
-        .map_err(|NotReachable| ConfigError::Environment {
-            name: QUIC_ADVERTISE,
-            wrong: format!("{text:?} is not an address that peers can reach"),
-            right:
-                "expected an IP address with an optional port, such as \"10.0.0.1\" or \"10.0.0.1:7601\""
-                    .to_owned(),
-        })
-}
-
-fn log_level(text: String) -> Result<String, ConfigError> {
-    log_filter::check(&text).map_err(|wrong| ConfigError::Environment {
-        name: LOG,
+fn log_level(text: &str) -> Result<String, ValueError> {
+    log_filter::check(text).map_err(|wrong| ValueError {
         wrong,
-        right: RIGHT_FORM.to_owned(),
+        right: RIGHT_FORM,
     })?;
-    Ok(text)
+    Ok(text.to_owned())
 }
 
 fn variable(name: &'static str) -> Result<Option<String>, ConfigError> {

@@ -45,6 +45,29 @@ pub enum ConfigError {
         /// What is wrong with it.
         reason: CredentialsError,
     },
+    /// A secret file cannot be used. The message never quotes its contents.
+    #[error("{}: {reason}", file.display())]
+    Secret {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// A node has seeds but nothing to authenticate with.
+    #[error(
+        "joining a cluster needs its secret; pass --secret-file (`tollgate keygen` creates one \
+         for a new cluster), or configure certificates in node.toml"
+    )]
+    NoSecret,
+    /// Neither a policy file nor `node.toml` is given.
+    #[error("pass --policies FILE or --config FILE; see `tollgate node --help`")]
+    NoPolicies,
+    /// The address to advertise is neither configured nor obvious.
+    #[error("cannot detect the address to advertise: {reason}; set --advertise or quic.advertise")]
+    OwnAddress {
+        /// What was found.
+        reason: String,
+    },
     /// An environment variable says something wrong.
     #[error("{name}: {wrong}; {right}")]
     Environment {

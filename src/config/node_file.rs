@@ -1,11 +1,13 @@
 //! `node.toml`: what is one node's own.
 
+mod identity;
+mod own_address;
 mod parts;
 mod protocols;
 mod raw_node;
 
 use std::{
-    net::SocketAddr,
+    net::{Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -15,18 +17,17 @@ use tollgate_api::Token;
 use tollgate_limit::NodeId;
 use tollgate_node::{Clients, InlineLimits, Seed, Timeouts};
 
+pub use self::identity::{Identity, SecretOrigin};
 pub use self::protocols::{
     Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, RedisSettings,
     SocketSettings,
 };
 use self::raw_node::RawNode;
-use super::{
-    ClusterFile, DEFAULTS, Environment, PolicyFile,
-    credential_files::{CredentialFiles, CredentialTexts},
-    error::ConfigError,
-    source::Source,
-};
+use super::{ClusterFile, DEFAULTS, Environment, PolicyFile, error::ConfigError, source::Source};
 use crate::http_client::NodeUrl;
+
+/// The `node.toml` of a node that runs without one.
+const BUILT_IN: &str = "data_dir = 'tollgate-data'";
 
 /// The validated `node.toml`, and the files that it names.
 #[derive(Debug)]
@@ -93,8 +94,8 @@ pub struct QuicSettings {
     pub listen: SocketAddr,
     /// Where peers reach it.
     pub advertise: SocketAddr,
-    /// What this node proves itself with, as it was read.
-    pub credentials: CredentialTexts,
+    /// The source of this node's certificate.
+    pub identity: Identity,
     /// Who may use the client protocol.
     pub clients: Clients,
     /// Whether the port offers HTTP/3.
@@ -135,31 +136,50 @@ impl NodeFile {
     /// # Errors
     /// [`ConfigError`]: the operator's fault.
     pub fn load(file: &Path, environment: &Environment) -> Result<Self, ConfigError> {
-        let source = Source::read(file)?;
+        Self::parse(Source::read(file)?, environment)
+    }
+
+    /// Loads the `node.toml` that the overrides name, or else applies them to the built-in one.
+    pub(crate) fn from_overrides(overrides: &Environment) -> Result<Self, ConfigError> {
+        match (&overrides.config, &overrides.policies) {
+            (Some(file), _) => Self::load(file, overrides),
+            (None, Some(_)) => Self::parse(Source::new(Path::new(""), BUILT_IN), overrides),
+            (None, None) => Err(ConfigError::NoPolicies),
+        }
+    }
+
+    fn parse(source: Source, environment: &Environment) -> Result<Self, ConfigError> {
         let raw: RawNode = source.parse()?;
-        let or = |path: Option<&String>, default: &str| {
-            source.resolve(path.map_or(default, String::as_str))
+        let path = |flag: &Option<PathBuf>, written: &Option<String>, default: &str| {
+            let in_file = || source.resolve(written.as_deref().unwrap_or(default));
+            flag.clone().unwrap_or_else(in_file)
         };
-        let cluster = ClusterFile::load(&or(raw.cluster.as_ref(), DEFAULTS.cluster_file))?;
-        let policies_path = or(raw.policies.as_ref(), DEFAULTS.policy_file);
-        let policies = PolicyFile::load(&policies_path, &cluster.hash_key)?;
+        let data_dir = path(&environment.data_dir, &raw.data_dir, DEFAULTS.data_dir);
+        let policies_path = path(&environment.policies, &raw.policies, DEFAULTS.policy_file);
         let node_id = match &environment.node_id {
             Some(name) => Some(name.clone()),
             None => parts::node_id(&source, raw.node_id.as_ref())?,
         };
-        let quic = quic_settings((&source, &raw), node_id.as_ref(), environment)?;
-        let http = parts::http_settings(&source, &raw, quic.advertise)?;
+        let seeds = match &environment.join {
+            Some(seeds) => parts::joined(seeds)?,
+            None => parts::seeds(&source, &raw.seeds)?,
+        };
+        let identity = Identity::load(&source, &raw, environment, node_id.as_ref(), &data_dir)?;
+        let cluster = identity.cluster(&source, &raw)?;
+        let policies = PolicyFile::load(&policies_path, &cluster.hash_key)?;
+        let quic = quic_settings(&source, &raw, environment, identity, &seeds)?;
+        let http = parts::http_settings(&source, &raw, environment, quic.advertise)?;
         let mut log = parts::log_settings(&source, raw.log.as_ref())?;
         if let Some(level) = &environment.log_level {
             log.level.clone_from(level);
         }
         Ok(Self {
             node_id,
-            data_dir: or(raw.data_dir.as_ref(), DEFAULTS.data_dir),
+            data_dir,
             cluster,
             policies,
             policies_path,
-            seeds: parts::seeds(&source, &raw.seeds)?,
+            seeds,
             weight: parts::weight(&source, raw.weight.as_ref())?,
             max_memory_bytes: parts::max_memory_bytes(&source, raw.max_memory_mb.as_ref())?,
             inline_limits: match raw.inline_limits {
@@ -180,9 +200,11 @@ impl NodeFile {
 }
 
 fn quic_settings(
-    (source, raw): (&Source, &RawNode),
-    node_id: Option<&NodeId>,
-    environment: &Environment,
+    source: &Source,
+    raw: &RawNode,
+    overrides: &Environment,
+    identity: Identity,
+    seeds: &[Seed],
 ) -> Result<QuicSettings, ConfigError> {
     let table = raw.quic.get_ref();
     let listen = parts::address(
@@ -191,27 +213,28 @@ fn quic_settings(
         "quic.listen",
         DEFAULTS.quic_listen,
     )?;
-    let advertise = match environment.quic_advertise {
-        Some(told) => told.of(listen),
-        None => parts::advertised(source, table.advertise.as_ref(), listen, raw.quic_span())?,
+    let mut listen = overrides.quic.unwrap_or(listen);
+    // With a shared secret, the default is every interface of the advertised address's family.
+    let is_automatic =
+        overrides.quic.is_none() && table.listen.is_none() && identity.is_shared_secret();
+    if is_automatic {
+        listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+    }
+    let advertise = match (overrides.quic_advertise, &table.advertise) {
+        (Some(advertised), _) => advertised.of(listen),
+        (None, Some(written)) => parts::advertised(source, written)?,
+        (None, None) if listen.ip().is_unspecified() => {
+            SocketAddr::new(own_address::detect(listen.ip(), seeds)?, listen.port())
+        }
+        (None, None) => listen,
     };
-    let own = |name, path| -> Result<PathBuf, ConfigError> {
-        let path = parts::own_path(path, node_id).ok_or_else(|| {
-            let wrong = format!("{path:?} uses the node id, but none is configured");
-            let right = "set node_id or TOLLGATE_NODE_ID".to_owned();
-            source.mistake(&raw.quic_span(), name, wrong, right)
-        })?;
-        Ok(source.resolve(&path))
-    };
-    let files = CredentialFiles {
-        authority: source.resolve(&table.authority),
-        certificate: own("quic.certificate", &table.certificate)?,
-        key: own("quic.key", &table.key)?,
-    };
+    if is_automatic {
+        listen.set_ip(own_address::wildcard_for(advertise.ip()));
+    }
     Ok(QuicSettings {
         listen,
         advertise,
-        credentials: files.read()?,
+        identity,
         clients: parts::clients(source, table.clients.as_ref())?,
         http3: table.http3.unwrap_or(true),
     })

@@ -10,20 +10,22 @@ use tollgate_node::{
 use tracing::{error, info};
 
 use super::{Edge, reloads::Reloads};
-use crate::config::{ConfigError, CredentialTexts};
+use crate::config::{ConfigError, CredentialTexts, Identity};
 
 /// When the certificate in force is valid, and what became of newer ones.
 #[derive(Debug)]
 pub(super) struct Certificates {
     lifetime: ArcSwap<Lifetime>,
     pub(super) reloads: Reloads,
+    pub(super) renews: bool,
 }
 
 impl Certificates {
-    pub(super) fn new(lifetime: Lifetime) -> Self {
+    pub(super) fn new(lifetime: Lifetime, identity: &Identity) -> Self {
         Self {
             lifetime: ArcSwap::from_pointee(lifetime),
             reloads: Reloads::default(),
+            renews: matches!(identity, Identity::Secret { .. }),
         }
     }
 
@@ -50,23 +52,44 @@ impl Edge {
         &self,
         texts: &CredentialTexts,
     ) -> Result<Credentials, ConfigError> {
+        texts.check(&self.holder())
+    }
+
+    /// This node, now.
+    pub(crate) fn holder(&self) -> Holder<'_> {
         let config = self.node.config();
-        texts.check(&Holder {
+        Holder {
             cluster: &config.cluster,
             node: &config.node,
             unix_seconds: TokioClock::system_unix_seconds(),
-        })
+        }
     }
 
-    /// Proves this node with other credentials from now on.
-    pub(crate) fn replace_credentials(&self, credentials: &Credentials) {
+    /// Uses a certificate that this node issued. This is no reload, so a rejected file stays reported.
+    pub(crate) fn renew_credentials(&self, credentials: &Credentials) {
+        if self.activate(credentials) {
+            info!("renewed this node's certificate");
+        }
+    }
+
+    /// Returns whether the credentials are now in use.
+    fn activate(&self, credentials: &Credentials) -> bool {
         if let Err(error) = self.node.replace_credentials(credentials) {
             // They were checked: a bug, which must not end the node.
-            return error!(%error, "checked certificates cannot be used");
+            error!(%error, "checked certificates cannot be used");
+            return false;
         }
         self.certificates
             .lifetime
             .store(Arc::new(credentials.lifetime()));
+        true
+    }
+
+    /// Uses reloaded credentials from now on.
+    pub(crate) fn replace_credentials(&self, credentials: &Credentials) {
+        if !self.activate(credentials) {
+            return;
+        }
         self.certificates.reloads.take();
         let days = self.certificates.remaining().as_secs() / 86_400;
         info!(days, "new certificates are in force");

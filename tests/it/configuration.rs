@@ -7,7 +7,7 @@ use std::{
 };
 
 use tempfile::TempDir;
-use tollgate::config::{Environment, HttpSettings, NodeFile, PolicyFile};
+use tollgate::config::{Environment, HttpSettings, Identity, NodeFile, PolicyFile};
 use tollgate_limit::{HashKey, NodeId};
 use tollgate_node::certificates::{Authority, Pem, Validity};
 
@@ -141,8 +141,10 @@ fn one_file_does_for_nodes_with_certificates_of_their_own() {
         };
         NodeFile::load(&file, &environment).map_err(|error| error.to_string())
     };
-    let quic = load("n1").unwrap().quic;
-    let certificate = &quic.credentials.files().certificate;
+    let Identity::Certificates(texts) = load("n1").unwrap().quic.identity else {
+        panic!("the certificate files were ignored");
+    };
+    let certificate = &texts.files().certificate;
     assert_eq!(*certificate, folder.path().join("n1.pem"));
     assert!(load("n2").unwrap_err().contains("n2.pem"));
     assert!(load("").unwrap_err().contains("quic.certificate"));

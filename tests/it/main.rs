@@ -36,6 +36,7 @@ mod pressure;
 mod programs;
 mod readme;
 mod reload;
+mod setup;
 mod survival;
 mod tidy;
 mod traces;

@@ -29,6 +29,11 @@ pub trait Operator: Send + Sync + 'static {
         ConnectivityView::default()
     }
 
+    /// Whether the node renews its own certificate, so that a near expiry needs no action.
+    fn renews_certificate(&self) -> bool {
+        false
+    }
+
     /// What this node is asked for: `GET /v1/traffic`.
     fn traffic(&self) -> TrafficView;
 

@@ -16,6 +16,9 @@ use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 
+pub use self::secret::{ClusterSecret, SecretError};
+
+mod secret;
 #[cfg(test)]
 mod tests;
 
@@ -119,7 +122,14 @@ impl Authority {
     /// # Errors
     /// [`IssueError::Failed`] if the system has no randomness.
     pub fn new(cluster: &ClusterName, validity: Validity) -> Result<Self, IssueError> {
-        let key = generate_key()?;
+        Self::with_key(cluster, generate_key()?, validity)
+    }
+
+    fn with_key(
+        cluster: &ClusterName,
+        key: KeyPair,
+        validity: Validity,
+    ) -> Result<Self, IssueError> {
         let mut parameters = parameters(cluster, "authority", &key, validity);
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -193,13 +203,21 @@ impl Authority {
     /// # Errors
     /// [`IssueError::Failed`] if the system has no randomness.
     pub fn issue_node(&self, node: &NodeId, validity: Validity) -> Result<Pem, IssueError> {
+        self.certify_node(node, &generate_key()?, validity)
+    }
+
+    fn certify_node(
+        &self,
+        node: &NodeId,
+        key: &KeyPair,
+        validity: Validity,
+    ) -> Result<Pem, IssueError> {
         let uris = vec![Role::Node(node.clone()).uri(&self.cluster)];
         let usages = [
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        let names = [node.as_str(), self.cluster.as_str()];
-        self.issue(uris, node.as_str(), &usages, &names, validity)
+        self.issue(uris, node.as_str(), &usages, key, validity)
     }
 
     /// A certificate for a client of this name.
@@ -238,7 +256,7 @@ impl Authority {
             uris,
             name,
             &[ExtendedKeyUsagePurpose::ClientAuth],
-            &[],
+            &generate_key()?,
             validity,
         )
     }
@@ -248,11 +266,10 @@ impl Authority {
         uris: Vec<String>,
         name: &str,
         usages: &[ExtendedKeyUsagePurpose],
-        dns_names: &[&str],
+        key: &KeyPair,
         validity: Validity,
     ) -> Result<Pem, IssueError> {
-        let key = generate_key()?;
-        let mut parameters = parameters(&self.cluster, name, &key, validity);
+        let mut parameters = parameters(&self.cluster, name, key, validity);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages.to_vec();
         parameters.use_authority_key_identifier_extension = true;
@@ -261,13 +278,18 @@ impl Authority {
                 .subject_alt_names
                 .push(SanType::URI(uri.try_into()?));
         }
-        for dns_name in dns_names.iter().filter(|name| is_dns_name(name)) {
+        let is_server = usages.contains(&ExtendedKeyUsagePurpose::ServerAuth);
+        let dns_names = [name, self.cluster.as_str()];
+        for dns_name in dns_names
+            .iter()
+            .filter(|name| is_server && is_dns_name(name))
+        {
             let dns_name = SanType::DnsName((*dns_name).try_into()?);
             if !parameters.subject_alt_names.contains(&dns_name) {
                 parameters.subject_alt_names.push(dns_name);
             }
         }
-        let certificate = parameters.signed_by(&key, &self.issuer)?;
+        let certificate = parameters.signed_by(key, &self.issuer)?;
         Ok(Pem {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
@@ -275,16 +297,24 @@ impl Authority {
     }
 }
 
-/// Generates an Ed25519 key in PKCS #8 version 1. ring's own generator writes version 2, which includes
-/// the public key and which OpenSSL 3.0 rejects.
 fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    ed25519_key(&random_bytes()?)
+}
+
+fn random_bytes() -> Result<[u8; 32], rcgen::Error> {
+    let mut bytes = [0; 32];
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_unspecified| rcgen::Error::RingUnspecified)?;
+    Ok(bytes)
+}
+
+/// An Ed25519 key in PKCS #8 version 1. ring's own generator writes version 2, which includes the
+/// public key and which OpenSSL 3.0 rejects.
+fn ed25519_key(seed: &[u8; 32]) -> Result<KeyPair, rcgen::Error> {
     /// The DER that precedes the 32 key bytes (RFC 8410, section 7).
     const HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-    let mut secret = [0; 32];
-    SystemRandom::new()
-        .fill(&mut secret)
-        .map_err(|_unspecified| rcgen::Error::RingUnspecified)?;
-    KeyPair::try_from([HEADER, &secret].concat())
+    KeyPair::try_from([HEADER, seed].concat())
 }
 
 /// What all certificates share.

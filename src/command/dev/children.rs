@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::layout::{Layout, NodePlan};
-use crate::command::Failure;
+use crate::{command::Failure, config::Environment};
 
 /// How long a node may take to leave before it is killed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -137,7 +137,11 @@ impl One {
 
 fn start(node: &NodePlan) -> Result<(Child, ChildStdin), Failure> {
     let log = File::create(&node.log)?;
-    let mut child = Command::new(std::env::current_exe()?)
+    let mut command = Command::new(std::env::current_exe()?);
+    for name in Environment::node_variables() {
+        command.env_remove(name);
+    }
+    let mut child = command
         .args(["node", "--until-stdin-ends", "--config"])
         .arg(&node.config)
         .stdin(Stdio::piped())

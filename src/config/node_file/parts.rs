@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    ops::Range,
+    path::Path,
     time::Duration,
 };
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     config::{
-        DEFAULTS,
+        DEFAULTS, Environment,
         error::ConfigError,
         log_filter::{self, RIGHT_FORM},
         raw::Whole,
@@ -93,29 +93,23 @@ pub(super) fn address(
     })
 }
 
-/// Where peers reach a socket that listens at `listen`.
 pub(super) fn advertised(
     source: &Source,
-    raw: Option<&Spanned<String>>,
-    listen: SocketAddr,
-    table: Range<usize>,
+    raw: &Spanned<String>,
 ) -> Result<SocketAddr, ConfigError> {
-    let told = match raw {
-        Some(_) => address(source, raw, "quic.advertise", "")?,
-        None => listen,
-    };
-    if told.ip().is_unspecified() {
-        let span = raw.map_or(table, Spanned::span);
+    let advertised = address(source, Some(raw), "quic.advertise", "")?;
+    if advertised.ip().is_unspecified() {
         let right = "set it to the address that peers use to connect to this node";
-        let wrong = format!("{} cannot be reached by the other nodes", told.ip());
-        return Err(source.mistake(&span, "quic.advertise", wrong, right));
+        let wrong = format!("{} cannot be reached by the other nodes", advertised.ip());
+        return Err(source.mistake(&raw.span(), "quic.advertise", wrong, right));
     }
-    Ok(told)
+    Ok(advertised)
 }
 
 pub(super) fn http_settings(
     source: &Source,
     raw: &RawNode,
+    overrides: &Environment,
     peer: SocketAddr,
 ) -> Result<HttpSettings, ConfigError> {
     let table = &raw.http;
@@ -125,6 +119,7 @@ pub(super) fn http_settings(
         "http.listen",
         DEFAULTS.http_listen,
     )?;
+    let listen = overrides.http.unwrap_or(listen);
     let advertise = match table.advertise.as_ref() {
         Some(_) => address(source, table.advertise.as_ref(), "http.advertise", "")?,
         None => reachable_at(listen, peer),
@@ -135,7 +130,13 @@ pub(super) fn http_settings(
         listen,
         advertise,
         socket: protocols::socket(source, "http", socket, mode)?,
-        token: token(source, table.token_file.as_ref(), "http.token_file")?,
+        token: match &overrides.token_file {
+            Some(path) => Some(read_token(path, |reason| ConfigError::Secret {
+                file: path.clone(),
+                reason,
+            })?),
+            None => token(source, table.token_file.as_ref(), "http.token_file")?,
+        },
         trusted_proxies: trusted_proxies(source, table.trusted_proxies.as_deref())?,
         max_wait: millis(source, max_wait, "http.max_wait_ms", DEFAULTS.max_wait_ms)?,
     })
@@ -187,10 +188,28 @@ pub(super) fn token(
     let Some(path) = path else {
         return Ok(None);
     };
-    let text = read_text(&source.resolve(path.get_ref()))?;
+    let invalid = |reason| source.mistake(&path.span(), field, reason, "");
+    read_token(&source.resolve(path.get_ref()), invalid).map(Some)
+}
+
+fn read_token(
+    path: &Path,
+    invalid: impl FnOnce(String) -> ConfigError,
+) -> Result<Token, ConfigError> {
+    let text = read_text(path)?;
     Token::new(text.trim_start_matches('\u{feff}').trim())
-        .map(Some)
-        .map_err(|error| source.mistake(&path.span(), field, error.to_string(), ""))
+        .map_err(|error| invalid(error.to_string()))
+}
+
+pub(super) fn joined(seeds: &[Seed]) -> Result<Vec<Seed>, ConfigError> {
+    if seeds.len() > MAX_SEEDS {
+        return Err(ConfigError::Environment {
+            name: "--join or TOLLGATE_JOIN",
+            wrong: "too many hosts".to_owned(),
+            right: format!("the maximum is {MAX_SEEDS}"),
+        });
+    }
+    Ok(seeds.to_vec())
 }
 
 pub(super) fn seeds(source: &Source, raw: &[Spanned<String>]) -> Result<Vec<Seed>, ConfigError> {

@@ -13,7 +13,8 @@ use crate::config::raw::{Span, Whole};
 pub(super) struct RawNode {
     pub(super) node_id: Option<Spanned<String>>,
     pub(super) data_dir: Option<String>,
-    pub(super) cluster: Option<String>,
+    pub(super) cluster: Option<Spanned<String>>,
+    pub(super) secret_file: Option<String>,
     pub(super) policies: Option<String>,
     #[serde(default)]
     pub(super) seeds: Vec<Spanned<String>>,
@@ -26,6 +27,7 @@ pub(super) struct RawNode {
     pub(super) join_timeout: Option<Span>,
     #[serde(default)]
     pub(super) http: RawHttp,
+    #[serde(default = "no_quic_table")]
     pub(super) quic: Spanned<RawQuic>,
     #[serde(default)]
     pub(super) grpc: RawGrpc,
@@ -84,14 +86,15 @@ pub(super) struct RawEnvoy {
     pub(super) metadata: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawQuic {
     pub(super) listen: Option<Spanned<String>>,
     pub(super) advertise: Option<Spanned<String>>,
-    pub(super) authority: String,
-    pub(super) certificate: String,
-    pub(super) key: String,
+    pub(super) authority: Option<Spanned<String>>,
+    pub(super) certificate: Option<Spanned<String>>,
+    pub(super) key: Option<Spanned<String>>,
+    pub(super) certificate_lifetime: Option<Spanned<Span>>,
     pub(super) max_connection_age: Option<Spanned<Span>>,
     pub(super) clients: Option<Spanned<String>>,
     pub(super) http3: Option<bool>,
@@ -108,6 +111,10 @@ pub(super) struct RawLog {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawTraces {
     pub(super) collector: Spanned<String>,
+}
+
+fn no_quic_table() -> Spanned<RawQuic> {
+    Spanned::new(0..0, RawQuic::default())
 }
 
 impl RawNode {

@@ -89,6 +89,7 @@ pub(super) fn render(
     registry.register_collector(Box::new(Scrape {
         node: operator.metrics(),
         connectivity: operator.connectivity(),
+        renews_certificate: operator.renews_certificate(),
         requests,
         protocols,
         envoy,
@@ -107,6 +108,7 @@ pub(super) fn render(
 struct Scrape {
     node: MetricsSnapshot,
     connectivity: ConnectivityView,
+    renews_certificate: bool,
     requests: Requests,
     protocols: Vec<ProtocolCount>,
     envoy: Option<Arc<RuleSet>>,
@@ -251,6 +253,9 @@ impl Scrape {
             Family::counter(encoder, failures, refused)?.value(&[], file.failures)?;
             Family::gauge(encoder, rejected, older)?.value(&[], file.is_rejected.into())?;
         }
+        let help = "1 if this node renews its own certificate from a cluster secret";
+        Family::gauge(encoder, "tollgate_certificate_renews", help)?
+            .value(&[], self.renews_certificate.into())?;
         let name = "tollgate_certificate_remaining_seconds";
         let help = "Time until this node's certificate expires; negative after expiry";
         let remaining = self.node.certificate_remaining_seconds;

@@ -84,11 +84,12 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
     let view = admit(&shared, &request).map(|()| shared.operator.cluster());
     let answer = match view {
         Ok(view) => {
+            let renews = shared.operator.renews_certificate();
             let connectivity = shared.operator.connectivity();
             respond(
                 StatusCode::OK,
                 JSON,
-                to_json(&ClusterBody::new(&view, &connectivity)),
+                to_json(&ClusterBody::new(&view, &connectivity, renews)),
             )
         }
         Err(problem) => boxed(problem.into_response()),
@@ -244,6 +245,7 @@ struct ClusterBody<'a> {
     /// Why the newest certificates are not in force; `null` if they are.
     certificates_error: Option<&'a str>,
     certificate_remaining_ms: u64,
+    certificate_renews: bool,
     switches: SwitchesBody,
     motion: MotionBody,
     minority: bool,
@@ -322,7 +324,11 @@ impl<'a> From<&'a PathView> for PathBody<'a> {
 }
 
 impl<'a> ClusterBody<'a> {
-    fn new(view: &'a ClusterView, connectivity: &'a ConnectivityView) -> Self {
+    fn new(
+        view: &'a ClusterView,
+        connectivity: &'a ConnectivityView,
+        certificate_renews: bool,
+    ) -> Self {
         let path_to = |peer| connectivity.peers.get(peer).map(PathBody::from);
         let members = view.members.iter().map(|member| MemberBody {
             id: member.id.as_str(),
@@ -345,6 +351,7 @@ impl<'a> ClusterBody<'a> {
             policies_error: view.policies_error.as_deref(),
             certificates_error: view.certificates_error.as_deref(),
             certificate_remaining_ms: view.certificate_remaining.as_nanos() / 1_000_000,
+            certificate_renews,
             switches: view.switches.into(),
             motion: MotionBody {
                 slots_in: view.motion.incoming,

@@ -220,6 +220,8 @@ pub(super) struct Cluster {
     certificates_error: Option<String>,
     /// Milliseconds until the active certificate expires; 0 after expiry.
     certificate_remaining_ms: u64,
+    /// Whether the node renews its own certificate from a cluster secret.
+    certificate_renews: bool,
     switches: Switches,
     motion: Motion,
     /// Whether the responding node has lost the majority of the last stable membership.

@@ -96,6 +96,7 @@ async fn the_cluster_is_told() {
         "self": "n1", "placement": "0000000000000abc", "policies": "0000000000000def",
         "policies_error": null,
         "certificates_error": "n1.pem: wrong", "certificate_remaining_ms": 23,
+        "certificate_renews": false,
         "switches": {"kill": false, "shadow": false},
         "motion": {"slots_in": 20, "slots_out": 21, "warm": true}, "members": [member],
         "minority": true,

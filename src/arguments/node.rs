@@ -1,0 +1,70 @@
+//! The flags of `tollgate node`.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use clap::Args;
+use tollgate_limit::NodeId;
+use tollgate_node::Seed;
+
+use crate::config::{Advertised, Environment, values};
+
+/// Arguments of `tollgate node`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Each flag has an environment variable, such as TOLLGATE_DATA_DIR for --data-dir \
+(TOLLGATE_QUIC_ADVERTISE for --advertise).\nFlags override variables, which override node.toml."
+)]
+pub struct NodeArguments {
+    /// Policy file; with no other flag, run a single node on loopback
+    #[arg(long, value_name = "FILE")]
+    pub policies: Option<PathBuf>,
+    /// File with the cluster secret from `tollgate keygen`
+    #[arg(long, value_name = "FILE")]
+    pub secret_file: Option<PathBuf>,
+    /// Nodes to join, separated by commas; the list may include this node
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = values::seed)]
+    pub join: Option<Vec<Seed>>,
+    /// HTTP listen address [default: 127.0.0.1:7600]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    pub http: Option<SocketAddr>,
+    /// QUIC listen address [default: 127.0.0.1:7601, or all interfaces with a secret file]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::listen)]
+    pub quic: Option<SocketAddr>,
+    /// QUIC address that peers connect to [default: detected]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = values::advertised)]
+    pub advertise: Option<Advertised>,
+    /// Directory for this node's state [default: tollgate-data, or data beside node.toml]
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Unique name of this node [default: generated once]
+    #[arg(long, value_name = "ID", value_parser = values::node_id)]
+    pub node_id: Option<NodeId>,
+    /// File containing the token that operator calls must present
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Path of node.toml, which has all settings
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Shut down when standard input closes; used by `tollgate dev`
+    #[arg(long, hide = true)]
+    pub until_stdin_ends: bool,
+}
+
+impl NodeArguments {
+    /// The settings that the flags override.
+    pub(crate) fn overrides(&self) -> Environment {
+        Environment {
+            config: self.config.clone(),
+            policies: self.policies.clone(),
+            secret_file: self.secret_file.clone(),
+            token_file: self.token_file.clone(),
+            data_dir: self.data_dir.clone(),
+            join: self.join.clone(),
+            http: self.http,
+            quic: self.quic,
+            node_id: self.node_id.clone(),
+            quic_advertise: self.advertise,
+            log_level: None,
+        }
+    }
+}

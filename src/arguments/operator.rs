@@ -1,0 +1,89 @@
+//! The arguments of `tollgate keys` and `tollgate switch`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::pair;
+use crate::http_client::NodeUrl;
+
+/// The node that an operator command calls.
+#[derive(Debug, Args)]
+pub struct OperatorTarget {
+    /// URL of any node
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
+    pub to: NodeUrl,
+    /// File containing the operator token
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+}
+
+/// Subcommands of `tollgate keys`.
+#[derive(Debug, Subcommand)]
+pub enum KeysCommand {
+    /// Show one key's usage without charging it
+    Show {
+        /// The counter.
+        #[command(flatten)]
+        key: KeyArguments,
+        /// Print the node's JSON instead of a table
+        #[arg(long)]
+        json: bool,
+    },
+    /// Reset one key's counter and lift its ban
+    Reset(KeyArguments),
+}
+
+/// Identifies one counter.
+#[derive(Debug, Args)]
+pub struct KeyArguments {
+    /// Name of the limit
+    #[arg(long, value_name = "NAME", required_unless_present = "domain")]
+    pub limit: Option<String>,
+    /// Policy that contains the limit
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    pub policy: String,
+    /// Use a counter of this Envoy domain; give the descriptor's entries in order
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["limit", "policy"])]
+    pub domain: Option<String>,
+    /// The key's attributes, such as ip=203.0.113.7
+    #[arg(value_name = "NAME=VALUE", value_parser = pair)]
+    pub attributes: Vec<(String, String)>,
+    /// The node to call.
+    #[command(flatten)]
+    pub target: OperatorTarget,
+}
+
+/// Arguments of `tollgate switch`.
+#[derive(Debug, Args)]
+pub struct SwitchArguments {
+    /// The switch to set; omit it to show both
+    #[arg(requires = "state")]
+    pub switch: Option<SwitchName>,
+    /// Its new state
+    pub state: Option<SwitchState>,
+    /// The node to call.
+    #[command(flatten)]
+    pub target: OperatorTarget,
+    /// Print one line of JSON instead of text
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A cluster-wide switch.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum SwitchName {
+    /// Admit every request without counting it
+    Kill,
+    /// Count every request, but refuse none
+    Shadow,
+}
+
+/// The state of a switch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum SwitchState {
+    /// Turn it on
+    On,
+    /// Turn it off
+    Off,
+}

@@ -1,0 +1,123 @@
+//! Parsers for the values that both a flag and an environment variable can set.
+
+use std::net::{IpAddr, SocketAddr};
+
+use thiserror::Error;
+use tollgate_limit::NodeId;
+use tollgate_node::Seed;
+
+use super::environment::{Advertised, NotReachable};
+
+/// The QUIC port of a seed that names none.
+const DEFAULT_PORT: u16 = 7601;
+
+/// A value that cannot be parsed.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[error("{wrong}; {right}")]
+pub(crate) struct ValueError {
+    pub(super) wrong: String,
+    pub(super) right: &'static str,
+}
+
+pub(crate) fn node_id(text: &str) -> Result<NodeId, ValueError> {
+    NodeId::new(text).ok_or_else(|| ValueError {
+        wrong: format!("{text:?} is not a node id"),
+        right: "expected 1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'",
+    })
+}
+
+pub(crate) fn listen(text: &str) -> Result<SocketAddr, ValueError> {
+    let address = text.parse::<SocketAddr>().ok();
+    address
+        .filter(|address| address.port() != 0)
+        .ok_or_else(|| ValueError {
+            wrong: format!("{text:?} is not an address"),
+            right: "expected an IP address and a port, such as \"127.0.0.1:7600\" or \"[::]:7600\"",
+        })
+}
+
+pub(crate) fn advertised(text: &str) -> Result<Advertised, ValueError> {
+    text.parse().map_err(|NotReachable| ValueError {
+        wrong: format!("{text:?} is not an address that peers can reach"),
+        right: "expected an IP address with an optional port, such as \"10.0.0.1\" or \"10.0.0.1:7601\"",
+    })
+}
+
+/// Parses `HOST[:PORT]`.
+pub(crate) fn seed(text: &str) -> Result<Seed, ValueError> {
+    parse_seed(text.trim()).ok_or_else(|| ValueError {
+        wrong: format!("{text:?} is not a host"),
+        right: "expected a name or IP address with an optional port, such as \"node1\" or \"10.0.0.1:7601\"",
+    })
+}
+
+fn parse_seed(text: &str) -> Option<Seed> {
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    let without_port = bare
+        .unwrap_or(text)
+        .parse()
+        .map(|ip: IpAddr| SocketAddr::new(ip, DEFAULT_PORT));
+    if let Ok(address) = without_port.or_else(|_error| text.parse()) {
+        let is_reachable = address.port() != 0 && !address.ip().is_unspecified();
+        return is_reachable.then_some(Seed::Address(address));
+    }
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) => (host, port.parse().ok().filter(|port| *port != 0)?),
+        None => (text, DEFAULT_PORT),
+    };
+    // Accept the spelling of `seeds` in node.toml as well.
+    let host = host.strip_prefix("dns:").unwrap_or(host);
+    let is_name = host.len() <= 254
+        && host
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+        && host.bytes().any(|byte| byte.is_ascii_alphabetic());
+    is_name.then(|| Seed::Name {
+        host: host.to_owned(),
+        port,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_node::Seed;
+
+    use super::seed;
+
+    #[test]
+    fn a_seed_is_a_host_with_an_optional_port() {
+        let address = |text: &str| Seed::Address(text.parse().unwrap());
+        let name = |port| Seed::Name {
+            host: "n1.example".to_owned(),
+            port,
+        };
+        for (text, expected) in [
+            ("10.0.0.1", address("10.0.0.1:7601")),
+            (" 10.0.0.1:9", address("10.0.0.1:9")),
+            ("fd00::1", address("[fd00::1]:7601")),
+            ("[fd00::1]", address("[fd00::1]:7601")),
+            ("[fd00::1]:9", address("[fd00::1]:9")),
+            ("n1.example", name(7601)),
+            ("n1.example:9", name(9)),
+            ("dns:n1.example:9", name(9)),
+        ] {
+            assert_eq!(seed(text), Ok(expected));
+        }
+        for text in [
+            "",
+            ":9",
+            "a:",
+            "a:0",
+            "a:65536",
+            "a b",
+            "http://a:9",
+            "10.0.0.256",
+            "0.0.0.0",
+            "10.0.0.1:0",
+        ] {
+            assert!(seed(text).is_err(), "{text}");
+        }
+    }
+}
