@@ -7,7 +7,7 @@ COPY licences /licences
 # Stores the node's last generation number, but no counters. A volume, so the root can be read-only.
 COPY --chown=65532:65532 data /var/lib/tollgate
 VOLUME /var/lib/tollgate
-# Output directory for `tollgate certs`.
+# Output directory for `tollgate keygen` and `tollgate certs`.
 COPY --chown=65532:65532 data /run/tollgate
 
 USER 65532:65532

@@ -4,8 +4,8 @@ mode: daemonset
 # Prefix of all object names, and the name of the headless Service used for peer discovery.
 name: tollgate
 
-# The cluster name given to `tollgate certs init --cluster`. It is part of every certificate and cannot
-# change while nodes are running.
+# Labels the cluster's pods, and cannot change while they run. With an external CA, it must be the name given
+# to `tollgate certs init --cluster`.
 cluster: prod
 
 # Listen on [::] (IPv6 and IPv4) instead of 0.0.0.0. Required if the pods' primary address is IPv6.
@@ -19,12 +19,16 @@ image:
 imagePullSecrets: []
 
 secrets:
-  # Holds authority.pem, hash.key and token. Mounted by every node.
+  # With `certificates.from: secret`: your own Secret with the keys `secret` and `token`. If empty, Helm generates
+  # NAME-secret once. Set it if you deploy the output of `helm template`, which has a new secret each time.
+  existing: ""
+  # With an external CA: holds authority.pem, hash.key and token. Mounted by every node.
   cluster: tollgate-cluster
   # Holds authority.pem and authority.key. Anyone who can read it can issue node certificates.
   authority: tollgate-authority
 
 certificates:
+  # "secret": nodes issue and renew their own certificates from a cluster secret. Recommended for new installations.
   # "authority": an init container issues the pod's certificate with the CA key.
   # "cert-manager": the cert-manager CSI driver issues it, and no pod sees the CA key.
   from: authority

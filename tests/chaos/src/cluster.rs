@@ -37,7 +37,7 @@ pub(crate) struct Cluster {
     subnet: String,
     own: Owned,
     _front: Owned,
-    _certificates: Owned,
+    _secret: Owned,
     folder: TempDir,
     _engine: Engine,
 }
@@ -107,7 +107,7 @@ impl Cluster {
         );
         fs::write(folder.path().join("policies.toml"), policies).unwrap();
 
-        let certificates = certificates();
+        let secret = secret();
         let (subnet, own) = own_network();
         // After that one: Docker gives it addresses that are free, and may give it all that begin with 172.31.
         let front = Owned::network(&[&format!("{}-front", unique())]).unwrap();
@@ -120,7 +120,7 @@ impl Cluster {
             subnet,
             own,
             _front: front,
-            _certificates: certificates,
+            _secret: secret,
             folder,
             _engine: engine,
         };
@@ -155,7 +155,7 @@ impl Cluster {
         let (address, port) = at;
         let (front, own) = (&self._front.id, &self.own.id);
         let config = format!("{}:/etc/tollgate:ro", self.folder.path().display());
-        let certificates = format!("{}:/run/tollgate:ro", self._certificates.id);
+        let secret = format!("{}:/run/tollgate:ro", self._secret.id);
         let publish = format!("127.0.0.1:{port}:7600");
         let id = format!("TOLLGATE_NODE_ID={name}");
         let advertise = format!("TOLLGATE_QUIC_ADVERTISE={address}");
@@ -170,7 +170,7 @@ impl Cluster {
             "--volume",
             &config,
             "--volume",
-            &certificates,
+            &secret,
             "--env",
             &id,
             "--env",
@@ -261,30 +261,20 @@ impl Cluster {
     }
 }
 
-/// A volume with the certificates of all nodes, made by the image itself.
-fn certificates() -> Owned {
+/// A volume with the cluster secret, made by the image itself.
+fn secret() -> Owned {
     let volume = Owned::volume();
     let mount = format!("{}:/run/tollgate", volume.id);
-    let names: Vec<_> = (1..=NODES).map(|number| format!("n{number}")).collect();
-    let nodes = format!("--node={}", names.join(","));
-    let once = [
+    docker(&[
         "run",
         "--rm",
         "--network=none",
         "--volume",
         &mount,
         IMAGE,
-        "certs",
-    ];
-    let authority = ["init", "--cluster=chaos", "--out=/run/tollgate"];
-    docker(&[&once[..], &authority].concat());
-    let issue = [
-        "issue",
-        &nodes,
-        "--authority=/run/tollgate",
-        "--out=/run/tollgate",
-    ];
-    docker(&[&once[..], &issue].concat());
+        "keygen",
+        "--out=/run/tollgate/secret",
+    ]);
     volume
 }
 

@@ -123,7 +123,7 @@ fn five_nodes_find_each_other_by_one_name() {
         let mut node = Asker::new(port, "");
         assert!(node.get("/readyz").is_some(), "{} is not ready", url(port));
     }
-    // The certificates are made again, and the nodes go on.
+    // A second `up` keeps the secret and the nodes.
     services.compose(&["up", "--detach"]);
     assert!(Asker::new(7611, "").get("/readyz").is_some());
 }

@@ -1,14 +1,20 @@
 {{/* cluster.toml and node.toml, which nodes read only at startup. */}}
 {{- define "tollgate.nodeFiles" -}}
 {{- $host := ternary "0.0.0.0" "[::]" (not .Values.ipv6) -}}
+{{- $external := ne .Values.certificates.from "secret" -}}
+{{- if $external -}}
 cluster.toml: |
   # Must be identical on all nodes. Stop every node before changing it.
   name = "{{ .Values.cluster }}"
   hash_key_file = "/etc/tollgate/cluster/hash.key"
+{{ end -}}
 node.toml: |
   # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
   data_dir = "/var/lib/tollgate"
   policies = "/etc/tollgate/policies/policies.toml"
+  {{- if not $external }}
+  secret_file = "/etc/tollgate/cluster/secret"
+  {{- end }}
   seeds = [{{ printf "dns:%s.%s.svc:7601" .Values.name .Release.Namespace | quote }}
   {{- range .Values.seeds }}, {{ . | quote }}{{ end }}]
   max_memory_mb = {{ int .Values.maxMemoryMb }}
@@ -56,9 +62,11 @@ node.toml: |
 
   [quic]
   listen = "{{ $host }}:7601"
+  {{- if $external }}
   authority = "/etc/tollgate/cluster/authority.pem"
   certificate = "/run/tollgate/tls.crt"
   key = "/run/tollgate/tls.key"
+  {{- end }}
   {{- if eq (toString .Values.http3) "false" }}
   http3 = false
   {{- end }}

@@ -8,6 +8,15 @@ Templates that add a node to a pod: `tollgate.initContainers`, `tollgate.contain
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{/* The Secret that every node mounts. */}}
+{{- define "tollgate.secretName" -}}
+{{- if eq .Values.certificates.from "secret" -}}
+{{ .Values.secrets.existing | default (printf "%s-secret" .Values.name) }}
+{{- else -}}
+{{ .Values.secrets.cluster }}
+{{- end }}
+{{- end }}
+
 {{- define "tollgate.labels" -}}
 app.kubernetes.io/name: tollgate
 app.kubernetes.io/instance: {{ .Values.name }}
@@ -147,7 +156,7 @@ volumeMounts:
     mountPath: /run/tollgate/tls.key
     subPathExpr: $(TOLLGATE_NODE_ID).key
     readOnly: true
-  {{- else }}
+  {{- else if eq .Values.certificates.from "cert-manager" }}
   - name: tollgate-certificate
     mountPath: /run/tollgate
     readOnly: true
@@ -183,7 +192,7 @@ volumeMounts:
     name: {{ .Values.name }}-policies
 - name: tollgate-cluster
   secret:
-    secretName: {{ .Values.secrets.cluster }}
+    secretName: {{ include "tollgate.secretName" . }}
 {{- if eq .Values.certificates.from "authority" }}
 - name: tollgate-authority
   secret:
@@ -193,7 +202,7 @@ volumeMounts:
   emptyDir:
     medium: Memory
     sizeLimit: 1Mi
-{{- else }}
+{{- else if eq .Values.certificates.from "cert-manager" }}
 - name: tollgate-certificate
   csi:
     driver: csi.cert-manager.io

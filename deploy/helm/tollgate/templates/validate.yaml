@@ -13,6 +13,9 @@
   {{- end }}
 {{- end }}
 
+{{- if and .Values.secrets.existing (ne .Values.certificates.from "secret") }}
+  {{- fail "secrets.existing requires certificates.from=secret" }}
+{{- end }}
 {{- if and (.Values.grpc).enabled (not (.Values.envoy).configMap) }}
   {{- fail "grpc.enabled requires envoy.configMap, which holds the limits" }}
 {{- end }}
