@@ -7,7 +7,7 @@ use std::{
 };
 
 use rustls::{
-    RootCertStore, ServerConfig,
+    RootCertStore, ServerConfig, SignatureAlgorithm,
     crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::{ParsedCertificate, WebPkiClientVerifier},
@@ -74,6 +74,12 @@ impl GrpcTlsTexts {
             self.key
                 .invalid("expected an unencrypted private key in PEM format")
         })?;
+        let signer = provider.key_provider.load_private_key(key.clone_key());
+        if signer.is_ok_and(|signer| signer.algorithm() == SignatureAlgorithm::ED25519) {
+            tracing::warn!(
+                "`grpc.key` is an Ed25519 key, which Envoy and grpcio reject by default; use ECDSA or RSA"
+            );
+        }
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .and_then(|builder| {

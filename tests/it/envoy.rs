@@ -11,9 +11,11 @@ mod reload;
 use std::{fs, time::Duration};
 
 use serde_json::{Value, json};
+use tollgate::http_client::Call;
 
 use crate::harness::{Answered, Dev, DevOptions, Node, PATIENT, until};
 
+pub(crate) const TOKEN: &str = "0123456789abcdef";
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Its windows are a year long, so that tests do not cross their end.
 pub(crate) const LIMITS: &str = include_str!("envoy/limits.yaml");
@@ -56,6 +58,24 @@ pub(crate) fn reconfigure(cluster: &mut Dev, additions: &[(&str, &str)]) {
             .ok()
             .filter(|answer| answer.text == "OK")
     });
+    // Until then, refunds are queued instead of confirmed.
+    for number in 0..cluster.nodes.len() {
+        let mut node = cluster.node(number);
+        until("the handoff is complete", PATIENCE, || {
+            let view = node
+                .call(Call {
+                    token: Some(TOKEN),
+                    ..Call::read("/v1/cluster")
+                })
+                .ok()?
+                .body;
+            let members = view["members"].as_array()?.iter();
+            let active =
+                members.filter(|member| member["phase"] == "active" && member["reachable"] == true);
+            let is_still = view["motion"]["slots_in"] == 0 && view["motion"]["slots_out"] == 0;
+            (is_still && active.count() == cluster.nodes.len()).then_some(())
+        });
+    }
 }
 
 /// A descriptor from `key=value,key=value`, with the other fields of `extra`.

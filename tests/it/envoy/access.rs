@@ -14,11 +14,10 @@ use tollgate_envoy::{json::parse_request, messages::Request};
 use tonic::Code;
 
 use super::{
-    LIMITS, PATIENCE, descriptor, grpc_client::GrpcClient, reconfigure, request, start, summary,
+    LIMITS, PATIENCE, TOKEN, descriptor, grpc_client::GrpcClient, reconfigure, request, start,
+    summary,
 };
 use crate::harness::{text, tollgate, until};
-
-const TOKEN: &str = "0123456789abcdef";
 
 fn body(is_refund: bool) -> String {
     request(&[descriptor("user=a", json!({"isNegativeHits": is_refund}))]).to_string()
@@ -122,6 +121,7 @@ fn client_certificates_are_required_and_reloaded() {
     let settings = "certificate = 'tls/n1.pem'\nkey = 'tls/n1.key'\nauthority = 'tls/authority.pem'\nsocket = 'grpc.sock'";
     reconfigure(&mut cluster, &[("[grpc]", settings)]);
     let [charge, refund] = &charge_and_refund();
+    cluster.until_logged(0, "is an Ed25519 key", 1);
     let plain = GrpcClient::new(&cluster.nodes[0].grpc);
     let verified = plain.with_tls(old, Some(old));
     for (request, remaining) in [(charge, 9), (charge, 8), (refund, 9)] {

@@ -77,7 +77,7 @@ impl Recipe {
         &mut self.cluster()["load_assignment"]["endpoints"][0]["lb_endpoints"][0]["endpoint"]["address"]
     }
 
-    fn cluster(&mut self) -> &mut Value {
+    pub(crate) fn cluster(&mut self) -> &mut Value {
         &mut self.0["static_resources"]["clusters"][0]
     }
 

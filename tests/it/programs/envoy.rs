@@ -7,14 +7,49 @@ use serde_json::json;
 use super::program;
 use crate::{
     envoy::{
-        LIMITS,
+        LIMITS, TOKEN,
         gateway::{Gateway, Recipe, documented_limits},
         reconfigure, start,
     },
-    harness::{Answered, text},
+    harness::{Answered, Dev, text},
 };
 
 const YEAR: u64 = 365 * 86_400;
+
+/// Three nodes. The first requires a token and, except on its socket, mutual TLS.
+fn start_secured(yaml: &str) -> Dev {
+    let mut cluster = start(3, yaml);
+    fs::write(cluster.folder.join("token"), TOKEN).unwrap();
+    let ecdsa = "ec -pkeyopt ec_paramgen_curve:P-256";
+    let leaf = "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1";
+    for (name, key, signing) in [
+        ("ca", ecdsa, ""),
+        ("server", ecdsa, leaf),
+        ("caller", "rsa:2048", leaf),
+    ] {
+        let arguments = format!(
+            "req -x509 -nodes -subj /CN={name} -out {name}.pem -keyout {name}.key -newkey {key} {signing}"
+        );
+        let output = Command::new(program("openssl"))
+            .args(arguments.split_whitespace())
+            .current_dir(&cluster.folder)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", text(&output.stderr));
+    }
+    reconfigure(
+        &mut cluster,
+        &[
+            (
+                "[grpc]",
+                "certificate = 'server.pem'\nkey = 'server.key'\nauthority = 'ca.pem'",
+            ),
+            ("[grpc]", "token_file = 'token'\nsocket = 'grpc.sock'"),
+            ("[envoy]", "metadata = true"),
+        ],
+    );
+    cluster
+}
 
 fn header(answer: &Answered, name: &str) -> u64 {
     answer.headers[name].to_str().unwrap().parse().unwrap()
@@ -68,24 +103,25 @@ fn two_envoys_on_different_nodes_admit_exactly_the_limit() {
 
 #[test]
 #[ignore = "needs envoy"]
-fn envoy_connects_through_a_socket_with_a_token_and_accepts_the_istio_patches() {
-    let mut cluster = start(2, &documented_limits());
-    fs::write(cluster.folder.join("token"), "0123456789abcdef").unwrap();
-    reconfigure(
-        &mut cluster,
-        &[
-            ("[grpc]", "socket = 'grpc.sock'\ntoken_file = 'token'"),
-            ("[envoy]", "metadata = true"),
-        ],
-    );
-    let mut local = Recipe::new(&cluster.nodes[0]);
+fn envoy_connects_by_socket_by_mutual_tls_and_with_the_istio_patches() {
+    let cluster = start_secured(&documented_limits());
+    let [mut local, mut tls] = [(); 2].map(|()| {
+        let mut recipe = Recipe::new(&cluster.nodes[0]);
+        recipe.filter()["rate_limit_service"]["grpc_service"]["initial_metadata"] =
+            json!([{"key": "authorization", "value": format!("Bearer {TOKEN}")}]);
+        recipe
+    });
     *local.service_address() = json!({"pipe": {"path": cluster.folder.join("grpc.sock")}});
-    local.filter()["rate_limit_service"]["grpc_service"]["initial_metadata"] =
-        json!([{"key": "authorization", "value": "Bearer 0123456789abcdef"}]);
-    for (recipe, remaining) in [
-        (local, 999),
-        (Recipe::new(&cluster.nodes[1]).with_istio_patches(), 998),
-    ] {
+    let file = |name| json!({"filename": cluster.folder.join(name)});
+    tls.cluster()["transport_socket"] = json!({"name": "tls", "typed_config": {
+        "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",
+        "common_tls_context": {
+            "tls_certificates": [{"certificate_chain": file("caller.pem"), "private_key": file("caller.key")}],
+            "validation_context": {"trusted_ca": file("ca.pem")},
+        },
+    }});
+    let istio = Recipe::new(&cluster.nodes[1]).with_istio_patches();
+    for (recipe, remaining) in [(local, 999), (tls, 998), (istio, 997)] {
         let gateway = Gateway::start(recipe.patient());
         assert_eq!(
             header(
@@ -100,14 +136,7 @@ fn envoy_connects_through_a_socket_with_a_token_and_accepts_the_istio_patches() 
 #[test]
 #[ignore = "needs clients-python"]
 fn grpcio_shares_one_count_across_three_nodes() {
-    let mut cluster = start(3, LIMITS);
-    fs::write(cluster.folder.join("token"), "0123456789abcdef").unwrap();
-    let secured =
-        "certificate = 'n1.pem'\nkey = 'n1.key'\nauthority = 'authority.pem'\ntoken_file = 'token'";
-    reconfigure(
-        &mut cluster,
-        &[("[grpc]", secured), ("[envoy]", "metadata = true")],
-    );
+    let cluster = start_secured(LIMITS);
     let output = Command::new(program("clients-python"))
         .arg(concat!(
             env!("CARGO_MANIFEST_DIR"),

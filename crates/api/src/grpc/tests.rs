@@ -1,9 +1,17 @@
 //! The transport's bounds and shutdown, over in-memory streams in virtual time.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, future::join_all, stream};
+use futures_util::{
+    StreamExt as _,
+    future::{BoxFuture, join_all},
+    stream,
+};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::{
@@ -17,6 +25,8 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
+use tollgate_envoy::{Config, json::parse_request};
+use tollgate_limit::{CounterOperation, DirectCounter};
 use tonic::{Code, Status, body::Body};
 
 use super::{
@@ -25,9 +35,10 @@ use super::{
     parse_timeout,
 };
 use crate::{
-    MAX_BODY, Readiness,
+    CounterError, CounterView, MAX_BODY, Readiness, Switches,
+    envoy::{Options, RateLimitService},
     fakes::FakeOperator,
-    front_end::{FrontEnd as _, Origin, Reach, Stage},
+    front_end::{Counting, DirectLimiter, FrontEnd as _, Origin, Reach, Stage},
 };
 
 const EMPTY: &[u8] = &[0; 5];
@@ -40,12 +51,12 @@ struct Server {
 
 impl Server {
     fn new() -> Self {
+        Self::with(GrpcConfig::default())
+    }
+
+    fn with(config: GrpcConfig) -> Self {
         let operator = Arc::new(FakeOperator::new());
-        let grpc = Arc::new(Grpc::new(
-            GrpcConfig::default(),
-            operator.clone(),
-            Arc::default(),
-        ));
+        let grpc = Arc::new(Grpc::new(config, operator.clone(), Arc::default()));
         Self {
             grpc,
             operator,
@@ -78,8 +89,9 @@ struct Client(SendRequest<Body>);
 
 impl Client {
     async fn send(&self, path: &str, body: Body) -> Response<Incoming> {
-        let request =
-            Request::post(format!("http://node{path}")).header("content-type", "application/grpc");
+        let request = Request::post(format!("http://node{path}"))
+            .header("content-type", "application/grpc")
+            .header("grpc-timeout", "20m");
         let response = self.0.clone().send_request(request.body(body).unwrap());
         timeout(Duration::from_secs(11), response)
             .await
@@ -233,6 +245,64 @@ async fn leaving_ends_watches_and_connections_but_serves_new_clients_until_the_d
     timeout(Duration::from_secs(1), server.stage.closed())
         .await
         .unwrap();
+}
+
+/// Records the timeout of each call.
+#[derive(Default)]
+struct Timeouts(Mutex<Vec<Option<Duration>>>);
+
+impl DirectLimiter for Timeouts {
+    fn count(&self, _: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
+        self.0.lock().unwrap().push(timeout);
+        Counting::Now(Vec::new())
+    }
+
+    fn read_counter(
+        &self,
+        _: &DirectCounter<'_>,
+    ) -> BoxFuture<'static, Result<CounterView, CounterError>> {
+        panic!("gRPC reads no counters")
+    }
+
+    fn reset_counter(&self, _: &DirectCounter<'_>) -> BoxFuture<'static, Result<(), CounterError>> {
+        panic!("gRPC resets no counters")
+    }
+
+    fn switches(&self) -> Switches {
+        Switches::default()
+    }
+
+    fn allows_inline_limits(&self) -> bool {
+        true
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_network_caller_cannot_refund_and_checks_get_three_quarters_of_its_timeout() {
+    let timeouts = Arc::new(Timeouts::default());
+    let service = RateLimitService::new(Config::default(), Options::default(), timeouts.clone());
+    let server = Server::with(GrpcConfig {
+        envoy: Some(Arc::new(service)),
+        ..GrpcConfig::default()
+    });
+    let client = server.client().await;
+    for (is_refund, code) in [(true, Code::PermissionDenied), (false, Code::Ok)] {
+        let json =
+            format!(r#"{{"domain": "d", "descriptors": [{{"isNegativeHits": {is_refund}}}]}}"#);
+        let message = parse_request(json.as_bytes())
+            .unwrap()
+            .encode_length_delimited_to_vec();
+        assert_eq!(
+            client
+                .code(SHOULD_RATE_LIMIT, whole(&[vec![0; 4], message].concat()))
+                .await,
+            code
+        );
+    }
+    assert_eq!(
+        *timeouts.0.lock().unwrap(),
+        [Some(Duration::from_millis(15))]
+    );
 }
 
 #[test]

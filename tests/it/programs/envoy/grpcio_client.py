@@ -84,14 +84,9 @@ def check_health(health: HealthStub) -> None:
 
 def main() -> None:
     direct = [("grpc.enable_http_proxy", 0)]
-    files = [
-        Path(name).read_bytes()
-        for name in ("authority.pem", "client.key", "client.pem")
-    ]
+    files = [Path(name).read_bytes() for name in ("ca.pem", "caller.key", "caller.pem")]
     secure = grpc.secure_channel(
-        f"ipv4:{sys.argv[1]}",
-        grpc.ssl_channel_credentials(*files),
-        [*direct, ("grpc.ssl_target_name_override", "n1")],
+        f"ipv4:{sys.argv[1]}", grpc.ssl_channel_credentials(*files), direct
     )
     plain = [
         grpc.insecure_channel(f"ipv4:{address}", direct) for address in sys.argv[2:]
