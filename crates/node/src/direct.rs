@@ -213,7 +213,9 @@ impl DirectCounters {
         let mut state = if let Some(verdict) = confirmed {
             let shares = &self.checker.pipeline.shares;
             shares.handle_answer(now, ask.key, &ask.rule, verdict.used);
-            CounterState::new(&ask, &verdict, self.unix(now))
+            let mut state = CounterState::new(&ask, &verdict, self.unix(now));
+            state.degraded = self.adjuster.owner.degradation.applies(now, &ask);
+            state
         } else {
             check.applied.cost = Cost::ZERO;
             let read = self.checker.check_direct(now, deadline, check);

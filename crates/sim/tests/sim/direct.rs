@@ -318,3 +318,18 @@ fn reports_and_the_kill_switch_cover_direct_counters() {
         assert_eq!(one(&entry, counter.charge(0)).await.used, 5);
     });
 }
+
+#[test]
+fn every_operation_in_a_minority_is_degraded() {
+    let counter = window(5, HOUR);
+    run(counter, async |cluster, Roles { owner, .. }| {
+        let operations = [counter.charge(2), counter.refund(1), counter.charge(0)];
+        let healthy = states(owner.count(&operations, None)).await;
+        assert!(healthy.iter().all(|state| !state.degraded), "{healthy:?}");
+        sleep(30 * SECOND).await;
+        cluster.rig.suspend(seat(&owner));
+        sleep(10 * SECOND).await;
+        let isolated = states(owner.count(&operations, None)).await;
+        assert!(isolated.iter().all(|state| state.degraded), "{isolated:?}");
+    });
+}
