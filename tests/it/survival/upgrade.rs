@@ -1,6 +1,6 @@
 //! A rolling upgrade from the previous release, and its rollback, under load.
 
-use std::{ffi::OsStr, path::Path, process::Command};
+use std::{ffi::OsStr, fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
 
@@ -67,6 +67,53 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
         }
         for line in log.lines().filter(|line| line.contains(" version=")) {
             println!("{line}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn owners_of_the_previous_release_keep_the_debt_of_envoy_counters() {
+    let previous = std::env::var_os("TOLLGATE_PREVIOUS")
+        .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
+    let options = DevOptions {
+        nodes: 3,
+        policies: "",
+        more: &PATIENT,
+    };
+    let mut cluster = Dev::start_program(Path::new(&previous), &options);
+    let folder = cluster.folder.join("envoy");
+    fs::create_dir(&folder).unwrap();
+    fs::write(folder.join("limits.yaml"), crate::envoy::LIMITS).unwrap();
+    let config = &cluster.nodes[0].config;
+    fs::write(
+        config,
+        fs::read_to_string(config).unwrap() + "\n[envoy]\nconfig = \"envoy\"\n",
+    )
+    .unwrap();
+    cluster.program = tollgate().get_program().into();
+    // Each round overdraws the limit of 10 and leaves one more unit used.
+    for (number, remaining) in NODES.into_iter().zip([9, 8, 7]) {
+        cluster.stop(number);
+        cluster.restart(number);
+        until_settled(&cluster, &NODES);
+        let mut node = cluster.node(0);
+        for user in 0..KEYS {
+            let mut hit = |hits: i32| {
+                let body = json!({"domain": "site", "descriptors": [{
+                    "entries": [{"key": "user", "value": user.to_string()}],
+                    "hitsAddend": hits.abs(),
+                    "isNegativeHits": hits < 0,
+                }]});
+                node.post("/json", body.to_string()).unwrap()
+            };
+            assert_eq!(
+                [4, 20, 0, -23].map(|hits| hit(hits).status.as_u16()),
+                [200, 429, 429, 200]
+            );
+            until("the refund has arrived", AGREE, || {
+                (hit(0).body["statuses"][0]["limitRemaining"] == remaining).then_some(())
+            });
         }
     }
 }
