@@ -11,7 +11,10 @@ use super::{
     settle, start,
     workers::Workers,
 };
-use crate::{certificates::expire_first_node, harness::Dev};
+use crate::{
+    certificates::expire_first_node,
+    harness::{Dev, until},
+};
 
 /// Enough to cover the 20 pairs of owner and standby.
 const KEYS: u32 = 60;
@@ -64,6 +67,7 @@ fn the_minority_of_a_partition_is_degraded() {
     let minorities =
         || [0, 1, 2, 3, 4].map(|node| cluster.node(node).metric("tollgate_cluster_minority "));
     let load = Load::start(&cluster, 0..5, KEYS, RATE);
+    load.advance(2 * EXCESS);
     network.cut(&[0, 1], &[2, 3, 4]);
     load.advance(60 * RATE);
     check("two against three", &load.finish(), limit);
@@ -78,31 +82,40 @@ fn the_minority_of_a_partition_is_degraded() {
 fn a_node_with_an_expired_certificate_is_degraded() {
     let mut cluster = start(5, LIMIT);
     expire_first_node(&mut cluster);
-    let load = Load::start(&cluster, 0..2, KEYS, RATE);
-    cluster.until_seen(1, "the node is excluded", PATIENCE, |seen| {
-        seen.active().len() == 4
+    let mut peer = cluster.node(1);
+    until("its connections have ended", PATIENCE, || {
+        let view = peer.get("/v1/cluster").ok()?.body;
+        let mut members = view["members"].as_array()?.iter();
+        (!members.any(|it| it["id"] == "n1" && it["reachable"] == true)).then_some(())
     });
+    let load = Load::start(&cluster, 0..2, KEYS, RATE);
     load.advance(2 * LIMIT);
     check("expired certificate", &load.finish(), LIMIT);
 }
 
-/// Signals imitate an exhausted CPU quota: the node runs for 5 ms of every 100 ms.
 #[test]
 #[ignore = "long tier"]
 fn a_starved_node_is_degraded() {
+    // The default period of a cgroup CPU quota, and the longest.
+    starve(Duration::from_millis(100));
+    starve(Duration::from_secs(1));
+}
+
+/// Imitates an exhausted CPU quota with signals: one node runs for 5% of each period.
+fn starve(period: Duration) {
     let cluster = start(5, LIMIT);
     let node = Pid::from_raw(cluster.nodes[0].pid.cast_signed()).unwrap();
-    let load = Load::start(&cluster, 0..5, KEYS, RATE);
+    let load = Load::start(&cluster, 0..2, KEYS, RATE);
     load.advance(RATE);
     let mut throttle = Workers::default();
     throttle.repeat(move || {
-        for (signal, millis) in [(Signal::STOP, 95), (Signal::CONT, 5)] {
+        for (signal, percent) in [(Signal::STOP, 95), (Signal::CONT, 5)] {
             kill_process(node, signal).unwrap();
-            hold(Duration::from_millis(millis));
+            hold(period * percent / 100);
         }
     });
     load.advance(2 * LIMIT);
-    check("5% of a CPU", &load.finish(), LIMIT);
+    check(&format!("5% of every {period:?}"), &load.finish(), LIMIT);
 }
 
 fn five_behind_a_proxy(limit: u32) -> (Dev, Network) {

@@ -6,8 +6,8 @@ use std::{
     time::Duration,
 };
 
-use super::{hold, load::Load, logged, settle, size, start, workers::Workers};
-use crate::harness::{Dev, Signal, now, run, send_signal, text};
+use super::{PATIENCE, hold, load::Load, logged, settle, size, start, workers::Workers};
+use crate::harness::{Dev, Signal, now, run, send_signal, text, until};
 
 const DECLARED_DOWN: &str = "a member is gone";
 
@@ -69,15 +69,13 @@ fn fifty_nodes_under_load_lose_one_and_gain_ten() {
 #[test]
 #[ignore = "long tier"]
 fn thirty_nodes_keep_their_counts_beside_busy_loops() {
+    const KEYS: u32 = 250;
     const LIMIT: u32 = 3;
     let cluster = start(size(30), LIMIT);
     let nodes = cluster.nodes.len();
-    let exhaust = || {
-        let load = Load::start(&cluster, 0..nodes, 300, 2);
-        load.advance(LIMIT + 1);
-        load.finish()
-    };
-    assert!(exhaust().min(|key| key.admitted) > 0);
+    let load = Load::start(&cluster, 0..nodes, KEYS, 2);
+    load.advance(2 * LIMIT);
+    drop(load);
 
     let mut loops = Workers::default();
     for _ in 0..nodes.div_ceil(4) {
@@ -86,13 +84,20 @@ fn thirty_nodes_keep_their_counts_beside_busy_loops() {
     hold(Duration::from_secs(30));
     drop(loops);
     let took = settle(&cluster, 0..nodes);
-    let (totals, down) = (exhaust(), logged(&cluster, DECLARED_DOWN));
+    let mut node = cluster.node(0);
+    let used = (0..KEYS).map(|key| {
+        let path = format!("/v1/keys?limit=per-ip&attr.ip=10.0.0.{key}");
+        until("the owner responds", PATIENCE, || {
+            node.get(&path).ok()?.body["used"].as_u64()
+        })
+    });
+    let lost = used.filter(|used| *used < u64::from(LIMIT)).count();
+    let down = logged(&cluster, DECLARED_DOWN);
     println!(
-        "{nodes} nodes: settled {took:.1?} after the busy loops, {down} declared down; exhausted keys: {totals}"
+        "{nodes} nodes: settled {took:.1?} after the busy loops, {down} declared down, {lost} keys lost counts"
     );
     assert!(took <= Duration::from_secs(10));
-    assert_eq!(totals.errors.first(), None);
-    assert_eq!(totals.sum(|key| key.admitted), 0);
+    assert_eq!(lost, 0);
 }
 
 /// Writes the files of one more node, which [`Dev::restart`] can start.
