@@ -3,7 +3,7 @@
 //!
 //! Needs no tool and no network. That they are what the Helm chart makes is checked by `deploy/check`.
 
-mod pod;
+pub(crate) mod pod;
 
 use std::{fs, path::Path};
 

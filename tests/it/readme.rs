@@ -5,7 +5,10 @@ use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Dev, DevOptions, PATIENT, text, tollgate};
+use crate::{
+    harness::{Dev, DevOptions, PATIENT, text, tollgate},
+    setup::Host,
+};
 
 const README: &str = include_str!("../../README.md");
 const SAMPLE_POLICIES: &str = include_str!("../../src/command/dev/sample_policies.toml");
@@ -91,6 +94,7 @@ impl Terminal {
             ["tollgate", "dev", "--policies", file] => {
                 self.start_cluster(&fs::read_to_string(self.directory.path().join(file)).unwrap());
             }
+            ["tollgate", "node" | "keygen", ..] => self.deploy(command),
             ["export", _] => self.exports.push_str(&format!("{command}\n")),
             ["tollgate", "check" | "status", ..] if !command.contains("--to") => {
                 return self.shell(&format!("{command} --to http://127.0.0.1:7600"));
@@ -101,6 +105,25 @@ impl Terminal {
             _ => panic!("this test does not know how to run `{command}`"),
         }
         String::new()
+    }
+
+    /// Runs a deployment command on loopback. A node exits as soon as it has started.
+    fn deploy(&self, command: &str) {
+        let host = Host::new();
+        let node = format!(
+            "node --until-stdin-ends --data-dir {}",
+            host.path("data").display()
+        );
+        let arguments = command
+            .replace("tollgate ", "")
+            .replace("node", &node)
+            .replace("10.0.0.1,10.0.0.2", &host.quic.to_string());
+        let output = host
+            .command(&arguments)
+            .current_dir(&self.directory)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{command}: {output:?}");
     }
 
     fn start_cluster(&mut self, policies: &str) {

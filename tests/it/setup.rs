@@ -22,14 +22,14 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const POLICIES: &str = "[[limit]]\nname = 'per-ip'\nkey = ['ip']\nlimit = 20\nwindow = '1h'\n";
 
 /// A working directory that starts with only `policies.toml`.
-struct Host {
+pub(crate) struct Host {
     directory: TempDir,
     http: SocketAddr,
-    quic: SocketAddr,
+    pub(crate) quic: SocketAddr,
 }
 
 impl Host {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let host = Self {
             directory: tempfile::tempdir().unwrap(),
             http: TcpListener::bind("127.0.0.1:0")
@@ -45,7 +45,7 @@ impl Host {
         host
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
@@ -68,7 +68,7 @@ impl Host {
     }
 
     /// A `tollgate` command with this host's ports. `$URL` stands for its node.
-    fn command(&self, arguments: &str) -> Command {
+    pub(crate) fn command(&self, arguments: &str) -> Command {
         let mut command = tollgate();
         command
             .args(arguments.replace("$URL", &self.url()).split_whitespace())

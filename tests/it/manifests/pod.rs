@@ -19,13 +19,13 @@ const PLACES: [&str; 3] = ["/etc/tollgate", "/run/tollgate", "/var/lib/tollgate"
 const NAME: &str = "tollgate-x7k2p";
 
 /// The pod that a file's `DaemonSet` or Deployment makes, and what it may mount.
-pub(super) struct Pod {
+pub(crate) struct Pod {
     template: Value,
     objects: Vec<Value>,
 }
 
 impl Pod {
-    pub(super) fn of(objects: &[Value]) -> Self {
+    pub(crate) fn of(objects: &[Value]) -> Self {
         let mut templates = objects.iter().map(|object| &object["spec"]["template"]);
         Self {
             template: templates.find(|it| it.is_object()).unwrap().clone(),
@@ -48,7 +48,7 @@ impl Pod {
     }
 
     /// The volumes of a container and of the one that issues its certificate, below a new folder.
-    pub(super) fn mount(&self, container: &str) -> TempDir {
+    pub(crate) fn mount(&self, container: &str) -> TempDir {
         let folder = tempfile::tempdir().unwrap();
         let cluster = folder.path().join("made");
         let made = cluster.display().to_string();
@@ -58,8 +58,10 @@ impl Pod {
                 .success()
         );
         fs::write(cluster.join("token"), "a-token-of-operators\n").unwrap();
-        for name in ["tollgate-certificate", container] {
-            for mount in self.container(name)["volumeMounts"].as_array().unwrap() {
+        let is_mounted =
+            |it: &&Value| it["name"] == "tollgate-certificate" || it["name"] == container;
+        for container in self.containers().filter(is_mounted) {
+            for mount in container["volumeMounts"].as_array().unwrap() {
                 self.fill(mount, folder.path(), &cluster);
             }
         }
@@ -83,6 +85,15 @@ impl Pod {
             for (file, content) in map.unwrap()["data"].as_object().unwrap() {
                 fs::write(to.join(file), moved(root, content.as_str().unwrap())).unwrap();
             }
+        }
+        let is_generated = |it: &&Value| {
+            it["kind"] == "Secret" && it["metadata"]["name"] == volume["secret"]["secretName"]
+        };
+        if let Some(secret) = self.objects.iter().find(is_generated) {
+            for (file, content) in secret["stringData"].as_object().unwrap() {
+                fs::write(to.join(file), content.as_str().unwrap()).unwrap();
+            }
+            return;
         }
         // As docs/kubernetes.md has them made.
         let files: &[&str] = match volume["secret"]["secretName"].as_str() {
@@ -121,7 +132,7 @@ impl Pod {
     }
 
     /// Runs a node until it is ready, and ends it.
-    pub(super) fn run_until_ready(&self, root: &Path, container: &str) {
+    pub(crate) fn run_until_ready(&self, root: &Path, container: &str) {
         for mount in self.container(container)["volumeMounts"]
             .as_array()
             .unwrap()
@@ -160,6 +171,8 @@ fn free_port(node_file: &Path) -> u16 {
         .unwrap();
     let file = fs::read_to_string(node_file).unwrap();
     let file = file.replace("0.0.0.0:7600", &http.to_string());
+    // The Service's name exists only inside a cluster.
+    let file = file.replace("dns:tollgate.tollgate.svc:7601", &quic.to_string());
     fs::write(
         node_file,
         file.replace("0.0.0.0:7601", &format!("0.0.0.0:{}", quic.port())),

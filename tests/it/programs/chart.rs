@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command};
 use serde_json::{Value, json};
 
 use super::program;
-use crate::harness::text;
+use crate::{harness::text, manifests::pod::Pod};
 
 #[test]
 #[ignore = "needs helm"]
@@ -141,13 +141,38 @@ fn node_file(objects: &[Value]) -> Value {
     toml::from_str(file.unwrap()).unwrap()
 }
 
+#[test]
+#[ignore = "needs helm"]
+fn a_pod_starts_from_the_generated_secret() {
+    let mut values = json!({"certificates": {"from": "secret"}});
+    let pod = Pod::of(&render(&values).unwrap());
+    pod.run_until_ready(pod.mount("tollgate").path(), "tollgate");
+
+    let secret = |values: &Value| {
+        render(values)
+            .unwrap()
+            .into_iter()
+            .find(|it| it["kind"] == "Secret")
+    };
+    assert_ne!(secret(&values), secret(&values));
+    assert_eq!(secret(&json!({})), None, "existing releases keep their CA");
+    values["secrets"] = json!({"existing": "mine"});
+    assert_eq!(secret(&values), None);
+    assert!(
+        json!(render(&values).unwrap())
+            .to_string()
+            .contains(r#""secretName":"mine""#)
+    );
+}
+
 /// Returns the rendered objects, or Helm's error message.
 fn render(values: &Value) -> Result<Vec<Value>, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, values.to_string()).unwrap();
     let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/helm/tollgate");
     let output = Command::new(program("helm"))
-        .args(["template", chart, "--kube-version", "1.30", "--values"])
+        .args(["template", chart, "--namespace", "tollgate"])
+        .args(["--kube-version", "1.30", "--values"])
         .arg(file.path())
         .output()
         .unwrap();

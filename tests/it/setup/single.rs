@@ -57,7 +57,7 @@ fn flags_override_variables_which_override_the_file() {
     );
     file.write("node.toml", settings);
     let mut command = file.command("node --until-stdin-ends");
-    command.env_clear().env("TOLLGATE_CONFIG", "node.toml");
+    command.env_remove("TOLLGATE_LOG").env("TOLLGATE_CONFIG", "node.toml");
     for (name, host) in [("file", &file), ("variable", &variable), ("flag", &flag)] {
         let (http, quic) = (host.http.to_string(), host.quic.to_string());
         for (key, value) in [
