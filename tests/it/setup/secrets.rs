@@ -2,11 +2,13 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tollgate_client::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
 use tollgate_cluster::ClusterName;
 use tollgate_node::certificates::ClusterSecret;
 
 use super::{Host, PATIENCE};
+use crate::harness::text;
 
 const SECRET: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 /// These two were derived from [`SECRET`] with `openssl kdf`.
@@ -133,6 +135,8 @@ fn client_certificates_come_from_the_secret() {
     host.run("certs issue --secret-file secret --client web");
     host.run("certs issue --secret-file secret --client billing --allow-adjust");
     for name in ["web", "billing"] {
+        let certificate = CertificateDer::from_pem_file(host.path(&format!("{name}.pem"))).unwrap();
+        assert_eq!(text(&certificate).contains("/adjust"), name == "billing");
         assert!(with_client(&host, name, async |client| client
             .check(&check())
             .await

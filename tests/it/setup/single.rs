@@ -8,7 +8,7 @@ use super::{Host, POLICIES};
 use crate::harness::text;
 
 #[test]
-fn a_policy_file_is_enough_and_state_survives_a_restart() {
+fn a_policy_file_is_enough() {
     let host = Host::new();
     let node = host.start("--policies policies.toml");
     let mut api = host.api();
@@ -57,7 +57,9 @@ fn flags_override_variables_which_override_the_file() {
     );
     file.write("node.toml", settings);
     let mut command = file.command("node --until-stdin-ends");
-    command.env_remove("TOLLGATE_LOG").env("TOLLGATE_CONFIG", "node.toml");
+    command
+        .env_remove("TOLLGATE_LOG")
+        .env("TOLLGATE_CONFIG", "node.toml");
     for (name, host) in [("file", &file), ("variable", &variable), ("flag", &flag)] {
         let (http, quic) = (host.http.to_string(), host.quic.to_string());
         for (key, value) in [
