@@ -47,12 +47,13 @@ fn every_module_has_a_header() {
 }
 
 /// What a crate of ours may know of the others.
-const EDGES: [(&str, &[&str]); 11] = [
+const EDGES: [(&str, &[&str]); 12] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
     ("crates/tls", &["cluster"]),
     ("crates/node", &["limit", "wire", "cluster", "tls"]),
+    ("crates/storage", &[]),
     ("crates/envoy", &[]),
     ("crates/api", &["limit", "wire", "envoy"]),
     ("crates/client", &["limit", "wire", "tls"]),

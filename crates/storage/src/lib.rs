@@ -1,0 +1,231 @@
+//! A durable log of opaque blocks, kept in a directory of redb databases called segments.
+//!
+//! Independent of counting and async: every call blocks. A segment's name holds the format version
+//! and the cluster, so that incompatible data is refused without being opened.
+
+mod block;
+mod capped_file;
+mod segment;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+
+use thiserror::Error;
+
+use self::segment::Segment;
+
+/// The version of the segments and of the records in their blocks.
+pub const FORMAT_VERSION: u32 = 1;
+
+const LIVE: &str = "redb";
+const DAMAGED: &str = "damaged";
+
+/// The log of one node. The caller keeps other processes out of its directory.
+#[derive(Debug)]
+pub struct Log {
+    directory: PathBuf,
+    cluster: u64,
+    max_segment_bytes: u64,
+    last_number: u64,
+    /// Oldest first.
+    closed: Vec<PathBuf>,
+    current: Option<Segment>,
+}
+
+/// Saved state that this node must not use. No file was changed.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum OpenError {
+    /// A later release wrote it.
+    #[error(
+        "{} has format version {version}, but this release reads version {FORMAT_VERSION}; \
+         run the newer release, or move the directory away to start empty", path.display()
+    )]
+    NewerFormat {
+        /// The segment.
+        path: PathBuf,
+        /// Its version.
+        version: u32,
+    },
+    /// Its keys would mean nothing in this cluster.
+    #[error(
+        "{} belongs to another cluster (the name or hash key differs); \
+         use the original cluster file, or move the directory away to start empty", .0.display()
+    )]
+    OtherCluster(PathBuf),
+    /// The operating system refused access.
+    #[error("cannot access {}: {}", .0.display(), .1)]
+    Io(PathBuf, io::Error),
+}
+
+/// A segment that could not be read completely.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Damage {
+    /// Where it is kept from now on.
+    pub kept_at: PathBuf,
+    /// What is wrong with it.
+    pub cause: io::Error,
+    /// How many of its blocks were intact.
+    pub salvaged: usize,
+}
+
+impl Log {
+    /// Lists the segments, and writes nothing. Each new segment may use half of `max_bytes`.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn open(directory: &Path, cluster: u64, max_bytes: u64) -> Result<Self, OpenError> {
+        let failed = |error| OpenError::Io(directory.to_owned(), error);
+        let entries = match fs::read_dir(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            listed => Some(listed.map_err(failed)?),
+        };
+        let (mut closed, mut last_number) = (Vec::new(), 0);
+        for entry in entries.into_iter().flatten() {
+            let path = entry.map_err(failed)?.path();
+            let Some((version, rest)) = split_version(&path) else {
+                continue;
+            };
+            if version > FORMAT_VERSION {
+                return Err(OpenError::NewerFormat { path, version });
+            }
+            let Some((owner, number)) = cluster_and_number(rest) else {
+                continue;
+            };
+            last_number = last_number.max(number);
+            if path.extension().is_some_and(|it| it == LIVE) {
+                if owner != cluster {
+                    return Err(OpenError::OtherCluster(path));
+                }
+                closed.push(path);
+            }
+        }
+        closed.sort();
+        Ok(Self {
+            directory: directory.to_owned(),
+            cluster,
+            max_segment_bytes: max_bytes / 2,
+            last_number,
+            closed,
+            current: None,
+        })
+    }
+
+    /// Visits every intact block, oldest first. `visit` returns whether it understood the block.
+    /// The blocks of a damaged segment may be visited twice.
+    ///
+    /// # Errors
+    /// [`OpenError::Io`] if a segment cannot be accessed, or cannot be set aside.
+    pub fn replay(&self, visit: &mut dyn FnMut(&[u8]) -> bool) -> Result<Vec<Damage>, OpenError> {
+        let mut damaged = Vec::new();
+        for path in &self.closed {
+            let failed = |error| OpenError::Io(path.clone(), error);
+            let file = File::options().read(true).write(true).open(path);
+            let file = file.map_err(failed)?;
+            let Err(cause) = segment::read(path, visit) else {
+                continue;
+            };
+            // The segment also stays in the log until a snapshot holds what was salvaged.
+            let kept_at = path.with_extension(DAMAGED);
+            if !kept_at.exists() {
+                fs::hard_link(path, &kept_at)
+                    .or_else(|_unsupported| fs::rename(path, &kept_at))
+                    .map_err(failed)?;
+            }
+            let salvaged = block::salvage(&file, visit).map_err(failed)?;
+            damaged.push(Damage {
+                kept_at,
+                cause,
+                salvaged,
+            });
+        }
+        Ok(damaged)
+    }
+
+    /// Appends blocks in one durable transaction.
+    ///
+    /// # Errors
+    /// The disk failed or the segment is at its cap. The next call starts a new segment. Unless the
+    /// failed one is the only segment it is removed, so that retries do not fill the disk.
+    pub fn append(&mut self, blocks: &[Vec<u8>]) -> io::Result<()> {
+        let mut segment = match self.current.take() {
+            Some(segment) => segment,
+            None => self.create_segment()?,
+        };
+        let result = segment.append(blocks);
+        if result.is_ok() {
+            self.current = Some(segment);
+        } else if self.closed.is_empty() || fs::remove_file(&segment.path).is_err() {
+            self.closed.push(segment.path);
+        }
+        result
+    }
+
+    /// Makes the next append start a new segment.
+    pub fn rotate(&mut self) {
+        self.closed.extend(self.current.take().map(|it| it.path));
+    }
+
+    /// Deletes everything from before the last rotation.
+    ///
+    /// # Errors
+    /// A segment could not be deleted.
+    pub fn trim(&mut self) -> io::Result<()> {
+        for path in &self.closed {
+            match fs::remove_file(path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        self.closed.clear();
+        File::open(&self.directory)?.sync_all()
+    }
+
+    /// The combined length of the segments.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let paths = self
+            .closed
+            .iter()
+            .chain(self.current.as_ref().map(|it| &it.path));
+        paths
+            .filter_map(|path| path.metadata().ok())
+            .map(|it| it.len())
+            .sum()
+    }
+
+    fn create_segment(&mut self) -> io::Result<Segment> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.directory)?;
+        File::open(self.directory.join(".."))?.sync_all()?;
+        let (cluster, number) = (self.cluster, self.last_number.saturating_add(1));
+        let name = format!("v{FORMAT_VERSION}-{cluster:016x}-{number:012}.{LIVE}");
+        let segment = Segment::create(self.directory.join(name), self.max_segment_bytes)?;
+        File::open(&self.directory)?.sync_all()?;
+        self.last_number = number;
+        Ok(segment)
+    }
+}
+
+fn split_version(path: &Path) -> Option<(u32, &str)> {
+    let (version, rest) = path
+        .file_stem()?
+        .to_str()?
+        .strip_prefix('v')?
+        .split_once('-')?;
+    Some((version.parse().ok()?, rest))
+}
+
+fn cluster_and_number(name: &str) -> Option<(u64, u64)> {
+    let (cluster, number) = name.split_once('-')?;
+    Some((u64::from_str_radix(cluster, 16).ok()?, number.parse().ok()?))
+}
