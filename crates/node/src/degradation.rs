@@ -1,17 +1,17 @@
 //! The rule for `degraded`: another node may be deciding the same key, or has decided it unseen.
 //!
-//! This is the part that applies to owners and standbys alike. A healthy node reads two atomics.
+//! This is the part that applies to owners and standbys alike. A healthy node reads three atomics.
 
 use std::sync::{
-    OnceLock,
-    atomic::{AtomicU64, AtomicUsize, Ordering},
+    Arc, OnceLock,
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
 use parking_lot::RwLock;
 use tollgate_cluster::{MINORITY_TIMEOUT, Quorum, SlotStates};
 use tollgate_limit::{Ask, Nanos, Rule, SlotId, SlotSet};
 
-use crate::view::View;
+use crate::{saved::Saved, view::View};
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {
@@ -22,6 +22,9 @@ pub(crate) struct Degradation {
     /// The rules that mark receipts as used. A degraded claim is refused, and releases and refunds
     /// must keep working after a loss of nodes.
     pub(crate) exempt: OnceLock<Vec<Rule>>,
+    /// Whether saved counters may still be missing. Receipts are not exempt from this.
+    is_restoring: AtomicBool,
+    pub(crate) saved: OnceLock<Arc<Saved>>,
 }
 
 #[derive(Debug, Default)]
@@ -37,12 +40,31 @@ impl Degradation {
     /// Whether a decision of this node on that key is degraded.
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
+        if self.is_restoring() && self.is_saved(&ask.rule) {
+            return true;
+        }
         let has_doubts = now.as_nanos() < self.doubts_end.load(Ordering::Relaxed);
         (self.is_minority() || has_doubts && self.is_in_doubt(now, ask))
             && !self
                 .exempt
                 .get()
                 .is_some_and(|rules| rules.contains(&ask.rule))
+    }
+
+    fn is_saved(&self, rule: &Rule) -> bool {
+        rule.ban.is_some()
+            || self
+                .saved
+                .get()
+                .is_some_and(|it| it.journal.selection.includes(&rule.algorithm))
+    }
+
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.is_restoring.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_restoring(&self, is_restoring: bool) {
+        self.is_restoring.store(is_restoring, Ordering::Relaxed);
     }
 
     fn is_in_doubt(&self, now: Nanos, ask: &Ask) -> bool {

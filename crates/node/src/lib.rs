@@ -9,7 +9,8 @@
 //! reads the published view; membership touches it in no other way.
 //!
 //! Imports run one way. From the top: `node` wires the parts together; `actions` and `direct`; `check`, `adjuster`
-//! and `serve`; `replica`; `owner`; `routes`, `rebalancer` and `shares`; `link`; `transport`.
+//! and `serve`; `replica` and `persistence`; `owner`; `routes`, `rebalancer` and `shares`; `link` and `saved`;
+//! `transport`.
 
 mod actions;
 mod activity;
@@ -31,9 +32,11 @@ mod latency;
 mod link;
 mod node;
 mod owner;
+mod persistence;
 mod rebalancer;
 mod replica;
 mod routes;
+mod saved;
 pub mod seeds;
 mod serve;
 mod shares;
@@ -56,6 +59,7 @@ pub use self::{
     hot::{HotKey, HotReport},
     latency::TimeoutAdvice,
     node::{Connectivity, MemberReport, Node, NodeReport, PeerPath, PeerReport, StartError},
+    persistence::{Persistence, PersistenceReport, Replay, Storage},
     rebalancer::{FollowerReport, ReplicaReport},
     spans::{Did, MAX_SPANS, Span},
     tls::{RoleError, TlsError},

@@ -50,6 +50,7 @@ use crate::{
     gossip::{Control, ControlError, ControlStart, first_identity},
     hot::HotReport,
     owner::Owner,
+    persistence::{Persistence, PersistenceReport, Persister},
     replica::Pump,
     routes::RouteTable,
     serve::{Boots, PeerServer},
@@ -75,6 +76,7 @@ pub struct Node {
     actions: Arc<Actions>,
     direct: Arc<DirectCounters>,
     pump: Arc<Pump>,
+    persister: Option<Persister>,
     clients: Mutex<ClientStreams>,
     /// Leaked, once per start: the public accessor is `const`, so it cannot go through an `Arc`.
     inline_tally: &'static Tally,
@@ -104,6 +106,20 @@ impl Node {
         credentials: Credentials,
         policies: Arc<Policies>,
         surroundings: Surroundings,
+    ) -> Result<Arc<Self>, StartError> {
+        Self::start_with(config, credentials, policies, surroundings, None)
+    }
+
+    /// As [`start`](Self::start), optionally saving and restoring its counters.
+    ///
+    /// # Errors
+    /// [`StartError`]: nothing runs.
+    pub fn start_with(
+        config: NodeConfig,
+        credentials: Credentials,
+        policies: Arc<Policies>,
+        surroundings: Surroundings,
+        persistence: Option<Persistence>,
     ) -> Result<Arc<Self>, StartError> {
         let Surroundings {
             clock,
@@ -144,13 +160,14 @@ impl Node {
             routes,
             clients,
         };
-        let node = Arc::new(Self::assemble(
-            config,
-            boot,
-            policies,
-            network,
-            &surroundings,
-        )?);
+        let mut node = Self::assemble(config, boot, policies, network, &surroundings)?;
+        if let Some(persistence) = persistence {
+            let persister =
+                Persister::start(persistence, &node.owner, *host).map_err(ControlError::from)?;
+            persister.turn(node.now(), &node.view());
+            node.persister = Some(persister);
+        }
+        let node = Arc::new(node);
         tasks::start(&node, *seed, accepted.peers);
         Ok(node)
     }
@@ -222,6 +239,7 @@ impl Node {
             server,
             adjuster,
             pump,
+            persister: None,
             inline_tally,
         })
     }
@@ -345,6 +363,9 @@ impl Node {
             let now = self.now();
             self.owner.store.set_unix_origin(now, origin);
             self.checker.pipeline.shares.set_unix_origin(now, origin);
+            if let Some(persister) = &self.persister {
+                persister.handle_clock_change(now);
+            }
             let step_ms = origin
                 .ceil_millis()
                 .wrapping_sub(before.ceil_millis())
@@ -375,6 +396,25 @@ impl Node {
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.view().phase() == Phase::Active
+    }
+
+    /// Whether this node's saved counters, if any, have reached their owners.
+    #[must_use]
+    pub fn is_restored(&self) -> bool {
+        self.persister.as_ref().is_none_or(Persister::is_restored)
+    }
+
+    /// Waits until [`is_restored`](Self::is_restored). Cancel safe.
+    pub async fn restored(&self) {
+        if let Some(persister) = &self.persister {
+            persister.restored().await;
+        }
+    }
+
+    /// The health of persistence, if it is enabled.
+    #[must_use]
+    pub fn persistence(&self) -> Option<PersistenceReport> {
+        self.persister.as_ref().map(Persister::report)
     }
 
     /// The policies in force.

@@ -10,9 +10,10 @@ mod seen;
 mod shared;
 
 use std::{
+    borrow::Cow,
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -24,7 +25,10 @@ use tollgate_cluster::{
     Motion, MotionAction, OwedSlots, Placement, Reports, SlotStates, TakenIn, take_in,
 };
 use tollgate_limit::{Nanos, NodeId, Series, SlotSet, Store};
-use tollgate_wire::{identity::BootId, replica::Order};
+use tollgate_wire::{
+    identity::BootId,
+    replica::{Order, saved::Record},
+};
 use tracing::debug;
 
 pub(crate) use self::{followers::Follower, orders::Orders};
@@ -33,7 +37,7 @@ use self::{
     seen::{Seen, motion_view},
     shared::Shared,
 };
-use crate::view::View;
+use crate::{saved::Saved, view::View};
 
 /// How often is looked whether all is told.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -64,6 +68,8 @@ pub(crate) struct Rebalancer {
     pub(crate) reports: Mutex<Reports>,
     /// What the motion knows of that.
     told_owed: Mutex<SlotSet>,
+    /// Set before the node starts, if it has persistence.
+    pub(crate) saved: OnceLock<Arc<Saved>>,
     moved: Notify,
     timer: Notify,
     pub(crate) counters: RebalancerCounters,
@@ -103,6 +109,7 @@ impl Rebalancer {
             shared: Mutex::default(),
             reports: Mutex::new(reports),
             told_owed: Mutex::default(),
+            saved: OnceLock::new(),
             moved: Notify::new(),
             timer: Notify::new(),
             counters: RebalancerCounters::default(),
@@ -149,6 +156,11 @@ impl Rebalancer {
             MotionAction::Close(slots) => store.close(&slots),
             MotionAction::Forget(slots) => {
                 let forgotten = store.forget(&slots);
+                if let Some(saved) = self.saved.get() {
+                    saved
+                        .journal
+                        .push(now, &Record::Forget(Cow::Borrowed(&slots)));
+                }
                 self.stood_in.lock().subtract(&slots);
                 debug!(slots = slots.len(), forgotten, "forgot slots of others");
             }
@@ -307,10 +319,13 @@ impl Rebalancer {
         taken.len()
     }
 
-    /// Series have changed here: those who follow their slots are told.
+    /// Passes changed series to the journal and to the followers of their slots.
     fn tell_followers(&self, now: Nanos, series: &[Series]) {
         if series.is_empty() {
             return;
+        }
+        if let Some(saved) = self.saved.get() {
+            saved.journal.push_changes(now, series);
         }
         let followers = self.followers.lock().all();
         for follower in followers {

@@ -124,7 +124,8 @@ async fn serve_stream(
             StreamKind::Requests => {}
             StreamKind::Replication => {
                 let boot = stream.boot_id();
-                return replica::serve_follower(&server.owner, send, frames, peer, boot).await;
+                return replica::serve_follower(&server.owner, send, frames, peer, boot, protocol)
+                    .await;
             }
         }
     }

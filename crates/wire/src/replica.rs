@@ -12,6 +12,7 @@ mod batch;
 mod counter;
 mod delivery;
 mod order;
+pub mod saved;
 mod slots;
 
 use tollgate_limit::{Series, SlotSet};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::Node;
-use crate::{clock::Clock as _, transport::close::CloseCode};
+use crate::{clock::Clock as _, persistence::JOURNAL_LAG, transport::close::CloseCode};
 
 /// How long a node that leaves waits at most until its slots are handed over.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -17,16 +17,33 @@ const RELAY: Duration = Duration::from_secs(1);
 /// How long a node that goes waits for owners to take changes of their counters, and how often it looks.
 const LAST_CHANGES: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// How long a stopping node waits for its disk.
+const LAST_WRITE: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// Leaves the cluster: [`hand_over`](Self::hand_over), then [`depart`](Self::depart).
+    /// Leaves the cluster: [`hand_over`](Self::hand_over), [`depart`](Self::depart), [`save`](Self::save).
     pub async fn leave(&self) {
         self.hand_over().await;
         self.depart().await;
+        if tokio::time::timeout(LAST_WRITE, self.save()).await.is_err() {
+            warn!("stopping before the last counters were saved");
+        }
     }
 
-    /// Hands its slots over, and still answers whoever asks. Takes six seconds at most.
+    /// Saves the last changes, if the node has persistence. Call it once, when it serves no more
+    /// checks. It waits for as long as the disk takes.
+    pub async fn save(&self) {
+        if let Some(persister) = &self.persister {
+            persister.close(&self.pump.shares).await;
+        }
+    }
+
+    /// Hands its slots over, and still answers whoever asks. Takes 6.3 seconds at most.
     pub async fn hand_over(&self) {
+        if self.persister.is_some() && !self.view().members.is_empty() {
+            // If all nodes stop at once, this is the last chance for changes to reach a second disk.
+            tokio::time::sleep(JOURNAL_LAG.into()).await;
+        }
         self.control.leave().await;
         let rebalancer = &self.owner.rebalancer;
         rebalancer.hurry();
@@ -55,6 +72,9 @@ impl Node {
         let told = tokio::time::timeout(LAST_CHANGES, self.all_told());
         if told.await.is_err() {
             warn!("leaving before all changes of counters were told");
+        }
+        if let Some(persister) = &self.persister {
+            persister.handle_handoff(&self.view());
         }
         self.control.depart().await;
         self.transport.close(CloseCode::Leaving).await;

@@ -101,7 +101,11 @@ impl Maintenance {
         if node.owner.activity.take() {
             self.busy_until = now.saturating_add(BUSY_FOR);
         }
-        node.pump.send(&mut self.series) || now < self.busy_until
+        let is_restoring = node
+            .persister
+            .as_ref()
+            .is_some_and(|it| it.turn(now, &node.view()));
+        node.pump.send(&mut self.series) || is_restoring || now < self.busy_until
     }
 
     fn sweep(&mut self, node: &Node, now: Nanos) {

@@ -10,7 +10,10 @@ use tollgate_wire::{
     frame,
     identity::{BootId, Identity},
     peer::{Hello, Request, put_request},
-    replica::{Delivery, put_order, read_delivery},
+    replica::{
+        Delivery, put_order, read_delivery,
+        saved::{Progress, STATUS_VERSION, Status},
+    },
 };
 use tracing::{debug, warn};
 
@@ -107,7 +110,7 @@ async fn converse(
     tokio::select! {
         biased;
         () = write(&connected.orders, send) => {}
-        () = read(owner, source, receive) => {}
+        () = read(owner, (source, boot), receive) => {}
     }
 }
 
@@ -125,28 +128,54 @@ async fn write(orders: &Orders, mut send: SendStream) {
     }
 }
 
-async fn read(owner: &Owner, source: &NodeId, receive: RecvStream) {
+async fn read(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStream) {
+    let mut has_status = false;
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {
         loop {
-            let delivery = match frames.next() {
+            let frame = match frames.next() {
                 Ok(None) => break,
-                Ok(Some(frame)) => read_delivery(frame.body),
+                Ok(Some(frame)) => frame,
                 Err(error) => {
                     warn!(%source, %error, "closing peer connection: malformed frame");
                     return;
                 }
             };
-            match delivery {
-                Ok(delivery) => take_delivery(owner, source, delivery),
-                Err(error) => {
-                    warn!(%source, %error, "closing peer connection: malformed delivery");
-                    return;
+            let taken = if frame.version == STATUS_VERSION {
+                Status::read(frame.body).map(|status| take_status(owner, source, status))
+            } else {
+                if !has_status {
+                    take_status(owner, source, without_persistence(boot));
                 }
+                read_delivery(frame.body).map(|delivery| take_delivery(owner, source, delivery))
+            };
+            has_status = true;
+            if let Err(error) = taken {
+                warn!(%source, %error, "closing peer connection: malformed delivery");
+                return;
             }
         }
     }
     debug!(%source, "a replica stream ended");
+}
+
+/// The status of a source that starts its stream without one.
+const fn without_persistence(boot: BootId) -> Status {
+    Status {
+        boot,
+        progress: Progress::Unavailable,
+        is_incomplete: false,
+        departures: Vec::new(),
+    }
+}
+
+fn take_status(owner: &Owner, source: &NodeId, status: Status) {
+    if let Some(saved) = owner.rebalancer.saved.get() {
+        if saved.exchange.handle_status(source, status) {
+            saved.save_departures(owner.clock.now());
+        }
+        owner.activity.wake();
+    }
 }
 
 fn take_delivery(owner: &Owner, source: &NodeId, delivery: Delivery) {

@@ -44,8 +44,12 @@ fn make(
     let slots = rebalancer.without_held_shares(report.slots.clone());
     let left = shares.withdraw(now, &slots, report.room, &mut withdrawn);
     rebalancer.owed.mark_all(&left);
+    let mut series = withdrawn.clone();
+    if let Some(saved) = rebalancer.saved.get() {
+        saved.staging.export(now, &report.slots, &mut series);
+    }
     let Some(to) = report.to.clone() else {
-        rebalancer.take_in(store, now, &withdrawn);
+        rebalancer.take_in(store, now, &series);
         reports.handle_sent(now, report, (0, Vec::new()));
         return;
     };
@@ -53,7 +57,6 @@ fn make(
         reports.handle_unsent(now, &report, withdrawn);
         return;
     };
-    let mut series = withdrawn.clone();
     store.export_own(now, &report.slots, &mut series);
     let frames = frames_of(series);
     let count = u64::try_from(frames.len()).unwrap_or(u64::MAX);

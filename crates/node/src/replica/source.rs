@@ -9,11 +9,16 @@ use std::sync::{
 };
 
 use quinn::SendStream;
+use tokio::sync::watch;
 use tollgate_limit::NodeId;
 use tollgate_wire::{
     frame,
     identity::BootId,
-    replica::{Delivery, Order, put_delivery, read_order},
+    replica::{
+        Delivery, Order, put_delivery, read_order,
+        saved::{STATUS_VERSION, Status},
+    },
+    version::Protocol,
 };
 
 use crate::{
@@ -47,6 +52,7 @@ pub(crate) async fn serve_follower(
     frames: FrameReader,
     peer: &NodeId,
     boot: BootId,
+    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let now = owner.clock.now();
     let admitted = Admitted {
@@ -54,10 +60,16 @@ pub(crate) async fn serve_follower(
         peer,
         follower: owner.rebalancer.admit(&owner.store, now, peer, boot),
     };
+    let saved = owner
+        .rebalancer
+        .saved
+        .get()
+        .filter(|_| protocol.newest() >= STATUS_VERSION);
+    let status = saved.map(|saved| saved.exchange.own.subscribe());
     tokio::select! {
         biased;
         ended = read(owner, frames, peer, &admitted.follower) => ended,
-        ended = write(owner, send, &admitted.follower) => ended,
+        ended = write(owner, send, &admitted.follower, status) => ended,
     }
 }
 
@@ -65,13 +77,34 @@ async fn write(
     owner: &Owner,
     mut send: SendStream,
     follower: &Follower,
+    mut status: Option<watch::Receiver<Status>>,
 ) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
+    status.iter_mut().for_each(watch::Receiver::mark_changed);
     loop {
+        if let Some(status) = status
+            .as_mut()
+            .filter(|it| it.has_changed().unwrap_or(false))
+        {
+            bytes.clear();
+            frame::put_versioned(&mut bytes, STATUS_VERSION, 0, |body| {
+                status.borrow_and_update().put(body)
+            })?;
+            send.write_all(&bytes)
+                .await
+                .map_err(|_closed| StreamError::Ended)?;
+        }
         let now = owner.clock.now();
         let delivery = follower.source.lock().poll_delivery(now, &owner.store);
         let Some(delivery) = delivery else {
-            follower.ready.notified().await;
+            match &mut status {
+                Some(status) => tokio::select! {
+                    biased;
+                    () = follower.ready.notified() => {}
+                    Ok(()) = status.changed() => status.mark_changed(),
+                },
+                None => follower.ready.notified().await,
+            }
             continue;
         };
         let counters = &owner.rebalancer.counters;

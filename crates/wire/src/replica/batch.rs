@@ -57,9 +57,15 @@ pub(super) fn put_batch(body: &mut Vec<u8>, batch: &[Series]) -> Result<(), Code
     }
     codec::put(body, &batch.len())?;
     let mut counters = HashMap::new();
+    let mut last = None;
     batch.iter().try_for_each(|series| {
         let next = counters.len();
-        let number = *counters.entry(series.counter).or_insert(next);
+        // Neighbours usually share their counter, which saves hashing it.
+        let number = match last {
+            Some((counter, number)) if counter == series.counter => number,
+            _ => *counters.entry(series.counter).or_insert(next),
+        };
+        last = Some((series.counter, number));
         codec::put(body, &number)?;
         if number == next {
             codec::put(body, &RawCounter::from(&series.counter))?;

@@ -13,3 +13,4 @@ mod lock;
 mod receipt;
 mod round_trip;
 mod samples;
+mod saved;

@@ -1,0 +1,259 @@
+//! Saves counters to a [`Storage`] and restores them after a restart.
+//!
+//! `replay` reads the log before the node starts. `recovery` discards what the cluster has outlived
+//! and reports the rest to its owners. `writer` appends the journal and takes snapshots. `history`
+//! records the membership, which the next recovery needs.
+//!
+//! Invariant: the log of the previous boot is kept until its owners have had time to save it.
+
+mod history;
+mod recovery;
+mod replay;
+mod writer;
+
+use std::{io, pin::Pin, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tollgate_limit::{Nanos, SlotSet};
+use tollgate_wire::replica::saved::{Progress, Status};
+
+pub use self::replay::Replay;
+pub(crate) use self::writer::JOURNAL_LAG;
+use self::{
+    history::History,
+    recovery::Recovery,
+    writer::{Writer, WriterState},
+};
+use crate::{
+    clock::Clock as _,
+    config::ControlHost,
+    owner::Owner,
+    saved::{Exchange, Journal, Saved, Selection, Staging},
+    shares::LocalShares,
+    view::View,
+};
+
+/// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
+pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
+    /// Appends blocks durably. A failure may lose everything since the last rotation that was not
+    /// followed by a trim.
+    fn append(
+        &mut self,
+        blocks: Vec<Vec<u8>>,
+    ) -> Pin<Box<dyn Future<Output = io::Result<()>> + Send + '_>>;
+
+    /// Marks the start of a snapshot.
+    fn rotate(&mut self);
+
+    /// Deletes the blocks from before the last rotation.
+    ///
+    /// # Errors
+    /// The disk failed.
+    fn trim(&mut self) -> io::Result<()>;
+
+    /// The space in use.
+    fn bytes(&self) -> u64;
+}
+
+/// What a node needs to save and restore its counters.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Persistence {
+    /// Where it saves them.
+    pub storage: Box<dyn Storage>,
+    /// What the storage held at the start.
+    pub replay: Replay,
+    /// The longest that a change waits for its write to start; at least 300 ms.
+    pub interval: Duration,
+    /// Counters with shorter windows are not saved; at least 2 s.
+    pub min_window: Duration,
+}
+
+impl Persistence {
+    /// The default [`interval`](Self::interval).
+    pub const INTERVAL: Duration = Duration::from_secs(1);
+    /// The default [`min_window`](Self::min_window).
+    pub const MIN_WINDOW: Duration = Duration::from_secs(60);
+
+    /// Persistence with the default settings.
+    #[must_use]
+    pub fn new(storage: Box<dyn Storage>, replay: Replay) -> Self {
+        Self {
+            storage,
+            replay,
+            interval: Self::INTERVAL,
+            min_window: Self::MIN_WINDOW,
+        }
+    }
+}
+
+/// The health of a node's persistence.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PersistenceReport {
+    /// The time since the last successful write. It grows while nothing changes.
+    pub last_write_age: Option<Duration>,
+    /// Why changes are not being saved.
+    pub error: Option<String>,
+    /// Failed writes since the start.
+    pub failures: u64,
+    /// The space in use.
+    pub bytes: u64,
+    /// Whether part of the saved state was unreadable at the start.
+    pub damaged: bool,
+    /// Whether the cluster may still lack saved state, so that responses are degraded.
+    pub incomplete: bool,
+}
+
+/// The running parts of persistence.
+#[derive(Debug)]
+pub(crate) struct Persister {
+    owner: Arc<Owner>,
+    saved: Arc<Saved>,
+    writer: Arc<Mutex<WriterState>>,
+    /// Closed when the writer has stopped.
+    running: watch::Receiver<()>,
+    /// `None` once the log describes this boot.
+    recovery: Mutex<Option<Recovery>>,
+    history: Mutex<History>,
+    is_damaged: bool,
+}
+
+impl Persister {
+    pub(crate) fn start(
+        persistence: Persistence,
+        owner: &Arc<Owner>,
+        host: ControlHost,
+    ) -> io::Result<Self> {
+        let Persistence {
+            storage,
+            mut replay,
+            interval,
+            min_window,
+        } = persistence;
+        let now = owner.clock.now();
+        let offset = replay.resume(now, owner.clock.unix_origin());
+        let receipts = owner.degradation.exempt.get().into_iter().flatten();
+        let selection = Selection {
+            min_window: min_window.into(),
+            receipts: receipts.map(|rule| rule.algorithm).collect(),
+        };
+        let recovery = Recovery::new(now, &replay, interval.into());
+        let saved = Arc::new(Saved {
+            journal: Journal::new(selection, owner.clock.clone(), offset),
+            staging: Staging::new(replay.store, offset),
+            exchange: Exchange::new(Status {
+                boot: owner.boot,
+                progress: Progress::Restoring,
+                is_incomplete: false,
+                departures: replay.departures,
+            }),
+        });
+        owner.rebalancer.saved.get_or_init(|| Arc::clone(&saved));
+        owner.degradation.saved.get_or_init(|| Arc::clone(&saved));
+        let writer = Writer::new(storage, owner, Arc::clone(&saved), interval.into());
+        writer.state.lock().manifest = replay.manifest;
+        Ok(Self {
+            owner: Arc::clone(owner),
+            saved,
+            writer: Arc::clone(&writer.state),
+            running: writer.spawn(host)?,
+            recovery: Mutex::new(Some(recovery)),
+            history: Mutex::default(),
+            is_damaged: replay.is_damaged,
+        })
+    }
+
+    /// Does the periodic work. Returns whether it needs another turn soon.
+    pub(crate) fn turn(&self, now: Nanos, view: &Arc<View>) -> bool {
+        let (owner, saved) = (&*self.owner, &*self.saved);
+        let mut writer = self.writer.lock();
+        writer.detect_stall(now);
+        let mut history = self.history.lock();
+        history.record_departures(now, view, owner, saved);
+        let (mut is_busy, mut is_incomplete) = (false, false);
+        let mut recovery = self.recovery.lock();
+        if let Some(recovery) = &mut *recovery {
+            is_busy = recovery.turn(now, view, owner, saved);
+            is_incomplete = !recovery.is_complete();
+            if recovery.may_trim(now) && !std::mem::replace(&mut writer.may_trim, true) {
+                saved.journal.wake.notify_one();
+            }
+        }
+        if writer.has_trimmed
+            && !is_incomplete
+            && let Some(manifest) = history.poll_manifest(now, view, owner)
+        {
+            writer.set_manifest(now, manifest, saved);
+            if let Some(recovery) = recovery.take() {
+                recovery.finish(now, owner, saved);
+            }
+        }
+        let peers = saved.exchange.peers.lock();
+        owner
+            .degradation
+            .set_restoring(is_incomplete || peers.values().any(|it| it.is_incomplete));
+        is_busy
+    }
+
+    pub(crate) fn is_restored(&self) -> bool {
+        self.saved.exchange.own.borrow().progress != Progress::Restoring
+    }
+
+    pub(crate) async fn restored(&self) {
+        let mut status = self.saved.exchange.own.subscribe();
+        drop(
+            status
+                .wait_for(|it| it.progress != Progress::Restoring)
+                .await,
+        );
+    }
+
+    /// After a complete handoff, records which members now hold this node's counters.
+    pub(crate) fn handle_handoff(&self, view: &View) {
+        let is_complete = self
+            .recovery
+            .lock()
+            .as_ref()
+            .is_none_or(Recovery::is_complete);
+        let mut writer = self.writer.lock();
+        if is_complete
+            && writer.has_trimmed
+            && !view.placement.members().is_empty()
+            && self.owner.rebalancer.is_drained_for(view)
+        {
+            let now = self.owner.clock.now();
+            writer.set_manifest(now, history::manifest(now, view, &self.owner), &self.saved);
+        }
+    }
+
+    /// Stops deciding, saves what replication has not exported, and waits for the writer to stop.
+    pub(crate) async fn close(&self, shares: &LocalShares) {
+        let (store, all, mut series) = (&self.owner.store, SlotSet::all(), Vec::new());
+        store.close(&all);
+        let now = self.owner.clock.now();
+        store.seal(now, &all, false, &mut series);
+        shares.withdraw(now, &all, usize::MAX, &mut series);
+        self.writer.lock().last_changes = Some((now, series));
+        self.saved.journal.wake.notify_one();
+        let _stopped = self.running.clone().changed().await;
+    }
+
+    /// Saves a record with the corrected wall time, from which the next start measures its downtime.
+    pub(crate) fn handle_clock_change(&self, now: Nanos) {
+        self.saved.save_departures(now);
+    }
+
+    pub(crate) fn report(&self) -> PersistenceReport {
+        let (now, writer) = (self.owner.clock.now(), self.writer.lock());
+        PersistenceReport {
+            last_write_age: writer.last_write.map(|at| now.saturating_sub(at).into()),
+            error: writer.error.clone(),
+            failures: writer.failures,
+            bytes: writer.bytes,
+            damaged: self.is_damaged,
+            incomplete: self.owner.degradation.is_restoring(),
+        }
+    }
+}

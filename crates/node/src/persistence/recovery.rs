@@ -1,0 +1,301 @@
+//! Decides which saved counters are still needed, and reports them to their current owners.
+//!
+//! A slot is stale if another of its holders outlived the process that saved it. Merging it could
+//! undo a reset or refund whose tombstone is gone, so it is discarded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tollgate_cluster::{MINORITY_TIMEOUT, Placement};
+use tollgate_limit::{Nanos, NodeId, SLOT_COUNT, SlotSet};
+use tollgate_wire::{
+    identity::{BootId, Phase},
+    replica::saved::{Departure, Manifest, Progress, SavedMember},
+};
+use tracing::{info, warn};
+
+use super::{Replay, history::LOSS_WINDOW};
+use crate::{
+    clock::Clock as _,
+    owner::Owner,
+    saved::{PeerStatus, Saved},
+    view::View,
+};
+
+/// How long a node waits for its peers' status before it assumes that its saved state is needed.
+const PATIENCE: Nanos = Nanos::from_millis(5_000);
+/// How long the cluster waits for the saved state of nodes that have not restarted.
+const MISSING_TIMEOUT: Nanos = MINORITY_TIMEOUT;
+/// The same for the last node, which alone has only what it had not replicated.
+const LAST_NODE_TIMEOUT: Nanos = Nanos::from_millis(15_000);
+/// About this many series are reported at once, so that checks are served in between.
+const SERIES_IN_FLIGHT: usize = 4_096;
+/// The time allowed for an owner's write, on top of the interval.
+const WRITE_TIME: Nanos = Nanos::from_millis(2_000);
+
+#[derive(Debug)]
+pub(super) struct Recovery {
+    stage: Stage,
+    started: Nanos,
+    manifest: Option<Manifest>,
+    placement: Placement,
+    stopped_at_ms: u64,
+    is_damaged: bool,
+    /// Saved slots that are neither discarded nor released.
+    waiting: SlotSet,
+    slots_in_flight: usize,
+    discarded: usize,
+    /// Members of the manifest that outlived its writer.
+    survivors: BTreeSet<NodeId>,
+    /// Members of the manifest whose saved state the cluster has.
+    restored: BTreeSet<NodeId>,
+    interval: Nanos,
+    trim_at: Nanos,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Waiting for the status of peers.
+    Asking {
+        active_since: Option<Nanos>,
+    },
+    Reporting,
+    /// Waiting for the saved state of other nodes.
+    Awaiting,
+    Complete,
+}
+
+impl Recovery {
+    pub(super) fn new(now: Nanos, replay: &Replay, interval: Nanos) -> Self {
+        let stats = replay.store.stats();
+        let series = usize::try_from(stats.foreign + stats.voids).unwrap_or(usize::MAX);
+        let members = replay
+            .manifest
+            .iter()
+            .flat_map(|it| &it.members)
+            .filter(|_| series > 0);
+        let weights: Vec<_> = members.map(|it| (it.node.clone(), it.weight)).collect();
+        Self {
+            stage: Stage::Asking { active_since: None },
+            started: now,
+            manifest: replay.manifest.clone(),
+            placement: Placement::new(&weights),
+            stopped_at_ms: replay.last.unwrap_or_default().unix.ceil_millis(),
+            is_damaged: replay.is_damaged,
+            waiting: if series == 0 {
+                SlotSet::new()
+            } else {
+                replay.slots.clone()
+            },
+            slots_in_flight: (replay.slots.len() * SERIES_IN_FLIGHT / series.max(1))
+                .clamp(1, SLOT_COUNT),
+            discarded: 0,
+            survivors: BTreeSet::new(),
+            restored: BTreeSet::new(),
+            interval,
+            trim_at: Nanos::MAX,
+        }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.stage == Stage::Complete
+    }
+
+    /// Whether the log of the previous boot is no longer needed.
+    pub(super) fn may_trim(&self, now: Nanos) -> bool {
+        now >= self.trim_at
+    }
+
+    /// Returns whether it needs another turn soon.
+    pub(super) fn turn(&mut self, now: Nanos, view: &View, owner: &Owner, saved: &Saved) -> bool {
+        let peers = saved.exchange.peers.lock().clone();
+        self.account(owner.clock.unix_millis(now), view, &peers, saved);
+        let is_active = view.phase() == Phase::Active;
+        if let Stage::Asking { active_since } = self.stage {
+            let active_since = is_active.then_some(active_since.unwrap_or(now));
+            self.stage = Stage::Asking { active_since };
+            if self.waiting.is_empty() {
+                self.end_reporting(now, owner, saved);
+            } else if active_since.is_some_and(|since| self.has_asked(now, since, view, &peers)) {
+                self.stage = Stage::Reporting;
+            }
+        }
+        if self.stage == Stage::Reporting && self.report(owner, saved) {
+            self.end_reporting(
+                now.saturating_add(self.interval).saturating_add(WRITE_TIME),
+                owner,
+                saved,
+            );
+        }
+        if self.stage == Stage::Awaiting {
+            if self.has_enough(now, &peers) {
+                self.stage = Stage::Complete;
+            } else if now.saturating_sub(self.started) >= MISSING_TIMEOUT {
+                let nodes: Vec<_> = self.missing().map(|it| it.node.as_str()).collect();
+                warn!(?nodes, "no longer waiting for saved counters");
+                self.stage = Stage::Complete;
+            }
+        }
+        let progress = match self.stage {
+            Stage::Asking { .. } | Stage::Reporting => Progress::Restoring,
+            Stage::Awaiting | Stage::Complete if self.restored.contains(&owner.node) => {
+                Progress::Restored
+            }
+            Stage::Awaiting | Stage::Complete => Progress::Unavailable,
+        };
+        saved
+            .exchange
+            .announce(progress, is_active && !self.is_complete());
+        self.stage == Stage::Reporting
+    }
+
+    /// Updates the survivors and the restored members, and discards the slots of survivors.
+    fn account(
+        &mut self,
+        unix_ms: u64,
+        view: &View,
+        peers: &BTreeMap<NodeId, PeerStatus>,
+        saved: &Saved,
+    ) {
+        let Some(manifest) = &self.manifest else {
+            return;
+        };
+        let departure = saved.exchange.departure_of(manifest.boot);
+        let departure = departure.filter(|it| {
+            manifest.saved_at_ms < it.saved_before_ms && it.effective_at_ms <= unix_ms
+        });
+        let known = self.survivors.len();
+        for member in manifest
+            .members
+            .iter()
+            .filter(|it| it.boot != manifest.boot)
+        {
+            let status = peers.get(&member.node);
+            let is_running = status.is_some_and(|it| it.boot == member.boot)
+                && view
+                    .members
+                    .iter()
+                    .any(|it| it.boot == member.boot && it.phase != Phase::Leaving);
+            if is_running
+                || departure
+                    .as_ref()
+                    .is_some_and(|it| !it.lost_with.contains(&member.boot))
+            {
+                self.survivors.insert(member.node.clone());
+            } else if status.is_some_and(|it| it.progress == Progress::Restored) {
+                self.restored.insert(member.node.clone());
+            }
+        }
+        if self.survivors.len() > known {
+            let placement = &self.placement;
+            let survived: Vec<_> = placement
+                .members()
+                .iter()
+                .map(|it| self.survivors.contains(&it.node))
+                .collect();
+            let stale = self.waiting.iter().filter(|slot| {
+                let holders = [placement.owner(*slot), placement.standby(*slot)];
+                holders.into_iter().flatten().any(|it| survived[it.index()])
+            });
+            let stale: SlotSet = stale.collect();
+            self.discarded += stale.len();
+            self.waiting.subtract(&stale);
+        }
+    }
+
+    fn has_asked(
+        &self,
+        now: Nanos,
+        active_since: Nanos,
+        view: &View,
+        peers: &BTreeMap<NodeId, PeerStatus>,
+    ) -> bool {
+        if view.members.is_empty() {
+            // A node without seeds is active before the cluster has found it.
+            let was_alone = self
+                .members()
+                .iter()
+                .all(|it| it.node == view.identity.node);
+            return was_alone || now.saturating_sub(self.started) >= PATIENCE;
+        }
+        view.members.iter().all(|it| peers.contains_key(&it.node))
+            || now.saturating_sub(active_since) >= PATIENCE
+    }
+
+    /// Releases more slots for reporting. Returns whether owners have acknowledged all of them.
+    fn report(&mut self, owner: &Owner, saved: &Saved) -> bool {
+        let owed = owner.rebalancer.reports.lock().owed_slots();
+        let in_flight = saved.staging.retain(&owed);
+        let next: SlotSet = self
+            .waiting
+            .iter()
+            .take(self.slots_in_flight.saturating_sub(in_flight))
+            .collect();
+        self.waiting.subtract(&next);
+        saved.staging.release(&next);
+        owner.rebalancer.owed.mark_all(&next);
+        in_flight == 0 && next.is_empty()
+    }
+
+    fn end_reporting(&mut self, trim_at: Nanos, owner: &Owner, saved: &Saved) {
+        saved.staging.clear();
+        (self.stage, self.trim_at) = (Stage::Awaiting, trim_at);
+        if self.stopped_at_ms > 0 {
+            info!(stale_slots = self.discarded, "restored saved counters");
+            if !self.is_damaged {
+                self.restored.insert(owner.node.clone());
+            }
+        }
+    }
+
+    /// Every counter was saved twice, so one member may be missing unless it is about to report.
+    fn has_enough(&self, now: Nanos, peers: &BTreeMap<NodeId, PeerStatus>) -> bool {
+        if self.manifest.is_none() {
+            return !self.is_damaged || !peers.is_empty();
+        }
+        let mut missing = self.missing();
+        match (missing.next(), missing.next()) {
+            (None, _) => true,
+            (Some(member), None) => match peers.get(&member.node) {
+                Some(status) => status.progress != Progress::Restoring,
+                None if !self.survivors.is_empty() => true,
+                // The other node of a pair may have continued alone.
+                None => {
+                    self.members().len() > 2
+                        && now.saturating_sub(self.started) >= LAST_NODE_TIMEOUT
+                }
+            },
+            (Some(_), Some(_)) => false,
+        }
+    }
+
+    /// Announces that the logs of the manifest's members are superseded: this node's at once, and
+    /// those of missing members unless they restart soon.
+    pub(super) fn finish(self, now: Nanos, owner: &Owner, saved: &Saved) {
+        let Some(manifest) = &self.manifest else {
+            return;
+        };
+        let missing: Vec<BootId> = self.missing().map(|it| it.boot).collect();
+        let departure = |boot, effective_at_ms| Departure {
+            boot,
+            saved_before_ms: self.stopped_at_ms.saturating_add(LOSS_WINDOW.ceil_millis()),
+            effective_at_ms,
+            lost_with: missing.clone(),
+        };
+        let later = owner.clock.unix_millis(now.saturating_add(MISSING_TIMEOUT));
+        let others = missing.iter().map(|boot| departure(*boot, later));
+        saved
+            .exchange
+            .announce_departures(others.chain([departure(manifest.boot, 0)]).collect());
+        saved.save_departures(now);
+    }
+
+    fn members(&self) -> &[SavedMember] {
+        self.manifest.as_ref().map_or(&[], |it| &it.members)
+    }
+
+    fn missing(&self) -> impl Iterator<Item = &SavedMember> {
+        self.members()
+            .iter()
+            .filter(|it| !self.survivors.contains(&it.node) && !self.restored.contains(&it.node))
+    }
+}

@@ -1,0 +1,271 @@
+//! Appends the journal to storage, and replaces the log with a snapshot when it has outgrown the
+//! live state or lacks changes.
+
+use std::{
+    borrow::Cow,
+    io,
+    sync::{Arc, Weak},
+};
+
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::timeout_at};
+use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store};
+use tollgate_wire::replica::saved::{Manifest, Record};
+use tracing::{error, info};
+
+use super::Storage;
+use crate::{
+    clock::{Clock as _, TokioClock},
+    config::ControlHost,
+    owner::Owner,
+    saved::Saved,
+};
+
+/// How long a change takes to reach the journal.
+pub(crate) const JOURNAL_LAG: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));
+/// How often an idle node checks whether most of its log has expired.
+const IDLE_CHECK: Nanos = Nanos::from_millis(60_000);
+const STALLED_AFTER: Nanos = Nanos::from_millis(5_000);
+const FIRST_RETRY: Nanos = Nanos::from_millis(500);
+const LONGEST_RETRY: Nanos = Nanos::from_millis(16_000);
+/// A smaller log is not compacted.
+const MIN_LOG_BYTES: usize = 2 << 20;
+/// The log may be this many times the size of the live state.
+const GROWTH: usize = 3;
+
+#[derive(Debug)]
+pub(super) struct Writer {
+    pub(super) state: Arc<Mutex<WriterState>>,
+    storage: Box<dyn Storage>,
+    owner: Weak<Owner>,
+    saved: Arc<Saved>,
+    clock: TokioClock,
+    /// How long a record may wait in the journal.
+    delay: Nanos,
+    /// Whether the log lacks changes.
+    has_gap: bool,
+    backoff: Nanos,
+    retry_at: Nanos,
+    log_bytes: usize,
+    snapshot_bytes: usize,
+    /// The most cells that the store has had since the last snapshot.
+    peak_cells: u64,
+}
+
+/// What the writer shares with the node. Never locked during I/O.
+#[derive(Debug, Default)]
+pub(super) struct WriterState {
+    pub(super) manifest: Option<Manifest>,
+    /// Whether the log of the previous boot is no longer needed.
+    pub(super) may_trim: bool,
+    pub(super) has_trimmed: bool,
+    /// Set at shutdown: the writer saves these and stops.
+    pub(super) last_changes: Option<(Nanos, Vec<Series>)>,
+    pub(super) last_write: Option<Nanos>,
+    pub(super) error: Option<String>,
+    pub(super) failures: u64,
+    pub(super) bytes: u64,
+    /// When the writer last made progress, unless it is idle.
+    busy_since: Option<Nanos>,
+}
+
+impl WriterState {
+    pub(super) fn set_manifest(&mut self, now: Nanos, manifest: Manifest, saved: &Saved) {
+        let manifest = self.manifest.insert(manifest);
+        saved
+            .journal
+            .push(now, &Record::Manifest(Cow::Borrowed(manifest)));
+    }
+
+    pub(super) fn detect_stall(&mut self, now: Nanos) {
+        if self
+            .busy_since
+            .take_if(|since| now.saturating_sub(*since) >= STALLED_AFTER)
+            .is_some()
+        {
+            self.fail("the disk is not responding".to_owned());
+        }
+    }
+
+    fn fail(&mut self, error: String) {
+        if self.error.as_ref() != Some(&error) {
+            error!(error, "cannot save counters");
+        }
+        self.failures += 1;
+        self.error = Some(error);
+    }
+}
+
+impl Writer {
+    pub(super) fn new(
+        storage: Box<dyn Storage>,
+        owner: &Arc<Owner>,
+        saved: Arc<Saved>,
+        interval: Nanos,
+    ) -> Self {
+        Self {
+            state: Arc::default(),
+            storage,
+            owner: Arc::downgrade(owner),
+            saved,
+            clock: owner.clock.clone(),
+            delay: interval.saturating_sub(JOURNAL_LAG),
+            has_gap: false,
+            backoff: FIRST_RETRY,
+            retry_at: Nanos::ZERO,
+            log_bytes: 0,
+            snapshot_bytes: 0,
+            peak_cells: 0,
+        }
+    }
+
+    /// The returned channel closes once the writer has stopped and dropped its storage.
+    pub(super) fn spawn(self, host: ControlHost) -> io::Result<watch::Receiver<()>> {
+        let (running, receiver) = watch::channel(());
+        let run = async move {
+            self.run().await;
+            drop(running);
+        };
+        match host {
+            ControlHost::Shared => drop(tokio::spawn(run)),
+            ControlHost::OwnThread => {
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_time()
+                    .build()?;
+                let thread = std::thread::Builder::new().name("tollgate-disk".to_owned());
+                thread.spawn(move || runtime.block_on(run))?;
+            }
+        }
+        Ok(receiver)
+    }
+
+    async fn run(mut self) {
+        loop {
+            self.wait().await;
+            let Some(owner) = self.owner.upgrade() else {
+                return;
+            };
+            if self.has_gap && self.needs_snapshot() {
+                // The backlog may be far larger than the snapshot that replaces it.
+                self.saved.journal.take();
+            }
+            let last_changes = self.state.lock().last_changes.take();
+            if let Some((now, series)) = &last_changes {
+                self.saved.journal.push_series(*now, series);
+                // Dates the shutdown, even if nothing has changed.
+                self.saved.save_departures(*now);
+            }
+            self.state.lock().busy_since = Some(self.clock.now());
+            let result = self.write(&owner.store, last_changes.is_some()).await;
+            self.handle_result(result);
+            if last_changes.is_some() {
+                return;
+            }
+        }
+    }
+
+    async fn wait(&self) {
+        let idle_until = self.clock.now().saturating_add(IDLE_CHECK);
+        while self.state.lock().last_changes.is_none() {
+            let due = match self.needs_snapshot() {
+                true => Nanos::ZERO,
+                false => self.saved.journal.due(self.delay).unwrap_or(idle_until),
+            };
+            let due = due.max(self.retry_at);
+            if due <= self.clock.now() {
+                return;
+            }
+            drop(timeout_at(self.clock.instant(due), self.saved.journal.wake.notified()).await);
+        }
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        let state = self.state.lock();
+        state.may_trim && (self.has_gap || !state.has_trimmed)
+    }
+
+    async fn write(&mut self, store: &Store, is_last: bool) -> io::Result<()> {
+        if self.needs_snapshot() || !is_last && self.is_bloated(store) {
+            return self.snapshot(store).await;
+        }
+        self.flush().await?;
+        if is_last && self.needs_snapshot() {
+            self.snapshot(store).await?;
+        }
+        Ok(())
+    }
+
+    fn is_bloated(&mut self, store: &Store) -> bool {
+        if self.log_bytes < MIN_LOG_BYTES || !self.state.lock().may_trim {
+            return false;
+        }
+        let cells = cells(store);
+        self.peak_cells = self.peak_cells.max(cells);
+        self.log_bytes / GROWTH > self.snapshot_bytes || self.peak_cells / GROWTH as u64 > cells
+    }
+
+    /// The snapshot goes through the journal, so changes keep being saved while it is written.
+    async fn snapshot(&mut self, store: &Store) -> io::Result<()> {
+        self.storage.rotate();
+        let (saved, now) = (Arc::clone(&self.saved), self.clock.now());
+        (self.has_gap, self.log_bytes) = (false, 0);
+        if let Some(manifest) = &self.state.lock().manifest {
+            saved
+                .journal
+                .push(now, &Record::Manifest(Cow::Borrowed(manifest)));
+        }
+        saved.save_departures(now);
+        let mut series = Vec::new();
+        for shard in 0..SHARD_COUNT {
+            let (now, mut slots) = (self.clock.now(), SlotSet::new());
+            slots.set_shard(shard, u64::MAX);
+            series.clear();
+            store.export(now, &slots, &mut series);
+            saved.journal.push_series(now, &series);
+            if saved.journal.due(self.delay).is_some_and(|due| due <= now) {
+                self.flush().await?;
+            }
+        }
+        self.flush().await?;
+        self.storage.trim()?;
+        self.state.lock().has_trimmed = true;
+        (self.snapshot_bytes, self.peak_cells) = (self.log_bytes, cells(store));
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        let pending = self.saved.journal.take();
+        self.has_gap |= pending.has_overflowed;
+        if !pending.blocks.is_empty() {
+            self.storage.append(pending.blocks).await?;
+            self.log_bytes += pending.bytes;
+            let (now, mut state) = (self.clock.now(), self.state.lock());
+            state.busy_since = Some(now);
+            if state.error.is_none() {
+                state.last_write = Some(now);
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_result(&mut self, result: io::Result<()>) {
+        let bytes = self.storage.bytes();
+        let (now, mut state) = (self.clock.now(), self.state.lock());
+        (state.bytes, state.busy_since) = (bytes, None);
+        if let Err(error) = result {
+            state.fail(error.to_string());
+            self.has_gap = true;
+            self.retry_at = now.saturating_add(self.backoff);
+            self.backoff = self.backoff.saturating_add(self.backoff).min(LONGEST_RETRY);
+        } else if !self.has_gap && state.error.take().is_some() {
+            info!("saving counters again");
+            state.last_write = Some(now);
+            self.backoff = FIRST_RETRY;
+        }
+    }
+}
+
+fn cells(store: &Store) -> u64 {
+    let stats = store.stats();
+    stats.keys + stats.foreign + stats.voids
+}

@@ -1,0 +1,92 @@
+//! The recovery status of this node and its peers, and the departures that they pass around.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tollgate_limit::NodeId;
+use tollgate_wire::{
+    identity::BootId,
+    replica::saved::{Departure, MAX_DEPARTURES, MAX_LOST_WITH, Progress, Status},
+};
+
+#[derive(Debug)]
+pub(crate) struct Exchange {
+    pub(crate) own: watch::Sender<Status>,
+    /// The peers that have sent a frame on their current replication stream.
+    pub(crate) peers: Mutex<BTreeMap<NodeId, PeerStatus>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerStatus {
+    pub(crate) boot: BootId,
+    pub(crate) progress: Progress,
+    pub(crate) is_incomplete: bool,
+}
+
+impl Exchange {
+    pub(crate) fn new(status: Status) -> Self {
+        Self {
+            own: watch::Sender::new(status),
+            peers: Mutex::default(),
+        }
+    }
+
+    /// Returns whether it contained new departures. They are not announced again: the node that
+    /// recorded them has sent them to every member.
+    pub(crate) fn handle_status(&self, peer: &NodeId, status: Status) -> bool {
+        let Status {
+            boot,
+            progress,
+            is_incomplete,
+            departures,
+        } = status;
+        let mut is_new = false;
+        self.own.send_if_modified(|own| {
+            is_new = merge(&mut own.departures, departures);
+            false
+        });
+        self.peers.lock().insert(
+            peer.clone(),
+            PeerStatus {
+                boot,
+                progress,
+                is_incomplete,
+            },
+        );
+        is_new
+    }
+
+    pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
+        departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
+        self.own
+            .send_if_modified(|own| merge(&mut own.departures, departures));
+    }
+
+    pub(crate) fn announce(&self, progress: Progress, is_incomplete: bool) {
+        self.own.send_if_modified(|own| {
+            let is_new = (own.progress, own.is_incomplete) != (progress, is_incomplete);
+            (own.progress, own.is_incomplete) = (progress, is_incomplete);
+            is_new
+        });
+    }
+
+    pub(crate) fn departure_of(&self, boot: BootId) -> Option<Departure> {
+        self.own
+            .borrow()
+            .departures
+            .iter()
+            .find(|it| it.boot == boot)
+            .cloned()
+    }
+}
+
+/// Keeps the latest departure of each boot, for the latest boots. Returns whether `known` changed.
+fn merge(known: &mut Vec<Departure>, more: Vec<Departure>) -> bool {
+    let mut all: Vec<_> = known.iter().cloned().chain(more).collect();
+    all.sort_by_key(|it| (it.boot, Reverse(it.saved_before_ms), it.lost_with.len()));
+    all.dedup_by_key(|it| it.boot);
+    all.sort_by_key(|it| Reverse(it.saved_before_ms));
+    all.truncate(MAX_DEPARTURES);
+    std::mem::replace(known, all) != *known
+}

@@ -1,0 +1,134 @@
+//! Encoded changes that wait for the disk.
+//!
+//! The journal is fed by replication, which already exports every changed counter, so a check does
+//! no extra work. Its lock is never held during I/O.
+
+use std::borrow::Cow;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tollgate_limit::{Algorithm, Counter, Nanos, Series};
+use tollgate_wire::replica::saved::{Record, Timestamp};
+use tracing::error;
+
+use crate::clock::TokioClock;
+
+/// A block is closed at this size, so that it usually fits into a page of 64 KiB.
+const BLOCK_BYTES: usize = 56 << 10;
+const SERIES_PER_RECORD: usize = 48;
+/// This much is written without waiting for the interval.
+const BATCH_BYTES: usize = 2 << 20;
+/// Beyond this, changes are dropped, and a snapshot replaces them.
+const MAX_BYTES: usize = 32 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Journal {
+    pub(crate) selection: Selection,
+    /// Wakes the writer.
+    pub(crate) wake: Notify,
+    clock: TokioClock,
+    /// Log time minus this boot's time.
+    offset: Nanos,
+    pending: Mutex<Pending>,
+}
+
+/// Which counters are saved, besides bans.
+#[derive(Debug)]
+pub(crate) struct Selection {
+    pub(crate) min_window: Nanos,
+    /// The counters that mark receipts as used.
+    pub(crate) receipts: Vec<Algorithm>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Pending {
+    pub(crate) blocks: Vec<Vec<u8>>,
+    pub(crate) bytes: usize,
+    pub(crate) since: Option<Nanos>,
+    pub(crate) has_overflowed: bool,
+}
+
+impl Selection {
+    pub(crate) fn includes(&self, algorithm: &Algorithm) -> bool {
+        algorithm.window().span() >= self.min_window || self.receipts.contains(algorithm)
+    }
+}
+
+impl Journal {
+    pub(crate) fn new(selection: Selection, clock: TokioClock, offset: Nanos) -> Self {
+        Self {
+            selection,
+            wake: Notify::new(),
+            clock,
+            offset,
+            pending: Mutex::default(),
+        }
+    }
+
+    /// Records changed series, unless the disk has fallen too far behind.
+    pub(crate) fn push_changes(&self, now: Nanos, series: &[Series]) {
+        let mut pending = self.pending.lock();
+        if pending.bytes >= MAX_BYTES {
+            pending.has_overflowed = true;
+            return;
+        }
+        drop(pending);
+        self.push_series(now, series);
+    }
+
+    /// Records the selected ones of these series, which were exported at `now`.
+    pub(crate) fn push_series(&self, now: Nanos, series: &[Series]) {
+        let is_selected = |series: &Series| match &series.counter {
+            Counter::Charges(it) | Counter::Failures(it) => self.selection.includes(it),
+            Counter::Ban => true,
+        };
+        for chunk in series.chunks(SERIES_PER_RECORD) {
+            let selected = if chunk.iter().all(is_selected) {
+                Cow::Borrowed(chunk)
+            } else {
+                chunk.iter().filter(|it| is_selected(it)).cloned().collect()
+            };
+            if !selected.is_empty() {
+                self.push(now, &Record::Series(selected));
+            }
+        }
+    }
+
+    pub(crate) fn push(&self, now: Nanos, record: &Record<'_>) {
+        let at = Timestamp {
+            log: now.saturating_add(self.offset),
+            unix: now.saturating_add(self.clock.unix_origin()),
+        };
+        let mut pending = self.pending.lock();
+        let mut block = pending
+            .blocks
+            .pop_if(|it| it.len() < BLOCK_BYTES)
+            .unwrap_or_default();
+        let start = block.len();
+        if let Err(error) = record.put(&mut block, at) {
+            error!(%error, "cannot encode a record");
+            block.truncate(start);
+        }
+        pending.bytes += block.len() - start;
+        pending.blocks.push(block);
+        if pending.since.is_none() || pending.bytes >= BATCH_BYTES {
+            pending.since.get_or_insert(now);
+            self.wake.notify_one();
+        }
+    }
+
+    /// When the pending records must be written, if each may wait for `delay`.
+    pub(crate) fn due(&self, delay: Nanos) -> Option<Nanos> {
+        let pending = self.pending.lock();
+        let delay = if pending.bytes < BATCH_BYTES {
+            delay
+        } else {
+            Nanos::ZERO
+        };
+        Some(pending.since?.saturating_add(delay))
+    }
+
+    pub(crate) fn take(&self) -> Pending {
+        std::mem::take(&mut *self.pending.lock())
+    }
+}
