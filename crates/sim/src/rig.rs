@@ -9,13 +9,22 @@
 
 pub mod ask;
 mod boot;
+mod disk;
 mod state;
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, task::JoinSet};
 use tollgate_cluster::ClusterName;
 use tollgate_limit::{Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, SpecError};
 use tollgate_node::{
@@ -25,6 +34,7 @@ use tollgate_node::{
 };
 
 use self::boot::{HASH_KEY, UNIX_SECONDS};
+pub use self::disk::{Disk, DiskFault};
 use crate::{BindError, Network, Simulation};
 
 /// The policy of every limit of a rig.
@@ -62,6 +72,9 @@ struct Shared {
     cluster: ClusterName,
     authority: Authority,
     seats: Mutex<BTreeMap<Seat, Occupant>>,
+    disks: Mutex<BTreeMap<Seat, Disk>>,
+    is_persistent: AtomicBool,
+    clock_shift_ms: AtomicI64,
 }
 
 /// What a seat has had and has.
@@ -163,6 +176,9 @@ impl Rig {
                 cluster,
                 authority,
                 seats: Mutex::default(),
+                disks: Mutex::default(),
+                is_persistent: AtomicBool::new(false),
+                clock_shift_ms: AtomicI64::new(0),
             }),
         })
     }
@@ -208,6 +224,7 @@ impl Rig {
     /// Takes a seat's node off the network without a word, as if its machine had died; returns it.
     pub fn crash(&self, seat: Seat) -> Option<Arc<Node>> {
         self.shared.network.unplug(seat.address());
+        self.disk(seat).unmount();
         self.take(seat)
     }
 
@@ -220,6 +237,26 @@ impl Rig {
         node.leave().await;
         self.set_leaving(seat, None);
         self.shared.network.unplug(seat.address());
+    }
+
+    /// Stops all nodes gracefully at the same instant.
+    pub async fn leave_all(&self) {
+        let leaves = self.nodes().into_iter().map(|(seat, _)| {
+            let rig = self.clone();
+            async move { rig.leave(seat).await }
+        });
+        leaves.collect::<JoinSet<_>>().join_all().await;
+    }
+
+    /// Makes nodes that start from now on use their disks.
+    pub fn enable_persistence(&self) {
+        self.shared.is_persistent.store(true, Ordering::Relaxed);
+    }
+
+    /// The disk of a seat.
+    #[must_use]
+    pub fn disk(&self, seat: Seat) -> Disk {
+        self.shared.disks.lock().entry(seat).or_default().clone()
     }
 
     /// Suspends a seat's node, as far as the network shows: what arrives waits, what it sends is lost.

@@ -10,6 +10,7 @@ mod holders;
 mod kill;
 mod load;
 mod plan;
+mod restarts;
 mod strike;
 mod written;
 
@@ -79,6 +80,9 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
     let name = profile.to_possible_value().unwrap_or_default();
     let name = name.get_name();
     let command = format!("cargo run -p tollgate-sim --release -- --seed {seed} --profile {name}");
+    if profile == Profile::FullRestart {
+        return restarts::run(seed, command);
+    }
     let run = Simulation::run_for(seed, LONGEST, async |simulation| {
         scenario(simulation, &plan).await
     });

@@ -33,6 +33,34 @@ pub const fn window(window: Nanos) -> AlgorithmSpec {
     }
 }
 
+/// One limit of each algorithm, with room for about `units`.
+#[must_use]
+pub fn every_algorithm(units: u64, span: Nanos) -> Vec<LimitSpec> {
+    let algorithms = [
+        ("sliding", window(span)),
+        ("log", AlgorithmSpec::SlidingLog { window: span }),
+        ("fixed", AlgorithmSpec::FixedWindow { window: span }),
+        (
+            "token",
+            AlgorithmSpec::TokenBucket {
+                window: span,
+                burst: None,
+            },
+        ),
+        (
+            "leaky",
+            AlgorithmSpec::LeakyBucket {
+                window: span,
+                queue: Some(units),
+            },
+        ),
+        ("permit", AlgorithmSpec::Concurrency { ttl: span }),
+    ];
+    algorithms
+        .map(|(name, algorithm)| limit(name, units, algorithm))
+        .into()
+}
+
 /// Those attributes.
 ///
 /// # Errors

@@ -1,6 +1,12 @@
 //! One boot of a node: what it is told, and what it gets from outside.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use quinn::TokioRuntime;
 use tollgate_limit::HashKey;
@@ -32,7 +38,6 @@ impl Rig {
         seeds: Vec<Seed>,
     ) -> Result<Arc<Node>, RigError> {
         let shared = &*self.shared;
-        let unix_millis = UNIX_SECONDS * 1000 + milliseconds(shared.network.now());
         let config = NodeConfig {
             cluster: shared.cluster.clone(),
             hash_key: HASH_KEY,
@@ -48,7 +53,7 @@ impl Rig {
             timeouts: shared.settings.timeouts,
         };
         let surroundings = Surroundings {
-            clock: TokioClock::new(unix_millis),
+            clock: TokioClock::new(self.unix_millis()),
             socket: shared.network.bind(seat.address())?,
             runtime: Arc::new(TokioRuntime),
             seed: part_seed(shared.seed, u64::from(seat.0) | occupant.boots << 8),
@@ -58,7 +63,30 @@ impl Rig {
         };
         let policies = Arc::new(policies(&shared.settings.limits)?);
         let credentials = occupant.credentials.clone();
-        Ok(Node::start(config, credentials, policies, surroundings)?)
+        let is_persistent = shared.is_persistent.load(Ordering::Relaxed);
+        let persistence = is_persistent.then(|| self.disk(seat).mount(MEMORY_BYTES));
+        Ok(Node::start_with(
+            config,
+            credentials,
+            policies,
+            surroundings,
+            persistence,
+        )?)
+    }
+
+    /// Moves the wall clock of every node, present and future.
+    pub fn shift_wall_clock(&self, millis: i64) {
+        self.shared
+            .clock_shift_ms
+            .fetch_add(millis, Ordering::Relaxed);
+        for (_, node) in self.nodes() {
+            node.clock().set_unix_millis(self.unix_millis());
+        }
+    }
+
+    fn unix_millis(&self) -> u64 {
+        let unshifted = UNIX_SECONDS * 1000 + milliseconds(self.shared.network.now());
+        unshifted.saturating_add_signed(self.shared.clock_shift_ms.load(Ordering::Relaxed))
     }
 
     /// Issues a certificate for a seat that expires `span` after the start of the run.

@@ -22,8 +22,11 @@ impl Rig {
     /// [`is_settled`](Self::is_settled) without its scan of all slots. The cheapest tests come first.
     pub(crate) fn is_converged(&self) -> bool {
         let nodes = self.nodes();
-        let knows_all =
-            |node: &Node| node.is_active() && node.view().placement.members().len() == nodes.len();
+        let knows_all = |node: &Node| {
+            node.is_active()
+                && node.persistence().is_none_or(|it| !it.incomplete)
+                && node.view().placement.members().len() == nodes.len()
+        };
         let agrees = |node: &Node| {
             let report = node.report();
             let placement = report.placement;

@@ -27,6 +27,7 @@ mod mutants;
 mod network;
 mod next_owner;
 mod partitions;
+mod persistence;
 mod repeats;
 mod returns;
 mod runs;

@@ -1,0 +1,275 @@
+//! The `full-restart` profile: nodes with disks are all stopped or killed under load, three times.
+//!
+//! No limit is reached and nothing expires, so each count has a floor and a ceiling. An admission
+//! leaves the floor only where `docs/persistence.md` allows its loss.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::Duration,
+};
+
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rngs::StdRng,
+    seq::{IndexedRandom as _, SliceRandom as _},
+};
+use tokio::time::sleep;
+use tollgate_limit::{Call, CheckError, Cost, DecidedBy, Decision, Nanos};
+use tollgate_node::{Node, Persistence, Timeouts};
+
+use super::{FORM, SETTLE, count};
+use crate::{
+    Report, Simulation,
+    rig::{Disk, DiskFault, Rig, RigError, Seat, Settings, ask},
+};
+
+const ROUNDS: usize = 3;
+const VALUES: usize = 4;
+const WINDOW: Nanos = Nanos::from_millis(300 * 86_400_000);
+/// Fallback counts have been reported and saved after this long.
+const REST: Duration = Duration::from_secs(5);
+
+struct Run {
+    rig: Rig,
+    counters: Vec<(String, String)>,
+    checks: RefCell<Vec<Check>>,
+    report: RefCell<Report>,
+    /// The floors as of the last restart: a response that shows less must be degraded.
+    floors: RefCell<BTreeMap<usize, u64>>,
+    is_loaded: Cell<bool>,
+}
+
+struct Check {
+    counter: usize,
+    answered: Duration,
+    is_owed: bool,
+    /// A check that fails over may also have been counted by its owner.
+    failed_over: bool,
+}
+
+pub(super) fn run(seed: u64, command: String) -> Report {
+    let blank = Report::failed((seed, command), Vec::new());
+    let finished = Simulation::run(seed, async |simulation| {
+        scenario(simulation, blank.clone()).await
+    });
+    let failed = |error: String| Report {
+        trouble: vec![error],
+        ..blank.clone()
+    };
+    match finished.map(|it| (it.output, it.trace.hash())) {
+        Ok((Ok(report), hash)) => Report { hash, ..report },
+        Ok((Err(error), _)) => failed(error.to_string()),
+        Err(error) => failed(error.to_string()),
+    }
+}
+
+async fn scenario(simulation: &Simulation, report: Report) -> Result<Report, RigError> {
+    let limits = ask::every_algorithm(1_000, WINDOW);
+    let counters = limits
+        .iter()
+        .flat_map(|it| (0..VALUES).map(|value| (it.name.clone(), value.to_string())))
+        .collect();
+    let rig = Rig::new(
+        simulation,
+        Settings {
+            limits,
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        },
+    )?;
+    let [mut faults, mut load] =
+        [0, 1].map(|part| StdRng::seed_from_u64(simulation.seed_of_part(part)));
+    rig.enable_persistence();
+    rig.start_all(faults.random_range(1..=5))?;
+    rig.settle(FORM).await?;
+    let run = Run {
+        rig,
+        counters,
+        checks: RefCell::default(),
+        report: report.into(),
+        floors: RefCell::default(),
+        is_loaded: Cell::default(),
+    };
+    for _ in 0..ROUNDS {
+        run.is_loaded.set(true);
+        let (restarted, ()) = tokio::join!(run.restart(&mut faults), run.load(&mut load));
+        restarted?;
+        let settled = run.rig.settle(SETTLE).await?;
+        sleep(REST).await;
+        run.verify(settled).await;
+    }
+    Ok(run.report.into_inner())
+}
+
+async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<Decision, CheckError> {
+    let call = if limit == "permit" {
+        Call::Acquire
+    } else {
+        Call::Check
+    };
+    let checked = node.check(
+        node.now(),
+        &ask::question(call, &[(limit, value)], Cost::ONE)?,
+    )?;
+    Ok(checked.decision().await)
+}
+
+impl Run {
+    async fn load(&self, random: &mut StdRng) {
+        while self.is_loaded.get() {
+            sleep(Duration::from_millis(10)).await;
+            let entries = self.rig.entries();
+            let Some((seat, node)) = entries
+                .choose(random)
+                .and_then(|it| Some((*it, self.rig.node(*it)?)))
+            else {
+                continue;
+            };
+            let counter = random.random_range(0..self.counters.len());
+            let (limit, value) = &self.counters[counter];
+            let Ok(decision) = charge(&node, limit, value).await else {
+                self.report
+                    .borrow_mut()
+                    .trouble
+                    .push(format!("invalid check of {limit}"));
+                continue;
+            };
+            let is_heard = self.rig.hears(seat, &node);
+            self.checks.borrow_mut().push(Check {
+                counter,
+                answered: self.rig.network().now(),
+                is_owed: is_heard && decision.is_allowed(),
+                failed_over: decision.limits[0].decided_by != DecidedBy::Owner,
+            });
+            let mut report = self.report.borrow_mut();
+            report.checks += 1;
+            report.degraded += u64::from(decision.is_degraded());
+            let used = decision.limits[0].verdict.used;
+            let floor = self.floors.borrow().get(&counter).copied().unwrap_or(0);
+            if is_heard && !decision.is_degraded() && used <= floor {
+                let at = self.rig.network().now();
+                report.trouble.push(format!("{limit}/{value} at {at:?}: {used} used after {floor} were saved, and not degraded"));
+            }
+        }
+    }
+
+    async fn restart(&self, random: &mut StdRng) -> Result<(), RigError> {
+        sleep(Duration::from_millis(random.random_range(2_500..4_500))).await;
+        let mut seats = self.rig.entries();
+        seats.shuffle(random);
+        let next = seats.iter().map(|it| it.0 + 1).max().unwrap_or(1);
+        match random.random_range(0..6) {
+            0 | 1 => {
+                self.note("stop of all");
+                self.rig.leave_all().await;
+            }
+            2 => {
+                self.note("crash of all after lost writes");
+                let fault = if random.random() {
+                    DiskFault::Hang
+                } else {
+                    DiskFault::Fail(io::ErrorKind::StorageFull)
+                };
+                // With one failed disk, the other copy keeps the usual bound.
+                let failed = if random.random() {
+                    &seats[..1]
+                } else {
+                    &seats[..]
+                };
+                let length = Duration::from_millis(random.random_range(0..3_000));
+                failed
+                    .iter()
+                    .for_each(|it| self.rig.disk(*it).set_fault(Some(fault)));
+                sleep(length).await;
+                self.crash(
+                    &seats,
+                    if failed.len() == seats.len() {
+                        length
+                    } else {
+                        Duration::ZERO
+                    },
+                );
+            }
+            3 if seats.len() > 2 => {
+                self.note("crash of all, one does not return");
+                self.crash(&seats, Duration::ZERO);
+                seats.pop();
+            }
+            _ => {
+                self.note("crash of all");
+                self.crash(&seats, Duration::ZERO);
+            }
+        }
+        if random.random_ratio(1, 4) {
+            self.note("join");
+            seats.push(Seat(next));
+        }
+        sleep(Duration::from_secs(1)).await;
+        self.floors.replace(
+            (0..self.counters.len())
+                .map(|it| (it, self.bounds(it).0))
+                .collect(),
+        );
+        let longest_gap = [1, 500, 7_000][random.random_range(0..3)];
+        let mut result = Ok(());
+        for seat in seats {
+            result = result.and(self.rig.start(seat).map(drop));
+            sleep(Duration::from_millis(random.random_range(0..longest_gap))).await;
+        }
+        sleep(Duration::from_secs(3)).await;
+        self.is_loaded.set(false);
+        result
+    }
+
+    fn crash(&self, seats: &[Seat], outage: Duration) {
+        for seat in seats {
+            self.rig.crash(*seat);
+            self.rig.disk(*seat).set_fault(None);
+        }
+        let saved_until = self
+            .rig
+            .network()
+            .now()
+            .saturating_sub(Persistence::INTERVAL + Disk::LATENCY + outage);
+        for check in &mut *self.checks.borrow_mut() {
+            check.is_owed &= check.answered < saved_until;
+        }
+    }
+
+    fn note(&self, fault: &'static str) {
+        *self.report.borrow_mut().faults.entry(fault).or_default() += 1;
+    }
+
+    fn bounds(&self, counter: usize) -> (u64, u64) {
+        let checks = self.checks.borrow();
+        let checks = || checks.iter().filter(|it| it.counter == counter);
+        (
+            count(checks().filter(|it| it.is_owed).count()),
+            checks().map(|it| 1 + u64::from(it.failed_over)).sum(),
+        )
+    }
+
+    async fn verify(&self, settled: Duration) {
+        let reader = self.rig.entries().first().copied().unwrap_or(Seat(1));
+        for (counter, (limit, value)) in self.counters.iter().enumerate() {
+            let used = self
+                .rig
+                .read(reader, limit, value)
+                .await
+                .ok()
+                .map(|it| it.used);
+            let (floor, ceiling) = self.bounds(counter);
+            let mut report = self.report.borrow_mut();
+            report.settled = report.settled.max(Some(settled));
+            if !used.is_some_and(|used| (floor..=ceiling).contains(&used)) {
+                let at = self.rig.network().now();
+                report.trouble.push(format!(
+                    "{limit}/{value} at {at:?}: {used:?} used, expected {floor} to {ceiling}"
+                ));
+            }
+        }
+    }
+}
