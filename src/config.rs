@@ -37,8 +37,8 @@ pub use self::{
     error::{ConfigError, Mistake},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings,
-        Identity, LogFormat, LogSettings, NodeFile, QuicSettings, RedisSettings, Secret,
-        SecretOrigin, SocketSettings,
+        Identity, LogFormat, LogSettings, NodeFile, PersistenceSettings, QuicSettings,
+        RedisSettings, Secret, SecretOrigin, SocketSettings,
     },
     policy_file::{Digest, PolicyFile, PolicySettings, PolicyText, Settings},
     secret_file::SecretFile,

@@ -6,6 +6,7 @@ mod certificates;
 mod connectivity;
 mod direct;
 mod metrics;
+mod persistence;
 mod policies;
 mod reloads;
 mod traffic;
@@ -21,8 +22,8 @@ use std::{
 use http::StatusCode;
 use tollgate_api::{
     Acted, Checked, Checker, ClusterView, ConnectivityView, CounterError, CounterQuery,
-    CounterView, HeaderFamilies, MemberView, MetricsSnapshot, MotionView, Operator, Readiness,
-    Switch, Switches, TrafficView,
+    CounterView, HeaderFamilies, MemberView, MetricsSnapshot, MotionView, Operator,
+    PersistenceView, Readiness, Switch, Switches, TrafficView,
 };
 use tollgate_limit::{
     Action, Attributes, CheckError, Cost, DecidedBy, HashKey, KeyHash, Limit, LimitDecision,
@@ -217,6 +218,10 @@ impl Operator for Edge {
         self.certificates.renews
     }
 
+    fn persistence(&self) -> Option<PersistenceView> {
+        self.node.persistence().map(persistence::view)
+    }
+
     fn traffic(&self) -> TrafficView {
         traffic::view(&self.node)
     }
@@ -255,10 +260,12 @@ impl Operator for Edge {
     fn readiness(&self) -> Readiness {
         let why = if self.leaving.load(Ordering::Relaxed) {
             "the node is leaving"
-        } else if self.node.is_active() {
-            return Readiness::Ready;
-        } else {
+        } else if !self.node.is_active() {
             "the node is joining"
+        } else if !self.node.is_restored() {
+            "the node is restoring saved counters"
+        } else {
+            return Readiness::Ready;
         };
         Readiness::NotReady {
             why: why.to_owned(),

@@ -81,6 +81,7 @@ pub(super) struct ClusterAnswer {
     pub(super) motion: MotionAnswer,
     #[serde(default)]
     pub(super) warnings: Vec<String>,
+    pub(super) persistence: Option<PersistenceAnswer>,
     pub(super) members: Vec<MemberAnswer>,
 }
 
@@ -127,6 +128,12 @@ pub(super) struct MemberAnswer {
     pub(super) replication_lag_ms: Option<u64>,
     #[serde(default)]
     pub(super) round_trip_ms: Option<f64>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct PersistenceAnswer {
+    pub(super) last_write_age_ms: Option<u64>,
+    pub(super) disk_bytes: u64,
 }
 
 impl ClusterAnswer {

@@ -10,6 +10,7 @@ mod grpc;
 mod hangup;
 mod memory_limit;
 mod open_files;
+mod saved_state;
 mod sockets;
 mod stop;
 
@@ -28,7 +29,7 @@ use tollgate_api::{
     serve_stream,
 };
 use tollgate_node::{
-    Node, NodeConfig, Surroundings, TokioClock,
+    Node, NodeConfig, Persistence, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
     transport::Http3Connection,
 };
@@ -48,8 +49,10 @@ use crate::{
     wiring::Edge,
 };
 
-/// How long leaving may take; then the process ends as it is.
+/// How long leaving may take.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
+/// The same including the last write to disk, within the documented ten seconds.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(9_700);
 /// Whoever has not taken the answer then is left: peers are still to be told of the last counts.
 const ANSWERS_END: Duration = Duration::from_secs(7);
 /// How long nobody can connect by HTTP, at most, until the owners of the keys can be asked. Mostly it takes a tenth of that.
@@ -84,6 +87,7 @@ struct Plan {
     credentials: Credentials,
     settings: Settings,
     grpc: GrpcFiles,
+    persistence: Option<Persistence>,
     seed: u64,
 }
 
@@ -125,6 +129,7 @@ impl Plan {
         Ok(Self {
             credentials,
             grpc: GrpcFiles::load(&file)?,
+            persistence: saved_state::load(&file, &config)?,
             settings: std::mem::take(&mut file.policies.settings),
             file,
             config,
@@ -154,12 +159,12 @@ async fn run_node(
     let policies = Arc::new(std::mem::take(&mut plan.file.policies.policies));
     let name = plan.config.node.clone();
     let certificate = plan.credentials.lifetime();
-    let has_seeds = !plan.config.seeds.is_empty();
-    let node = Node::start(
+    let node = Node::start_with(
         plan.config,
         plan.credentials.clone(),
         policies,
         surroundings,
+        plan.persistence,
     );
     let node = node.map_err(|error| failed(&error))?;
     let http3 = plan
@@ -182,12 +187,11 @@ async fn run_node(
     let mut watches = Vec::from(watch_files(&plan.file, &edge)?);
     let grpc = plan.grpc.activate(&plan.file, &edge, &mut watches)?;
     tokio::spawn(hangup.run(watches));
-    // Who asks before that would be answered by the fallback.
-    if has_seeds && timeout(REACH_TIMEOUT, node.owners_reached()).await.is_err() {
-        info!(node_id = %name, "serving before all owners of keys could be reached");
-    }
+    warm_up(&node).await;
     let front_ends = start_front_ends(&plan.file, &edge, bound, grpc, http3)?;
-    let watched = tokio::spawn(keep_generation(Arc::clone(&node), data));
+    // The directory stays locked until the last write.
+    let data = Arc::new(data);
+    let watched = tokio::spawn(keep_generation(Arc::clone(&node), Arc::clone(&data)));
     tokio::spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
     let exit = tokio::select! {
         () = stop.asked() => Ok(Exit::Done),
@@ -195,12 +199,19 @@ async fn run_node(
     };
     info!(node_id = %name, "the node leaves");
     edge.leave();
-    let left = timeout(LEAVE_TIMEOUT, leave(&node, front_ends, traces));
-    if left.await.is_err() {
-        error!(node_id = %name, "leaving has taken too long");
-    }
+    shut_down(&node, front_ends, traces).await;
     info!(node_id = %name, "the node has left");
     exit
+}
+
+/// Waits briefly for owners and saved counters, without which responses would be degraded.
+async fn warm_up(node: &Node) {
+    let restored = timeout(REACH_TIMEOUT, node.restored());
+    let config = node.config();
+    if !config.seeds.is_empty() && timeout(REACH_TIMEOUT, node.owners_reached()).await.is_err() {
+        info!(node_id = %config.node, "serving before all owners of keys could be reached");
+    }
+    drop(restored.await);
 }
 
 fn start_front_ends(
@@ -234,6 +245,20 @@ fn start_front_ends(
     // Last, so that every listener accepts by the time `/readyz` responds.
     front_ends.start(http, bound.http)?;
     Ok(front_ends)
+}
+
+/// Leaves the cluster, and saves the last changes even if that took too long.
+async fn shut_down(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
+    let saved = timeout(EXIT_TIMEOUT, node.save());
+    if timeout(LEAVE_TIMEOUT, leave(node, front_ends, traces))
+        .await
+        .is_err()
+    {
+        error!(node_id = %node.config().node, "leaving has taken too long");
+    }
+    if saved.await.is_err() {
+        error!("stopping before the last counters were saved");
+    }
 }
 
 /// Hands off the node's keys, drains its front ends and leaves the cluster.
@@ -277,8 +302,7 @@ fn watch_files(file: &NodeFile, edge: &Arc<Edge>) -> std::io::Result<[Watch; 2]>
 }
 
 /// Keeps the largest generation that the node has had, so that its next start has a larger one.
-async fn keep_generation(node: Arc<Node>, data: DataDir) {
-    let data = Arc::new(data);
+async fn keep_generation(node: Arc<Node>, data: Arc<DataDir>) {
     let mut changes = node.view_changes();
     let mut kept = 0;
     loop {

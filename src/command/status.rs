@@ -1,6 +1,10 @@
 //! `tollgate status`: the cluster as one node sees it.
 
-use super::{Exit, Failure, answers::ClusterAnswer, files};
+use super::{
+    Exit, Failure,
+    answers::{ClusterAnswer, PersistenceAnswer},
+    files,
+};
 use crate::{
     arguments::StatusArguments,
     http_client::{Call, Connection},
@@ -41,6 +45,9 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
         cluster.policies
     ))?;
     output::line(members(&cluster))?;
+    if let Some(persistence) = &cluster.persistence {
+        output::line(format_args!("\n{}", last_write(persistence)))?;
+    }
     for warning in &cluster.warnings {
         output::line(format_args!("\nwarning: {warning}"))?;
     }
@@ -71,6 +78,15 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
         ))?;
     }
     Ok(Exit::Done)
+}
+
+fn last_write(persistence: &PersistenceAnswer) -> String {
+    let Some(millis) = persistence.last_write_age_ms else {
+        return "counters not saved yet".to_owned();
+    };
+    let seconds = std::time::Duration::from_millis(millis).as_secs_f64();
+    let mebibytes = persistence.disk_bytes.div_ceil(1 << 20);
+    format!("counters last saved {seconds:.1} s ago, {mebibytes} MiB on disk")
 }
 
 fn members(cluster: &ClusterAnswer) -> Table {

@@ -3,6 +3,7 @@
 mod identity;
 mod own_address;
 mod parts;
+mod persistence;
 mod protocols;
 mod raw_node;
 
@@ -18,6 +19,7 @@ use tollgate_limit::NodeId;
 use tollgate_node::{Clients, InlineLimits, Seed, Timeouts};
 
 pub use self::identity::{Identity, SecretOrigin};
+pub use self::persistence::PersistenceSettings;
 pub use self::protocols::{
     Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, RedisSettings,
     SocketSettings,
@@ -27,7 +29,7 @@ use super::{ClusterFile, DEFAULTS, Environment, PolicyFile, error::ConfigError, 
 use crate::http_client::NodeUrl;
 
 /// The `node.toml` of a node that runs without one.
-const BUILT_IN: &str = "data_dir = 'tollgate-data'";
+const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
 
 /// The validated `node.toml`, and the files that it names.
 #[derive(Debug)]
@@ -56,6 +58,8 @@ pub struct NodeFile {
     pub http: HttpSettings,
     /// The QUIC port.
     pub quic: QuicSettings,
+    /// How counters are saved, if they are.
+    pub persistence: Option<PersistenceSettings>,
     /// The gRPC listener.
     pub grpc: GrpcSettings,
     /// The Redis listener.
@@ -191,6 +195,11 @@ impl NodeFile {
             grpc: protocols::grpc(&source, &raw.grpc, quic.advertise)?,
             redis: protocols::redis(&source, &raw.redis)?,
             envoy: raw.envoy.as_ref().map(|raw| protocols::envoy(&source, raw)),
+            persistence: raw
+                .persistence
+                .as_ref()
+                .map(|raw| raw.validate(&source))
+                .transpose()?,
             open_refunds: raw.open_refunds,
             quic,
             log,

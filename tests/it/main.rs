@@ -31,6 +31,7 @@ mod listeners;
 mod log;
 mod manifests;
 mod owner;
+mod persistence;
 mod policy_file;
 mod pressure;
 mod programs;

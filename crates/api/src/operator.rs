@@ -13,10 +13,12 @@ pub use self::metrics::{
     Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
     PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
 };
+pub use self::persistence::PersistenceView;
 pub use self::traffic::{KeyTraffic, LimitTraffic, TrafficView};
 
 mod connectivity;
 mod metrics;
+mod persistence;
 mod traffic;
 
 /// Answers what operators ask.
@@ -32,6 +34,11 @@ pub trait Operator: Send + Sync + 'static {
     /// Whether the node renews its own certificate, so that a near expiry needs no action.
     fn renews_certificate(&self) -> bool {
         false
+    }
+
+    /// The health of persistence, for `GET /v1/cluster` and `GET /metrics`. Disabled by default.
+    fn persistence(&self) -> Option<PersistenceView> {
+        None
     }
 
     /// What this node is asked for: `GET /v1/traffic`.

@@ -193,7 +193,8 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
         None => String::new(),
     };
     text + &format!(
-        "\n[http]\nlisten = \"{http}\"\n\
+        "\n[persistence]\n\
+         \n[http]\nlisten = \"{http}\"\n\
          \n[grpc]\nlisten = \"{grpc}\"\n\
          \n[redis]\nlisten = \"{redis}\"\n\
          {envoy}\

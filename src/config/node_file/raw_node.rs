@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::ChargeRefused;
+use super::{ChargeRefused, persistence::RawPersistence};
 use crate::config::raw::{Span, Whole};
 
 #[derive(Debug, Deserialize)]
@@ -36,6 +36,7 @@ pub(super) struct RawNode {
     pub(super) envoy: Option<RawEnvoy>,
     #[serde(default)]
     pub(super) open_refunds: bool,
+    pub(super) persistence: Option<RawPersistence>,
     pub(super) log: Option<RawLog>,
     pub(super) traces: Option<RawTraces>,
 }

@@ -6,6 +6,7 @@
 mod connectivity;
 mod envoy;
 mod format;
+mod persistence;
 mod replicas;
 
 use std::{fmt, sync::Arc};
@@ -21,7 +22,10 @@ pub(super) use self::format::Format;
 use crate::{
     envoy::RuleSet,
     front_end::ProtocolCount,
-    operator::{Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, PeerMetrics},
+    operator::{
+        Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, PeerMetrics,
+        PersistenceView,
+    },
 };
 
 /// Name, help and number of one counter of a peer.
@@ -89,6 +93,7 @@ pub(super) fn render(
     registry.register_collector(Box::new(Scrape {
         node: operator.metrics(),
         connectivity: operator.connectivity(),
+        persistence: operator.persistence(),
         renews_certificate: operator.renews_certificate(),
         requests,
         protocols,
@@ -108,6 +113,7 @@ pub(super) fn render(
 struct Scrape {
     node: MetricsSnapshot,
     connectivity: ConnectivityView,
+    persistence: Option<PersistenceView>,
     renews_certificate: bool,
     requests: Requests,
     protocols: Vec<ProtocolCount>,
@@ -124,6 +130,9 @@ impl Collector for Scrape {
         replicas::encode(&self.node, &mut encoder)?;
         self.encode_peers(&mut encoder)?;
         connectivity::encode(&self.connectivity, &mut encoder)?;
+        if let Some(view) = &self.persistence {
+            persistence::encode(view, &mut encoder)?;
+        }
         self.encode_forwarding(&mut encoder)?;
         self.encode_protocols(&mut encoder)?;
         if let Some(rules) = &self.envoy {

@@ -24,8 +24,8 @@ use crate::{
         whole::Whole,
     },
     operator::{
-        ClusterView, ConnectivityView, CounterQuery, CounterView, Operator, PathView, Readiness,
-        Switches,
+        ClusterView, ConnectivityView, CounterQuery, CounterView, Operator, PathView,
+        PersistenceView, Readiness, Switches,
     },
 };
 
@@ -86,10 +86,16 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
         Ok(view) => {
             let renews = shared.operator.renews_certificate();
             let connectivity = shared.operator.connectivity();
+            let persistence = shared.operator.persistence();
             respond(
                 StatusCode::OK,
                 JSON,
-                to_json(&ClusterBody::new(&view, &connectivity, renews)),
+                to_json(&ClusterBody::new(
+                    &view,
+                    &connectivity,
+                    persistence.as_ref(),
+                    renews,
+                )),
             )
         }
         Err(problem) => boxed(problem.into_response()),
@@ -249,8 +255,28 @@ struct ClusterBody<'a> {
     switches: SwitchesBody,
     motion: MotionBody,
     minority: bool,
+    persistence: Option<PersistenceBody<'a>>,
     warnings: Vec<String>,
     members: Vec<MemberBody<'a>>,
+}
+
+#[derive(Serialize)]
+struct PersistenceBody<'a> {
+    last_write_age_ms: Option<u128>,
+    error: Option<&'a str>,
+    disk_bytes: u64,
+    incomplete: bool,
+}
+
+impl<'a> PersistenceBody<'a> {
+    fn new(view: &'a PersistenceView) -> Self {
+        Self {
+            last_write_age_ms: view.last_write_age.map(|age| age.as_millis()),
+            error: view.error.as_deref(),
+            disk_bytes: view.bytes,
+            incomplete: view.incomplete,
+        }
+    }
 }
 
 /// How the switches stand.
@@ -327,6 +353,7 @@ impl<'a> ClusterBody<'a> {
     fn new(
         view: &'a ClusterView,
         connectivity: &'a ConnectivityView,
+        persistence: Option<&'a PersistenceView>,
         certificate_renews: bool,
     ) -> Self {
         let path_to = |peer| connectivity.peers.get(peer).map(PathBody::from);
@@ -359,7 +386,14 @@ impl<'a> ClusterBody<'a> {
                 warm: view.motion.is_warm,
             },
             minority: connectivity.minority,
-            warnings: connectivity.warnings(),
+            persistence: persistence.map(PersistenceBody::new),
+            warnings: [
+                connectivity.warnings(),
+                persistence
+                    .map(PersistenceView::warnings)
+                    .unwrap_or_default(),
+            ]
+            .concat(),
             members: members.collect(),
         }
     }

@@ -227,10 +227,25 @@ pub(super) struct Cluster {
     /// Whether the responding node has lost the majority of the last stable membership.
     #[schema(required = false)]
     minority: bool,
-    /// Human-readable descriptions of connectivity problems.
+    /// Null unless the node saves its counters.
+    persistence: Option<Persistence>,
+    /// Human-readable descriptions of connectivity and persistence problems.
     #[schema(required = false)]
     warnings: Vec<String>,
     members: Vec<Member>,
+}
+
+/// The health of a node's persistence.
+#[derive(ToSchema)]
+pub(super) struct Persistence {
+    /// Time since the last successful write. It grows while nothing changes.
+    last_write_age_ms: Option<u64>,
+    /// Why changes are not being saved.
+    error: Option<String>,
+    /// Size of the state files in use.
+    disk_bytes: u64,
+    /// Whether the cluster may still lack saved counters.
+    incomplete: bool,
 }
 
 /// Which of the cluster's switches are on.

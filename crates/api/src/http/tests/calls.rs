@@ -99,7 +99,7 @@ async fn the_cluster_is_told() {
         "certificate_renews": false,
         "switches": {"kill": false, "shadow": false},
         "motion": {"slots_in": 20, "slots_out": 21, "warm": true}, "members": [member],
-        "minority": true,
+        "minority": true, "persistence": null,
         "warnings": [
             "this node cannot reach a majority of the cluster, so its responses are degraded",
             "the direct link to n1 is down; n3 relays its traffic",

@@ -1,0 +1,94 @@
+//! The `[persistence]` table of `node.toml`.
+
+use std::{ops::RangeInclusive, time::Duration};
+
+use serde::Deserialize;
+use tollgate_limit::MIN_REPLICATED_WINDOW;
+use tollgate_node::Persistence;
+use toml::Spanned;
+
+use crate::config::{
+    error::ConfigError,
+    raw::{Span, Whole},
+    source::Source,
+};
+
+const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(60);
+const DISK_MB: RangeInclusive<u64> = 64..=1 << 20;
+const DEFAULT_DISK_MB: u64 = 4_096;
+
+/// How a node saves its counters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PersistenceSettings {
+    /// The longest that a change waits for its write.
+    pub interval: Duration,
+    /// Counters with shorter windows are not saved.
+    pub min_window: Duration,
+    /// The cap on disk use.
+    pub max_disk_bytes: u64,
+}
+
+impl Default for PersistenceSettings {
+    fn default() -> Self {
+        Self {
+            interval: Persistence::INTERVAL,
+            min_window: Persistence::MIN_WINDOW,
+            max_disk_bytes: DEFAULT_DISK_MB << 20,
+        }
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawPersistence {
+    interval: Option<Spanned<Span>>,
+    min_window: Option<Spanned<Span>>,
+    max_disk_mb: Option<Spanned<Whole>>,
+}
+
+impl RawPersistence {
+    pub(super) fn validate(&self, source: &Source) -> Result<PersistenceSettings, ConfigError> {
+        let out_of_range = |span, field: &str, expected: &str| {
+            source.mistake(
+                &span,
+                field,
+                "the value is out of range".to_owned(),
+                format!("expected {expected}"),
+            )
+        };
+        let mut settings = PersistenceSettings::default();
+        if let Some(raw) = &self.interval {
+            settings.interval = raw.get_ref().0.into();
+            if !INTERVALS.contains(&settings.interval) {
+                return Err(out_of_range(
+                    raw.span(),
+                    "persistence.interval",
+                    "500ms to 1m",
+                ));
+            }
+        }
+        if let Some(raw) = &self.min_window {
+            settings.min_window = raw.get_ref().0.into();
+            if raw.get_ref().0 < MIN_REPLICATED_WINDOW {
+                return Err(out_of_range(
+                    raw.span(),
+                    "persistence.min_window",
+                    "at least 2s",
+                ));
+            }
+        }
+        if let Some(raw) = &self.max_disk_mb {
+            if !DISK_MB.contains(&raw.get_ref().0) {
+                let expected = format!("{} to {}", DISK_MB.start(), DISK_MB.end());
+                return Err(out_of_range(
+                    raw.span(),
+                    "persistence.max_disk_mb",
+                    &expected,
+                ));
+            }
+            settings.max_disk_bytes = raw.get_ref().0 << 20;
+        }
+        Ok(settings)
+    }
+}

@@ -1,0 +1,271 @@
+//! Saved counters, with real processes and files. The simulator's tests cover time and membership.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use flate2::read::GzDecoder;
+use serde_json::{Value, json};
+use tollgate_limit::{Counter, Rule, Store, StoreConfig};
+use tollgate_storage::Log;
+use tollgate_wire::replica::saved::Record;
+
+use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, run, send_signal, text, until};
+
+const POLICIES: &str = "[[limit]]\nname = 'quota'\nkey = ['user']\nlimit = 100\nwindow = '30d'\n";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn start(nodes: u16) -> Dev {
+    Dev::start(&DevOptions {
+        nodes,
+        policies: POLICIES,
+        more: &PATIENT,
+    })
+}
+
+/// Charges ten units to each of twenty users, who must then have `remaining`.
+fn charge(dev: &Dev, remaining: u64) {
+    let mut node = dev.node(0);
+    for user in 0..20 {
+        let body = json!({"attributes": {"user": format!("customer-{user}")}, "cost": 10});
+        let answer = node.post("/v1/check", body.to_string()).unwrap();
+        assert_eq!(answer.limit()["remaining"], remaining, "{}", answer.text);
+    }
+}
+
+fn signal_all(dev: &Dev, signal: Signal) {
+    dev.nodes
+        .iter()
+        .for_each(|node| send_signal(node.pid, signal));
+    until("all nodes exit", PATIENCE, || {
+        (!dev.nodes.iter().any(is_node)).then_some(())
+    });
+}
+
+fn until_status(dev: &Dev, what: &str, is_so: impl Fn(&Value) -> bool) {
+    until(what, PATIENCE, || {
+        let has_status = |number| {
+            dev.node(number)
+                .get("/v1/cluster")
+                .is_ok_and(|it| is_so(&it.body))
+        };
+        (0..dev.nodes.len()).all(has_status).then_some(())
+    });
+}
+
+fn restart_all(dev: &mut Dev) {
+    let numbers = 0..dev.nodes.len();
+    numbers.clone().rev().for_each(|number| dev.restart(number));
+    for number in numbers.clone() {
+        dev.until_seen(number, "all are active", PATIENCE, |seen| {
+            seen.active().len() == numbers.len()
+        });
+        until("it is ready", PATIENCE, || {
+            dev.node(number)
+                .get("/readyz")
+                .ok()
+                .filter(|it| it.status == 200)
+        });
+    }
+    until_status(dev, "no slot moves", |it| {
+        it["motion"]["slots_in"] == 0 && it["motion"]["slots_out"] == 0
+    });
+}
+
+fn files(dev: &Dev) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dev.folder.join("n1/state"))
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    paths
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
+        .collect()
+}
+
+fn status(dev: &Dev) -> String {
+    text(&run(&["status", "--to", &dev.nodes[0].http]).stdout)
+}
+
+fn assert_refused(dev: &Dev, cause: &str) {
+    let before = files(dev);
+    let config = dev.nodes[0].config.to_str().unwrap();
+    let output = run(&["node", "--until-stdin-ends", "--config", config]);
+    assert!(text(&output.stderr).contains(cause), "{output:?}");
+    assert_eq!(output.status.code(), Some(2));
+    assert!(files(dev) == before, "the files changed");
+}
+
+#[test]
+fn five_nodes_keep_their_counts_through_sigterm() {
+    let mut dev = start(5);
+    charge(&dev, 90);
+    signal_all(&dev, Signal::Terminate);
+    restart_all(&mut dev);
+    until_status(&dev, "all is restored", |it| {
+        it["persistence"]["incomplete"] == false
+    });
+    charge(&dev, 80);
+}
+
+#[test]
+fn a_failing_disk_is_reported_and_catches_up_before_a_kill() {
+    let mut dev = start(1);
+    charge(&dev, 90);
+    dev.stop(0);
+    let obstacle = dev.folder.join("n1/state/segment.new");
+    fs::create_dir(&obstacle).unwrap();
+    restart_all(&mut dev);
+    charge(&dev, 80);
+    dev.until_logged(0, "cannot save counters", 1);
+    assert!(status(&dev).contains("warning: cannot save counters"));
+    assert_eq!(dev.node(0).metric("tollgate_persistence_failing "), 1);
+
+    fs::remove_dir(obstacle).unwrap();
+    dev.until_logged(0, "saving counters again", 1);
+    assert!(status(&dev).contains("counters last saved"));
+    assert!(
+        dev.node(0)
+            .get("/metrics")
+            .unwrap()
+            .text
+            .contains("\ntollgate_persistence_last_write_age_seconds ")
+    );
+    signal_all(&dev, Signal::Kill);
+    restart_all(&mut dev);
+    charge(&dev, 70);
+}
+
+#[test]
+fn a_corrupted_file_is_salvaged_reported_and_kept() {
+    let mut dev = start(1);
+    charge(&dev, 90);
+    dev.stop(0);
+    let (path, mut bytes) = files(&dev).pop_last().unwrap();
+    assert!(!text(&bytes).contains("customer-"), "a raw key was saved");
+    bytes[..512].fill(0xff);
+    fs::write(&path, &bytes).unwrap();
+    restart_all(&mut dev);
+    charge(&dev, 80);
+    dev.until_logged(0, "set aside a damaged state file", 1);
+    assert!(status(&dev).contains("warning: a damaged state file"));
+    until("a snapshot replaces it", PATIENCE, || {
+        (!path.exists()).then_some(())
+    });
+    assert!(fs::read(path.with_extension("damaged")).unwrap() == bytes);
+}
+
+#[test]
+fn incompatible_state_and_invalid_settings_are_refused() {
+    let mut dev = start(1);
+    dev.stop(0);
+    let config = fs::read_to_string(&dev.nodes[0].config).unwrap();
+    for (key, value) in [
+        ("interval", "'10ms'"),
+        ("min_window", "'1s'"),
+        ("max_disk_mb", "1"),
+    ] {
+        let changed = config.replace("[persistence]", &format!("[persistence]\n{key} = {value}"));
+        fs::write(&dev.nodes[0].config, changed).unwrap();
+        assert_refused(&dev, &format!("persistence.{key}"));
+    }
+    fs::write(&dev.nodes[0].config, config).unwrap();
+
+    let newer = dev.folder.join("n1/state/v2-anything");
+    fs::write(&newer, "new").unwrap();
+    assert_refused(&dev, "has format version 2");
+    fs::remove_file(newer).unwrap();
+    fs::write(dev.folder.join("hash.key"), "0123456789abcdef".repeat(2)).unwrap();
+    assert_refused(&dev, "belongs to another cluster");
+}
+
+#[test]
+fn without_the_table_the_files_are_neither_read_nor_written() {
+    let mut dev = start(1);
+    charge(&dev, 90);
+    dev.stop(0);
+    let config = fs::read_to_string(&dev.nodes[0].config).unwrap();
+    fs::write(&dev.nodes[0].config, config.replace("[persistence]", "")).unwrap();
+    let before = files(&dev);
+    restart_all(&mut dev);
+    charge(&dev, 90);
+    dev.stop(0);
+    assert!(files(&dev) == before, "the files changed");
+}
+
+#[test]
+fn a_copy_of_a_running_nodes_files_is_a_backup() {
+    let mut dev = start(1);
+    charge(&dev, 90);
+    dev.stop(0);
+    let (previous, _) = files(&dev).pop_last().unwrap();
+    restart_all(&mut dev);
+    until("a snapshot is written", PATIENCE, || {
+        (!previous.exists()).then_some(())
+    });
+    let (state, backup) = (dev.folder.join("n1/state"), dev.folder.join("backup"));
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&state, &backup])
+            .status()
+            .unwrap()
+            .success()
+    );
+    charge(&dev, 80);
+    dev.stop(0);
+    fs::remove_dir_all(&state).unwrap();
+    fs::rename(backup, state).unwrap();
+    restart_all(&mut dev);
+    charge(&dev, 80);
+}
+
+/// The fixture has one counter of each algorithm, with 3 units used. It is read at the time it was written.
+#[test]
+fn format_version_1_stays_readable() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/state-v1.redb.gz");
+    let directory = tempfile::tempdir().unwrap();
+    let mut segment = File::create(
+        directory
+            .path()
+            .join("v1-0000000000000007-000000000001.redb"),
+    )
+    .unwrap();
+    std::io::copy(
+        &mut GzDecoder::new(File::open(fixture).unwrap()),
+        &mut segment,
+    )
+    .unwrap();
+    let (store, mut used, mut members) = (
+        Store::new(&StoreConfig::default()),
+        HashMap::new(),
+        Vec::new(),
+    );
+    let damage = Log::open(directory.path(), 7, 0)
+        .unwrap()
+        .replay(&mut |mut block| {
+            while !block.is_empty() {
+                match Record::take(&mut block).unwrap() {
+                    (at, Record::Series(batch)) => {
+                        store.set_unix_origin(at.log, at.unix.saturating_sub(at.log));
+                        for series in &*batch {
+                            let Counter::Charges(algorithm) = series.counter else {
+                                continue;
+                            };
+                            store.merge(at.log, series);
+                            let verdict = store.read(at.log, series.key, &Rule::new(algorithm));
+                            used.insert(std::mem::discriminant(&algorithm), verdict.unwrap().used);
+                        }
+                    }
+                    (_, Record::Manifest(manifest)) => members.clone_from(&manifest.members),
+                    (_, Record::Forget(_) | Record::Departures(_)) => {}
+                }
+            }
+            true
+        });
+    assert!(damage.unwrap().is_empty());
+    assert_eq!(used.into_values().collect::<Vec<_>>(), [3; 6]);
+    assert_eq!(members[0].node.as_str(), "n1");
+}
