@@ -24,8 +24,6 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  volumes: ["./config:/etc/tollgate:ro", "certificates:/run/tollgate:ro"]
-  tmpfs: ["/var/lib/tollgate:uid=65532,gid=65532,mode=0700,size=1m"]
   stop_grace_period: 15s
   depends_on:
     certificates: {condition: service_completed_successfully}
@@ -57,6 +55,7 @@ services:
 
   node1:
     <<: *node
+    volumes: ["./config:/etc/tollgate:ro", "certificates:/run/tollgate:ro", "node1:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n1, TOLLGATE_QUIC_ADVERTISE: 172.31.77.11}
     networks: {nodes: {ipv4_address: 172.31.77.11, aliases: [tollgate]}}
     ports: ["127.0.0.1:8081:8080"]
@@ -70,6 +69,7 @@ services:
 
   node2:
     <<: *node
+    volumes: ["./config:/etc/tollgate:ro", "certificates:/run/tollgate:ro", "node2:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n2, TOLLGATE_QUIC_ADVERTISE: 172.31.77.12}
     networks: {nodes: {ipv4_address: 172.31.77.12, aliases: [tollgate]}}
     ports: ["127.0.0.1:8082:8080"]
@@ -83,6 +83,7 @@ services:
 
   node3:
     <<: *node
+    volumes: ["./config:/etc/tollgate:ro", "certificates:/run/tollgate:ro", "node3:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n3, TOLLGATE_QUIC_ADVERTISE: 172.31.77.13}
     networks: {nodes: {ipv4_address: 172.31.77.13, aliases: [tollgate]}}
     ports: ["127.0.0.1:8083:8080"]
@@ -95,6 +96,9 @@ services:
       node3: {condition: service_healthy}
 
 volumes:
+  node1:
+  node2:
+  node3:
   certificates:
 
 networks:

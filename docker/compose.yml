@@ -12,9 +12,6 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Mount the directory: a single-file mount would miss a replaced policies.toml.
-  volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro"]
-  tmpfs: ["/var/lib/tollgate:uid=65532,gid=65532,mode=0700,size=1m"]
   networks: {nodes: {aliases: [tollgate]}}
   restart: unless-stopped
   # Allow time to hand off counters.
@@ -36,30 +33,41 @@ services:
 
   n1:
     <<: *node
+    # Mount the directory: a single-file mount would miss a replaced policies.toml.
+    volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n1:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n1}
     ports: ["127.0.0.1:7611:7600"]
 
   n2:
     <<: *node
+    volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n2:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n2}
     ports: ["127.0.0.1:7612:7600"]
 
   n3:
     <<: *node
+    volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n3:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n3}
     ports: ["127.0.0.1:7613:7600"]
 
   n4:
     <<: *node
+    volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n4:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n4}
     ports: ["127.0.0.1:7614:7600"]
 
   n5:
     <<: *node
+    volumes: ["./config:/etc/tollgate:ro", "secret:/run/tollgate:ro", "n5:/var/lib/tollgate"]
     environment: {TOLLGATE_NODE_ID: n5}
     ports: ["127.0.0.1:7615:7600"]
 
 volumes:
+  n1:
+  n2:
+  n3:
+  n4:
+  n5:
   secret:
 
 networks:

@@ -1,4 +1,5 @@
 # "daemonset" runs one node per host. "sidecar" runs one in each pod of a service.
+# "statefulset" runs a fixed number of nodes that save their counters on persistent volumes.
 mode: daemonset
 
 # Prefix of all object names, and the name of the headless Service used for peer discovery.
@@ -117,7 +118,7 @@ networkPolicy:
   servicePorts: [8080]
   # NetworkPolicyPeers that may reach servicePorts.
   serviceFrom: []
-  # DaemonSet mode only. NetworkPolicyEgressRules in addition to peers and DNS, such as one for a trace collector.
+  # Not in sidecar mode. NetworkPolicyEgressRules in addition to peers and DNS, such as one for a trace collector.
   extraEgress: []
 
 # Requires the Prometheus Operator CRDs.
@@ -130,6 +131,23 @@ daemonset:
   tolerations: []
   affinity: {}
   priorityClassName: ""
+
+statefulset:
+  replicas: 3
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  priorityClassName: ""
+
+# StatefulSet mode only.
+persistence:
+  # Each node's volume. Keep it larger than maxDiskMb.
+  size: 5Gi
+  # Empty means the default StorageClass.
+  storageClass: ""
+  maxDiskMb: 4096
+  interval: 1s
+  minWindow: 1m
 
 sidecar:
   # Deploys an example service with the sidecar. Your own chart includes the templates in _node.tpl instead.

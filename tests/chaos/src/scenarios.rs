@@ -16,7 +16,7 @@ use crate::{
     cluster::NODES,
     engine::say,
     load::{CLIENTS, address},
-    run::{is_about, play, scenario},
+    run::{LIMIT, is_about, play, scenario},
     wait::until,
 };
 
@@ -111,10 +111,29 @@ fn all_are_restarted_ten_times() {
 #[test]
 #[ignore = "needs Docker"]
 fn all_are_restarted_at_once() {
-    scenario("all are restarted at once", |run| {
+    let (run, trouble) = play("all are restarted at once", |run| {
         run.stop_all();
-        run.start_nodes(&[0, 1, 2, 3, 4]);
+        run.start_nodes(&[4, 2, 0, 3, 1]);
     });
+    assert!(
+        trouble.is_empty(),
+        "{trouble:?}\n{}",
+        run.cluster.warnings()
+    );
+    // Every limit is used up long after the restart, so a lost count would be admitted again.
+    for client in 0..CLIENTS {
+        let admitted = run.load.look(|asked| {
+            asked
+                .iter()
+                .filter(|it| it.client == client && it.is("allowed"))
+                .count()
+        });
+        assert!(
+            admitted as u64 <= LIMIT,
+            "{}: {admitted} admitted",
+            address(client)
+        );
+    }
 }
 
 #[test]
@@ -173,7 +192,7 @@ struct Disk(TempDir);
 impl Disk {
     fn new() -> Self {
         let disk = Self(tempfile::tempdir().unwrap());
-        let mount = ["-t", "tmpfs", "-o", "size=64k", "tollgate-chaos"];
+        let mount = ["-t", "tmpfs", "-o", "size=16m", "tollgate-chaos"];
         crate::engine::run(Command::new("mount").args(mount).arg(disk.0.path()));
         fs::create_dir(disk.folder()).unwrap();
         chown(disk.folder(), Some(65532), Some(65532)).unwrap();
@@ -188,7 +207,7 @@ impl Disk {
 
     /// Leaves no room.
     fn fill(&self) {
-        let filled = fs::write(self.0.path().join("rubbish"), vec![0; 1 << 20]);
+        let filled = fs::write(self.0.path().join("rubbish"), vec![0; 17 << 20]);
         assert!(filled.is_err(), "there is room still");
     }
 }

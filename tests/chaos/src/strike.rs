@@ -87,7 +87,7 @@ impl Run {
         self.is_gone(node, self.now());
     }
 
-    /// Tells all nodes to leave at once. The counts are gone with them, as is promised.
+    /// Tells all nodes to leave at once. The checker takes that for crashes, so the scenario checks the counts itself.
     pub(crate) fn stop_all(&mut self) {
         let all = self.alive.clone();
         let mut stop = vec!["stop", "--time=15"];

@@ -165,6 +165,45 @@ fn a_pod_starts_from_the_generated_secret() {
     );
 }
 
+#[test]
+#[ignore = "needs helm"]
+fn a_stateful_set_saves_counters_on_its_claim() {
+    let objects =
+        render(&json!({"mode": "statefulset", "persistence": {"maxDiskMb": 512}})).unwrap();
+    let set = &objects
+        .iter()
+        .find(|it| it["kind"] == "StatefulSet")
+        .unwrap()["spec"];
+    let (claim, pod) = (
+        &set["volumeClaimTemplates"][0]["metadata"]["name"],
+        &set["template"]["spec"],
+    );
+    let file = objects
+        .iter()
+        .find_map(|it| it["data"]["node.toml"].as_str());
+    let config: Value = toml::from_str(file.unwrap()).unwrap();
+    assert_eq!(config["persistence"]["max_disk_mb"], 512);
+    let mount = json!({"name": claim, "mountPath": config["data_dir"]});
+    assert!(
+        pod["containers"][0]["volumeMounts"]
+            .as_array()
+            .unwrap()
+            .contains(&mount)
+    );
+    assert!(
+        pod["volumes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["name"] != *claim)
+    );
+    assert!(
+        objects
+            .iter()
+            .any(|it| it["metadata"]["name"] == "tollgate-http")
+    );
+}
+
 /// Returns the rendered objects, or Helm's error message.
 fn render(values: &Value) -> Result<Vec<Value>, String> {
     let file = tempfile::NamedTempFile::new().unwrap();

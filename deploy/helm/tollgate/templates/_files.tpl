@@ -21,6 +21,13 @@ node.toml: |
   {{- with .Values.settings }}
   {{- trim . | nindent 2 }}
   {{- end }}
+  {{- if eq .Values.mode "statefulset" }}
+
+  [persistence]
+  interval = "{{ .Values.persistence.interval }}"
+  min_window = "{{ .Values.persistence.minWindow }}"
+  max_disk_mb = {{ int .Values.persistence.maxDiskMb }}
+  {{- end }}
 
   [http]
   listen = "{{ $host }}:7600"

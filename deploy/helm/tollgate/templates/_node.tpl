@@ -216,9 +216,11 @@ volumeMounts:
       csi.cert-manager.io/duration: {{ .Values.certificates.issuer.duration }}
       csi.cert-manager.io/fs-group: "65532"
 {{- end }}
+{{- if ne .Values.mode "statefulset" }}
 - name: tollgate-data
   emptyDir:
     sizeLimit: 1Mi
+{{- end }}
 {{- range $name, $source := include "tollgate.protocolVolumes" . | fromYaml }}
 - name: tollgate-{{ $name }}
   {{- toYaml $source | nindent 2 }}

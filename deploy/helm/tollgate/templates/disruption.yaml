@@ -1,4 +1,4 @@
-{{- if and (eq .Values.mode "sidecar") .Values.sidecar.podDisruptionBudget }}
+{{- if or (eq .Values.mode "statefulset") (and (eq .Values.mode "sidecar") .Values.sidecar.podDisruptionBudget) }}
 # Draining hosts evicts one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -21,7 +21,7 @@ spec:
       {{- include "tollgate.podLabels" . | nindent 6 }}
   policyTypes:
     - Ingress
-    {{- if eq .Values.mode "daemonset" }}
+    {{- if ne .Values.mode "sidecar" }}
     - Egress
     {{- end }}
   ingress:
@@ -65,7 +65,7 @@ spec:
         - port: {{ . }}
         {{- end }}
     {{- end }}
-  {{- if eq .Values.mode "daemonset" }}
+  {{- if ne .Values.mode "sidecar" }}
   egress:
     - to:
         {{- include "tollgate.peers" . | nindent 8 }}

@@ -16,7 +16,7 @@ spec:
     - name: quic
       port: 7601
       protocol: UDP
-{{- if eq .Values.mode "daemonset" }}
+{{- if ne .Values.mode "sidecar" }}
 ---
 # Services send checks to http://{{ .Values.name }}-http.{{ .Release.Namespace }}.svc:7600.
 apiVersion: v1

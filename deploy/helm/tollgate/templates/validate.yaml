@@ -33,6 +33,6 @@
     {{- fail "set networkPolicy.serviceFrom to the sources that may reach networkPolicy.servicePorts, or set servicePorts to [] if another NetworkPolicy allows them" }}
   {{- end }}
   {{- if $policy.extraEgress }}
-    {{- fail "networkPolicy.extraEgress applies only in daemonset mode; the sidecar policy does not restrict egress" }}
+    {{- fail "networkPolicy.extraEgress applies only in daemonset mode and statefulset mode; the sidecar policy does not restrict egress" }}
   {{- end }}
 {{- end }}

@@ -1,6 +1,8 @@
-{{- if eq .Values.mode "daemonset" }}
+{{- if ne .Values.mode "sidecar" }}
+{{- $stateful := eq .Values.mode "statefulset" }}
+{{- $values := get .Values .Values.mode }}
 apiVersion: apps/v1
-kind: DaemonSet
+kind: {{ ternary "StatefulSet" "DaemonSet" $stateful }}
 metadata:
   name: {{ .Values.name }}
   namespace: {{ .Release.Namespace }}
@@ -10,12 +12,30 @@ spec:
   selector:
     matchLabels:
       {{- include "tollgate.podLabels" . | nindent 6 }}
+  {{- if $stateful }}
+  serviceName: {{ .Values.name }}
+  replicas: {{ int $values.replicas }}
+  # After a full stop, responses are degraded until the nodes are back. Updates still replace one at a time.
+  podManagementPolicy: Parallel
+  volumeClaimTemplates:
+    - metadata:
+        name: tollgate-data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size }}
+  {{- else }}
   # Replace one node at a time, so that each handoff completes before the next begins.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
       maxUnavailable: 1
       maxSurge: 0
+  {{- end }}
   minReadySeconds: 10
   template:
     metadata:
@@ -28,24 +48,37 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      {{- if $stateful }}
+      securityContext:
+        fsGroup: 65532
+        # Keeps the state files private when the volume is mounted again.
+        fsGroupChangePolicy: OnRootMismatch
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "tollgate.podLabels" . | nindent 14 }}
+      {{- end }}
       # Covers 5 s of preStop and up to 10 s of handoff, with a margin.
       terminationGracePeriodSeconds: 30
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.daemonset.priorityClassName }}
+      {{- with $values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- with .Values.daemonset.nodeSelector }}
+      {{- with $values.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.daemonset.affinity }}
+      {{- with $values.affinity }}
       affinity:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.daemonset.tolerations }}
+      {{- with $values.tolerations }}
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
