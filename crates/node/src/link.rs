@@ -48,7 +48,7 @@ use self::{
 use crate::{
     activity::Activity,
     adjustments::{AdjustmentQueue, Reservation},
-    clock::{Clock as _, TokioClock},
+    clock::TokioClock,
     counters::{Counter, Latencies},
     transport::Tunnel,
 };
@@ -192,8 +192,6 @@ impl Link {
         switches: Arc<SwitchBoard>,
         activity: Arc<Activity>,
     ) -> Self {
-        let mut health = Health::default();
-        health.expect(clock.now());
         Self {
             peer,
             number,
@@ -211,7 +209,7 @@ impl Link {
                 is_retired: false,
                 logged_unsupported: false,
                 late: LateReplies::default(),
-                health,
+                health: Health::default(),
                 connected_at: Nanos::ZERO,
                 tunnel: None,
                 fingerprints: None,

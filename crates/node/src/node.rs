@@ -39,7 +39,6 @@ use tollgate_wire::{
 pub use self::report::{Connectivity, MemberReport, NodeReport, PeerPath, PeerReport};
 use crate::{
     actions::Actions,
-    activity::Activity,
     adjuster::{Adjuster, CounterReading, CounterUnreachable},
     check::{Checked, Checker, Forwarder, Pipeline, Purpose},
     clients::{ClientStream, ClientStreams},
@@ -135,10 +134,9 @@ impl Node {
         )?;
         let identity = first_identity(&config, boot, clock);
         let routes = Arc::new(RouteTable::new(identity.clone()));
-        let activity = Arc::<Activity>::default();
         let last_heard = monitor::LinkEvidence {
             routes: Arc::clone(&routes),
-            activity: Arc::clone(&activity),
+            activity: Arc::clone(&transport.activity),
             clock: clock.clone(),
         };
         let control = Control::start(ControlStart {
@@ -154,7 +152,6 @@ impl Node {
         })?;
         let clients = ClientStreams::start(accepted.clients);
         let network = Network {
-            activity,
             transport,
             control,
             routes,
@@ -182,7 +179,13 @@ impl Node {
         let (control, routes) = (network.control, network.routes);
         let clock = surroundings.clock.clone();
         let store = store_config(&config, &clock, boot);
-        let owner = Arc::new(Owner::new(&config, boot, &clock, &store, network.activity));
+        let owner = Arc::new(Owner::new(
+            &config,
+            boot,
+            &clock,
+            &store,
+            Arc::clone(&network.transport.activity),
+        ));
         // A node that is alone decides from its first instant on.
         owner.handle_view(&control.view());
         let shares = Arc::new(LocalShares::new(store));
@@ -523,7 +526,6 @@ impl Node {
 
 /// The parts that start before the data plane.
 struct Network {
-    activity: Arc<Activity>,
     transport: Arc<Transport>,
     control: Control,
     routes: Arc<RouteTable>,

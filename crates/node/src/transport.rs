@@ -11,6 +11,7 @@ pub mod close;
 mod detour;
 mod http3;
 mod keys;
+pub(crate) mod pacer;
 mod proof;
 mod refusal;
 mod runtime;
@@ -42,13 +43,14 @@ use self::{accept::Gate, proof::Proof, refusal::role_of_connection};
 pub(crate) use self::{detour::DetourSocket, tunnel::Tunnel};
 pub use crate::socket::{BindError, SOCKET_BUFFER_BYTES, bind};
 use crate::{
+    activity::Activity,
     clock::TokioClock,
     config::{Clients, Surroundings},
     credentials::Credentials,
     tls::TlsError,
 };
 
-/// How long dialling may take.
+/// How long dialling may take, unless this node is running late.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long closing connections may take to tell the other sides.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -173,6 +175,7 @@ const NOBODY_REFUSES: [quinn::TransportErrorCode; 4] = [
 #[derive(Debug)]
 pub struct Transport {
     endpoint: Endpoint,
+    pub(crate) activity: Arc<Activity>,
     pub(crate) socket: Arc<DetourSocket>,
     proof: Proof,
     connection_age: Duration,
@@ -205,6 +208,7 @@ impl Transport {
         )?;
         let transport = Arc::new(Self {
             endpoint,
+            activity: Arc::default(),
             socket,
             proof,
             connection_age,
@@ -296,7 +300,8 @@ impl Transport {
         let connecting = self
             .endpoint
             .connect_with(config.clone(), address, SERVER_NAME)?;
-        let connection = match timeout(CONNECT_TIMEOUT, connecting).await {
+        let patience = CONNECT_TIMEOUT + Duration::from(self.activity.slack());
+        let connection = match timeout(patience, connecting).await {
             Ok(connected) => connected?,
             Err(_elapsed) => return Err(DialError::TimedOut),
         };

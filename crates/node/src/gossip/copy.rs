@@ -14,7 +14,10 @@ use quinn::{
 };
 use thiserror::Error;
 use tokio::time::timeout;
-use tollgate_wire::{CodecError, identity::Identity};
+use tollgate_wire::{
+    CodecError,
+    identity::{Identity, Phase},
+};
 
 use super::{codec::GossipCodec, identity::Gossiped};
 use crate::transport::{DialError, NodeConnection, close::CloseCode, may_heal};
@@ -35,6 +38,15 @@ pub(super) struct Copied {
     pub(super) answerer: Identity,
     /// All that it knows, itself first.
     pub(super) members: Vec<Member<Gossiped>>,
+}
+
+impl Copied {
+    /// Whether it names an active member that is not down.
+    pub(super) fn knows_active(&self) -> bool {
+        self.members
+            .iter()
+            .any(|it| it.state() != State::Down && it.id().0.phase == Phase::Active)
+    }
 }
 
 /// A state that was not copied. Nothing was changed.

@@ -196,11 +196,15 @@ impl Driver {
             self.membership.poll_timeout(),
             self.pool.poll_timeout(self.slack(now)),
             self.coalesce_until,
-            self.joiner.poll_timeout(self.is_seeking()),
+            self.joiner.poll_timeout(self.is_seeking(), self.slack(now)),
             self.life.next_goodbye(),
         ];
         let heartbeat = now.saturating_add(timing::HEARTBEAT);
-        deadlines.into_iter().flatten().fold(heartbeat, Nanos::min)
+        deadlines
+            .into_iter()
+            .flatten()
+            .fold(heartbeat, Nanos::min)
+            .max(now)
     }
 
     fn handle(&mut self, now: Nanos, wake: Wake) {
@@ -252,7 +256,7 @@ impl Driver {
             self.drain(now);
         }
         self.say_goodbye(now);
-        self.joiner.handle_timeout(now);
+        self.joiner.handle_timeout(now, self.slack(now));
         if self.is_seeking() {
             let known = self.known_addresses();
             self.joiner.seek(now, self.membership.own().peer, known);

@@ -1,6 +1,6 @@
 //! The way in: asking seeds, and others that were known, for the member state.
 //!
-//! A round asks all of them at once. Invariants: one round at a time, [`MAX_TARGETS`] addresses in
+//! Invariants: one round at a time, [`MAX_TARGETS`] addresses in
 //! each; joining is done when an active member is known by a copied state, when all that could be asked
 //! answered and none is active (a cold start), or when nobody answered for the join timeout; a node that comes back
 //! waits for those that were there until then, not for seeds that were gone; a node that everybody who answers refuses keeps
@@ -162,8 +162,8 @@ impl Joiner {
         }
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Nanos) {
-        match self.joining.handle_timeout(now) {
+    pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
+        match self.joining.handle_timeout(now.saturating_sub(slack)) {
             Some(JoinNews::Refused) => self.notes.tell_refused(now),
             Some(JoinNews::Alone) if !self.seeds.is_empty() => {
                 let seeds = self.seeds_named();
@@ -194,9 +194,13 @@ impl Joiner {
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) and [`seek`](Self::seek) next.
-    pub(super) fn poll_timeout(&self, seeking: bool) -> Option<Nanos> {
+    pub(super) fn poll_timeout(&self, seeking: bool, slack: Nanos) -> Option<Nanos> {
         let round = (seeking && !self.under_way).then_some(self.next_round);
-        round.into_iter().chain(self.joining.poll_timeout()).min()
+        let deadline = self
+            .joining
+            .poll_timeout()
+            .map(|at| at.saturating_add(slack));
+        round.into_iter().chain(deadline).min()
     }
 
     /// Starts a round if it is time for one: seeds, and `known` addresses beside them.

@@ -22,7 +22,12 @@ use tollgate_wire::identity::{BootId, Identity};
 
 use self::peer::Peer;
 use super::events::{Event, Line, LineId};
-use crate::transport::{DialError, NodeConnection, Transport, close::CloseCode, may_heal};
+use crate::transport::{
+    DialError, NodeConnection, Transport,
+    close::CloseCode,
+    may_heal,
+    pacer::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
+};
 
 /// Dials at a time; above it packets are dropped.
 const MAX_DIALS: usize = 64;
@@ -92,7 +97,10 @@ impl Pool {
         let is_sent = peer.send(now, &packet);
         // Each node speaks to the others at moments of its own: that spreads the dials.
         if !is_sent || peer.wants_another(now, self.transport.connection_age().into()) {
-            self.dial(now, to, packet);
+            // News can take another way; a probe that is not sent makes its target a suspect.
+            if packet.asks || self.may_dial(now, to) {
+                self.dial(now, to, packet);
+            }
         }
     }
 
@@ -164,7 +172,9 @@ impl Pool {
             .filter_map(|peer| peer.take_late_ask(now.saturating_sub(slack)));
         let late: Vec<_> = late.collect();
         for (to, packet) in late {
-            self.dial(now, &to, packet);
+            if self.may_dial(now, &to) {
+                self.dial(now, &to, packet);
+            }
         }
     }
 
@@ -213,6 +223,17 @@ impl Pool {
         });
     }
 
+    /// Whether few enough other handshakes are running for an optional one.
+    fn may_dial(&self, now: Nanos, to: &Identity) -> bool {
+        let since =
+            now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(self.transport.activity.slack()));
+        let others = self.peers.iter().filter(|(node, _)| **node != to.node);
+        others
+            .filter(|(_, peer)| peer.is_dialling() && peer.dialled_at > since)
+            .count()
+            < CONCURRENT_DIALS
+    }
+
     /// Dials unless it dials already; the packet waits for it.
     fn dial(&mut self, now: Nanos, to: &Identity, packet: Packet) {
         let dials = self
@@ -225,6 +246,7 @@ impl Pool {
             return;
         }
         if peer.wait_for_dial(packet) {
+            peer.dialled_at = now;
             let dialling = dial(self.transport.clone(), to.clone(), self.events.clone());
             tokio::spawn(dialling);
         }

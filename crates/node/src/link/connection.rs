@@ -35,7 +35,9 @@ use crate::{
     adjustments::Reservation,
     clock::Clock as _,
     frames::{Filled, FrameReader},
-    transport::{DialError, Transport, age, close::CloseCode, may_heal, peer_protocol},
+    transport::{
+        DialError, Transport, age, close::CloseCode, may_heal, pacer::Pacer, peer_protocol,
+    },
 };
 
 /// The first wait before dialling again; doubled each time, with jitter.
@@ -61,6 +63,7 @@ pub(crate) trait Replicate: Debug + Send + Sync {
 pub(crate) struct Dialler {
     pub(crate) replica: Arc<dyn Replicate>,
     pub(crate) transport: Arc<Transport>,
+    pub(crate) pacer: Arc<Pacer>,
     pub(crate) hello: Hello,
     pub(crate) seed: u64,
     /// What was asked is answered within this, or not at all.
@@ -81,13 +84,17 @@ async fn keep(link: &Arc<Link>, dialler: &Dialler, mut identity: watch::Receiver
     loop {
         let peer = identity.borrow_and_update().clone();
         link.handle_owner(peer.boot);
+        let dial = dialler.pacer.run(async {
+            link.state.lock().health.expect(link.clock.now());
+            connect(dialler, &peer).await
+        });
         let connected = tokio::select! {
             biased;
             changed = identity.changed() => match changed {
                 Ok(()) => continue,
                 Err(_gone) => return,
             },
-            connected = connect(dialler, &peer) => connected,
+            connected = dial => connected,
         };
         if matches!(&connected, Err(DialError::Handshake(error)) if !may_heal(error)) {
             link.handle_rejected();

@@ -128,10 +128,10 @@ impl Link {
     pub(crate) fn ping(&self, now: Nanos) {
         let mut state = self.state.lock();
         state.health.last_ping = now;
-        state.health.expect(now);
         if state.connection.is_none() {
             return;
         }
+        state.health.expect(now);
         drop(state);
         let (id, deadline) = (PING | now.as_nanos(), now.saturating_add(PING_INTERVAL));
         let [lane, ..] = &self.lanes;

@@ -12,7 +12,7 @@ use crate::{
     link::Dialler,
     replica::Pump,
     serve::{PeerServer, serve_peer},
-    transport::NodeConnection,
+    transport::{NodeConnection, pacer::Pacer},
 };
 
 /// Starts them all.
@@ -20,6 +20,7 @@ pub(super) fn start(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConne
     let dialler = Dialler {
         replica: node.owner.clone(),
         transport: Arc::clone(&node.transport),
+        pacer: Arc::new(Pacer::new(Arc::clone(&node.owner.activity))),
         hello: Hello {
             cluster: node.config.cluster.as_str().to_owned(),
             cluster_fingerprint: node.server.cluster_fingerprint,

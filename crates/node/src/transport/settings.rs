@@ -71,7 +71,10 @@ pub(super) fn peer_client(tls: QuicClientConfig) -> ClientConfig {
 
 /// The dialling side of gossip connections.
 pub(super) fn gossip_client(tls: QuicClientConfig) -> ClientConfig {
-    client(tls, transport())
+    let mut settings = transport();
+    // Gossip packets fit the smallest MTU.
+    settings.mtu_discovery_config(None);
+    client(tls, settings)
 }
 
 fn client(tls: QuicClientConfig, settings: TransportConfig) -> ClientConfig {

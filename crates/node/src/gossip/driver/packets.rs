@@ -193,6 +193,7 @@ impl Driver {
 
     /// Takes in what another member knows, and tells it of this node.
     fn take_state(&mut self, now: Nanos, copied: Copied) {
+        let knows_active = copied.knows_active();
         let Copied {
             from,
             answerer,
@@ -217,10 +218,6 @@ impl Driver {
         } else {
             self.renew_if_cut_off(now, &answerer);
         }
-        let knows_active = members
-            .iter()
-            .filter(is_up)
-            .any(|member| member.id().0.phase == Phase::Active);
         // What others remember of earlier identities of this node is of no use to it.
         let own = self.membership.own().clone();
         let others = members.into_iter().filter(|member| {

@@ -1,4 +1,4 @@
-//! One round of asking: looks up the names, dials all addresses at once, copies what it can.
+//! One round of asking: looks up the names, dials the addresses a few at a time, copies what it can.
 //!
 //! Invariant: it ends, at the latest after a look-up, a dial and a copy have each timed out.
 
@@ -13,11 +13,14 @@ use super::super::{
 use crate::{
     config::Seed,
     seeds::{LOOK_UP_TIMEOUT, MAX_ADDRESSES, Resolve},
-    transport::{DialError, Transport},
+    transport::{DialError, Transport, pacer::Pacer},
 };
 
 /// The most addresses of one round.
 pub(super) const MAX_TARGETS: usize = 64;
+
+/// A round ends early after this many copies of a running cluster's member list.
+const ENOUGH_COPIES: usize = 4;
 
 /// What came of asking.
 #[derive(Debug)]
@@ -64,13 +67,26 @@ impl Round {
         self.addresses.remove(&self.own);
         let mut asked = JoinSet::new();
         let mut missing = BTreeSet::new();
-        for address in self.addresses.iter().take(MAX_TARGETS) {
+        let pacer = Arc::new(Pacer::new(Arc::clone(&self.transport.activity)));
+        // Starting after the own address spreads a fleet's requests over its seeds.
+        let addresses = self
+            .addresses
+            .range(self.own..)
+            .chain(self.addresses.range(..self.own));
+        for address in addresses.take(MAX_TARGETS) {
             if self.up.contains(address) {
                 missing.insert(*address);
             }
-            asked.spawn(ask(self.transport.clone(), *address, self.fingerprint));
+            let (pacer, request) = (
+                Arc::clone(&pacer),
+                ask(self.transport.clone(), *address, self.fingerprint),
+            );
+            asked.spawn(async move { pacer.run(request).await });
         }
-        while let Some(answered) = asked.join_next().await {
+        let mut copies = 0;
+        while copies < ENOUGH_COPIES
+            && let Some(answered) = asked.join_next().await
+        {
             let Ok((address, result)) = answered else {
                 complete = false;
                 continue;
@@ -80,6 +96,7 @@ impl Round {
                 continue;
             }
             complete &= result.is_ok();
+            copies += usize::from(result.as_ref().is_ok_and(Copied::knows_active));
             let is_last = result.is_ok() && missing.remove(&address) && missing.is_empty();
             let result = result.map(Box::new);
             let answer = Sought::Answer { address, result };

@@ -27,6 +27,7 @@ pub(super) struct Peer {
     /// What waits for the dial under way.
     waiting: Option<VecDeque<Packet>>,
     ask: Option<Ask>,
+    pub(super) dialled_at: Nanos,
     pub(super) no_dial_before: Nanos,
     pub(super) last_heard: Option<Nanos>,
     pub(super) last_used: Nanos,
