@@ -1,7 +1,7 @@
 //! Local health awareness, after Lifeguard (arXiv 1707.00788).
 //!
-//! A node whose own timers fire late cannot tell a slow peer from its own delay, so it waits longer
-//! before it suspects one.
+//! A node whose timers fire late, or whose packets queue, cannot tell a slow peer from its own delay.
+//! It waits longer before it suspects one, and repeats messages less often.
 
 use tollgate_limit::Nanos;
 
@@ -12,7 +12,7 @@ const HOPS: u64 = 4;
 const MAX_SLACK: Nanos = Nanos::from_millis(4_000);
 const HALF_LIFE: Nanos = Nanos::from_millis(2_000);
 
-/// The recent lateness of one thread's timers.
+/// The recent delays of one thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalHealth {
     peak: Nanos,
@@ -20,9 +20,9 @@ pub struct LocalHealth {
 }
 
 impl LocalHealth {
-    /// Records that a timer set for `due` fired at `now`.
-    pub fn handle_wake(&mut self, now: Nanos, due: Nanos) {
-        let late = now.saturating_sub(due).saturating_sub(TOLERANCE);
+    /// Records that a timer or a typical response was late by `delay`.
+    pub fn handle_delay(&mut self, now: Nanos, delay: Nanos) {
+        let late = delay.saturating_sub(TOLERANCE);
         let peak = Nanos::new(late.as_nanos().saturating_mul(HOPS)).min(MAX_SLACK);
         if peak >= self.slack(now) {
             *self = Self { peak, at: now };
@@ -48,14 +48,14 @@ mod tests {
     #[test]
     fn slack_follows_lateness_and_decays() {
         let (mut health, ms) = (LocalHealth::default(), Nanos::from_millis);
-        health.handle_wake(ms(10), ms(0));
+        health.handle_delay(ms(10), ms(10));
         assert_eq!(health.slack(ms(10)), Nanos::ZERO);
-        health.handle_wake(ms(1_000), ms(890));
-        health.handle_wake(ms(1_500), ms(1_500));
+        health.handle_delay(ms(1_000), ms(110));
+        health.handle_delay(ms(1_500), ms(0));
         assert_eq!(health.slack(ms(1_500)), ms(400));
         assert_eq!(health.slack(ms(5_000)), ms(100));
         assert_eq!(health.slack(ms(900_000)), Nanos::ZERO);
-        health.handle_wake(ms(900_000), ms(0));
+        health.handle_delay(ms(900_000), ms(5_000));
         assert_eq!(health.slack(ms(900_000)), MAX_SLACK);
     }
 }

@@ -53,6 +53,11 @@ pub trait LastHeard: Send + Sync + 'static {
     /// Asks the data plane to ping a node that gossip suspects.
     fn probe(&self, _node: &NodeId) {}
 
+    /// How long a node has owed the data plane a response, or `None` if there is no link to it.
+    fn silence(&self, _node: &NodeId) -> Option<Nanos> {
+        None
+    }
+
     /// The time to add to failure detection timeouts because the data plane, which also carries
     /// gossip's packets, is running late.
     fn slack(&self) -> Nanos {

@@ -88,6 +88,14 @@ pub(crate) struct Link {
     pub(crate) counters: LinkCounters,
 }
 
+/// What all links of a node share.
+pub(crate) struct LinkContext {
+    pub(crate) clock: TokioClock,
+    pub(crate) adjustments: Arc<AdjustmentQueue>,
+    pub(crate) switches: Arc<SwitchBoard>,
+    pub(crate) activity: Arc<Activity>,
+}
+
 /// What one link counts.
 #[derive(Debug, Default)]
 pub(crate) struct LinkCounters {
@@ -183,15 +191,13 @@ pub(crate) struct NotTaken(pub(crate) Option<Reservation>);
 
 impl Link {
     /// The way to this boot of a peer; what the peer does not take goes to the adjustments.
-    pub(crate) fn new(
-        peer: NodeId,
-        boot: BootId,
-        number: u64,
-        clock: TokioClock,
-        adjustments: Arc<AdjustmentQueue>,
-        switches: Arc<SwitchBoard>,
-        activity: Arc<Activity>,
-    ) -> Self {
+    pub(crate) fn new(peer: NodeId, boot: BootId, number: u64, context: LinkContext) -> Self {
+        let LinkContext {
+            clock,
+            adjustments,
+            switches,
+            activity,
+        } = context;
         Self {
             peer,
             number,

@@ -5,7 +5,7 @@
 //! [`MAX_STATE`] bytes; the first member is the node of the certificate; nothing is taken from a node whose
 //! cluster has other settings.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use bytes::Buf as _;
 use foca::{Codec as _, Member, State};
@@ -41,6 +41,13 @@ pub(super) struct Copied {
 }
 
 impl Copied {
+    /// Whether it names a member at that address that is not down.
+    pub(super) fn knows(&self, address: SocketAddr) -> bool {
+        self.members
+            .iter()
+            .any(|it| it.state() != State::Down && it.id().0.peer == address)
+    }
+
     /// Whether it names an active member that is not down.
     pub(super) fn knows_active(&self) -> bool {
         self.members

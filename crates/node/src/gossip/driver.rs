@@ -193,7 +193,9 @@ impl Driver {
     fn next_deadline(&self, now: Nanos) -> Nanos {
         let deadlines = [
             self.timers.next_deadline(),
-            self.membership.poll_timeout(),
+            self.membership
+                .poll_timeout()
+                .map(|at| at.saturating_add(self.slack(now))),
             self.pool.poll_timeout(self.slack(now)),
             self.coalesce_until,
             self.joiner.poll_timeout(self.is_seeking(), self.slack(now)),
@@ -247,8 +249,19 @@ impl Driver {
                 self.parked = Some(timer);
                 continue;
             }
-            if self.is_refuted(now, &timer) {
-                continue;
+            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer
+                && let Some(silence) = self.last_heard.silence(&member_id.0.node)
+            {
+                // A suspect that responds to this node is not down. The next failed probe sets the timer again.
+                if silence == Nanos::ZERO {
+                    continue;
+                }
+                let needed = timing::suspicion(self.sized_for).saturating_add(self.slack(now));
+                if silence < needed {
+                    self.timers
+                        .set(now.saturating_add(needed.saturating_sub(silence)), timer);
+                    continue;
+                }
             }
             if let Err(error) = self.foca.handle_timer(timer, &mut self.outbox) {
                 tracing::debug!(%error, "a gossip timer went wrong");
@@ -268,7 +281,7 @@ impl Driver {
         self.pool.forget_unused(now);
     }
 
-    /// Sets one of foca's timers. Those that detect failures are longer while this node runs late.
+    /// Sets one of foca's timers. Probes, suspicions and gossip rounds take longer while this node runs late.
     fn schedule(&mut self, now: Nanos, mut after: Nanos, timer: Timer<Gossiped>) {
         if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
             self.last_heard.probe(&member_id.0.node);
@@ -280,19 +293,10 @@ impl Driver {
                 | Timer::ChangeSuspectToDown { .. }
         ) {
             after = after.saturating_add(self.slack(now));
+        } else if matches!(timer, Timer::PeriodicGossip(_)) {
+            after = after.saturating_add(Nanos::new(self.slack(now).as_nanos() / 4));
         }
         self.timers.set(now.saturating_add(after), timer);
-    }
-
-    /// Whether the timer would declare a suspect down that has responded to this node meanwhile. It
-    /// stays a suspect, and the next failed probe sets the timer again.
-    fn is_refuted(&self, now: Nanos, timer: &Timer<Gossiped>) -> bool {
-        let Timer::ChangeSuspectToDown { member_id, .. } = timer else {
-            return false;
-        };
-        let suspicion = timing::suspicion(self.sized_for).saturating_add(self.slack(now));
-        let heard = self.last_heard.last_heard(&member_id.0.node);
-        heard.is_some_and(|heard| now.saturating_sub(heard) < suspicion)
     }
 
     fn slack(&self, now: Nanos) -> Nanos {

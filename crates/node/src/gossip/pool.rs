@@ -225,13 +225,18 @@ impl Pool {
 
     /// Whether few enough other handshakes are running for an optional one.
     fn may_dial(&self, now: Nanos, to: &Identity) -> bool {
-        let since =
-            now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(self.transport.activity.slack()));
+        let slack = self.transport.activity.slack();
+        let since = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));
+        let most = if slack > DIAL_COUNTS_FOR {
+            1
+        } else {
+            CONCURRENT_DIALS
+        };
         let others = self.peers.iter().filter(|(node, _)| **node != to.node);
         others
             .filter(|(_, peer)| peer.is_dialling() && peer.dialled_at > since)
             .count()
-            < CONCURRENT_DIALS
+            < most
     }
 
     /// Dials unless it dials already; the packet waits for it.

@@ -71,11 +71,11 @@ pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
 }
 
-/// The minimum time between two views: 5 ms for each member above eight, up to 500 ms. Every view
-/// costs messages to all members.
-pub(super) fn coalescing(members: usize) -> Option<Nanos> {
+/// The minimum time between two views: 5 ms for each member above eight, up to 500 ms, plus a quarter of
+/// the node's `slack`. Every view costs messages to all members.
+pub(super) fn coalescing(members: usize, slack: Nanos) -> Option<Nanos> {
     let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
-    (above > 0).then(|| Nanos::from_millis(5 * above))
+    (above > 0).then(|| Nanos::from_millis(5 * above + slack.ceil_millis() / 4))
 }
 
 fn periodic(frequency: Duration, members: usize) -> Option<PeriodicParams> {

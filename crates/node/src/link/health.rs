@@ -17,6 +17,7 @@ pub(crate) struct Health {
     pub(crate) last_ping: Nanos,
     /// The latest round trips, newest first.
     samples: [Option<Nanos>; 3],
+    sampled_at: Nanos,
     unreliable_until: Nanos,
 }
 
@@ -33,7 +34,8 @@ impl Health {
         self.silent_since = None;
     }
 
-    pub(super) fn handle_round_trip(&mut self, sample: Nanos) {
+    pub(super) fn handle_round_trip(&mut self, now: Nanos, sample: Nanos) {
+        self.sampled_at = now;
         self.samples.rotate_right(1);
         self.samples[0] = Some(sample);
     }
@@ -50,6 +52,11 @@ impl Health {
     /// The shortest recent round trip, which leaves out queueing and retransmission.
     pub(crate) fn round_trip(&self) -> Option<Nanos> {
         self.samples.into_iter().flatten().min()
+    }
+
+    /// The latest round trip, if it ended after `since`.
+    pub(crate) fn sample_since(&self, since: Nanos) -> Option<Nanos> {
+        self.samples[0].filter(|_| self.sampled_at > since)
     }
 
     /// Whether the latest round trip is long and the earlier ones do not confirm it.

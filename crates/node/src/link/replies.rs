@@ -251,7 +251,9 @@ impl Link {
     fn handle_pong(&self, now: Nanos, sent_at: Nanos, fingerprints: Fingerprints) {
         let mut state = self.state.lock();
         state.fingerprints = Some(fingerprints);
-        state.health.handle_round_trip(now.saturating_sub(sent_at));
+        state
+            .health
+            .handle_round_trip(now, now.saturating_sub(sent_at));
         let round_trip = state.health.round_trip().unwrap_or_default();
         self.round_trip
             .store(round_trip.as_nanos(), Ordering::Relaxed);

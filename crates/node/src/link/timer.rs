@@ -94,8 +94,9 @@ impl Link {
         };
         let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);
         let is_amending = !state.amendments.is_empty();
+        let may_ping = now.saturating_sub(state.health.last_ping) >= slack;
         drop(state);
-        if is_failing || !due.is_empty() {
+        if may_ping && (is_failing || !due.is_empty()) {
             self.ping(now);
         }
         for (sequence, amendment) in due {
@@ -106,7 +107,7 @@ impl Link {
 
     /// Pings a peer whose health is in doubt, at most once in [`PING_INTERVAL`].
     pub(crate) fn probe(&self, now: Nanos) {
-        if now.saturating_sub(self.health().last_ping) >= PING_INTERVAL {
+        if now.saturating_sub(self.health().last_ping) >= PING_INTERVAL.max(self.activity.slack()) {
             self.ping(now);
             self.activity.wake();
         }
@@ -175,7 +176,7 @@ mod tests {
     use tollgate_wire::{frame::split, identity::BootId};
 
     use super::*;
-    use crate::clock::TokioClock;
+    use crate::{clock::TokioClock, link::LinkContext};
 
     /// The ids of the frames that wait.
     async fn sent(link: &Link, outlet: &Arc<super::super::lane::Outlet>) -> Vec<u64> {
@@ -199,10 +200,12 @@ mod tests {
             peer,
             BootId(1),
             1,
-            clock,
-            Arc::default(),
-            Arc::clone(&switches),
-            Arc::default(),
+            LinkContext {
+                clock,
+                adjustments: Arc::default(),
+                switches: Arc::clone(&switches),
+                activity: Arc::default(),
+            },
         ));
         let outlet = link.lanes[0].connect();
         let fill = || {

@@ -46,11 +46,12 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
     let mut due = Nanos::MAX;
     while let Some(node) = node.upgrade() {
         let now = node.clock.now();
-        state.health.handle_wake(now, due);
+        state.health.handle_delay(now, now.saturating_sub(due));
         state.detect_pause(&node, now);
         let is_busy = state.replicate(&node, now);
         let mut interval = PING_INTERVAL;
         if now >= state.last_turn.saturating_add(PING_INTERVAL) {
+            state.health.handle_delay(now, monitor.typical_round_trip);
             let slack = state.health.slack(now);
             node.owner.activity.set_slack(slack);
             if !monitor.turn(&node, now, slack) && now >= due {

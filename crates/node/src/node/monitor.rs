@@ -34,11 +34,15 @@ const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
 const PING_SPACING: Nanos = Nanos::from_millis(900);
 /// Fingerprints are refreshed once this node's own have been stable for this long.
 const STABLE_AFTER: Nanos = Nanos::from_millis(400);
+/// How long a round trip says something about the current load.
+const RECENT: Nanos = Nanos::from_millis(1_500);
 /// The most pings of one turn that refresh a fingerprint.
 const MAX_REFRESHES: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct Monitor {
+    /// The median of the recent round trips. Unlike a timer, it shows packets queueing in sockets.
+    pub(super) typical_round_trip: Nanos,
     quorum: Quorum,
     random: StdRng,
     fingerprints: Option<Fingerprints>,
@@ -65,6 +69,7 @@ impl Peer<'_> {
 impl Monitor {
     pub(super) fn new(seed: u64) -> Self {
         Self {
+            typical_round_trip: Nanos::ZERO,
             quorum: Quorum::default(),
             random: StdRng::seed_from_u64(seed),
             fingerprints: None,
@@ -96,8 +101,9 @@ impl Monitor {
             policies: node.server.policies_fingerprint.load(Ordering::Relaxed),
         };
         if self.fingerprints.replace(fingerprints) != Some(fingerprints) {
-            self.stable_from = now.saturating_add(STABLE_AFTER);
+            self.stable_from = now.saturating_add(STABLE_AFTER).saturating_add(slack);
         }
+        self.typical_round_trip = median_round_trip(now, &peers);
         self.divert(socket, now, &peers);
         self.count_quorum(node, now, &routes.view.identity, &peers);
         self.ping(node, now, &peers) || has_work
@@ -109,13 +115,15 @@ impl Monitor {
             .iter()
             .filter(|peer| peer.is_suspect() && peer.member.phase == Phase::Active);
         let trouble = suspects.filter_map(|peer| peer.health.silent_since).max();
+        let spacing = PING_SPACING.saturating_add(node.owner.activity.slack());
         let (mut stale, mut routine) = (Vec::new(), Vec::new());
         for peer in peers
             .iter()
             .filter(|peer| peer.health.silence(now) <= PING_INTERVAL)
         {
-            let is_rested = now.saturating_sub(peer.health.last_ping) >= PING_SPACING;
-            if peer.health.last_heard <= trouble || is_rested && peer.has_detour {
+            let since_ping = now.saturating_sub(peer.health.last_ping);
+            let is_rested = since_ping >= spacing;
+            if peer.health.last_heard <= trouble || peer.has_detour && since_ping >= PING_SPACING {
                 peer.link.ping(now);
             } else if is_rested
                 && now >= self.stable_from
@@ -179,13 +187,26 @@ impl Monitor {
         let is_minority = self.quorum.is_minority();
         match node.owner.degradation.is_minority() != is_minority {
             true if is_minority => {
-                warn!("lost the majority of the cluster: responses are degraded")
+                warn!("lost the majority of the cluster: responses are degraded");
             }
             true => info!("regained the majority of the cluster"),
             false => {}
         }
         node.owner.degradation.set_quorum(&self.quorum);
     }
+}
+
+/// Zero with fewer than two samples: one slow peer says nothing about this node.
+fn median_round_trip(now: Nanos, peers: &[Peer<'_>]) -> Nanos {
+    let since = now.saturating_sub(RECENT);
+    let mut samples: Vec<_> = peers
+        .iter()
+        .filter_map(|it| it.health.sample_since(since))
+        .collect();
+    samples.sort_unstable();
+    (samples.len() / 2)
+        .checked_sub(1)
+        .map_or(Nanos::ZERO, |middle| samples[middle])
 }
 
 /// Lets gossip consult the links before it declares a member down.
@@ -204,6 +225,16 @@ impl LastHeard for LinkEvidence {
         if let Some(link) = self.routes.load().link_to(node) {
             link.probe(self.clock.now());
         }
+    }
+
+    fn silence(&self, node: &NodeId) -> Option<Nanos> {
+        Some(
+            self.routes
+                .load()
+                .link_to(node)?
+                .health()
+                .silence(self.clock.now()),
+        )
     }
 
     fn slack(&self) -> Nanos {

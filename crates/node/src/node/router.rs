@@ -14,7 +14,7 @@ use tracing::info;
 use crate::{
     adjustments::AdjustmentQueue,
     clock::Clock as _,
-    link::{self, Dialler, Link},
+    link::{self, Dialler, Link, LinkContext},
     owner::Owner,
     routes::{RouteTable, Routes},
     view::View,
@@ -91,10 +91,12 @@ impl Router {
             member.node.clone(),
             member.boot,
             self.links,
-            self.owner.clock.clone(),
-            Arc::clone(&self.adjustments),
-            Arc::clone(&self.switches),
-            Arc::clone(&self.owner.activity),
+            LinkContext {
+                clock: self.owner.clock.clone(),
+                adjustments: Arc::clone(&self.adjustments),
+                switches: Arc::clone(&self.switches),
+                activity: Arc::clone(&self.owner.activity),
+            },
         ));
         let mut dialler = self.dialler.clone();
         dialler.hello.link = self.links;

@@ -59,7 +59,12 @@ impl Pump {
             drop(strong);
             // Looks up now and then whether the node is still there.
             let longest = owner.clock.now().saturating_add(LONGEST_WAIT);
-            let due = owner.rebalancer.poll_timeout();
+            // Repeating handoff requests faster than peers read them would keep a cluster overloaded.
+            let backoff = Nanos::new(owner.activity.slack().as_nanos() / 2);
+            let due = owner
+                .rebalancer
+                .poll_timeout()
+                .map(|due| due.saturating_add(backoff));
             let wake = due.map_or(longest, |due| due.min(longest));
             tokio::select! {
                 biased;

@@ -57,7 +57,7 @@ impl Driver {
     pub(super) fn notice_sleep(&mut self, now: Nanos, deadline: Nanos) {
         let late = now.saturating_sub(deadline);
         self.hearing.handle_late(late);
-        self.health.handle_wake(now, deadline);
+        self.health.handle_delay(now, late);
         if late > timing::suspicion(self.sized_for) {
             tracing::warn!(
                 late_ms = late.ceil_millis(),

@@ -91,8 +91,8 @@ impl Driver {
         }
         if std::mem::take(&mut self.unpublished) {
             self.publisher.publish(&self.membership);
-            self.coalesce_until =
-                timing::coalescing(self.sized_for).map(|it| now.saturating_add(it));
+            self.coalesce_until = timing::coalescing(self.sized_for, self.slack(now))
+                .map(|it| now.saturating_add(it));
         }
     }
 
@@ -160,7 +160,8 @@ impl Driver {
                 self.membership.handle_heard(heard, &node);
             }
         }
-        self.membership.handle_timeout(now);
+        self.membership
+            .handle_timeout(now.saturating_sub(self.slack(now)));
     }
 
     /// Suspicion and the spreading of news depend on the number of members.

@@ -19,7 +19,7 @@ use crate::{
 /// The most addresses of one round.
 pub(super) const MAX_TARGETS: usize = 64;
 
-/// A round ends early after this many copies of a running cluster's member list.
+/// A round ends early after this many copies, if they name an active member or every address.
 const ENOUGH_COPIES: usize = 4;
 
 /// What came of asking.
@@ -83,8 +83,8 @@ impl Round {
             );
             asked.spawn(async move { pacer.run(request).await });
         }
-        let mut copies = 0;
-        while copies < ENOUGH_COPIES
+        let (mut copies, mut unknown) = (0, self.addresses.clone());
+        while (copies < ENOUGH_COPIES || !unknown.is_empty())
             && let Some(answered) = asked.join_next().await
         {
             let Ok((address, result)) = answered else {
@@ -96,7 +96,10 @@ impl Round {
                 continue;
             }
             complete &= result.is_ok();
-            copies += usize::from(result.as_ref().is_ok_and(Copied::knows_active));
+            if let Ok(copied) = &result {
+                copies += 1;
+                unknown.retain(|it| !copied.knows_active() && !copied.knows(*it));
+            }
             let is_last = result.is_ok() && missing.remove(&address) && missing.is_empty();
             let result = result.map(Box::new);
             let answer = Sought::Answer { address, result };
