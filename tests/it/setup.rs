@@ -3,6 +3,7 @@
 mod cluster;
 mod namespaces;
 mod operator;
+mod restart;
 mod secrets;
 mod single;
 

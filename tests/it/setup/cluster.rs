@@ -21,7 +21,7 @@ max_connection_age = '1s'
 ";
 
 #[test]
-fn rotation_keeps_counts_for_running_joining_and_restarted_nodes() {
+fn rotation_keeps_counts_for_running_and_joining_nodes() {
     let [a, b, c, late, retired] = [(); 5].map(|()| Host::new());
     let old = a.run("keygen");
     let _nodes = start_cluster(&[&a, &b, &c], &old, "");
@@ -89,15 +89,15 @@ fn certificates_are_renewed_before_they_expire() {
 }
 
 /// Writes a host's files and returns its flags.
-fn configure(host: &Host, seed: &Host, secret: &str, quic_settings: &str) -> String {
+fn configure(host: &Host, seed: &Host, secret: &str, more_settings: &str) -> String {
     host.write("secret", secret);
     host.write("policies.toml", POLICIES.replace("20", "1000000"));
-    host.write("node.toml", format!("{SETTINGS}{quic_settings}"));
+    host.write("node.toml", format!("{SETTINGS}{more_settings}"));
     format!("--config node.toml --join {}", seed.quic)
 }
 
-fn start_cluster(hosts: &[&Host], secret: &str, quic_settings: &str) -> Vec<Process> {
-    let start = |host: &&Host| host.start(&configure(host, hosts[0], secret, quic_settings));
+pub(super) fn start_cluster(hosts: &[&Host], secret: &str, more_settings: &str) -> Vec<Process> {
+    let start = |host: &&Host| host.start(&configure(host, hosts[0], secret, more_settings));
     let nodes = hosts.iter().map(start).collect();
     until_settled(hosts);
     nodes
@@ -181,7 +181,7 @@ fn under_load(hosts: &[&Host], change: impl FnOnce()) -> u64 {
     })
 }
 
-fn total_used(host: &Host) -> u64 {
+pub(super) fn total_used(host: &Host) -> u64 {
     let mut api = host.api();
     let used = |key| {
         let path = format!("/v1/keys?limit=per-ip&attr.ip=192.0.2.{key}");
