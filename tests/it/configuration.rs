@@ -187,7 +187,7 @@ fn a_mistake_in_node_toml_names_line_field_and_right_form() {
         ("max_memory_mb = 256", "max_memory_mb = 0", "from 1 to"),
         (
             "check_deadline_ms = 50",
-            "check_deadline_ms = 10",
+            "check_deadline_ms = 10\nforward_timeout_ms = 20",
             "check_deadline_ms",
         ),
         ("clients = \"certificate\"", "clients = \"all\"", "\"open\""),
