@@ -13,7 +13,7 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// Records that counters may have changed. Under load this costs one atomic read.
+    /// Call this after changing a counter. Under load this costs one atomic read.
     #[inline]
     pub(crate) fn touch(&self) {
         if !self.is_busy.load(Ordering::Relaxed) {

@@ -182,10 +182,10 @@ impl Adjuster {
             amendment, boot, ..
         } = change.for_owner(now, self.owner.boot);
         let Amendment { ask, change } = amendment;
-        self.owner.activity.touch();
         let is_missing = boot != Some(self.owner.boot)
             && self.owner.states.hold(ask.key.slot()) == Hold::Overdue;
         if !is_missing && self.owner.store.try_amend(now, &ask, change) {
+            self.owner.activity.touch();
             return true;
         }
         let is_own =

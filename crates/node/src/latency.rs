@@ -27,10 +27,19 @@ pub struct TimeoutAdvice {
 /// How long to wait for a peer in a check that may take `budget` in all.
 pub(crate) fn timeout(timeouts: &Timeouts, way: Way, round_trip: Nanos, budget: Nanos) -> Nanos {
     let defaults = Timeouts::default();
+    let (configured, default) = match way {
+        Way::Owner | Way::Relayed { .. } => (timeouts.forward, defaults.forward),
+        // Only the fallback comes after it, so it may have all that the owner has left.
+        Way::Standby { .. } => (
+            timeouts.standby,
+            Duration::from(defaults.longest_wait()) - defaults.forward,
+        ),
+    };
     // A standby first spends half of its time on asking the owner.
-    let (configured, default, trips) = match way {
-        Way::Owner | Way::Relayed { .. } => (timeouts.forward, defaults.forward, 2),
-        Way::Standby { .. } => (timeouts.standby, defaults.standby, 4),
+    let trips = if matches!(way, Way::Standby { .. }) {
+        4
+    } else {
+        2
     };
     let (budget, usual) = (
         Duration::from(budget),

@@ -127,14 +127,16 @@ impl Owner {
             }
             _ => self.store.try_decide_all(now, asks, mode, verdicts),
         };
-        if !is_provisional {
-            return decide(verdicts);
-        }
         let mut is_decided = false;
-        self.provisional.charge(now, asks, || {
+        if is_provisional {
+            self.provisional.charge(now, asks, || {
+                is_decided = decide(verdicts);
+                is_decided && refusing(asks, verdicts.as_ref()).next().is_none()
+            });
+        } else {
             is_decided = decide(verdicts);
-            is_decided && refusing(asks, verdicts.as_ref()).next().is_none()
-        });
+        }
+        self.activity.touch();
         is_decided
     }
 
@@ -186,14 +188,15 @@ impl Owner {
         self.counters.stood_by.raise();
         if mode == Mode::Consume {
             self.rebalancer.owe(asks.iter().map(|ask| ask.key.slot()));
+            self.activity.touch();
         }
     }
 
     /// Changes what this node has counted for another, who is told of it at once.
     pub(crate) fn amend_replica(&self, now: Nanos, Amendment { ask, change }: &Amendment) {
-        self.activity.touch();
         self.store.amend(now, ask, *change);
         self.rebalancer.owe_soon(ask.key.slot());
+        self.activity.touch();
     }
 
     /// Whether this node's copy of these counters is complete since the present boot of their owner. Of short

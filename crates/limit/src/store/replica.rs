@@ -142,6 +142,12 @@ impl Store {
         left == 0
     }
 
+    /// Whether any change has yet to be sent.
+    #[must_use]
+    pub fn has_unsent(&self) -> bool {
+        self.signals.pending(0).next().is_some()
+    }
+
     /// Whether a counter is due before [`SEND_AFTER`]: a look costs one atomic read.
     #[must_use]
     pub fn has_urgent(&self) -> bool {

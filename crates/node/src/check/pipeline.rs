@@ -114,7 +114,6 @@ impl Pipeline {
     }
 
     pub(super) fn run(self: &Arc<Self>, request: Request, applied: AppliedLimits) -> Checked {
-        self.owner.activity.touch();
         if let [only] = applied.as_slice()
             && let Some(decision) = self.shortcut(&request, only)
         {
@@ -133,6 +132,7 @@ impl Pipeline {
             return None;
         }
         let verdict = owner.store.try_decide(now, &ask, mode)?;
+        owner.activity.touch();
         let is_charged = mode == Mode::Consume && verdict.is_allowed();
         let limits = vec![LimitDecision {
             limit: Arc::clone(&applied.limit),
@@ -522,6 +522,7 @@ impl Pipeline {
                 if !self.owner.states.holds(ask.key.slot()) {
                     self.owner.rebalancer.owe_soon(ask.key.slot());
                 }
+                self.owner.activity.touch();
             }
             GiveBackTo::Fallback(charge) => {
                 let amendment = rollback_of(charge, age);

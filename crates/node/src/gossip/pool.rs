@@ -31,6 +31,8 @@ use crate::transport::{
 
 /// Dials at a time; above it packets are dropped.
 const MAX_DIALS: usize = 64;
+/// With connections to this many peers, news is not worth another handshake.
+const ENOUGH_FOR_NEWS: usize = 12;
 /// The pause after a dial that was refused or failed.
 const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
 /// How long a node without a connection is remembered.
@@ -98,7 +100,9 @@ impl Pool {
         // Each node speaks to the others at moments of its own: that spreads the dials.
         if !is_sent || peer.wants_another(now, self.transport.connection_age().into()) {
             // News can take another way; a probe that is not sent makes its target a suspect.
-            if packet.asks || self.may_dial(now, to) {
+            if packet.asks
+                || (is_sent || self.connected() < ENOUGH_FOR_NEWS) && self.may_dial(now, to)
+            {
                 self.dial(now, to, packet);
             }
         }
@@ -221,6 +225,10 @@ impl Pool {
         self.peers.retain(|_node, peer| {
             peer.is_in_use() || now.saturating_sub(peer.last_used) < FORGET_AFTER
         });
+    }
+
+    fn connected(&self) -> usize {
+        self.peers.values().filter(|peer| peer.is_in_use()).count()
     }
 
     /// Whether few enough other handshakes are running for an optional one.

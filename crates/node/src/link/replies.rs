@@ -94,6 +94,10 @@ impl Link {
         match pending {
             Some(pending) => {
                 state.breaker.handle_answer();
+                if state.in_flight.is_empty() {
+                    // Cancelling the timer is cheaper than being woken by it.
+                    self.timer.notify_one();
+                }
                 if heard == Response::Failed(Failure::Timeout) {
                     // What the check was passed on to may still answer.
                     state.late.handle_timeout(now, number, pending.sent_at);

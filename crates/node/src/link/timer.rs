@@ -39,6 +39,9 @@ impl Link {
             return state.in_flight.next_deadline();
         }
         let last_heard = state.health.last_heard.unwrap_or_default();
+        // An overloaded node does not blame a peer for a delay that it has itself.
+        let is_excused =
+            state.health.silence(now).as_nanos() < self.activity.slack().as_nanos() / 2;
         let State {
             in_flight,
             breaker,
@@ -51,7 +54,7 @@ impl Link {
             late.handle_timeout(now, number, pending.sent_at);
             let was_too_short =
                 pending.deadline.saturating_sub(pending.sent_at) <= self.round_trip();
-            if was_too_short || now.saturating_sub(pending.deadline) > OWN_LATENESS {
+            if is_excused || was_too_short || now.saturating_sub(pending.deadline) > OWN_LATENESS {
                 breaker.handle_late_timeout();
             } else {
                 turns.extend(breaker.handle_timeout(pending.sent_at, last_heard));
@@ -69,7 +72,11 @@ impl Link {
             self.turn(&state, turn);
         }
         drop(state);
-        self.probe(now);
+        if is_excused {
+            self.activity.wake();
+        } else {
+            self.probe(now);
+        }
         next
     }
 
@@ -94,7 +101,8 @@ impl Link {
         };
         let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);
         let is_amending = !state.amendments.is_empty();
-        let may_ping = now.saturating_sub(state.health.last_ping) >= slack;
+        let may_ping =
+            silence == Nanos::ZERO || now.saturating_sub(state.health.last_ping) >= slack;
         drop(state);
         if may_ping && (is_failing || !due.is_empty()) {
             self.ping(now);

@@ -1,9 +1,13 @@
 //! The one periodic task of the data plane: pause detection, replication, link monitoring and expiry.
 //!
-//! It runs every 5 ms while counters change, every 100 ms while a link is in trouble, and otherwise
-//! every 500 ms.
+//! It runs when a counter changes and when that change is due for replication, at most every 5 ms.
+//! Otherwise it runs every 50 ms under load, every 100 ms while a link is in trouble, and every 500 ms
+//! when idle. Waking a process costs more than any of this work.
 
-use std::sync::{Arc, Weak};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+};
 
 use tokio::time::{sleep_until, timeout_at};
 use tollgate_cluster::{LocalHealth, PING_INTERVAL};
@@ -13,10 +17,11 @@ use tracing::{debug, warn};
 use super::{Node, monitor::Monitor};
 use crate::clock::Clock as _;
 
-const BUSY_TICK: Nanos = Nanos::from_millis(5);
+const MIN_TICK: Nanos = Nanos::from_millis(5);
+const BUSY_TICK: Nanos = Nanos::from_millis(50);
 const IDLE_TICK: Nanos = Nanos::from_millis(500);
-/// A node stays busy until its last change has been replicated.
-const BUSY_FOR: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));
+/// How long a node counts as loaded after a counter has changed.
+const BUSY_FOR: Nanos = Nanos::from_millis(300);
 /// How long fallback counts rest before they are reported.
 const SHARES_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// One shard is swept for each such interval, so that a round takes ten seconds.
@@ -24,7 +29,7 @@ const SWEEP_MS_PER_SHARD: u64 = 9;
 /// How often expired entries are dropped from the caches.
 const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
 /// A node that is paused again within this time is starved, and counts as such for as long.
-const STARVED_FOR: Nanos = Nanos::from_millis(250);
+const STARVED_FOR: Nanos = Nanos::from_millis(500);
 /// How long pauses are counted before the log names them again at level warn.
 const PAUSES_QUIET: Nanos = Nanos::from_millis(60_000);
 
@@ -34,6 +39,8 @@ struct Maintenance {
     pauses: UntoldPauses,
     resumed_at: Nanos,
     busy_until: Nanos,
+    /// When recent changes are due for replication: at most one entry per [`MIN_TICK`].
+    flushes: VecDeque<Nanos>,
     last_turn: Nanos,
     next_shares: Nanos,
     next_caches: Nanos,
@@ -48,7 +55,7 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
         let now = node.clock.now();
         state.health.handle_delay(now, now.saturating_sub(due));
         state.detect_pause(&node, now);
-        let is_busy = state.replicate(&node, now);
+        let next_send = state.replicate(&node, now);
         let mut interval = PING_INTERVAL;
         if now >= state.last_turn.saturating_add(PING_INTERVAL) {
             state.health.handle_delay(now, monitor.typical_round_trip);
@@ -59,18 +66,20 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
             }
             state.sweep(&node, now);
         }
-        due = match is_busy {
-            true => now.saturating_add(BUSY_TICK),
-            false => state.last_turn.saturating_add(interval),
-        };
-        let (wake, activity) = (node.clock.instant(due), Arc::clone(&node.owner.activity));
-        if is_busy {
-            drop(node);
-            sleep_until(wake).await;
-        } else {
-            node.owner.pause.rest_until(due);
-            drop(node);
-            drop(timeout_at(wake, activity.woken()).await);
+        let earliest = now.saturating_add(MIN_TICK);
+        due = state
+            .last_turn
+            .saturating_add(interval)
+            .min(next_send)
+            .max(earliest);
+        node.owner.pause.rest_until(due);
+        let (clock, owner) = (node.clock.clone(), Arc::clone(&node.owner));
+        drop(node);
+        drop(timeout_at(clock.instant(due), owner.activity.woken()).await);
+        if clock.now() < earliest {
+            due = earliest;
+            owner.pause.rest_until(due);
+            sleep_until(clock.instant(due)).await;
         }
     }
 }
@@ -93,20 +102,28 @@ impl Maintenance {
         self.resumed_at = now;
     }
 
-    /// Returns whether more changes or reports are to be sent soon.
-    fn replicate(&mut self, node: &Node, now: Nanos) -> bool {
+    /// Returns when to call it again.
+    fn replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
         if now >= self.next_shares {
             self.next_shares = now.saturating_add(SHARES_INTERVAL);
             node.pump.release_shares(now);
         }
-        if node.owner.activity.take() {
-            self.busy_until = now.saturating_add(BUSY_FOR);
-        }
+        let has_changed = node.owner.activity.take();
         let is_restoring = node
             .persister
             .as_ref()
             .is_some_and(|it| it.turn(now, &node.view()));
-        node.pump.send(&mut self.series) || is_restoring || now < self.busy_until
+        let has_more = node.pump.send(&mut self.series);
+        if has_changed || is_restoring || !node.owner.rebalancer.reports.lock().is_settled() {
+            self.busy_until = now.saturating_add(BUSY_FOR);
+        }
+        self.flushes.retain(|due| *due > now);
+        if has_changed && node.owner.store.has_unsent() {
+            self.flushes.push_back(now.saturating_add(SEND_AFTER));
+        }
+        let tick = (now < self.busy_until).then(|| now.saturating_add(BUSY_TICK));
+        let times = [has_more.then_some(now), self.flushes.front().copied(), tick];
+        times.into_iter().flatten().min().unwrap_or(Nanos::MAX)
     }
 
     fn sweep(&mut self, node: &Node, now: Nanos) {

@@ -1,7 +1,7 @@
 //! Watches the links: chooses which peers to ping, bypasses broken links and counts the quorum.
 //!
 //! A healthy node pings one or two peers a turn, whatever the size of the cluster. When a peer falls
-//! silent it pings all others once, to learn whether it has lost one peer or the majority.
+//! silent it pings a few others, and all of them if a second is silent: it may have lost the majority.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -37,7 +37,11 @@ const STABLE_AFTER: Nanos = Nanos::from_millis(400);
 /// How long a round trip says something about the current load.
 const RECENT: Nanos = Nanos::from_millis(1_500);
 /// The most pings of one turn that refresh a fingerprint.
-const MAX_REFRESHES: usize = 8;
+const MAX_REFRESHES: usize = 2;
+/// The peers that are pinged when one is silent.
+const WITNESSES: usize = 4;
+/// The minimum time between two routine pings.
+const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 
 #[derive(Debug)]
 pub(super) struct Monitor {
@@ -48,6 +52,8 @@ pub(super) struct Monitor {
     fingerprints: Option<Fingerprints>,
     stable_from: Nanos,
     next_detours: Nanos,
+    next_routine: Nanos,
+    next_pull: Nanos,
 }
 
 /// One peer during a turn.
@@ -75,6 +81,8 @@ impl Monitor {
             fingerprints: None,
             stable_from: Nanos::ZERO,
             next_detours: Nanos::ZERO,
+            next_routine: Nanos::ZERO,
+            next_pull: Nanos::ZERO,
         }
     }
 
@@ -95,7 +103,10 @@ impl Monitor {
                 has_detour: socket.relay_to(member.peer).is_some(),
             }
         });
-        let peers: Vec<_> = peers.collect();
+        let mut peers: Vec<_> = peers.collect();
+        // Random among equals: neighbouring names are often on the same side of a partition.
+        peers.shuffle(&mut self.random);
+        peers.sort_by_key(|peer| peer.health.last_ping);
         let fingerprints = Fingerprints {
             placement: routes.view.placement.fingerprint(),
             policies: node.server.policies_fingerprint.load(Ordering::Relaxed),
@@ -106,51 +117,64 @@ impl Monitor {
         self.typical_round_trip = median_round_trip(now, &peers);
         self.divert(socket, now, &peers);
         self.count_quorum(node, now, &routes.view.identity, &peers);
-        self.ping(node, now, &peers) || has_work
+        ping_witnesses(now, &peers);
+        self.repair_view(node, now, &peers);
+        self.refresh(node, now, &peers) || has_work
     }
 
-    /// Returns whether more refreshes were due than one turn may send.
-    fn ping(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
-        let suspects = peers
-            .iter()
-            .filter(|peer| peer.is_suspect() && peer.member.phase == Phase::Active);
-        let trouble = suspects.filter_map(|peer| peer.health.silent_since).max();
-        let spacing = PING_SPACING.saturating_add(node.owner.activity.slack());
+    /// Sends the routine pings. Returns whether more were due than one turn may send.
+    fn refresh(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
+        let slack = node.owner.activity.slack();
         let (mut stale, mut routine) = (Vec::new(), Vec::new());
         for peer in peers
             .iter()
             .filter(|peer| peer.health.silence(now) <= PING_INTERVAL)
         {
-            let since_ping = now.saturating_sub(peer.health.last_ping);
-            let is_rested = since_ping >= spacing;
-            if peer.health.last_heard <= trouble || peer.has_detour && since_ping >= PING_SPACING {
+            if now < peer.health.last_ping.saturating_add(PING_SPACING) {
+                break;
+            } else if peer.has_detour {
                 peer.link.ping(now);
-            } else if is_rested
-                && now >= self.stable_from
-                && peer.link.fingerprints() != self.fingerprints
-            {
+            } else if now >= self.stable_from && peer.link.fingerprints() != self.fingerprints {
                 stale.push(peer);
-            } else if is_rested {
+            } else {
                 routine.push(peer);
             }
         }
-        // Random among equals: neighbouring names are often on the same side of a partition.
-        routine.shuffle(&mut self.random);
-        routine.sort_by_key(|peer| peer.health.last_ping);
-        stale.sort_by_key(|peer| peer.health.last_ping);
-        let slow = routine.iter().skip(1).find(|peer| {
-            peer.health.needs_sample()
-                || latency::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
-        });
-        for peer in stale
-            .iter()
-            .take(MAX_REFRESHES)
-            .chain(routine.first())
-            .chain(slow)
-        {
-            peer.link.ping(now);
+        let mut most = if slack < PING_INTERVAL {
+            MAX_REFRESHES
+        } else {
+            0
+        };
+        if now >= self.next_routine {
+            self.next_routine = now.saturating_add(slack.clamp(ROUTINE_INTERVAL, PING_SPACING));
+            most = MAX_REFRESHES;
+            let slow = routine.iter().skip(1).find(|peer| {
+                peer.health.needs_sample()
+                    || latency::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
+            });
+            routine
+                .first()
+                .into_iter()
+                .chain(slow)
+                .for_each(|peer| peer.link.ping(now));
         }
-        stale.len() > MAX_REFRESHES
+        stale.iter().take(most).for_each(|peer| peer.link.ping(now));
+        stale.len() > most
+    }
+
+    /// Copies the member list of a peer that keeps another placement: gossip may have missed this node.
+    fn repair_view(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) {
+        let placement = |it: Option<Fingerprints>| it.map(|it| it.placement);
+        let since = self.stable_from.max(self.next_pull);
+        let mut fresh = peers
+            .iter()
+            .filter(|peer| peer.health.sample_since(since).is_some());
+        if let Some(peer) =
+            fresh.find(|it| placement(it.link.fingerprints()) != placement(self.fingerprints))
+        {
+            node.control.pull(&peer.member.node);
+            self.next_pull = now.saturating_add(RECENT);
+        }
     }
 
     /// Tries another relay for each silent peer.
@@ -193,6 +217,30 @@ impl Monitor {
             false => {}
         }
         node.owner.degradation.set_quorum(&self.quorum);
+    }
+}
+
+/// Finds out which other peers still respond after one has fallen silent.
+fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
+    let suspects = peers
+        .iter()
+        .filter(|peer| peer.is_suspect() && peer.member.phase == Phase::Active);
+    let Some(since) = suspects
+        .clone()
+        .filter_map(|peer| peer.health.silent_since)
+        .max()
+    else {
+        return;
+    };
+    let wanted = if suspects.count() > 1 {
+        peers.len()
+    } else {
+        WITNESSES
+    };
+    let others = peers.iter().filter(|peer| !peer.is_suspect());
+    let (asked, unasked): (Vec<_>, Vec<_>) = others.partition(|peer| peer.health.last_ping > since);
+    for peer in unasked.iter().take(wanted.saturating_sub(asked.len())) {
+        peer.link.ping(now);
     }
 }
 

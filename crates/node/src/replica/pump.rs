@@ -28,16 +28,16 @@ pub(crate) struct Pump {
 }
 
 impl Pump {
-    /// Sends the changes and reports that are due. Returns whether more may follow.
+    /// Sends the changes and reports that are due. Returns whether more changes are due already.
     pub(crate) fn send(&self, series: &mut Vec<Series>) -> bool {
-        send_changes(&self.owner, series);
+        let has_more = send_changes(&self.owner, series);
         report_owed(
             &self.owner,
             &self.shares,
             &self.routes.load(),
             self.owner.clock.now(),
         );
-        !series.is_empty() || !self.owner.rebalancer.reports.lock().is_settled()
+        has_more
     }
 
     /// Makes the fallback counts that have rested since the last call due for reporting.
@@ -88,7 +88,7 @@ impl Pump {
     }
 }
 
-fn send_changes(owner: &Owner, series: &mut Vec<Series>) {
+fn send_changes(owner: &Owner, series: &mut Vec<Series>) -> bool {
     for _ in 0..TAKES {
         let now = owner.clock.now();
         series.clear();
@@ -103,7 +103,8 @@ fn send_changes(owner: &Owner, series: &mut Vec<Series>) {
                 .owe(slots.filter(|slot| !owner.states.holds(*slot)));
         }
         if !has_more {
-            return;
+            return false;
         }
     }
+    true
 }

@@ -206,7 +206,6 @@ impl Stream {
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
         let server = batch.server;
-        server.owner.activity.touch();
         let (caller, number) = self.origin(id, head.way);
         let boot = match &mut self.relayed {
             _ if caller == self.caller => &self.boot,

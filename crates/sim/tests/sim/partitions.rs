@@ -149,6 +149,26 @@ fn only_one_side_of_a_partition_admits_without_marking_it() {
 }
 
 #[test]
+#[ignore = "long tier"]
+fn half_of_a_fleet_notices_a_partition_within_two_seconds() {
+    run(50, Timeouts::adaptive(), async |rig| {
+        let mut clients = Clients::new(rig);
+        for (one, other) in (1..=25).flat_map(|one| (26..=50).map(move |other| (one, other))) {
+            rig.network()
+                .block_both(Seat(one).address(), Seat(other).address());
+        }
+        clients.send(rig, 2).await;
+        assert_eq!(minority(rig), Vec::from_iter(26..=50));
+        sleep(Duration::from_secs(30)).await;
+        rig.network().heal_all();
+        rig.settle(PATIENCE).await.unwrap();
+        rig.wait_until("a majority", PATIENCE, || minority(rig).is_empty())
+            .await
+            .unwrap();
+    });
+}
+
+#[test]
 fn a_limit_can_apply_its_fallback_in_a_minority() {
     for (fallback, expected) in [
         (Fallback::Deny, 0),
