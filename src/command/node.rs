@@ -23,10 +23,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_api::{
-    Http, HttpConfig,
+    ClientAccess, Http, HttpConfig,
     grpc::{Grpc, GrpcConfig},
     redis::{Redis, RedisConfig},
-    serve_stream,
+    serve_stream_with,
 };
 use tollgate_node::{
     Node, NodeConfig, Persistence, Surroundings, TokioClock,
@@ -324,8 +324,14 @@ async fn keep_generation(node: Arc<Node>, data: Arc<DataDir>) {
 
 /// Serves the client protocol. Its streams share the QUIC endpoint of the peers and end with it, after the drain.
 async fn serve_clients(node: Arc<Node>, edge: Arc<Edge>) {
-    while let Some(stream) = node.next_client_stream().await {
-        let serving = serve_stream(stream.receive, stream.send, Arc::clone(&edge));
+    while let Some(authorized) = node.next_authorized_stream().await {
+        let access = if authorized.may_adjust {
+            ClientAccess::Adjust
+        } else {
+            ClientAccess::Check
+        };
+        let stream = authorized.stream;
+        let serving = serve_stream_with(stream.receive, stream.send, Arc::clone(&edge), access);
         tokio::spawn(async move {
             if let Err(error) = serving.await {
                 tracing::debug!(%error, client = stream.client, "a client's stream ended early");

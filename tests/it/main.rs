@@ -16,6 +16,7 @@ mod broken_frames;
 mod broken_input;
 mod calls;
 mod certificates;
+mod client;
 mod command_line;
 mod configuration;
 mod death;

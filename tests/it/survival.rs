@@ -52,7 +52,7 @@ impl Drop for LastSeen {
 }
 
 /// Waits until these nodes go by one placement of just themselves, with no slot on its way.
-fn until_settled(cluster: &Dev, numbers: &[usize]) {
+pub(crate) fn until_settled(cluster: &Dev, numbers: &[usize]) {
     let mut nodes: Vec<_> = numbers.iter().map(|number| cluster.node(*number)).collect();
     let last = LastSeen::default();
     until("one placement", AGREE, || {

@@ -6,6 +6,9 @@
 //! [`READ_LENGTH`] to be decided: a client that never reads is no longer read from.
 
 mod batch;
+mod faults;
+mod request;
+mod response;
 #[cfg(test)]
 mod tests;
 
@@ -15,10 +18,9 @@ use bytes::{Buf as _, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tollgate_limit::Decision;
 use tollgate_wire::frame::FrameError;
 
-use self::batch::Batch;
+use self::{batch::Batch, response::Response};
 use crate::front_end::Limiter;
 
 /// The most checks of one stream that wait for a peer; then nothing more is decided or read.
@@ -42,17 +44,40 @@ pub enum StreamError {
     Truncated,
 }
 
-/// A check that waits for a peer, and the id of its frame.
-type Waiting = Pin<Box<dyn Future<Output = (u64, Decision)> + Send>>;
+/// The calls that a client may make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClientAccess {
+    /// Checks only.
+    Check,
+    /// Also reserve, settle, refund, acquire, release and report, which can lift a limit.
+    Adjust,
+}
+
+/// A request that waits for a peer, and the id of its frame.
+type Waiting = Pin<Box<dyn Future<Output = (u64, Response)> + Send>>;
 
 /// Answers the checks of one client stream until it ends.
 ///
 /// # Errors
 /// [`StreamError`] if it did not end between two frames.
 pub async fn serve_stream<L: Limiter>(
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    limiter: Arc<L>,
+) -> Result<(), StreamError> {
+    serve_stream_with(reader, writer, limiter, ClientAccess::Check).await
+}
+
+/// Serves the requests that `access` permits until the stream ends.
+///
+/// # Errors
+/// [`StreamError`] if it did not end between two frames.
+pub async fn serve_stream_with<L: Limiter>(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
     limiter: Arc<L>,
+    access: ClientAccess,
 ) -> Result<(), StreamError> {
     let mut input = BytesMut::new();
     let mut output = Vec::new();
@@ -61,7 +86,7 @@ pub async fn serve_stream<L: Limiter>(
     loop {
         let mut open = true;
         while open && end.is_none() {
-            let batch = Batch::decide(&*limiter, &input, &mut output, &waiting);
+            let batch = Batch::decide(&*limiter, access, &input, &mut output, &waiting);
             input.advance(batch.taken);
             end = batch.error.map(|error| Err(StreamError::Frame(error)));
             // A full buffer is the only reason to go on after a write; all else needs news.
@@ -74,12 +99,12 @@ pub async fn serve_stream<L: Limiter>(
         let reading = end.is_none() && waiting.len() < MAX_WAITING;
         tokio::select! {
             biased;
-            Some((id, decision)) = waiting.next(), if !waiting.is_empty() => {
-                batch::answer(&mut output, id, &decision);
+            Some((id, response)) = waiting.next(), if !waiting.is_empty() => {
+                response.write(&*limiter, id, &mut output);
                 while output.len() < MAX_OUTPUT
-                    && let Some(Some((id, decision))) = waiting.next().now_or_never()
+                    && let Some(Some((id, response))) = waiting.next().now_or_never()
                 {
-                    batch::answer(&mut output, id, &decision);
+                    response.write(&*limiter, id, &mut output);
                 }
                 write(&mut writer, &mut output).await?;
             }

@@ -9,6 +9,8 @@ use tollgate_limit::{AttributeError, CheckError};
 /// What an attribute's value must be.
 const ATTRIBUTE: &str = "text without control characters, at most 1024 bytes, each name once";
 const VALUE: &str = "a non-empty value";
+/// The valid costs.
+pub(crate) const UNITS: &str = "a whole number from 0 to 9007199254740992";
 
 /// What gives out permits, and takes them back.
 pub(crate) const ACQUIRE: &str = "`POST /v1/acquire` and `POST /v1/release` for concurrency limits";
@@ -57,6 +59,11 @@ impl Fault {
         Self::new(field, error.to_string(), ATTRIBUTE)
     }
 
+    /// A refund cannot be a peek.
+    pub(crate) fn peeking_refund() -> Self {
+        Self::new("peek", "true", "a refund without `peek`")
+    }
+
     /// What the checker found.
     pub(crate) fn of_check(error: CheckError) -> (Blame, Self) {
         let wrong = error.to_string();
@@ -76,8 +83,7 @@ impl Fault {
             }
             CheckError::NoCost { attribute, .. } => {
                 let field = format!("attributes.{attribute}");
-                let right = "a whole number from 0 to 9007199254740992";
-                (Blame::Field, Self::new(field, wrong, right))
+                (Blame::Field, Self::new(field, wrong, UNITS))
             }
             CheckError::OnlyConcurrency => (Blame::Field, Self::new("policy", wrong, ACQUIRE)),
             CheckError::EmptyKey { attribute } => {

@@ -16,11 +16,12 @@ pub mod front_end;
 pub mod grpc;
 mod http;
 mod operator;
+mod receipts;
 pub mod redis;
 
 pub use self::{
     checker::{Acted, Checked, Checker},
-    client_stream::{MAX_WAITING, StreamError, serve_stream},
+    client_stream::{ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with},
     families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
     front_end::Reach,
     http::{

@@ -8,28 +8,42 @@ use rand::{
     rngs::{StdRng, SysRng},
 };
 use rustls_pki_types::DnsName;
-use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time};
-use tollgate_wire::client::{Answer, Check};
+use tokio::{runtime::Handle, task::AbortHandle, time};
+use tollgate_limit::Ending;
+use tollgate_wire::client::{
+    AdjustedLimit, Answer, Check, Fault, FaultKind, ReceiptedAnswer, Request, Response,
+};
 
 use crate::{
-    backoff::{Backoff, Next, RetryPolicy, Setback},
+    backoff::{Backoff, Next, RetryPolicy, Setback, Steps},
     clock,
     config::{ClientConfig, ConfigError},
-    error::CheckError,
+    error::{CallError, CheckError},
     link::{self, Dialler},
-    shared::Shared,
+    pending,
+    permit::Permit,
+    receipt::{Decision, Receipt, Usage},
+    shared::{Receiver, Shared},
     tls,
 };
 
 /// The server name where the cluster's is no DNS name.
 const DEFAULT_SERVER_NAME: &str = "tollgate";
+/// How long the release of a dropped permit is retried, and the bounds of the backoff.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_RELEASE_WAIT: Duration = Duration::from_millis(20);
+const LONGEST_RELEASE_WAIT: Duration = Duration::from_secs(1);
 
 /// A client of one cluster. Cheap to clone; all clones share the connection, which ends with the
 /// last of them.
+///
+/// Every call except the checks needs a certificate with the adjust right, and every call ends by
+/// the client's deadline.
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
     random: Arc<Mutex<StdRng>>,
+    runtime: Handle,
     _link: Arc<Link>,
 }
 
@@ -65,6 +79,7 @@ impl Client {
         Ok(Self {
             shared,
             random: Arc::new(Mutex::new(random)),
+            runtime,
             _link: Arc::new(Link(task.abort_handle())),
         })
     }
@@ -88,12 +103,11 @@ impl Client {
     /// # Errors
     /// [`CheckError`] says whether anything may have been counted.
     pub async fn check(&self, check: &Check<'_>) -> Result<Answer, CheckError> {
-        let (reply, end) = oneshot::channel();
-        self.shared.send(check, reply)?;
-        end.await.unwrap_or_else(|_dropped| {
-            let cause = "the client has shut down".into();
-            Err(CheckError::ConnectionLost { cause })
-        })
+        let receiver = self.shared.send(&Request::Check(check))?;
+        let Response::Answer(answer) = pending::response(&self.shared, receiver).await? else {
+            return Err(unexpected_response());
+        };
+        Ok(answer)
     }
 
     /// Asks until the request may pass, the policy is exhausted, or asking again is of no use. A
@@ -122,6 +136,157 @@ impl Client {
             }
         }
     }
+
+    /// As [`Self::check`], and returns the receipt for a later refund or report.
+    ///
+    /// # Errors
+    /// [`CallError`]. A refusal is a decision.
+    pub async fn check_with_receipt(&self, check: &Check<'_>) -> Result<Decision, CallError> {
+        let receiver = self.shared.send(&Request::CheckWithReceipt(check))?;
+        self.receipted(receiver).await.map(Decision::new)
+    }
+
+    /// Charges an estimate, which stays charged unless it is [settled](Self::settle) or refunded.
+    ///
+    /// # Errors
+    /// [`CallError`]. A refusal is a decision.
+    pub async fn reserve(&self, check: &Check<'_>) -> Result<Decision, CallError> {
+        let receiver = self.shared.send(&Request::Reserve(check))?;
+        self.receipted(receiver).await.map(Decision::new)
+    }
+
+    /// Replaces an estimate with the actual cost, even if that exceeds the limit.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    pub async fn settle(
+        &self,
+        receipt: &Receipt,
+        usage: &Usage,
+    ) -> Result<Vec<AdjustedLimit>, CallError> {
+        let costs = usage.attributes.iter();
+        let receiver = self.shared.send(&Request::Settle {
+            receipt: receipt.as_str(),
+            cost: usage.cost,
+            attributes: costs
+                .map(|(name, cost)| (name.as_str(), cost.to_string()))
+                .collect(),
+        })?;
+        self.adjusted(receiver).await
+    }
+
+    /// Removes the charge of a receipt. Permits stay held.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    pub async fn refund(&self, receipt: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::Refund(receipt.as_str()))?;
+        self.adjusted(receiver).await
+    }
+
+    /// Subtracts a check's cost from its limits without a receipt, oldest counts first.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying after a timeout can refund twice.
+    pub async fn refund_cost(&self, check: &Check<'_>) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::RefundCost(check))?;
+        self.adjusted(receiver).await
+    }
+
+    /// Reports an outcome to limits that count failures. A success removes the charge.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    pub async fn report(
+        &self,
+        receipt: &Receipt,
+        ending: Ending,
+    ) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::Report {
+            receipt: receipt.as_str(),
+            failed: ending == Ending::Failure,
+        })?;
+        self.adjusted(receiver).await
+    }
+
+    /// Checks all limits, including those on concurrency. Returns the permit, or the refusal.
+    ///
+    /// If the call is cancelled or times out, permits that arrive later are released.
+    ///
+    /// # Errors
+    /// [`CallError`]. Permits whose response is lost expire at their TTL.
+    pub async fn acquire(&self, check: &Check<'_>) -> Result<Result<Permit, Answer>, CallError> {
+        let receiver = self.shared.send(&Request::Acquire(check))?;
+        let mut response = self.receipted(receiver).await?;
+        if !response.answer.is_allowed() {
+            return Ok(Err(response.answer));
+        }
+        let id = response.permit_id.take().map(Receipt::from);
+        Ok(Ok(Permit::new(self.clone(), Decision::new(response), id)))
+    }
+
+    /// Releases permits that were [detached](Permit::detach) or acquired over HTTP.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a second release does nothing.
+    pub async fn release(&self, permit_id: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::Release(permit_id.as_str()))?;
+        self.adjusted(receiver).await
+    }
+
+    /// Queues the release now, ahead of the caller's next request. The task keeps the connection
+    /// open until the node has responded.
+    pub(crate) fn release_in_background(&self, permit_id: Receipt) {
+        let queued = self.shared.send(&Request::Release(permit_id.as_str()));
+        let client = self.clone();
+        self.runtime.spawn(async move {
+            let began = clock::now();
+            let mut steps = Steps::new(FIRST_RELEASE_WAIT, LONGEST_RELEASE_WAIT);
+            let mut result = match queued {
+                Ok(receiver) => client.adjusted(receiver).await,
+                Err(error) => Err(error.into()),
+            };
+            while let Err(error) = result {
+                if !error.is_transient() || clock::now().duration_since(began) >= RELEASE_TIMEOUT {
+                    tracing::warn!(%error, "cannot release a permit; it expires at its TTL");
+                    return;
+                }
+                let random = client.random.lock().next_u64();
+                time::sleep(steps.next(random)).await;
+                result = client.release(&permit_id).await;
+            }
+        });
+    }
+
+    async fn receipted(&self, receiver: Receiver) -> Result<ReceiptedAnswer, CallError> {
+        let Response::Receipted(answer) = self.accepted(receiver).await? else {
+            return Err(unexpected_response().into());
+        };
+        Ok(answer)
+    }
+
+    async fn adjusted(&self, receiver: Receiver) -> Result<Vec<AdjustedLimit>, CallError> {
+        let Response::Adjusted(limits) = self.accepted(receiver).await? else {
+            return Err(unexpected_response().into());
+        };
+        Ok(limits)
+    }
+
+    async fn accepted(&self, receiver: Receiver) -> Result<Response, CallError> {
+        let response = pending::response(&self.shared, receiver).await?;
+        if let Response::Rejected(rejection, _) = response {
+            return Err(CallError::Rejected(rejection));
+        }
+        Ok(response)
+    }
+}
+
+pub(crate) fn unexpected_response() -> CheckError {
+    CheckError::Fault(Fault {
+        kind: FaultKind::Other,
+        field: None,
+        message: "the response type does not match the request".to_owned(),
+    })
 }
 
 /// What another attempt could cure; `None` if none could, or none needs to.

@@ -1,11 +1,11 @@
-//! Why a check has no answer.
+//! The errors of checks and of the other calls.
 
 use std::{sync::Arc, time::Duration};
 
 use thiserror::Error;
 use tollgate_wire::{
     CodecError,
-    client::{Fault, FaultKind},
+    client::{Fault, FaultKind, Rejection},
 };
 
 /// A check without an answer. Where it may have been counted, the error is towards refusing.
@@ -54,6 +54,43 @@ impl CheckError {
             | Self::TooManyInFlight { .. } => true,
             Self::Unsendable(_) => false,
             Self::Fault(fault) => matches!(fault.kind, FaultKind::Unavailable),
+        }
+    }
+}
+
+/// The error of a call that returns or takes a receipt.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CallError {
+    /// The connected node is too old for this call. Nothing was changed.
+    #[error("the node supports only checks (client protocol version 1); upgrade it or use HTTP")]
+    Unsupported,
+    /// The node rejected the certificate or the receipt. Nothing was changed.
+    #[error(transparent)]
+    Rejected(Rejection),
+    /// An error that a check can also have. It says whether the call may have taken effect.
+    #[error(transparent)]
+    Failed(CheckError),
+}
+
+impl CallError {
+    /// Whether the same call may succeed later.
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        match self {
+            Self::Unsupported | Self::Rejected(_) => false,
+            Self::Failed(error) => error.is_transient(),
+        }
+    }
+}
+
+impl From<CheckError> for CallError {
+    fn from(error: CheckError) -> Self {
+        if matches!(&error, CheckError::Fault(fault) if fault.kind == FaultKind::UnsupportedVersion)
+        {
+            Self::Unsupported
+        } else {
+            Self::Failed(error)
         }
     }
 }

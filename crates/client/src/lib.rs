@@ -7,19 +7,12 @@
 //! deadline; every queue is bounded; one timer serves all checks in flight.
 //!
 //! ```no_run
-//! # use tollgate_client::{Check, Client, ClientConfig, Pairs, Subject, Trust};
+//! # use tollgate_client::{Check, Client, ClientConfig, Trust};
 //! # async fn ask(ca_pem: &[u8]) -> Result<(), Box<dyn std::error::Error>> {
 //! let trust = Trust::from_pem(ca_pem)?;
 //! let config = ClientConfig::new("production", vec!["127.0.0.1:7601".parse()?], trust);
 //! let client = Client::start(config)?;
-//! let check = Check {
-//!     subject: Subject::Policy {
-//!         name: "default".into(),
-//!         attributes: Pairs::from_iter([("ip", "203.0.113.7")]),
-//!     },
-//!     cost: 1,
-//!     peek: false,
-//! };
+//! let check = Check::policy("default").attribute("ip", "203.0.113.7");
 //! match client.check(&check).await {
 //!     Ok(answer) if !answer.is_allowed() => { /* refuse */ }
 //!     Ok(_) | Err(_) => { /* serve: no answer is no reason to refuse */ }
@@ -28,7 +21,22 @@
 //! # }
 //! ```
 //!
-//! With the feature `tower` there is a layer that asks before each request of a service.
+//! With a certificate that has the adjust right, a client can also correct charges and hold permits:
+//!
+//! ```no_run
+//! # use tollgate_client::{CallError, Check, Client, Usage};
+//! # async fn work(client: Client) -> Result<(), CallError> {
+//! let job = Check::policy("jobs").attribute("customer", "c1");
+//! let Ok(_permit) = client.acquire(&job).await? else { return Ok(()) };
+//! let reserved = client.reserve(&Check::policy("api").attribute("api_key", "k1").cost(50)).await?;
+//! if reserved.answer.is_allowed() {
+//!     client.settle(&reserved.receipt, &Usage::new().cost(37)).await?;
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The `tower` feature adds a rate limit layer and a load shedder.
 
 mod backoff;
 mod calls;
@@ -38,14 +46,21 @@ mod config;
 mod credentials;
 mod error;
 mod link;
+mod pending;
+mod permit;
+mod receipt;
 mod shared;
 mod tls;
 #[cfg(feature = "tower")]
 pub mod tower;
 
+pub use rustls;
+pub use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+pub use tollgate_limit::{CheckId, DecidedBy, Ending, Nanos, Outcome, Reason, Verdict, Window};
+pub use tollgate_wire::CodecError;
 pub use tollgate_wire::client::{
-    Algorithm, Answer, CalendarUnit, Check, Fallback, Fault, FaultKind, InlineAlgorithm,
-    InlineLimit, LimitAnswer, Pairs, Subject,
+    AdjustedLimit, Algorithm, Answer, CalendarUnit, Check, Fallback, Fault, FaultKind,
+    InlineAlgorithm, InlineLimit, LimitAnswer, Pairs, Rejection, Subject,
 };
 
 pub use self::{
@@ -53,5 +68,7 @@ pub use self::{
     client::Client,
     config::{ClientConfig, ConfigError},
     credentials::{Credentials, PemError, Trust},
-    error::CheckError,
+    error::{CallError, CheckError},
+    permit::Permit,
+    receipt::{Decision, Receipt, Usage},
 };

@@ -180,7 +180,7 @@ async fn serve(
         };
         let version = protocol.newest();
         tracing::debug!(node = %connection.remote_address(), version, "connected to a node");
-        shared.up();
+        shared.up(version);
         let replaced = Arc::<Notify>::default();
         let (shared_too, proved) = (Arc::clone(shared), Arc::clone(proved));
         let mut talk = Box::pin(talk(

@@ -13,8 +13,9 @@ use tokio::{
     time::Instant,
 };
 use tollgate_wire::{
-    client::{Answer, Check, Fault, put_check},
+    client::{Check, Fault, FaultKind, Request, Response, put_request},
     frame,
+    version::CLIENT,
 };
 
 use crate::{
@@ -33,7 +34,9 @@ const MAX_UNSENT: usize = 1 << 20;
 const MAX_SILENCES: u32 = 3;
 
 /// Where a call's end is told.
-pub(crate) type Reply = oneshot::Sender<Result<Answer, CheckError>>;
+type Reply = oneshot::Sender<Result<Response, CheckError>>;
+/// Where the caller waits for it.
+pub(crate) type Receiver = oneshot::Receiver<Result<Response, CheckError>>;
 
 /// The shared part of a client.
 #[derive(Debug)]
@@ -53,6 +56,8 @@ pub(crate) struct Shared {
 struct State {
     /// Why there is no connection; `None` while there is one.
     down: Option<Arc<str>>,
+    /// The protocol version of the connection.
+    version: u8,
     unsent: Vec<u8>,
     calls: Calls<Reply>,
     timer: Timer,
@@ -95,6 +100,7 @@ impl Shared {
     pub(crate) fn new(deadline: Duration, max_in_flight: usize) -> Self {
         let state = State {
             down: Some("not yet connected".into()),
+            version: CLIENT.oldest(),
             unsent: Vec::new(),
             calls: Calls::new(max_in_flight),
             timer: Timer::Set,
@@ -115,8 +121,9 @@ impl Shared {
         self.deadline
     }
 
-    /// Sends a check, if there is a connection and room; its end comes by `reply`.
-    pub(crate) fn send(&self, check: &Check<'_>, reply: Reply) -> Result<(), CheckError> {
+    /// Queues a request, if there is room and a connection that supports it.
+    pub(crate) fn send(&self, request: &Request<'_, &Check<'_>>) -> Result<Receiver, CheckError> {
+        let (reply, receiver) = oneshot::channel();
         let max = self.max_in_flight;
         let mut guard = self.state.lock();
         let state = &mut *guard;
@@ -124,12 +131,22 @@ impl Shared {
             let cause = Arc::clone(cause);
             return Err(CheckError::Disconnected { cause });
         }
+        if request.version() > state.version {
+            // The node would respond with this fault.
+            return Err(CheckError::Fault(Fault {
+                kind: FaultKind::UnsupportedVersion,
+                field: None,
+                message: String::new(),
+            }));
+        }
         let room = state.unsent.len() < MAX_UNSENT;
         let id = state.calls.next_id().filter(|_| room);
         let id = id.ok_or(CheckError::TooManyInFlight { max })?;
         let first = state.unsent.is_empty();
-        frame::put(&mut state.unsent, id, |body| put_check(body, check))
-            .map_err(CheckError::Unsendable)?;
+        frame::put_versioned(&mut state.unsent, request.version(), id, |body| {
+            put_request(body, request)
+        })
+        .map_err(CheckError::Unsendable)?;
         // Read under the lock, so that deadlines are in the order of ids.
         let sent = clock::now();
         let due = sent.checked_add(self.deadline).unwrap_or(sent);
@@ -142,7 +159,7 @@ impl Shared {
         if idle {
             self.due.notify_one();
         }
-        Ok(())
+        Ok(receiver)
     }
 
     /// Waits for unsent bytes and takes them all; `spare`, emptied, takes their place.
@@ -157,18 +174,36 @@ impl Shared {
         }
     }
 
-    /// Ends the call that a reply is for; late ones are passed over.
-    pub(crate) fn complete(&self, id: u64, reply: Result<Answer, Fault>) -> Result<(), NeverAsked> {
+    /// Ends the call that a reply is for.
+    pub(crate) fn complete(
+        &self,
+        id: u64,
+        reply: Result<Response, Fault>,
+    ) -> Result<(), NeverAsked> {
         let mut state = self.state.lock();
         state.silence = Silence::none();
         let taken = state.calls.take(id);
         drop(state);
-        match taken {
-            Taken::Call(call) => tell(call, reply.map_err(CheckError::Fault)),
-            Taken::Late => {}
+        let result = reply.map_err(CheckError::Fault);
+        let unread = match taken {
+            Taken::Call(call) => call.send(result).err(),
+            Taken::Late => Some(result),
             Taken::Unknown => return Err(NeverAsked),
+        };
+        if let Some(Ok(response)) = unread {
+            self.discard(&response);
         }
         Ok(())
+    }
+
+    /// Releases the permits in a response whose caller timed out or was cancelled.
+    pub(crate) fn discard(&self, response: &Response) {
+        if let Response::Receipted(answer) = response
+            && let Some(id) = &answer.permit_id
+        {
+            // If this fails, the permits expire at their TTL.
+            drop(self.send(&Request::Release(id)));
+        }
     }
 
     /// Ends the calls that are due.
@@ -197,9 +232,10 @@ impl Shared {
     }
 
     /// There is a connection.
-    pub(crate) fn up(&self) {
+    pub(crate) fn up(&self, version: u8) {
         let mut state = self.state.lock();
         state.down = None;
+        state.version = version;
         state.silence = Silence::none();
         drop(state);
         self.turned.notify_waiters();
@@ -255,6 +291,6 @@ impl Silence {
 }
 
 /// Ends a call. A caller that does not wait any more is no error.
-fn tell(reply: Reply, end: Result<Answer, CheckError>) {
+fn tell(reply: Reply, end: Result<Response, CheckError>) {
     drop(reply.send(end));
 }

@@ -1,6 +1,7 @@
 //! Client streams: accepted here, spoken to by whoever takes them. Plain byte streams from here on.
 
 use quinn::{Connection, RecvStream, SendStream};
+use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 
 use crate::transport::ClientConnection;
@@ -19,10 +20,20 @@ pub struct ClientStream {
     pub client: Option<String>,
 }
 
+/// A client's stream and the rights in its certificate.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct AuthorizedStream {
+    /// The stream.
+    pub stream: ClientStream,
+    /// Whether the client may make the calls that can lift a limit.
+    pub may_adjust: bool,
+}
+
 /// The streams of all clients.
 #[derive(Debug)]
 pub(crate) struct ClientStreams {
-    streams: mpsc::Receiver<ClientStream>,
+    streams: mpsc::Receiver<AuthorizedStream>,
 }
 
 impl ClientStreams {
@@ -34,14 +45,14 @@ impl ClientStreams {
     }
 
     /// The next stream; `None` when the node has stopped. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<ClientStream> {
+    pub(crate) async fn next(&mut self) -> Option<AuthorizedStream> {
         self.streams.recv().await
     }
 }
 
 async fn accept(
     mut connections: mpsc::Receiver<ClientConnection>,
-    streams: mpsc::Sender<ClientStream>,
+    streams: mpsc::Sender<AuthorizedStream>,
 ) {
     while let Some(ClientConnection { connection, name }) = connections.recv().await {
         tokio::spawn(accept_streams(connection, name, streams.clone()));
@@ -51,16 +62,25 @@ async fn accept(
 async fn accept_streams(
     connection: Connection,
     client: Option<String>,
-    streams: mpsc::Sender<ClientStream>,
+    streams: mpsc::Sender<AuthorizedStream>,
 ) {
+    let may_adjust = has_adjust_right(&connection);
     while let Ok((send, receive)) = connection.accept_bi().await {
         let stream = ClientStream {
             receive,
             send,
             client: client.clone(),
         };
-        if streams.send(stream).await.is_err() {
+        let authorized = AuthorizedStream { stream, may_adjust };
+        if streams.send(authorized).await.is_err() {
             return;
         }
     }
+}
+
+/// The transport has already verified the certificate and its cluster.
+fn has_adjust_right(connection: &Connection) -> bool {
+    let identity = connection.peer_identity();
+    let chain = identity.and_then(|it| it.downcast::<Vec<CertificateDer<'static>>>().ok());
+    chain.is_some_and(|chain| chain.first().is_some_and(tollgate_tls::has_adjust_right))
 }

@@ -51,7 +51,7 @@ mod view;
 pub use self::{
     adjuster::{CounterReading, CounterUnreachable},
     check::Checked,
-    clients::ClientStream,
+    clients::{AuthorizedStream, ClientStream},
     clock::{Clock, TokioClock},
     config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     counters::{LATENCY_BOUNDS_MICROS, LatencyReading},

@@ -41,7 +41,7 @@ use crate::{
     actions::Actions,
     adjuster::{Adjuster, CounterReading, CounterUnreachable},
     check::{Checked, Checker, Forwarder, Pipeline, Purpose},
-    clients::{ClientStream, ClientStreams},
+    clients::{AuthorizedStream, ClientStream, ClientStreams},
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig, Surroundings},
     credentials::Credentials,
@@ -520,6 +520,11 @@ impl Node {
 
     /// The next stream of a client of the QUIC protocol; `None` when the node has stopped.
     pub async fn next_client_stream(&self) -> Option<ClientStream> {
+        Some(self.next_authorized_stream().await?.stream)
+    }
+
+    /// As [`Self::next_client_stream`], with the client's rights.
+    pub async fn next_authorized_stream(&self) -> Option<AuthorizedStream> {
         self.clients.lock().await.next().await
     }
 }

@@ -1,4 +1,4 @@
-//! What clients and nodes say to each other (ALPN `tollgate/1`): a check, and its answer.
+//! The messages of the client protocol (ALPN `tollgate/N`).
 //!
 //! Names and values are borrowed from the frame. Any number of streams per connection, any number of
 //! checks in flight on each; answers come in any order.
@@ -8,16 +8,26 @@ mod check;
 mod fault;
 mod inline;
 mod pairs;
+mod request;
+mod response;
 
 use serde::Serialize;
 pub use tollgate_limit::{CalendarUnit, Fallback};
 
 pub use self::{
-    answer::{Algorithm, Answer, LimitAnswer, put_decision, read_answer},
-    check::{Check, Subject, is_unknown_request, put_check, read_check},
+    answer::{Algorithm, Answer, LimitAnswer, put_decision},
+    check::{Check, Subject},
     fault::{Fault, FaultKind, put_fault},
     inline::{InlineAlgorithm, InlineLimit},
     pairs::Pairs,
+    request::{
+        ADJUSTMENTS_VERSION, Request, is_unknown_request, put_check, put_request, read_check,
+        read_request,
+    },
+    response::{
+        AdjustedLimit, ReceiptedAnswer, Rejection, Response, put_adjusted, put_receipted,
+        put_rejection, read_answer, read_response,
+    },
 };
 use crate::{
     codec::{self, CodecError},

@@ -4,11 +4,11 @@
 //! frame's version byte is the version that introduced its layout, at most the agreed one.
 //! `docs/upgrades.md` explains how to add a version.
 
-/// The protocol between clients and nodes.
+/// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments.
 pub const CLIENT: Protocol = Protocol {
     name: "tollgate",
     oldest: 1,
-    newest: 1,
+    newest: 2,
 };
 
 /// The protocol between nodes. Since version 2, an unknown request or algorithm gets an

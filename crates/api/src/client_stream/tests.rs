@@ -21,7 +21,7 @@ use tollgate_wire::{
 };
 
 use self::inline::inline;
-use super::{MAX_OUTPUT, MAX_WAITING, StreamError, batch::Batch, serve_stream};
+use super::{ClientAccess, MAX_OUTPUT, MAX_WAITING, StreamError, batch::Batch, serve_stream};
 use crate::fakes::{FakeChecker, REFUSED};
 
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -211,7 +211,7 @@ async fn costs_and_key_orders_mean_what_they_mean_over_http() {
 async fn an_unknown_version_or_message_gets_an_error_frame_and_the_stream_goes_on() {
     let mut client = Client::new(1 << 16);
     let frame = framed(4, &policy("api", &[("api_key", "k")]));
-    for version in [0, 2, 255] {
+    for version in [0, 3, 255] {
         let mut other = frame.clone();
         other[4] = version;
         let (id, fault) = client.fault(&other).await;
@@ -285,7 +285,13 @@ async fn a_batch_ends_at_its_bounds() {
     for (name, taken) in [("later", Some(MAX_WAITING)), ("api", None)] {
         let frame = framed(1, &policy(name, &[("ip", "a"), ("api_key", "a")]));
         let (mut output, waiting) = (Vec::new(), FuturesUnordered::new());
-        let batch = Batch::decide(&checker, &frame.repeat(20_000), &mut output, &waiting);
+        let batch = Batch::decide(
+            &checker,
+            ClientAccess::Check,
+            &frame.repeat(20_000),
+            &mut output,
+            &waiting,
+        );
         let decided = batch.taken / frame.len();
         match taken {
             Some(taken) => assert_eq!(decided, taken),

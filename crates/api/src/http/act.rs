@@ -12,7 +12,6 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use hyper::body::Body;
 use tollgate_limit::{self as limit, ActionError};
-use tollgate_wire::receipt;
 
 use crate::{
     checker::Checker,
@@ -26,6 +25,7 @@ use crate::{
         whole::Whole,
     },
     operator::Operator,
+    receipts,
 };
 
 type Reply = Response<axum::body::Body>;
@@ -120,9 +120,10 @@ async fn done<C: Checker, B: Body<Data = Bytes>>(
     let now = checker.now();
     match asked {
         Acting::Receipt { id, action } => {
-            let opened = receipt::open(&id, checker.receipt_key());
-            let receipt = opened.map_err(|error| unknown(act, error.to_string()))?;
-            let acted = checker.act(now, receipt, action).await;
+            let redeemed = receipts::redeem(checker, now, &id, action);
+            let acted = redeemed
+                .map_err(|error| unknown(act, error.to_string()))?
+                .await;
             let limits = acted.map_err(|error| problem_of(act, error))?;
             // What opens as a receipt is text that needs no escaping.
             Ok(told::respond(Some((act.id(), &*id)), &limits))

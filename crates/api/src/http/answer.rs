@@ -5,20 +5,17 @@
 
 mod body;
 mod cuts;
-mod ids;
 mod rates;
 
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use tollgate_limit::{Call, Decision, LimitDecision, Nanos, Outcome, Reason};
 
-pub(super) use self::{
-    body::{number, text, write_decision, write_limit_members},
-    ids::Sealing,
-};
+pub(super) use self::body::{number, text, write_decision, write_limit_members};
 use crate::{
     checker::Checker,
     families::{Draft, Family, HeaderFamilies},
     http::{problem::PROBLEM_JSON, whole::Whole},
+    receipts::Sealing,
 };
 
 /// The media type of answers.

@@ -112,8 +112,7 @@ impl<'a> Ask<'a> {
         now: Nanos,
     ) -> Result<Result<Acted, CheckError>, Fault> {
         if self.mode == Mode::Peek {
-            let right = "a refund without `peek`";
-            return Err(Fault::new("peek", "true", right));
+            return Err(Fault::peeking_refund());
         }
         Ok(
             self.with_question((Call::Check, None), checker, |question| {

@@ -17,7 +17,7 @@ use crate::{
     fault::Fault,
     http::{
         HttpConfig,
-        answer::{self, JSON, Sealing},
+        answer::{self, JSON},
         ask::Ask,
         body::Posted,
         problem::Problem,
@@ -25,6 +25,7 @@ use crate::{
         waiting::Waiting,
         whole::Whole,
     },
+    receipts::Sealing,
 };
 
 const SEND_JSON: &str = "send the body as `Content-Type: application/json`";

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quinn::RecvStream;
 use tollgate_wire::{
-    client::read_answer,
+    client::read_response,
     frame::{self, Frame, MAX_CLIENT_FRAME},
     version::Protocol,
 };
@@ -66,7 +66,7 @@ fn give(frame: &Frame<'_>, protocol: Protocol, shared: &Shared) -> Result<(), Lo
         return Err(Lost::by_nonsense("an unsupported protocol version"));
     }
     let reply =
-        read_answer(frame.body).map_err(|_error| Lost::by_nonsense("a malformed response"))?;
+        read_response(frame.body).map_err(|_error| Lost::by_nonsense("a malformed response"))?;
     // What is wrong with the stream itself is told without a request.
     if let (0, Err(fault)) = (frame.id, &reply) {
         return Err(Lost::by_nonsense(&format!("a fault: {fault}")));

@@ -2,40 +2,26 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{
-    sync::oneshot::{self, Receiver},
-    time,
-};
+use tokio::time;
+use tollgate_limit::{CheckId, Decision};
 use tollgate_wire::{
-    client::{Answer, Check, Fault, FaultKind, Pairs, Subject},
+    client::{self, Check, Fault, FaultKind, Request},
     frame,
 };
 
-use super::{Expiry, MAX_SILENCES, MAX_UNSENT, NeverAsked, Shared};
-use crate::{clock, error::CheckError};
-
-type End = Receiver<Result<Answer, CheckError>>;
+use super::{Expiry, MAX_SILENCES, MAX_UNSENT, NeverAsked, Receiver, Shared};
+use crate::{clock, error::CheckError, pending};
 
 const DEADLINE: Duration = Duration::from_millis(100);
 
 fn up(max_in_flight: usize) -> Arc<Shared> {
     let shared = Shared::new(DEADLINE, max_in_flight);
-    shared.up();
+    shared.up(2);
     Arc::new(shared)
 }
 
-fn ask(shared: &Shared, name: &str) -> Result<End, CheckError> {
-    let (reply, end) = oneshot::channel();
-    let subject = Subject::Policy {
-        name: name.to_owned().into(),
-        attributes: Pairs::new(),
-    };
-    let check = Check {
-        subject,
-        cost: 1,
-        peek: false,
-    };
-    shared.send(&check, reply).map(|()| end)
+fn ask(shared: &Shared, name: &str) -> Result<Receiver, CheckError> {
+    shared.send(&Request::Check(&Check::policy(name)))
 }
 
 fn fault() -> Fault {
@@ -139,7 +125,7 @@ async fn calls_and_bytes_end_with_the_connection() {
     assert_eq!(end.try_recv(), Ok(Err(lost)));
     let disconnected = CheckError::Disconnected { cause };
     assert_eq!(ask(&shared, "p").unwrap_err(), disconnected);
-    shared.up();
+    shared.up(2);
     let _end = ask(&shared, "p").unwrap();
     let mut batch = Vec::new();
     shared.take_unsent(&mut batch).await;
@@ -164,4 +150,56 @@ async fn unsent_bytes_are_bounded() {
     let mut batch = Vec::new();
     shared.take_unsent(&mut batch).await;
     assert!(ask(&shared, &name).is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn permits_that_no_caller_receives_are_released() {
+    let shared = up(8);
+    let acquire = || {
+        shared
+            .send(&Request::Acquire(&Check::policy("jobs")))
+            .unwrap()
+    };
+    let grant = |id, permit_id| {
+        let decision = Decision {
+            id: CheckId {
+                boot: 1,
+                number: id,
+            },
+            limits: Vec::new(),
+        };
+        let mut body = Vec::new();
+        client::put_receipted(&mut body, &decision, "receipt", Some(permit_id)).unwrap();
+        shared
+            .complete(id, client::read_response(&body).unwrap())
+            .unwrap();
+    };
+    let _timed_out = acquire();
+    time::advance(DEADLINE).await;
+    shared.expire(clock::now());
+    drop(acquire());
+    let mut unread = Box::pin(pending::response(&shared, acquire()));
+    assert!(time::timeout(Duration::ZERO, &mut unread).await.is_err());
+    let received = pending::response(&shared, acquire());
+    let mut sent = Vec::new();
+    shared.take_unsent(&mut sent).await;
+
+    for (id, permit_id) in (1..).zip(["late", "cancelled", "unread", "received"]) {
+        grant(id, permit_id);
+    }
+    drop(unread);
+    received.await.unwrap();
+
+    let mut expected = Vec::new();
+    for (id, permit_id) in (5..).zip(["late", "cancelled", "unread"]) {
+        let release = Request::Release(permit_id);
+        frame::put_versioned(&mut expected, 2, id, |body| {
+            client::put_request(body, &release)
+        })
+        .unwrap();
+    }
+    time::timeout(DEADLINE, shared.take_unsent(&mut sent))
+        .await
+        .unwrap();
+    assert_eq!(sent, expected);
 }

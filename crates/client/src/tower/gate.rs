@@ -12,7 +12,9 @@ use super::{
     refusal,
     statistics::{Counters, Statistics},
 };
-use crate::{Answer, CheckError, Client, Fault};
+use crate::{
+    Answer, CallError, Check, CheckError, Client, Fault, Nanos, client::unexpected_response,
+};
 
 /// What all services of a layer share.
 #[derive(Debug)]
@@ -46,13 +48,17 @@ impl Gate {
     /// Asks, at most until the deadline.
     pub(super) async fn ask(&self, request: &Parts) -> Passage {
         let check = self.config.question.check(request);
-        let asked = time::timeout(self.config.deadline, self.client.check(&check)).await;
+        let asked = time::timeout(self.config.deadline, self.check(&check)).await;
         let deadline = self.config.deadline;
         match asked.unwrap_or(Err(CheckError::DeadlineExceeded { deadline })) {
-            Ok(mut answer) => {
-                // A limit in shadow is told to operators, never to those whom it would limit.
+            Ok((mut answer, refill_times)) => {
+                // Shadow limits are visible to operators only.
+                let times = answer.limits.iter().zip(refill_times);
+                let times: Vec<_> = times
+                    .filter_map(|(limit, time)| (!limit.shadow).then_some(time))
+                    .collect();
                 answer.limits.retain(|limit| !limit.shadow);
-                self.answered(&answer)
+                self.answered(&answer, &times)
             }
             // What the request itself has wrong must not open its limits.
             Err(CheckError::Fault(fault)) if is_of_request(&fault) => {
@@ -66,8 +72,23 @@ impl Gate {
         }
     }
 
-    fn answered(&self, answer: &Answer) -> Passage {
-        let rates = RateHeaders::new(answer, self.config.headers, &self.config.wall_clock);
+    /// The answer and the refill times of its limits, which a node of protocol version 1 does not send.
+    async fn check(&self, check: &Check<'_>) -> Result<(Answer, Vec<Nanos>), CheckError> {
+        match self.client.check_with_receipt(check).await {
+            Ok(decision) => Ok((decision.answer, decision.refill_times)),
+            Err(CallError::Unsupported) => Ok((self.client.check(check).await?, Vec::new())),
+            Err(CallError::Rejected(_)) => Err(unexpected_response()),
+            Err(CallError::Failed(error)) => Err(error),
+        }
+    }
+
+    fn answered(&self, answer: &Answer, refill_times: &[Nanos]) -> Passage {
+        let rates = RateHeaders::new(
+            answer,
+            refill_times,
+            self.config.headers,
+            &self.config.wall_clock,
+        );
         if answer.is_allowed() {
             self.counters.allowed.count();
             return Passage::Pass(rates);

@@ -13,7 +13,7 @@ use super::{
     families::HeaderFamilies,
     refusal::{self, Refusal},
 };
-use crate::{Answer, LimitAnswer};
+use crate::{Algorithm, Answer, LimitAnswer};
 
 /// The largest integer of a structured field: 15 digits.
 const MAX_INTEGER: u64 = 999_999_999_999_999;
@@ -38,14 +38,19 @@ pub(super) struct RateHeaders {
 }
 
 impl RateHeaders {
-    pub(super) fn new(answer: &Answer, families: HeaderFamilies, clock: &WallClock) -> Self {
+    pub(super) fn new(
+        answer: &Answer,
+        refill_times: &[Nanos],
+        families: HeaderFamilies,
+        clock: &WallClock,
+    ) -> Self {
         let mut headers = Self::default();
         if families.contains(HeaderFamilies::X_RATE_LIMIT) {
             let headline = refusal::headline(answer);
             headers.x_rate_limit = headline.map(|limit| x_rate_limit(limit, clock));
         }
         if families.contains(HeaderFamilies::DRAFT_10) && !answer.limits.is_empty() {
-            headers.draft_10 = draft_10(&answer.limits);
+            headers.draft_10 = draft_10(&answer.limits, refill_times);
         }
         headers
     }
@@ -80,10 +85,11 @@ fn x_rate_limit(headline: &LimitAnswer, clock: &WallClock) -> [HeaderValue; 3] {
 }
 
 /// One member for each limit in both; `None` if a name cannot stand in a header.
-fn draft_10(limits: &[LimitAnswer]) -> Option<[HeaderValue; 2]> {
+fn draft_10(limits: &[LimitAnswer], refill_times: &[Nanos]) -> Option<[HeaderValue; 2]> {
     let (mut policy, mut rate) = (String::new(), String::new());
-    for limit in limits {
-        write_limit(limit, &mut policy, &mut rate).ok()?;
+    for (index, limit) in limits.iter().enumerate() {
+        let window = advertised_window(limit, refill_times.get(index).copied());
+        write_limit(limit, window, &mut policy, &mut rate).ok()?;
     }
     let values = [policy, rate].map(|value| HeaderValue::try_from(value).ok());
     let [Some(policy), Some(rate)] = values else {
@@ -92,7 +98,26 @@ fn draft_10(limits: &[LimitAnswer]) -> Option<[HeaderValue; 2]> {
     Some([policy, rate])
 }
 
-fn write_limit(limit: &LimitAnswer, policy: &mut String, rate: &mut String) -> fmt::Result {
+/// The `w` that makes `q / w` the rate. A bucket has none unless the node sent its refill time.
+fn advertised_window(limit: &LimitAnswer, refill_time: Option<Nanos>) -> Option<Nanos> {
+    let is_bucket = matches!(
+        limit.algorithm,
+        Algorithm::TokenBucket | Algorithm::LeakyBucket
+    );
+    let window = if is_bucket {
+        refill_time?
+    } else {
+        limit.window.span()
+    };
+    (window >= MIN_WINDOW).then_some(window)
+}
+
+fn write_limit(
+    limit: &LimitAnswer,
+    window: Option<Nanos>,
+    policy: &mut String,
+    rate: &mut String,
+) -> fmt::Result {
     let name = legal_name(limit).ok_or(fmt::Error)?;
     let comma = if policy.is_empty() { "" } else { ", " };
     write!(
@@ -100,8 +125,7 @@ fn write_limit(limit: &LimitAnswer, policy: &mut String, rate: &mut String) -> f
         "{comma}\"{name}\";q={}",
         limit.capacity.min(MAX_INTEGER)
     )?;
-    let window = limit.window.span();
-    if window >= MIN_WINDOW {
+    if let Some(window) = window {
         write!(policy, ";w={}", window.ceil_seconds())?;
     }
     let remaining = limit.verdict.remaining.min(MAX_INTEGER);

@@ -12,7 +12,7 @@ use crate::{Answer, Fault, LimitAnswer};
 #[cfg(test)]
 mod tests;
 
-const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
+pub(super) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 /// How long to wait where nobody could decide and nobody says; the contract's.
 const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 

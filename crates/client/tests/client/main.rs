@@ -13,6 +13,7 @@ mod node;
 mod retry;
 mod tower;
 mod trust;
+mod versions;
 
 use std::time::Duration;
 

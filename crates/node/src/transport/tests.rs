@@ -361,8 +361,10 @@ async fn the_newest_common_version_is_negotiated() {
             assert_eq!(super::peer_protocol(&end).unwrap().newest(), agreed);
         }
     }
-    let client = dial("tollgate", &[99, 2, 1]).await.unwrap();
-    assert_eq!(super::refusal::protocol_of(&client).unwrap(), ALPN_CLIENT);
+    for (offered, agreed) in [(&[1][..], b"tollgate/1"), (&[99, 2, 1], b"tollgate/2")] {
+        let client = dial("tollgate", offered).await.unwrap();
+        assert_eq!(super::refusal::protocol_of(&client).unwrap(), agreed);
+    }
     for name in ["tollgate", "tollgate-peer"] {
         assert!(dial(name, &[99]).await.is_err());
     }

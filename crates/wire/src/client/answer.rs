@@ -12,7 +12,6 @@ use tollgate_limit::{
 };
 
 use crate::{
-    client::{Fault, FaultKind},
     codec::{self, CodecError},
     verdict::RawVerdict,
 };
@@ -141,9 +140,10 @@ impl From<&Rule> for Algorithm {
     }
 }
 
-/// The bytes of an answer or a fault; grows at the end only. The limits of an answer follow it.
+/// The start of a response. Only append variants.
 #[derive(Serialize, Deserialize)]
 pub(super) enum RawReply<'a> {
+    /// Followed by its limits.
     Answer {
         boot: u64,
         number: u64,
@@ -156,6 +156,14 @@ pub(super) enum RawReply<'a> {
         field: Option<&'a str>,
         message: &'a str,
     },
+    /// Followed by an answer, then one refill time for each of its limits.
+    Receipted {
+        receipt: &'a str,
+        #[serde(borrow)]
+        permit_id: Option<&'a str>,
+    },
+    /// Followed by its limits.
+    Adjusted { limits: u8 },
 }
 
 /// The bytes of a [`LimitAnswer`].
@@ -259,7 +267,7 @@ pub fn put_decision(body: &mut Vec<u8>, decision: &Decision) -> Result<(), Codec
     limits.try_for_each(|limit| codec::put(body, &RawLimit::from(limit)))
 }
 
-fn count(limits: usize) -> Result<u8, CodecError> {
+pub(super) fn count(limits: usize) -> Result<u8, CodecError> {
     let count = u8::try_from(limits).map_err(|_error| CodecError::TooLarge)?;
     if limits > MAX_LIMITS_PER_POLICY {
         return Err(CodecError::TooLarge);
@@ -267,38 +275,7 @@ fn count(limits: usize) -> Result<u8, CodecError> {
     Ok(count)
 }
 
-/// Reads what a node says to a check: an answer, or why there is none.
-///
-/// # Errors
-/// [`CodecError`]: the node's fault.
-pub fn read_answer(mut body: &[u8]) -> Result<Result<Answer, Fault>, CodecError> {
-    let body = &mut body;
-    let reply = match codec::take(body)? {
-        RawReply::Answer {
-            boot,
-            number,
-            allowed,
-            limits,
-        } => Ok(Answer {
-            id: CheckId { boot, number },
-            allowed,
-            limits: read_limits(body, usize::from(limits))?,
-        }),
-        RawReply::Fault {
-            kind,
-            field,
-            message,
-        } => Err(Fault {
-            kind: FaultKind::from_code(kind),
-            field: field.map(str::to_owned),
-            message: message.to_owned(),
-        }),
-    };
-    codec::end(body)?;
-    Ok(reply)
-}
-
-fn read_limits(body: &mut &[u8], count: usize) -> Result<Vec<LimitAnswer>, CodecError> {
+pub(super) fn read_limits(body: &mut &[u8], count: usize) -> Result<Vec<LimitAnswer>, CodecError> {
     if count > MAX_LIMITS_PER_POLICY || count > body.len() / MIN_LIMIT_BYTES {
         return Err(CodecError::Malformed);
     }

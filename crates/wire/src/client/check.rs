@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::{InlineLimit, Pairs};
-use crate::codec::{self, CodecError};
 
 /// A check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +16,62 @@ pub struct Check<'a> {
     pub cost: u64,
     /// Asks without consuming.
     pub peek: bool,
+}
+
+impl<'a> Check<'a> {
+    /// Starts a check of a configured policy, with a cost of 1 and no attributes.
+    #[must_use]
+    pub fn policy(name: impl Into<Cow<'a, str>>) -> Self {
+        Self::of(Subject::Policy {
+            name: name.into(),
+            attributes: Pairs::new(),
+        })
+    }
+
+    /// Starts a check of an inline limit, with a cost of 1. Its attributes form the key.
+    #[must_use]
+    pub fn inline(limit: InlineLimit<'a>) -> Self {
+        Self::of(Subject::Inline {
+            limit,
+            key: Pairs::new(),
+        })
+    }
+
+    /// Adds an attribute. A check has at most 64, each name once.
+    #[must_use]
+    pub fn attribute(
+        mut self,
+        name: impl Into<Cow<'a, str>>,
+        value: impl Into<Cow<'a, str>>,
+    ) -> Self {
+        match &mut self.subject {
+            Subject::Policy { attributes, .. } => attributes.push(name, value),
+            Subject::Inline { key, .. } => key.push(name, value),
+        }
+        self
+    }
+
+    /// Sets the cost, 0 to 2^53. A cost of 0 peeks at a cost of 1.
+    #[must_use]
+    pub const fn cost(mut self, cost: u64) -> Self {
+        self.cost = cost;
+        self
+    }
+
+    /// Asks for the decision without charging.
+    #[must_use]
+    pub const fn peek(mut self) -> Self {
+        self.peek = true;
+        self
+    }
+
+    const fn of(subject: Subject<'a>) -> Self {
+        Self {
+            subject,
+            cost: 1,
+            peek: false,
+        }
+    }
 }
 
 /// What a check asks about; grows at the end only.
@@ -40,46 +95,4 @@ pub enum Subject<'a> {
         #[serde(borrow)]
         key: Pairs<'a>,
     },
-}
-
-/// Appends a check to a body.
-///
-/// # Errors
-/// [`CodecError::TooLarge`] with more attributes than [`MAX_ATTRIBUTES`](tollgate_limit::MAX_ATTRIBUTES),
-/// or if it does not fit into a frame.
-#[inline]
-pub fn put_check(body: &mut Vec<u8>, check: &Check<'_>) -> Result<(), CodecError> {
-    super::put_bounded(body, &RawRequest::Check(check))
-}
-
-/// Reads a check. Whether its numbers are in range is for the node to say.
-///
-/// # Errors
-/// [`CodecError`]: the client's fault.
-#[inline]
-pub fn read_check(mut body: &[u8]) -> Result<Check<'_>, CodecError> {
-    let ReadRequest::Check(check) = codec::take(&mut body)?;
-    codec::end(body)?;
-    Ok(check)
-}
-
-/// Whether a body that [`read_check`] rejects is a request type of a later version.
-#[must_use]
-pub fn is_unknown_request(mut body: &[u8]) -> bool {
-    codec::take::<u32>(&mut body).is_ok_and(|variant| variant >= REQUESTS)
-}
-
-/// The number of variants of [`RawRequest`].
-const REQUESTS: u32 = 1;
-
-/// What a client says; grows at the end only.
-#[derive(Serialize)]
-enum RawRequest<'c, 'a> {
-    Check(&'c Check<'a>),
-}
-
-/// The same, as it is read.
-#[derive(Deserialize)]
-enum ReadRequest<'a> {
-    Check(#[serde(borrow)] Check<'a>),
 }

@@ -68,6 +68,7 @@ impl FaultKind {
             4 => Self::InlineOff,
             5 => Self::TooLarge,
             6 => Self::Unavailable,
+            // 7 to 9 are the codes of `Rejection`.
             _ => Self::Other,
         }
     }

@@ -45,6 +45,19 @@ impl<'a> InlineLimit<'a> {
             fallback: Fallback::LocalFull,
         }
     }
+
+    /// At most `permits` at once. A permit that is not released expires after `ttl`.
+    #[must_use]
+    pub fn concurrency(name: impl Into<Cow<'a, str>>, permits: u64, ttl: Duration) -> Self {
+        Self {
+            name: name.into(),
+            limit: permits,
+            algorithm: InlineAlgorithm::Concurrency {
+                ttl_nanos: Nanos::from(ttl).as_nanos(),
+            },
+            fallback: Fallback::LocalFull,
+        }
+    }
 }
 
 /// The algorithm of such a limit; grows at the end only. Windows are 1 ms to 10 years.
@@ -92,7 +105,7 @@ pub enum InlineAlgorithm<'a> {
         /// What may wait; `None` is the limit less one.
         queue: Option<u64>,
     },
-    /// Permits. Nodes refuse it: nothing of this protocol releases one.
+    /// Permits. Valid only in an acquire request.
     Concurrency {
         /// When a permit that nobody released ends, in nanoseconds.
         ttl_nanos: u64,

@@ -1,6 +1,7 @@
 //! Golden bytes of every message, both ways. If one of these tests fails, the layout has changed:
 //! that needs a new version byte, not new bytes here.
 
+mod adjustments;
 mod clients;
 mod replica;
 

@@ -6,7 +6,7 @@ use tollgate_limit::{CalendarUnit, Fallback};
 use tollgate_wire::client::{Check, FaultKind, InlineAlgorithm, InlineLimit, Subject};
 
 use super::{Client, framed, pairs, policy};
-use crate::client_stream::batch::spec_of;
+use crate::client_stream::request::spec_of;
 
 pub(super) fn inline(
     key: &[(&'static str, &'static str)],

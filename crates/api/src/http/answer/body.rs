@@ -26,11 +26,15 @@ pub(super) fn write(
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
     text(out, "{\"id\":\"");
-    sealing.write_id(out, decision);
+    sealing.id(decision, |id| text(out, id));
     text(out, "\"");
     match call {
         Call::Check => {}
-        Call::Acquire => sealing.write_permit_id(out, decision),
+        Call::Acquire => sealing.permit_id(decision, |id| {
+            text(out, ",\"permit_id\":\"");
+            text(out, id);
+            text(out, "\"");
+        }),
     }
     text(out, ",\"allowed\":");
     truth(out, refusal.is_none());

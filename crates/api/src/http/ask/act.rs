@@ -5,20 +5,18 @@
 use std::borrow::Cow;
 
 use serde::de::{self, DeserializeSeed as _, IgnoredAny, MapAccess};
-use tollgate_limit::{Action, Cost, Ending, Settling};
+use tollgate_limit::{Action, Cost, Ending};
 
 use super::{
     Ask,
-    field::{UNITS, cost, keep, not_an_object, one_of, set, text, unknown},
+    field::{cost, keep, not_an_object, one_of, set, text, unknown},
     pairs::Pairs,
 };
 use crate::{
     fault::Fault,
     http::json::{Members, Object},
+    receipts::settling,
 };
-
-/// The most characters of a wrong cost that an error repeats.
-const MAX_REPEATED: usize = 64;
 
 /// A call that acts on a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,7 +161,10 @@ impl<'a> ActBody<'a> {
                 self.outcome
                     .ok_or_else(|| Fault::new("outcome", "missing", OUTCOME))?,
             ),
-            Act::Settle => Action::Settle(settling(self.cost, self.attributes)?),
+            Act::Settle => {
+                let attributes = self.attributes.unwrap_or_default().finish();
+                Action::Settle(settling(self.cost, &attributes)?)
+            }
         };
         Ok(Acting::Receipt { id, action })
     }
@@ -202,23 +203,3 @@ impl<'a> Members<'a> for ActBody<'a> {
 
 const OUTCOME: &str = "\"success\" or \"failure\"";
 const OUTCOMES: [(&str, Ending); 2] = [("success", Ending::Success), ("failure", Ending::Failure)];
-
-/// The real costs; each attribute is a whole number, as the limit that takes its cost from it needs it.
-fn settling(cost: Option<Cost>, attributes: Option<Pairs<'_>>) -> Result<Settling, Fault> {
-    if cost.is_none() && attributes.as_ref().is_none_or(Pairs::is_empty) {
-        let right = "the actual cost in `cost`, `attributes` or both";
-        return Err(Fault::new("cost", "missing", right));
-    }
-    let attributes = attributes.unwrap_or_default().finish();
-    let costs = attributes.iter().map(|(name, value)| {
-        let cost = value.parse().ok().and_then(|units| Cost::new(units).ok());
-        cost.map(|cost| (name.to_owned(), cost)).ok_or_else(|| {
-            let short: String = value.chars().take(MAX_REPEATED).collect();
-            Fault::new(format!("attributes.{name}"), format!("{short:?}"), UNITS)
-        })
-    });
-    Ok(Settling {
-        cost,
-        attributes: costs.collect::<Result<_, _>>()?,
-    })
-}

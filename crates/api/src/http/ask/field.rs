@@ -4,12 +4,13 @@ use std::borrow::Cow;
 
 use tollgate_limit::{Cost, MAX_UNITS};
 
-use crate::{fault::Fault, http::json::Value};
+use crate::{
+    fault::{Fault, UNITS},
+    http::json::Value,
+};
 
 /// The most characters of an unknown field's name that an error repeats.
 const MAX_REPEATED: usize = 64;
-/// What is right for units, up to 2^53.
-pub(super) const UNITS: &str = "a whole number from 0 to 9007199254740992";
 
 /// Fills a field that may be given once.
 pub(super) fn set<T>(

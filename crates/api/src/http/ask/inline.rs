@@ -11,10 +11,10 @@ use serde::de::{IgnoredAny, MapAccess};
 use tollgate_limit::{CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos};
 
 use self::numbers::{ALGORITHM, ALGORITHMS, CALENDAR, CALENDARS, Numbers, SLICES, TTL, WINDOW};
-use super::field::{UNITS, keep, not_an_object, one_of, set, text, truth, units, unknown, whole};
+use super::field::{keep, not_an_object, one_of, set, text, truth, units, unknown, whole};
 use crate::{
     duration,
-    fault::Fault,
+    fault::{Fault, UNITS},
     http::json::{Members, Object, Value},
 };
 

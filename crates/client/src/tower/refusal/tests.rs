@@ -68,7 +68,12 @@ fn a_refusal_that_no_limit_explains_is_a_refusal() {
 fn a_name_that_cannot_stand_in_a_header_stays_out() {
     for hostile in ["a\r\nset-cookie: b", "a\";r=9, \"b"] {
         let answer = answer(false, vec![limit("per-ip", REFUSE), limit(hostile, REFUSE)]);
-        let headers = RateHeaders::new(&answer, HeaderFamilies::DRAFT_10, &WallClock::default());
+        let headers = RateHeaders::new(
+            &answer,
+            &[],
+            HeaderFamilies::DRAFT_10,
+            &WallClock::default(),
+        );
         assert_eq!(headers, RateHeaders::default());
         let body: serde_json::Value = serde_json::from_slice(respond(&answer).body()).unwrap();
         assert_eq!(body["limits"][1]["name"], hostile);
@@ -80,7 +85,7 @@ fn the_largest_numbers_are_told_in_bounds() {
     let mut headers = http::HeaderMap::new();
     let answer = answer(false, vec![limit("per-ip", REFUSE)]);
     let families = HeaderFamilies::default();
-    RateHeaders::new(&answer, families, &WallClock::default()).put(&mut headers);
+    RateHeaders::new(&answer, &[], families, &WallClock::default()).put(&mut headers);
     let expected = "\"per-ip\";r=999999999999999;t=18446744074";
     assert_eq!(headers["ratelimit"], expected);
     assert_eq!(headers["x-ratelimit-reset"], "18446744074");

@@ -1,0 +1,233 @@
+//! Validates one request and passes it to the limiter.
+
+use futures_util::FutureExt as _;
+use tollgate_limit::{
+    Action, Attributes, Call, CheckError, Cost, Decision, Ending, LimitNumber, LimitSpec, Mode,
+    Nanos, Question, Subject,
+};
+use tollgate_wire::{
+    client::{self, Check, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Rejection, Request},
+    frame::Frame,
+    version::CLIENT,
+};
+
+use super::{
+    ClientAccess, Waiting,
+    faults::{bad_request, fault, fault_of_check},
+    response::Response,
+};
+use crate::{
+    checker::{Acted, Checked},
+    fault::{Fault, UNITS},
+    front_end::Limiter,
+    receipts,
+};
+
+const KEY: &str = "at least one attribute";
+
+/// A request that is complete or waits for a peer.
+pub(super) enum Started {
+    Now(Response),
+    Later(Waiting),
+}
+
+/// Starts the request in a frame. After a fault, nothing has changed.
+pub(super) fn start<L: Limiter>(
+    limiter: &L,
+    access: ClientAccess,
+    now: Nanos,
+    frame: &Frame<'_>,
+) -> Result<Started, client::Fault> {
+    let request = read(frame)?;
+    if request.needs_adjust_right() && access != ClientAccess::Adjust {
+        return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
+    }
+    let handler = Handler {
+        limiter,
+        now,
+        id: frame.id,
+    };
+    match &request {
+        Request::Check(check) => handler.decide(check, Call::Check, Response::Answer),
+        Request::CheckWithReceipt(check) | Request::Reserve(check) => {
+            handler.decide(check, Call::Check, Response::Receipted)
+        }
+        Request::Acquire(check) => handler.decide(check, Call::Acquire, Response::Receipted),
+        Request::RefundCost(check) => handler.refund_cost(check),
+        Request::Refund(receipt) => Ok(handler.redeem(receipt, Action::Refund)),
+        Request::Release(receipt) => Ok(handler.redeem(receipt, Action::Release)),
+        Request::Report { receipt, failed } => {
+            let ending = if *failed {
+                Ending::Failure
+            } else {
+                Ending::Success
+            };
+            Ok(handler.redeem(receipt, Action::Report(ending)))
+        }
+        Request::Settle {
+            receipt,
+            cost,
+            attributes,
+        } => {
+            let cost = cost.map(cost_of).transpose()?;
+            let attributes = attributes_of("attributes", attributes)?;
+            let settling = receipts::settling(cost, &attributes).map_err(bad_request)?;
+            Ok(handler.redeem(receipt, Action::Settle(settling)))
+        }
+        _ => Err(unsupported_request()),
+    }
+}
+
+fn read<'a>(frame: &Frame<'a>) -> Result<Request<'a, Check<'a>>, client::Fault> {
+    if !CLIENT.supports(frame.version) {
+        let (oldest, newest) = (CLIENT.oldest(), CLIENT.newest());
+        let message = format!(
+            "version {} is not one of {oldest} to {newest}",
+            frame.version
+        );
+        return Err(fault(FaultKind::UnsupportedVersion, None, message));
+    }
+    if client::is_unknown_request(frame.version, frame.body) {
+        return Err(unsupported_request());
+    }
+    client::read_request(frame.body)
+        .map_err(|error| fault(FaultKind::Malformed, None, error.to_string()))
+}
+
+fn unsupported_request() -> client::Fault {
+    let message = "unsupported request type; upgrade the node".to_owned();
+    fault(FaultKind::UnsupportedVersion, None, message)
+}
+
+struct Handler<'a, L> {
+    limiter: &'a L,
+    now: Nanos,
+    id: u64,
+}
+
+impl<L: Limiter> Handler<'_, L> {
+    fn decide(
+        &self,
+        check: &Check<'_>,
+        call: Call,
+        respond: fn(Decision) -> Response,
+    ) -> Result<Started, client::Fault> {
+        let checked = self.with_question(check, call, |mut question| {
+            if question.cost == Cost::ZERO {
+                (question.cost, question.mode) = (Cost::ONE, Mode::Peek);
+            }
+            self.limiter.check(self.now, &question)
+        })?;
+        let id = self.id;
+        Ok(match checked {
+            Checked::Now(decision) => Started::Now(respond(decision)),
+            Checked::Later(decision) => {
+                Started::Later(Box::pin(async move { (id, respond(decision.await)) }))
+            }
+        })
+    }
+
+    fn refund_cost(&self, check: &Check<'_>) -> Result<Started, client::Fault> {
+        if check.peek {
+            return Err(bad_request(Fault::peeking_refund()));
+        }
+        let acted = self.with_question(check, Call::Check, |question| {
+            self.limiter.refund(self.now, &question)
+        })?;
+        Ok(self.adjust(acted))
+    }
+
+    fn redeem(&self, receipt: &str, action: Action) -> Started {
+        match receipts::redeem(self.limiter, self.now, receipt, action) {
+            Ok(acted) => self.adjust(acted),
+            Err(_invalid) => Started::Now(Response::Rejected(Rejection::UnknownReceipt)),
+        }
+    }
+
+    /// Polls the adjustment once, so that a release precedes an acquire later in the same batch.
+    fn adjust(&self, mut acted: Acted) -> Started {
+        let id = self.id;
+        match (&mut acted).now_or_never() {
+            Some(result) => Started::Now(Response::of_adjustment(result)),
+            None => Started::Later(Box::pin(async move {
+                (id, Response::of_adjustment(acted.await))
+            })),
+        }
+    }
+
+    fn with_question<T>(
+        &self,
+        check: &Check<'_>,
+        call: Call,
+        ask: impl FnOnce(Question<'_>) -> Result<T, CheckError>,
+    ) -> Result<T, client::Fault> {
+        let cost = cost_of(check.cost)?;
+        let mode = if check.peek {
+            Mode::Peek
+        } else {
+            Mode::Consume
+        };
+        let subject = match &check.subject {
+            client::Subject::Policy { name, attributes } => {
+                let attributes = attributes_of("attributes", attributes)?;
+                Subject::Policy { name, attributes }
+            }
+            client::Subject::Inline { limit, key } => {
+                let spec = spec_of(limit, key)?;
+                if call != Call::Acquire
+                    && matches!(limit.algorithm, InlineAlgorithm::Concurrency { .. })
+                {
+                    let wrong = "`concurrency` limits cannot be used in a plain check";
+                    let right = "another algorithm, or an acquire request";
+                    return Err(bad_request(Fault::new("limit.algorithm", wrong, right)));
+                }
+                let key = attributes_of("key", key)?;
+                let limit = self.limiter.inline_limit(spec).map_err(fault_of_check)?;
+                Subject::Inline { limit, key }
+            }
+        };
+        ask(Question {
+            subject,
+            cost,
+            mode,
+            call,
+            trace: None,
+        })
+        .map_err(fault_of_check)
+    }
+}
+
+fn cost_of(units: u64) -> Result<Cost, client::Fault> {
+    Cost::new(units).map_err(|_range| bad_request(Fault::new("cost", units.to_string(), UNITS)))
+}
+
+fn attributes_of<'a>(parent: &str, pairs: &'a Pairs<'_>) -> Result<Attributes<'a>, client::Fault> {
+    let mut attributes = Attributes::new();
+    for (name, value) in pairs.iter() {
+        let added = attributes.insert(name, value);
+        added.map_err(|error| bad_request(Fault::attribute(parent, &error)))?;
+    }
+    Ok(attributes)
+}
+
+/// The spec of an inline limit. Key attributes are sorted, as those of HTTP are: the order in which
+/// they came must not make a key.
+pub(super) fn spec_of(
+    limit: &InlineLimit<'_>,
+    key: &Pairs<'_>,
+) -> Result<LimitSpec, client::Fault> {
+    if key.is_empty() {
+        return Err(bad_request(Fault::new("key", "empty", KEY)));
+    }
+    let mut names: Vec<String> = key.iter().map(|(name, _)| name.to_owned()).collect();
+    names.sort_unstable();
+    Ok(LimitSpec {
+        key: names,
+        fallback: limit.fallback,
+        ..LimitSpec::new(
+            limit.name.as_ref(),
+            LimitNumber::One(limit.limit),
+            (&limit.algorithm).into(),
+        )
+    })
+}

@@ -1,0 +1,78 @@
+//! Writes responses as frames.
+
+use tollgate_limit::{ActionError, AmendedLimit, Decision};
+use tollgate_wire::{
+    CodecError,
+    client::{self, ADJUSTMENTS_VERSION, FaultKind, Rejection},
+    frame,
+};
+
+use super::faults::fault;
+use crate::{front_end::Limiter, receipts::Sealing};
+
+/// The result of one request.
+pub(super) enum Response {
+    Answer(Decision),
+    Receipted(Decision),
+    Adjusted(Vec<AmendedLimit>),
+    Rejected(Rejection),
+    Fault(client::Fault),
+}
+
+impl Response {
+    pub(super) fn of_adjustment(result: Result<Vec<AmendedLimit>, ActionError>) -> Self {
+        match result {
+            Ok(limits) => Self::Adjusted(limits),
+            Err(ActionError::Used) => Self::Rejected(Rejection::ReceiptUsed),
+            Err(ActionError::Unknown) => Self::Rejected(Rejection::UnknownReceipt),
+            Err(error @ ActionError::Unreachable) => {
+                Self::Fault(fault(FaultKind::Unavailable, None, error.to_string()))
+            }
+            Err(error @ ActionError::Nothing { .. }) => {
+                let field = Some("id".to_owned());
+                Self::Fault(fault(FaultKind::BadRequest, field, error.to_string()))
+            }
+        }
+    }
+
+    /// Appends the frame that responds to request `id`.
+    pub(super) fn write<L: Limiter>(&self, limiter: &L, id: u64, output: &mut Vec<u8>) {
+        if self.put(limiter, id, output).is_err() {
+            let message = "the response exceeds the maximum frame size".to_owned();
+            let written =
+                Self::Fault(fault(FaultKind::TooLarge, None, message)).put(limiter, id, output);
+            debug_assert!(written.is_ok(), "this fault is short");
+        }
+    }
+
+    fn put<L: Limiter>(
+        &self,
+        limiter: &L,
+        id: u64,
+        output: &mut Vec<u8>,
+    ) -> Result<(), CodecError> {
+        match self {
+            Self::Answer(decision) => {
+                frame::put(output, id, |body| client::put_decision(body, decision))
+            }
+            Self::Fault(fault) => frame::put(output, id, |body| client::put_fault(body, fault)),
+            Self::Rejected(rejection) => {
+                frame::put(output, id, |body| client::put_rejection(body, *rejection))
+            }
+            Self::Adjusted(limits) => {
+                frame::put_versioned(output, ADJUSTMENTS_VERSION, id, |body| {
+                    client::put_adjusted(body, limits)
+                })
+            }
+            Self::Receipted(decision) => {
+                let sealing = Sealing::at(limiter.now(), limiter);
+                let (mut receipt, mut permit_id) = (String::new(), None);
+                sealing.id(decision, |text| receipt.push_str(text));
+                sealing.permit_id(decision, |text| permit_id = Some(text.to_owned()));
+                frame::put_versioned(output, ADJUSTMENTS_VERSION, id, |body| {
+                    client::put_receipted(body, decision, &receipt, permit_id.as_deref())
+                })
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Issues and redeems receipts, for HTTP and the client protocol alike.
+//!
+//! A receipt holds all that an adjustment needs, so nodes do not remember checks. Its text consists of
+//! `[A-Za-z0-9_-]` and needs no escaping.
+
+use tollgate_limit::{Action, Attributes, Cost, Decision, HashKey, Nanos, Settling};
+use tollgate_wire::receipt::{self, Contents, NotAReceipt};
+
+use crate::{
+    checker::Acted,
+    fault::{Fault, UNITS},
+    front_end::Limiter,
+};
+
+/// The most characters of an invalid cost that an error quotes.
+const MAX_QUOTED: usize = 64;
+
+/// Seals the receipts of checks that are answered at one time.
+#[derive(Clone, Copy)]
+pub(crate) struct Sealing<'a> {
+    key: &'a HashKey,
+    unix_seconds: u64,
+}
+
+impl<'a> Sealing<'a> {
+    pub(crate) fn at<L: Limiter>(now: Nanos, limiter: &'a L) -> Self {
+        Self {
+            key: limiter.receipt_key(),
+            unix_seconds: limiter.wall_seconds(now),
+        }
+    }
+
+    /// Passes the receipt of the whole charge to `write`.
+    pub(crate) fn id(self, decision: &Decision, write: impl FnMut(&str)) {
+        self.seal(decision, Contents::All, write);
+    }
+
+    /// Passes the receipt of the permits to `write`, if the check was admitted and took any.
+    pub(crate) fn permit_id(self, decision: &Decision, write: impl FnMut(&str)) {
+        let mut limits = decision.limits.iter();
+        let took = limits.any(|one| one.limit.is_concurrency() && one.charged > Cost::ZERO);
+        if took && decision.is_allowed() {
+            self.seal(decision, Contents::Permits, write);
+        }
+    }
+
+    fn seal(self, decision: &Decision, contents: Contents, mut write: impl FnMut(&str)) {
+        if receipt::seal(decision, contents, self.unix_seconds, self.key, &mut write).is_err() {
+            debug_assert!(false, "a policy has fewer limits than a receipt holds");
+            write(&decision.id.to_string());
+        }
+    }
+}
+
+/// Verifies a receipt and applies an action to its charge.
+pub(crate) fn redeem<L: Limiter>(
+    limiter: &L,
+    now: Nanos,
+    id: &str,
+    action: Action,
+) -> Result<Acted, NotAReceipt> {
+    let receipt = receipt::open(id, limiter.receipt_key())?;
+    Ok(limiter.act(now, receipt, action))
+}
+
+/// Validates the actual costs of a settle request.
+pub(crate) fn settling(cost: Option<Cost>, attributes: &Attributes<'_>) -> Result<Settling, Fault> {
+    if cost.is_none() && attributes.iter().next().is_none() {
+        let right = "the actual cost in `cost`, `attributes` or both";
+        return Err(Fault::new("cost", "missing", right));
+    }
+    let costs = attributes.iter().map(|(name, value)| {
+        let cost = value.parse().ok().and_then(|units| Cost::new(units).ok());
+        cost.map(|cost| (name.to_owned(), cost)).ok_or_else(|| {
+            let short: String = value.chars().take(MAX_QUOTED).collect();
+            Fault::new(format!("attributes.{name}"), format!("{short:?}"), UNITS)
+        })
+    });
+    Ok(Settling {
+        cost,
+        attributes: costs.collect::<Result<_, _>>()?,
+    })
+}

@@ -1,0 +1,128 @@
+//! The requests of a client.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Check, Pairs};
+use crate::{
+    PROTOCOL_VERSION,
+    codec::{self, CodecError},
+};
+
+/// The protocol version that introduced every request except [`Request::Check`], and their responses.
+pub const ADJUSTMENTS_VERSION: u8 = 2;
+
+/// A request. `C` is a [`Check`] when reading and a reference to one when writing. Only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+#[expect(clippy::large_enum_variant, reason = "a check is as large")]
+pub enum Request<'a, C> {
+    /// Decides a check.
+    Check(C),
+    /// Decides a check and returns its receipt.
+    CheckWithReceipt(C),
+    /// The same, but only for a client that may settle it.
+    Reserve(C),
+    /// Decides a check, including its concurrency limits.
+    Acquire(C),
+    /// Subtracts the cost of a check without a receipt.
+    RefundCost(C),
+    /// Removes the charge of a receipt.
+    Refund(&'a str),
+    /// Replaces an estimate with the actual cost.
+    Settle {
+        /// The receipt of the estimate.
+        receipt: &'a str,
+        /// For limits that charge the request's cost.
+        cost: Option<u64>,
+        /// For limits that charge an attribute, as decimal numbers.
+        #[serde(borrow)]
+        attributes: Pairs<'a>,
+    },
+    /// Reports an outcome to limits that count failures.
+    Report {
+        /// The receipt of the check.
+        receipt: &'a str,
+        /// Whether the operation failed.
+        failed: bool,
+    },
+    /// Returns the permits of a permit id.
+    Release(&'a str),
+}
+
+/// The number of variants of [`Request`].
+const REQUESTS: u32 = 9;
+
+impl<C> Request<'_, C> {
+    /// The version byte of its frame.
+    #[must_use]
+    pub const fn version(&self) -> u8 {
+        if matches!(self, Self::Check(_)) {
+            PROTOCOL_VERSION
+        } else {
+            ADJUSTMENTS_VERSION
+        }
+    }
+
+    /// Whether the client's certificate must have the adjust right.
+    #[must_use]
+    pub const fn needs_adjust_right(&self) -> bool {
+        !matches!(self, Self::Check(_) | Self::CheckWithReceipt(_))
+    }
+}
+
+/// Appends a request to a body.
+///
+/// # Errors
+/// [`CodecError::TooLarge`] if it has too many attributes or does not fit into a frame.
+#[inline]
+pub fn put_request(
+    body: &mut Vec<u8>,
+    request: &Request<'_, &Check<'_>>,
+) -> Result<(), CodecError> {
+    super::put_bounded(body, request)
+}
+
+/// Reads a request without validating its values.
+///
+/// # Errors
+/// [`CodecError`] if the body is not exactly one request.
+#[inline]
+pub fn read_request(mut body: &[u8]) -> Result<Request<'_, Check<'_>>, CodecError> {
+    let request = codec::take(&mut body)?;
+    codec::end(body)?;
+    Ok(request)
+}
+
+/// Whether a body has a request type that is newer than `version`.
+#[must_use]
+#[inline]
+pub fn is_unknown_request(version: u8, mut body: &[u8]) -> bool {
+    let known = if version < ADJUSTMENTS_VERSION {
+        1
+    } else {
+        REQUESTS
+    };
+    codec::take::<u32>(&mut body).is_ok_and(|variant| variant >= known)
+}
+
+/// Appends a check to a body.
+///
+/// # Errors
+/// [`CodecError::TooLarge`] with more attributes than [`MAX_ATTRIBUTES`](tollgate_limit::MAX_ATTRIBUTES),
+/// or if it does not fit into a frame.
+#[inline]
+pub fn put_check(body: &mut Vec<u8>, check: &Check<'_>) -> Result<(), CodecError> {
+    put_request(body, &Request::Check(check))
+}
+
+/// Reads a check. Whether its numbers are in range is for the node to say.
+///
+/// # Errors
+/// [`CodecError`]: the client's fault.
+#[inline]
+pub fn read_check(body: &[u8]) -> Result<Check<'_>, CodecError> {
+    let Request::Check(check) = read_request(body)? else {
+        return Err(CodecError::Malformed);
+    };
+    Ok(check)
+}
