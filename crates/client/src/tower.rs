@@ -1,4 +1,4 @@
-//! A layer that asks the local node before each request of a service.
+//! Tower layers: rate limiting through a node, and local load shedding with [`ShedLayer`].
 //!
 //! [`TollgateLayer`] wraps any service of `http` requests. An admitted request goes on, and its
 //! response tells the limits in its headers. A refused one is answered here with 429, or 503 where
@@ -45,6 +45,7 @@ mod question;
 mod rates;
 mod refusal;
 mod service;
+mod shed;
 mod statistics;
 
 use std::sync::Arc;
@@ -52,6 +53,8 @@ use std::sync::Arc;
 use tower_layer::Layer;
 
 use self::gate::Gate;
+pub use bytes::Bytes;
+pub use http;
 pub use tollgate_limit::{AttributeError, Repeated};
 
 pub use self::{
@@ -60,6 +63,10 @@ pub use self::{
     families::HeaderFamilies,
     question::{Description, DescriptionError, Question},
     service::TollgateService,
+    shed::{
+        ClassStatistics, Priority, ShedConfig, ShedConfigError, ShedLayer, ShedService,
+        ShedStatistics,
+    },
     statistics::Statistics,
 };
 use crate::Client;

@@ -11,6 +11,7 @@ mod calls;
 mod link;
 mod node;
 mod retry;
+mod shed;
 mod tower;
 mod trust;
 mod versions;
