@@ -99,6 +99,8 @@ fn envoy_gets_its_answers_in_20_ms_while_the_owner_is_killed_restarted_and_pause
             "{fault}: {late} of {REQUESTS} late, {admitted} admitted, {degraded} of them degraded"
         );
         assert!(admitted <= LIMIT + LIMIT / 32 + degraded, "{fault}");
+        // That bound would also hold if the standby started from zero, because its answers are degraded.
+        assert!(admitted <= LIMIT + LIMIT / 10, "{fault}");
         // A request in flight at a failover can be counted by both the owner and the standby.
         assert!(admitted + late + LIMIT / 32 >= LIMIT, "{fault}");
         all_late += late;
