@@ -161,16 +161,16 @@ fn operators_can_read_reset_monitor_and_switch_off_limits() {
     let node = &mut cluster.node(0);
     hit(
         node,
-        "path=/files/1,user=secret path=/files/2,user=secret secret=1 quoted=a\"\\\n",
+        "path=/files/1,user=mallory path=/files/2,user=mallory mallory=1 quoted=a\"\\\n",
     );
-    let key = "/v1/keys?domain=site&entry.path=/files/3&entry.user=secret";
+    let key = "/v1/keys?domain=site&entry.path=/files/3&entry.user=mallory";
     let counter = node.get(key).unwrap().body;
     assert_eq!(
         json!([counter["policy"], counter["used"], counter["limit"]]),
         json!(["site", 2, 1])
     );
     assert_eq!(operate(node, Method::DELETE, key, ""), 204);
-    assert_eq!(summary(&hit(node, "path=/files/1,user=secret")), "200 0");
+    assert_eq!(summary(&hit(node, "path=/files/1,user=mallory")), "200 0");
     for (query, status) in [
         ("site", 400),
         ("site&entry.user=a&limit=l", 400),
@@ -186,7 +186,7 @@ fn operators_can_read_reset_monitor_and_switch_off_limits() {
         );
     }
 
-    let unknown = json!({"domain": "secret", "descriptors": [descriptor("k=v", json!({"limit": {"unit": "DAY"}}))]});
+    let unknown = json!({"domain": "mallory", "descriptors": [descriptor("k=v", json!({"limit": {"unit": "DAY"}}))]});
     assert_documented(node, "EnvoyRequest", &unknown);
     assert_eq!(
         summary(&node.post("/json", unknown.to_string()).unwrap()),
@@ -205,7 +205,7 @@ fn operators_can_read_reset_monitor_and_switch_off_limits() {
             count
         );
     }
-    assert!(!node.get("/metrics").unwrap().text.contains("secret"));
+    assert!(!node.get("/metrics").unwrap().text.contains("mallory"));
 
     for (switch, expected) in [("shadow", "200 9 0! -"), ("kill", "200 - - -")] {
         assert_eq!(
