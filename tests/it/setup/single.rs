@@ -24,6 +24,7 @@ fn a_policy_file_is_enough() {
 
     let _node = host.start("--policies policies.toml");
     assert_eq!(host.read("tollgate-data/secret"), secret);
+    assert!(!host.api().check("192.0.2.1").unwrap().is_allowed());
 }
 
 #[test]

@@ -216,7 +216,7 @@ impl Run {
         let longest_gap = [1, 500, 7_000][random.random_range(0..3)];
         let mut result = Ok(());
         for seat in seats {
-            result = result.and(self.rig.start(seat).map(drop));
+            result = result.and_then(|()| self.rig.start(seat).map(drop));
             sleep(Duration::from_millis(random.random_range(0..longest_gap))).await;
         }
         sleep(Duration::from_secs(3)).await;

@@ -327,7 +327,7 @@ fn return_with_a_stale_disk(meanwhile: impl AsyncFnOnce(&Cluster)) {
             cluster.reset("login", key).await;
         }
         cluster.count_to(2).await;
-        // A counter that was refunded to zero is dropped without a tombstone.
+        // Long enough for the departure to be recorded.
         seconds(15).await;
         cluster.0.shift_wall_clock(DAY_MS);
         meanwhile(&cluster).await;
@@ -362,6 +362,10 @@ fn a_stale_disk_undoes_nothing_after_all_other_nodes_have_restarted() {
         }
         cluster.0.leave_all().await;
         cluster.start([1, 2]).await;
+        // The tombstones of the bans expire, which one node simulates much faster than two.
+        seconds(6).await;
+        cluster.0.leave(Seat(2)).await;
+        seconds(4_000).await;
     });
 }
 
