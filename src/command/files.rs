@@ -64,8 +64,8 @@ pub(super) fn make_folder(path: &Path) -> Result<(), Failure> {
     made.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
 }
 
-/// Reads a file.
+/// Reads a text file, without its byte order mark.
 pub(super) fn read(path: &Path) -> Result<String, Failure> {
-    let text = fs::read_to_string(path);
+    let text = fs::read_to_string(path).map(|text| text.trim_start_matches('\u{feff}').to_owned());
     text.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
 }
