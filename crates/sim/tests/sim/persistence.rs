@@ -171,6 +171,30 @@ fn five_nodes_stop_at_once_and_start_in_any_order() {
 }
 
 #[test]
+fn a_rolling_restart_never_waits_for_saved_counters() {
+    run(4, async |cluster| {
+        let roll = async {
+            for (used, seat) in (1..).zip([1, 2, 3, 4, 4, 1]) {
+                cluster.count_to(used).await;
+                cluster.0.leave(Seat(seat)).await;
+                cluster.start([seat]).await;
+            }
+        };
+        let is_waiting = |node: &Node| node.is_active() && node.persistence().unwrap().incomplete;
+        let waiting = async {
+            while !cluster.0.nodes().iter().any(|(_, node)| is_waiting(node)) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = waiting => panic!("degraded at {:?}", cluster.0.network().now()),
+            () = roll => {}
+        }
+    });
+}
+
+#[test]
 fn one_node_keeps_exact_counts_through_forty_restarts() {
     run(1, async |cluster| {
         for used in 1..=40 {
