@@ -31,7 +31,9 @@ const LONGEST_RETRY: Nanos = Nanos::from_millis(16_000);
 /// A smaller log is not compacted.
 const MIN_LOG_BYTES: usize = 2 << 20;
 /// The log may be this many times the size of the live state.
-const GROWTH: usize = 3;
+const GROWTH: usize = 4;
+/// The assumed size of a counter that is newer than the last snapshot.
+const BYTES_PER_CELL: usize = 80;
 
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -48,8 +50,9 @@ pub(super) struct Writer {
     retry_at: Nanos,
     log_bytes: usize,
     snapshot_bytes: usize,
+    snapshot_cells: usize,
     /// The most cells that the store has had since the last snapshot.
-    peak_cells: u64,
+    peak_cells: usize,
 }
 
 /// What the writer shares with the node. Never locked during I/O.
@@ -115,6 +118,7 @@ impl Writer {
             retry_at: Nanos::ZERO,
             log_bytes: 0,
             snapshot_bytes: 0,
+            snapshot_cells: 0,
             peak_cells: 0,
         }
     }
@@ -201,7 +205,9 @@ impl Writer {
         }
         let cells = cells(store);
         self.peak_cells = self.peak_cells.max(cells);
-        self.log_bytes / GROWTH > self.snapshot_bytes || self.peak_cells / GROWTH as u64 > cells
+        let live_bytes =
+            self.snapshot_bytes + cells.saturating_sub(self.snapshot_cells) * BYTES_PER_CELL;
+        self.log_bytes / GROWTH > live_bytes || self.peak_cells / GROWTH > cells
     }
 
     /// The snapshot goes through the journal, so changes keep being saved while it is written.
@@ -230,6 +236,7 @@ impl Writer {
         self.storage.trim()?;
         self.state.lock().has_trimmed = true;
         (self.snapshot_bytes, self.peak_cells) = (self.log_bytes, cells(store));
+        self.snapshot_cells = self.peak_cells;
         Ok(())
     }
 
@@ -265,7 +272,7 @@ impl Writer {
     }
 }
 
-fn cells(store: &Store) -> u64 {
+fn cells(store: &Store) -> usize {
     let stats = store.stats();
-    stats.keys + stats.foreign + stats.voids
+    usize::try_from(stats.keys + stats.foreign + stats.voids).unwrap_or(0)
 }
