@@ -1,3 +1,5 @@
+//! Tests of directly addressed counters.
+
 use std::collections::BTreeSet;
 
 use super::{CounterOperation, CounterState, DirectCounter, KeySpace};
