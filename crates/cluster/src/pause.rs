@@ -13,7 +13,7 @@
 //! slots, and goes on to decide there.
 //!
 //! INV-LATE-COUNTS-NOTHING: a batch for which [`PauseWatch::is_late`] says yes must be answered "too
-//! late", and change no counter. Every batch asks, so asking is three atomic loads. Knows nothing of timers.
+//! late", and change no counter. Every batch asks, so asking is three atomic loads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -6,7 +6,7 @@
 //!
 //! Two series of one key are summed where they are of one window, else the later stands.
 //!
-//! Knows nothing of keys, tables or locks, and reads no clock. A counter stays in its window until that
+//! It is independent of keys, tables and locks, and reads no clock. A counter stays in its window until that
 //! ends, even if only another node's clock has reached it. `store::wall_clock` handles clock corrections.
 
 pub(crate) mod merge;

@@ -85,9 +85,9 @@ pub enum Clients {
 pub struct Timeouts {
     /// A check is answered within this.
     pub check_deadline: Duration,
-    /// An owner that has not answered by then is passed by. May be [`Self::ADAPTIVE`].
+    /// How long to wait for the owner. May be [`Self::ADAPTIVE`].
     pub forward: Duration,
-    /// A standby that has not answered by then is passed by. May be [`Self::ADAPTIVE`].
+    /// How long to wait for the standby. May be [`Self::ADAPTIVE`].
     pub standby: Duration,
     /// How long a joining node looks for others.
     pub join: Duration,

@@ -28,7 +28,7 @@ use crate::{
     front_end::{Counting, DirectLimiter, FrontEnd as _, Origin, Reach, Stage},
 };
 
-/// Charges a store whose clock stands still. Refunds are only counted.
+/// Charges a store with a fixed clock. Refunds are only counted.
 struct FakeLimiter {
     store: Store,
     calls: AtomicUsize,
