@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{children::Children, layout::Layout};
+use super::{children::Children, envoy_config, layout::Layout};
 use crate::{
     command::Failure,
     output::{self, Table},
@@ -47,12 +47,12 @@ pub(super) fn announce(layout: &Layout, children: &Children, json: bool) -> Resu
     if json {
         output::json(&announcement)?;
     } else {
-        output::line(text(&announcement, &layout.first_check))?;
+        output::line(text(&announcement, layout))?;
     }
     Ok(())
 }
 
-fn text(announcement: &Announcement<'_>, first_check: &str) -> String {
+fn text(announcement: &Announcement<'_>, layout: &Layout) -> String {
     let mut table = Table::default();
     table.row(["node", "process", "http", "quic", "grpc", "redis", "config"]);
     for node in &announcement.nodes {
@@ -70,12 +70,19 @@ fn text(announcement: &Announcement<'_>, first_check: &str) -> String {
         .nodes
         .first()
         .map_or("", |node| node.http.as_str());
+    let dir = &announcement.dir;
+    let envoy = if layout.serves_envoy() {
+        let copy = envoy_config::FOLDER;
+        format!("The Envoy configuration was copied to {dir}/{copy}; edit it there.\n")
+    } else {
+        String::new()
+    };
     format!(
         "{table}\n\nThe cluster is ready. Send a check:\n\n  \
          curl -i {first}/v1/check -H 'content-type: application/json' \
          -d '{first_check}'\n\n\
          Edit {dir}/policies.toml to change the limits; nodes reload it within two seconds.\n\
-         Logs are in {dir}/*.log. Press Ctrl-C to stop all nodes.",
-        dir = announcement.dir
+         {envoy}Logs are in {dir}/*.log. Press Ctrl-C to stop all nodes.",
+        first_check = layout.first_check
     )
 }

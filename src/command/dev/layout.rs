@@ -124,6 +124,10 @@ impl Layout {
         policies.is_ok_and(|policies| policies != self.policies)
     }
 
+    pub(super) const fn serves_envoy(&self) -> bool {
+        self.envoy.is_some()
+    }
+
     /// Whether the copy of the Envoy configuration was edited.
     pub(super) fn has_new_envoy_config(&self) -> bool {
         let copy = self.folder.path().join(envoy_config::FOLDER);

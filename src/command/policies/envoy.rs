@@ -16,6 +16,14 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
             "descriptor entries require --domain".to_owned(),
         ));
     }
+    if config.domains().len() == 0 {
+        let folder = arguments.file.display();
+        let warning = format!("{folder} has no files, and subfolders are not read");
+        if arguments.strict {
+            return Err(Failure::Usage(warning));
+        }
+        output::note(format_args!("warning: {warning}"));
+    }
     let rules = config.domains().flat_map(|domain| domain.rules());
     let limits = rules.filter(|rule| rule.rate_limit.is_some()).count();
     output::line(format_args!(

@@ -1,9 +1,14 @@
-//! `tollgate policies check --envoy`.
+//! `tollgate policies check --envoy` and `tollgate dev --envoy-config`.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    path::Path,
+    process::Stdio,
+};
 
 use super::LIMITS;
-use crate::harness::{text, tollgate};
+use crate::harness::{Signal, run, send_signal, text, tollgate};
 
 fn assert_check(folder: &Path, arguments: &str, code: i32, expected: &str) {
     let output = tollgate()
@@ -73,4 +78,48 @@ fn it_validates_every_visible_file() {
     assert_check(folder, "", 2, "\n 1 | domain: site\n");
     fs::write(folder.join("b.yaml"), "#".repeat((4 << 20) + 1)).unwrap();
     assert_check(folder, "", 2, "b.yaml: file is larger");
+}
+
+#[test]
+fn the_folder_may_follow_an_equals_sign() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("limits"), LIMITS).unwrap();
+    let flag = format!("--envoy={}", folder.path().display());
+    let output = run(&["policies", "check", &flag, "--domain=site", "user=a"]);
+    assert!(text(&output.stdout).contains("10 per year"), "{output:?}");
+}
+
+#[test]
+fn a_folder_without_files_is_a_warning() {
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = temporary.path();
+    fs::create_dir(folder.join("config")).unwrap();
+    fs::write(folder.join("config/limits.yaml"), LIMITS).unwrap();
+    let output = run(&["policies", "check", "--envoy", folder.to_str().unwrap()]);
+    assert!(output.status.success(), "{output:?}");
+    assert!(text(&output.stderr).contains("has no files"), "{output:?}");
+    assert_check(folder, "--strict", 2, "subfolders are not read");
+}
+
+#[test]
+fn dev_names_its_copy_of_the_folder() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("limits"), LIMITS).unwrap();
+    let mut dev = tollgate()
+        .args(["dev", "--nodes", "1", "--base-port", "0", "--envoy-config"])
+        .arg(folder.path())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let copied = BufReader::new(dev.stdout.as_mut().unwrap())
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.contains("Ctrl-C"))
+        .find_map(|line| {
+            let (copy, _) = line.split_once("copied to ")?.1.rsplit_once(';')?;
+            fs::read_to_string(Path::new(copy).join("limits")).ok()
+        });
+    send_signal(dev.id(), Signal::Terminate);
+    dev.wait().unwrap();
+    assert_eq!(copied.as_deref(), Some(LIMITS));
 }

@@ -91,6 +91,11 @@ def main() -> None:
     plain = [
         grpc.insecure_channel(f"ipv4:{address}", direct) for address in sys.argv[2:]
     ]
+    # The default authority is the percent-encoded path, which is not a valid host.
+    unix = grpc.insecure_channel(
+        f"unix:{Path('grpc.sock').resolve()}", [("grpc.default_authority", "localhost")]
+    )
+    check_health(HealthStub(unix))
     check_counting([secure, *plain])
     check_errors(secure, plain[0])
     check_health(HealthStub(secure))
