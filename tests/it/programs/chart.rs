@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 use super::program;
 use crate::{harness::text, manifests::pod::Pod};
 
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/helm/tollgate");
+
 #[test]
 #[ignore = "needs helm"]
 fn service_ports_open_only_to_named_sources() {
@@ -204,13 +206,49 @@ fn a_stateful_set_saves_counters_on_its_claim() {
     );
 }
 
-/// Returns the rendered objects, or Helm's error message.
+#[test]
+#[ignore = "needs helm"]
+fn an_upgrade_cannot_switch_between_a_secret_and_an_external_ca() {
+    // `helm template` has no cluster, so a copy of the chart reads the installed object from a file.
+    let directory = tempfile::tempdir().unwrap();
+    let chart = directory.path().join("tollgate");
+    let copied = Command::new("cp").args(["-R", CHART]).arg(&chart).status();
+    assert!(copied.unwrap().success());
+    let template = chart.join("templates/validate.yaml");
+    let stubbed = fs::read_to_string(&template).unwrap().replace(
+        r#"lookup "v1" "ConfigMap" .Release.Namespace $configMap"#,
+        ".Files.Get $configMap | fromJson",
+    );
+    fs::write(template, stubbed).unwrap();
+
+    let values = |from| json!({"certificates": {"from": from}});
+    for (installed, accepted, rejected) in [
+        ("secret", "secret", "authority"),
+        ("authority", "cert-manager", "secret"),
+    ] {
+        let objects = render(&values(installed)).unwrap();
+        let name = "tollgate-node";
+        let config_map = objects.iter().find(|it| it["metadata"]["name"] == name);
+        fs::write(chart.join(name), config_map.unwrap().to_string()).unwrap();
+        render_chart(&chart, &values(accepted)).unwrap();
+        let error = render_chart(&chart, &values(rejected))
+            .map(drop)
+            .unwrap_err();
+        assert!(error.contains("would reset its counters"), "{error}");
+    }
+}
+
 fn render(values: &Value) -> Result<Vec<Value>, String> {
+    render_chart(Path::new(CHART), values)
+}
+
+/// Returns the rendered objects, or Helm's error message.
+fn render_chart(chart: &Path, values: &Value) -> Result<Vec<Value>, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, values.to_string()).unwrap();
-    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/helm/tollgate");
     let output = Command::new(program("helm"))
-        .args(["template", chart, "--namespace", "tollgate"])
+        .args(["template", "--namespace", "tollgate"])
+        .arg(chart)
         .args(["--kube-version", "1.30", "--values"])
         .arg(file.path())
         .output()

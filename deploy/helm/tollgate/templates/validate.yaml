@@ -13,6 +13,15 @@
   {{- end }}
 {{- end }}
 
+{{- /* An upgrade that omits certificates.from would otherwise replace the cluster's identity. */}}
+{{- $configMap := printf "%s-node" .Values.name }}
+{{- with (lookup "v1" "ConfigMap" .Release.Namespace $configMap).data }}
+  {{- $usesSecret := not (hasKey . "cluster.toml") }}
+  {{- if ne $usesSecret (eq $.Values.certificates.from "secret") }}
+    {{- fail (printf "the installed cluster uses %s, and certificates.from=%s would reset its counters; keep the previous value, or stop all nodes and delete the ConfigMap %s first" (ternary "certificates.from=secret" "an external CA" $usesSecret) $.Values.certificates.from $configMap) }}
+  {{- end }}
+{{- end }}
+
 {{- if and .Values.secrets.existing (ne .Values.certificates.from "secret") }}
   {{- fail "secrets.existing requires certificates.from=secret" }}
 {{- end }}
