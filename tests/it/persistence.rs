@@ -139,6 +139,22 @@ fn a_failing_disk_is_reported_and_catches_up_before_a_kill() {
 }
 
 #[test]
+fn state_that_is_removed_from_a_running_node_is_written_again() {
+    let mut dev = start(1);
+    until_status(&dev, "the first snapshot is written", |it| {
+        it["persistence"]["disk_bytes"].as_u64() > Some(0)
+    });
+    charge(&dev, 90);
+    fs::remove_dir_all(dev.folder.join("n1/state")).unwrap();
+    charge(&dev, 80);
+    dev.until_logged(0, "saving counters again", 1);
+    assert!(dev.log(0).contains(".redb was removed"));
+    dev.stop(0);
+    restart_all(&mut dev);
+    charge(&dev, 70);
+}
+
+#[test]
 fn a_corrupted_file_is_salvaged_reported_and_kept() {
     let mut dev = start(1);
     charge(&dev, 90);

@@ -56,7 +56,7 @@ pub enum OpenError {
     /// Its keys would mean nothing in this cluster.
     #[error(
         "{} belongs to another cluster (the name or hash key differs); \
-         use the original cluster file, or move the directory away to start empty", .0.display()
+         use the original secret or cluster file, or move the directory away to start empty", .0.display()
     )]
     OtherCluster(PathBuf),
     /// The operating system refused access.
@@ -152,14 +152,14 @@ impl Log {
     /// Appends blocks in one durable transaction.
     ///
     /// # Errors
-    /// The disk failed or the segment is at its cap. The next call starts a new segment. Unless the
+    /// The disk failed, or the segment is at its cap or gone. The next call starts a new segment. Unless the
     /// failed one is the only segment it is removed, so that retries do not fill the disk.
     pub fn append(&mut self, blocks: &[Vec<u8>]) -> io::Result<()> {
         let mut segment = match self.current.take() {
             Some(segment) => segment,
             None => self.create_segment()?,
         };
-        let result = segment.append(blocks);
+        let result = segment.append(blocks).and_then(|()| segment.check_exists());
         if result.is_ok() {
             self.current = Some(segment);
         } else if self.closed.is_empty() || fs::remove_file(&segment.path).is_err() {

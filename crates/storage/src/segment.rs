@@ -61,6 +61,15 @@ impl Segment {
             Ok(transaction.commit()?)
         })
     }
+
+    /// Writes to a removed file succeed, but the next start would not find them.
+    pub(crate) fn check_exists(&self) -> io::Result<()> {
+        if self.path.try_exists()? {
+            return Ok(());
+        }
+        let cause = format!("{} was removed", self.path.display());
+        Err(io::Error::new(io::ErrorKind::NotFound, cause))
+    }
 }
 
 /// Visits the committed blocks in order.
