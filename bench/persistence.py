@@ -5,8 +5,6 @@ One node is started with and without [persistence] in alternating rounds. Requir
 """
 
 import argparse
-import json
-import os
 import shutil
 import statistics
 import subprocess
@@ -15,45 +13,37 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
+
+import servers
+from servers import cpu_nanos
 
 TARGET = 1.10
 POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1d"\n'
-CPUS = sorted(os.sched_getaffinity(0))
 
 
 class Node:
     """The files of a one-node `tollgate dev` cluster."""
 
     def __init__(self, binary: str, folder: Path) -> None:
-        command = [binary, "dev", "--nodes=1", "--base-port=0", "--max-memory-mb=512", "--json"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dev:
-            try:
-                cluster = json.loads(dev.stdout.readline())
-                shutil.copytree(cluster["dir"], folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("n1"))
-            finally:
-                dev.terminate()
+        with servers.dev(binary, "--nodes=1", "--max-memory-mb=512") as cluster:
+            shutil.copytree(cluster["dir"], folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("n1"))
         self.binary, self.folder, self.addresses = binary, folder, cluster["nodes"][0]
         self.state = folder / "n1/state"
         (folder / "policies.toml").write_text(POLICIES)
         (folder / "baseline.toml").write_text((folder / "n1.toml").read_text().replace("[persistence]", ""))
 
-    def get(self, path: str) -> str:
-        with build_opener(ProxyHandler({})).open(self.addresses["http"] + path, timeout=60) as response:
-            return response.read().decode()
-
     def metric(self, name: str) -> float:
-        return sum(float(line.split()[-1]) for line in self.get("/metrics").splitlines() if line.startswith(name))
+        return servers.metric(self.addresses["http"], name)
 
     @contextmanager
     def running(self, config: str) -> Iterator[int]:
-        command = ["taskset", "-c", str(CPUS[0]), self.binary, "node", f"--config={self.folder / config}"]
+        command = [*servers.SERVER_CPU, self.binary, "node", f"--config={self.folder / config}"]
         with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
             try:
                 deadline = time.monotonic() + 120
                 while True:
                     try:
-                        self.get("/readyz")
+                        servers.get(self.addresses["http"] + "/readyz")
                         break
                     except OSError:
                         if process.poll() is not None or time.monotonic() > deadline:
@@ -68,8 +58,7 @@ class Node:
         if protocol == "QUIC":
             files = {"authority": "authority.pem", "certificate": "client.pem", "key": "client.key"}
             target = [f"--quic={self.addresses['quic']}", *(f"--{k}={self.folder / v}" for k, v in files.items())]
-        command = [self.binary, "bench", *target, f"--clients={keys}", f"--seconds={seconds}"]
-        subprocess.run(["taskset", "-c", str(CPUS[-1]), *command], check=True, capture_output=True)
+        servers.load(self.binary, "bench", *target, f"--clients={keys}", f"--seconds={seconds}")
 
     def nanos_per_check(self, config: str, protocol: str, keys: int, seconds: int) -> float:
         shutil.rmtree(self.state, ignore_errors=True)
@@ -88,10 +77,6 @@ class Node:
             seconds = time.monotonic() - start
             keys = self.metric("tollgate_replica_taken_in_series_total")
         return f"{keys:.0f} keys in {seconds:.2f} s ({seconds / keys * 1e6:.1f} us each), {size / keys:.0f} bytes each"
-
-
-def cpu_nanos(pid: int) -> int:
-    return sum(int(thread.read_text().split()[0]) for thread in Path(f"/proc/{pid}/task").glob("*/schedstat"))
 
 
 def main() -> None:

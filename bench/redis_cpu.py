@@ -5,16 +5,13 @@ Both servers get the same load from redis-benchmark, in alternating rounds. Requ
 """
 
 import argparse
-import json
-import os
-import socket
 import statistics
-import subprocess
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
+
+import servers
+from servers import redis_client as client
 
 TARGET = 0.5
 # The same arguments and reply as CL.THROTTLE. The state is one number, the time at which the bucket is full,
@@ -30,62 +27,33 @@ debt = debt + interval
 redis.call('SET', KEYS[1], now + debt, 'PX', math.ceil(debt / 1e3))
 return {0, capacity, math.floor(capacity - debt / interval), -1, math.ceil(debt / 1e6)}
 """
-CPUS = sorted(os.sched_getaffinity(0))
 
 
 @dataclass
 class Server:
     pid: int
-    port: str
+    port: int
     command: list[str]
-
-    def cpu_nanos(self) -> int:
-        threads = Path(f"/proc/{self.pid}/task").glob("*/schedstat")
-        return sum(int(thread.read_text().split()[0]) for thread in threads)
 
     def nanos_per_check(self, checks: int) -> float:
         load = f"-q -P 16 -c 16 -r 100000 -n {checks}".split()
-        before = self.cpu_nanos()
+        before = servers.cpu_nanos(self.pid)
         # redis-benchmark fails on an error reply.
         client("redis-benchmark", self.port, *load, *self.command, "key:__rand_int__", "9999", "1", "60")
-        return (self.cpu_nanos() - before) / checks
-
-
-def client(program: str, port: str, *arguments: str) -> list[str]:
-    command = ["taskset", "-c", str(CPUS[-1]), program, "-h", "127.0.0.1", "-p", port, *arguments]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
-    if result.returncode:
-        raise SystemExit(f"{program} failed: {result.stderr}")
-    return result.stdout.split()
-
-
-@contextmanager
-def running(*command: str) -> Iterator[subprocess.Popen[str]]:
-    with subprocess.Popen(["taskset", "-c", str(CPUS[0]), *command], stdout=subprocess.PIPE, text=True) as process:
-        try:
-            yield process
-        finally:
-            process.terminate()
+        return (servers.cpu_nanos(self.pid) - before) / checks
 
 
 @contextmanager
 def tollgate(binary: str) -> Iterator[Server]:
-    with running(binary, "dev", "--nodes", "1", "--base-port", "0", "--json") as dev:
-        node = json.loads(dev.stdout.readline())["nodes"][0]
-        yield Server(node["pid"], node["redis"].split(":")[1], ["CL.THROTTLE"])
+    with servers.dev(binary, "--nodes=1") as cluster:
+        [node] = cluster["nodes"]
+        yield Server(node["pid"], int(node["redis"].split(":")[1]), ["CL.THROTTLE"])
 
 
 @contextmanager
 def redis() -> Iterator[Server]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        running("redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "", "--dir", folder) as server,
-    ):
-        if not any("Ready to accept" in line for line in server.stdout):
-            raise SystemExit("redis-server did not start")
-        yield Server(server.pid, port, ["EVALSHA", *client("redis-cli", port, "SCRIPT", "LOAD", SCRIPT), "1"])
+    with servers.redis() as (pid, port):
+        yield Server(pid, port, ["EVALSHA", *client("redis-cli", port, "SCRIPT", "LOAD", SCRIPT), "1"])
 
 
 def main() -> None:

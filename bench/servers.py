@@ -1,0 +1,86 @@
+"""Starts the servers of the benchmark scripts and reads their CPU time. Requires Linux."""
+
+import json
+import os
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.request import ProxyHandler, build_opener
+
+CPUS = sorted(os.sched_getaffinity(0))
+SERVER_CPU = ["taskset", "-c", str(CPUS[0])]
+LOAD_CPU = ["taskset", "-c", str(CPUS[-1])]
+
+
+def cpu_nanos(pid: int) -> int:
+    return sum(int(thread.read_text().split()[0]) for thread in Path(f"/proc/{pid}/task").glob("*/schedstat"))
+
+
+def get(url: str) -> str:
+    with build_opener(ProxyHandler({})).open(url, timeout=60) as response:
+        return response.read().decode()
+
+
+def metric(url: str, prefix: str) -> float:
+    """The sum of a node's metrics whose lines start with the prefix."""
+    return sum(float(line.split()[-1]) for line in get(f"{url}/metrics").splitlines() if line.startswith(prefix))
+
+
+def load(*command: str) -> str:
+    """Runs a client on the load generator's CPU and returns its output."""
+    result = subprocess.run([*LOAD_CPU, *command], capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise SystemExit(f"{command[0]} failed: {result.stderr}")
+    return result.stdout
+
+
+@contextmanager
+def running(*command: str) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen([*SERVER_CPU, *command], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@contextmanager
+def dev(binary: str, *arguments: str) -> Iterator[dict[str, Any]]:
+    """A `tollgate dev` cluster, as its JSON announcement."""
+    with running(binary, "dev", "--base-port=0", "--json", *arguments) as process:
+        yield json.loads(process.stdout.readline())
+
+
+@contextmanager
+def listening(*command: str) -> Iterator[tuple[int, int]]:
+    """Appends a free port to the command and waits until it accepts. Yields the process id and the port."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with running(*command, str(port)) as process:
+        deadline = time.monotonic() + 30
+        while True:
+            with socket.socket() as probe:
+                if probe.connect_ex(("127.0.0.1", port)) == 0:
+                    break
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise SystemExit(f"{command[0]} did not start")
+            time.sleep(0.01)
+        yield process.pid, port
+
+
+@contextmanager
+def redis() -> Iterator[tuple[int, int]]:
+    """Redis without persistence."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        listening("redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", folder, "--port") as server,
+    ):
+        yield server
+
+
+def redis_client(program: str, port: int, *arguments: str) -> list[str]:
+    return load(program, "-h", "127.0.0.1", "-p", str(port), *arguments).split()
