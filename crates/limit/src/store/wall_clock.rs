@@ -2,7 +2,7 @@
 //!
 //! After a step into the previous window, keys stay in the later one, so neither is granted twice.
 //! After a longer step, waiting for the clock to catch up could lock keys out for days, so their
-//! counts move into the current window instead.
+//! counts move into the current window instead, and back again if the step is undone.
 
 use super::{
     cell::{self, Role, Wrote},
@@ -45,7 +45,9 @@ impl Shard {
         if origin < before {
             corrections.rewound_from = before.saturating_add(now);
             corrections.rewound_to = origin.saturating_add(now);
-            self.move_future_counts(now);
+        }
+        if corrections.rewound_from > Nanos::ZERO {
+            self.carry_counts(now, before.saturating_add(now));
         }
     }
 
@@ -64,8 +66,10 @@ impl Shard {
         (later.0 == end && corrections.counting_since < end).then_some(later)
     }
 
-    /// Moves counts from windows beyond the next one into the current window.
-    fn move_future_counts(&mut self, now: Nanos) {
+    /// Moves counts into the current window after a step from the Unix time `before`: those of windows
+    /// beyond the next one, and all live ones if the clock has returned to the window that it was set back from.
+    fn carry_counts(&mut self, now: Nanos, before: Nanos) {
+        let rewound_from = self.corrections.rewound_from;
         let unix = self.unix_origin.saturating_add(now);
         let handles: Vec<_> = self.cells().map(|(handle, _)| handle).collect();
         let mut written = Vec::new();
@@ -80,8 +84,13 @@ impl Shard {
                 continue;
             };
             let current = fixed.window_at(unix);
+            let has_returned = (current.0..current.1).contains(&rewound_from);
+            let was_cut_short = |end| before < end && end <= current.0;
             match cell::counter_words(cell) {
-                [start, end, _] if *start > current.1.as_nanos() => {
+                [start, end, _]
+                    if *start > current.1.as_nanos()
+                        || has_returned && was_cut_short(Nanos::new(*end)) =>
+                {
                     (*start, *end) = (current.0.as_nanos(), current.1.as_nanos());
                 }
                 _ => continue,

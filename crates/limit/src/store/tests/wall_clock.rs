@@ -109,3 +109,16 @@ fn a_long_step_back_carries_the_count_into_the_current_window() {
         }
     });
 }
+
+#[test]
+fn undoing_a_long_step_back_does_not_grant_the_window_again() {
+    hourly(|store, rule| {
+        charge(store, 600, rule, 4);
+        store.set_unix_origin(seconds(600), seconds(ORIGIN - 2 * HOUR));
+        charge(store, 601, rule, 1);
+        store.set_unix_origin(seconds(602), seconds(ORIGIN));
+        assert_eq!(charge(store, 602, rule, 1), (6, 2998));
+        store.set_unix_origin(seconds(603), seconds(ORIGIN + HOUR));
+        assert_eq!(charge(store, 603, rule, 1), (1, 2997));
+    });
+}
