@@ -63,7 +63,7 @@ impl Shard {
     ) {
         let names = self.names_in(slots, which, usize::MAX);
         for name in names {
-            self.export_one(now, name, whose, out);
+            self.export_one(now, name.0, &self.handles_of(name), whose, out);
         }
     }
 
@@ -74,17 +74,18 @@ impl Shard {
             && let Some(look) = self.outbox.pop(now)
         {
             let left = most.saturating_sub(sent).max(LEAST_SCANNED);
-            let (names, is_complete) = match look {
-                Look::Named(low) => (self.due_of_low(low), true),
-                Look::Urgent => self.due_in_all(Which::Urgent, left),
-                Look::All => self.due_in_all(Which::Due, left),
+            let names = match look {
+                Look::Named(low) => self.due_of_low(low),
+                Look::Urgent => self.names_in(u64::MAX, Which::Urgent, left).into(),
+                Look::All => self.names_in(u64::MAX, Which::Due, left).into(),
             };
             sent = sent.saturating_add(names.len());
-            for name in names {
-                self.export_one(now, name, Whose::Everyones, out);
-                self.set_sent(name);
+            for name in &names {
+                let handles = self.handles_of(*name);
+                self.export_one(now, name.0, &handles, Whose::Everyones, out);
+                self.set_sent(&handles);
             }
-            if !is_complete {
+            if names.len() >= left {
                 self.outbox.put_back(look);
             }
         }
@@ -112,14 +113,8 @@ impl Shard {
         forgotten
     }
 
-    fn due_in_all(&self, which: Which, most: usize) -> (Vec<(KeyHash, Identity)>, bool) {
-        let names = self.names_in(u64::MAX, which, most);
-        let is_complete = names.len() < most;
-        (names, is_complete)
-    }
-
-    fn due_of_low(&self, low: u64) -> Vec<(KeyHash, Identity)> {
-        let mut names = Vec::new();
+    fn due_of_low(&self, low: u64) -> SmallVec<[(KeyHash, Identity); 1]> {
+        let mut names = SmallVec::new();
         self.each_cell_of_low(low, |_, cell| {
             if is_wanted(cell, Which::Due)
                 && let Some(name) = name_of(cell)
@@ -146,20 +141,20 @@ impl Shard {
     fn export_one(
         &self,
         now: Nanos,
-        name: (KeyHash, Identity),
+        key: KeyHash,
+        handles: &[Handle],
         whose: Whose,
         out: &mut Vec<Series>,
     ) {
-        let handles = self.handles_of(name);
-        self.tell_own(now, name.0, &handles, out);
+        self.tell_own(now, key, handles, out);
         if whose == Whose::Everyones {
-            self.tell_others(now, name.0, &handles, out);
+            self.tell_others(now, key, handles, out);
         }
     }
 
     /// All series of a counter are sent.
-    fn set_sent(&mut self, name: (KeyHash, Identity)) {
-        for handle in self.handles_of(name) {
+    fn set_sent(&mut self, handles: &[Handle]) {
+        for &handle in handles {
             if let Some(cell) = self.cell_mut(handle) {
                 match cell::role(cell) {
                     Role::Total => cell::set_sent(cell),

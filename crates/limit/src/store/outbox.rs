@@ -1,44 +1,37 @@
-//! What of a shard is to be sent: the counters that were written, in order, and those that are sent at once.
+//! What of a shard is to be sent: the counters that were written, and those that are sent at once.
+//! When the oldest write is due, all are sent, so that one visit to the shard serves many counters.
 //!
 //! Names keys by their low half; a cell says itself how much of it is unsent, so that a name too many costs a
 //! look and a forgotten one nothing but a scan. Knows nothing of cells or locks. Invariant: each list is at most
 //! one in [`LIST_SHARE`] of the cells; above that the shard is scanned instead, which then costs no more.
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use super::{SEND_AFTER, SHARD_COUNT};
+use super::{SEND_AFTER, SHARD_COUNT, cell::Urge};
 use crate::units::Nanos;
 
 /// A list names at most one in so many cells.
-const LIST_SHARE: usize = 16;
+const LIST_SHARE: usize = 8;
 /// The least that a list has room for.
-const MIN_LIST: usize = 16;
+const MIN_LIST: usize = 32;
 /// A list grows by one in so many of its entries.
 const GROWTH_SHARE: usize = 4;
 /// Shards in a word of signals.
 const BITS: usize = 64;
 const WORDS: usize = SHARD_COUNT / BITS;
 
-/// A counter that was written.
-#[derive(Clone, Copy, Debug)]
-struct Due {
-    since: Nanos,
-    low: u64,
-}
-
 /// The lists of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    due: VecDeque<Due>,
+    due: Vec<u64>,
+    /// When the oldest write must be sent.
+    due_at: Nanos,
     urgent: Vec<u64>,
-    /// Since when counters are due that the list had no room for.
-    due_overfull: Option<Nanos>,
+    /// Whether counters are due that the list had no room for.
+    is_due_overfull: bool,
     /// Whether counters are urgent that the list had no room for.
     is_urgent_overfull: bool,
     /// Of the store: `None` of a shard alone.
@@ -67,14 +60,23 @@ impl Outbox {
 
     /// Bytes allocated.
     pub(super) fn bytes(&self) -> usize {
-        let due = self.due.capacity().saturating_mul(size_of::<Due>());
+        let due = self.due.capacity().saturating_mul(size_of::<u64>());
         let urgent = self.urgent.capacity().saturating_mul(size_of::<u64>());
         due.saturating_add(urgent)
     }
 
-    /// Whether either list takes one more without growing.
-    pub(super) fn has_room(&self) -> bool {
-        self.due.len() < self.due.capacity() && self.urgent.len() < self.urgent.capacity()
+    /// Whether the list for that urge takes one more without growing.
+    pub(super) fn has_room(&self, urge: Urge) -> bool {
+        let list = if urge == Urge::Urgent {
+            &self.urgent
+        } else {
+            &self.due
+        };
+        list.len() < list.capacity()
+    }
+
+    const fn has_due(&self) -> bool {
+        !self.due.is_empty() || self.is_due_overfull
     }
 
     /// Counters named.
@@ -84,45 +86,19 @@ impl Outbox {
 
     /// Notes a counter that is sent after a while; `cells` and `affordable` bound the list.
     pub(super) fn push_due(&mut self, now: Nanos, low: u64, (cells, affordable): (usize, usize)) {
-        let before = self.due.len();
-        let room = room_for_one_more(
-            before,
-            self.due.capacity(),
-            cells,
-            affordable,
-            size_of::<Due>(),
-        );
-        match room {
-            None => self.due_overfull = self.due_overfull.or(Some(now)),
-            Some(more) => {
-                self.due.reserve_exact(more);
-                self.due.push_back(Due { since: now, low });
+        if !self.has_due() {
+            self.due_at = now.saturating_add(SEND_AFTER);
+            if let Some((signals, shard)) = &self.signals {
+                signals.raise_due(*shard, self.due_at);
             }
         }
-        if before == 0
-            && let Some((signals, shard)) = &self.signals
-        {
-            signals.due.raise(*shard);
-        }
+        self.is_due_overfull |= !try_push(&mut self.due, low, cells, affordable);
     }
 
     /// Notes a counter that is sent at once.
     pub(super) fn push_urgent(&mut self, low: u64, (cells, affordable): (usize, usize)) {
         let before = self.urgent.len();
-        let room = room_for_one_more(
-            before,
-            self.urgent.capacity(),
-            cells,
-            affordable,
-            size_of::<u64>(),
-        );
-        match room {
-            None => self.is_urgent_overfull = true,
-            Some(more) => {
-                self.urgent.reserve_exact(more);
-                self.urgent.push(low);
-            }
-        }
+        self.is_urgent_overfull |= !try_push(&mut self.urgent, low, cells, affordable);
         if before == 0
             && let Some((signals, shard)) = &self.signals
         {
@@ -140,15 +116,14 @@ impl Outbox {
         if let Some(low) = self.urgent.pop() {
             return Some(Look::Named(low));
         }
-        let is_old = |since: Nanos| since.saturating_add(SEND_AFTER) <= now;
-        if self.due_overfull.is_some_and(is_old) {
-            self.due_overfull = None;
+        if now < self.due_at {
+            return None;
+        }
+        if std::mem::take(&mut self.is_due_overfull) {
             self.due.clear();
             return Some(Look::All);
         }
-        self.due
-            .pop_front_if(|due| is_old(due.since))
-            .map(|due| Look::Named(due.low))
+        self.due.pop().map(Look::Named)
     }
 
     /// Puts back what could not be looked at to the end.
@@ -156,14 +131,14 @@ impl Outbox {
         match look {
             Look::Named(_) => {}
             Look::Urgent => self.is_urgent_overfull = true,
-            Look::All => self.due_overfull = Some(Nanos::ZERO),
+            Look::All => self.is_due_overfull = true,
         }
     }
 
     /// Tells the store what is left. Whether something is.
     pub(super) fn signal(&self) -> bool {
         let is_urgent = !self.urgent.is_empty() || self.is_urgent_overfull;
-        let is_due = !self.due.is_empty() || self.due_overfull.is_some();
+        let is_due = self.has_due();
         if let Some((signals, shard)) = &self.signals {
             if is_urgent {
                 signals.raise_urgent(*shard);
@@ -177,9 +152,9 @@ impl Outbox {
 
     /// Forgets all names and gives the memory back.
     pub(super) fn clear(&mut self) {
-        self.due = VecDeque::new();
+        self.due = Vec::new();
         self.urgent = Vec::new();
-        self.due_overfull = None;
+        self.is_due_overfull = false;
         self.is_urgent_overfull = false;
     }
 
@@ -190,33 +165,55 @@ impl Outbox {
     }
 }
 
-/// By how many entries a list has to grow for one more; `None` if it must not.
-fn room_for_one_more(
-    length: usize,
-    capacity: usize,
-    cells: usize,
-    affordable: usize,
-    entry_bytes: usize,
-) -> Option<usize> {
-    if length >= (cells / LIST_SHARE).max(MIN_LIST) {
-        return None;
+/// Appends to a list unless that would exceed its share of the cells or `affordable` more bytes.
+fn try_push(list: &mut Vec<u64>, low: u64, cells: usize, affordable: usize) -> bool {
+    let is_full = list.len() == list.capacity();
+    let more = if is_full {
+        (list.len() / GROWTH_SHARE).max(2)
+    } else {
+        0
+    };
+    let fits = list.len() < (cells / LIST_SHARE).max(MIN_LIST)
+        && more.saturating_mul(size_of::<u64>()) <= affordable;
+    if fits {
+        list.reserve_exact(more);
+        list.push(low);
     }
-    if length < capacity {
-        return Some(0);
-    }
-    let more = (length / GROWTH_SHARE).max(2);
-    (more.saturating_mul(entry_bytes) <= affordable).then_some(more)
+    fits
 }
 
 /// Which shards have something to send: one look for all of them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Signals {
-    pub(super) urgent: Bits,
-    pub(super) due: Bits,
+    /// Each shard's deadline, to be read without its lock.
+    due_at: [AtomicU64; SHARD_COUNT],
+    urgent: Bits,
+    due: Bits,
     is_urgent: AtomicBool,
 }
 
+impl Default for Signals {
+    fn default() -> Self {
+        Self {
+            due_at: [const { AtomicU64::new(0) }; SHARD_COUNT],
+            urgent: Bits::default(),
+            due: Bits::default(),
+            is_urgent: AtomicBool::new(false),
+        }
+    }
+}
+
 impl Signals {
+    /// Takes a shard's signals if it has something to send now.
+    pub(super) fn take(&self, now: Nanos, shard: usize) -> bool {
+        let is_due = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
+        let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(is_due);
+        if is_ready {
+            self.due.take(shard);
+        }
+        is_ready
+    }
+
     /// Whether a shard has something that is sent at once.
     pub(super) fn has_urgent(&self) -> bool {
         self.is_urgent.load(Ordering::Relaxed)
@@ -250,6 +247,13 @@ impl Signals {
         });
         let before = shards.clone().take_while(move |shard| *shard < first);
         shards.skip_while(move |shard| *shard < first).chain(before)
+    }
+
+    fn raise_due(&self, shard: usize, at: Nanos) {
+        if let Some(due_at) = self.due_at.get(shard) {
+            due_at.store(at.as_nanos(), Ordering::Relaxed);
+        }
+        self.due.raise(shard);
     }
 
     fn raise_urgent(&self, shard: usize) {

@@ -130,8 +130,7 @@ impl Store {
                 self.next_due.store(number, Ordering::Relaxed);
                 break;
             }
-            let is_urgent = self.signals.urgent.take(number);
-            if self.signals.due.take(number) || is_urgent {
+            if self.signals.take(now, number) {
                 let sent = self.lock(number).send_due(now, left, out);
                 left = left.saturating_sub(sent);
             }

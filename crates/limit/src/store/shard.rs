@@ -26,21 +26,24 @@ use super::{
 use crate::{counter::Moment, key::KeyHash, units::Nanos};
 
 /// The counters of one 1024th of the key space.
+///
+/// The fields that every decision reads come first, so that they share cache lines with the lock.
 #[derive(Debug)]
+#[repr(C)]
 pub(super) struct Shard {
+    /// The slots that are open, one bit each.
+    pub(super) open: u64,
+    /// Unix time of the clock's origin.
+    pub(super) unix_origin: Nanos,
+    /// Known victims, if all cells are at their limit.
+    pub(super) standoff: Option<Box<Standoff>>,
     index: Index,
     /// One for each cell length that was ever needed: fewer than a handle can name.
     arenas: SmallVec<[Arena; 1]>,
-    pub(super) losses: Losses,
-    /// Known victims, if all cells are at their limit.
-    pub(super) standoff: Option<Box<Standoff>>,
-    budget: usize,
-    /// Unix time of the clock's origin.
-    pub(super) unix_origin: Nanos,
-    pub(super) corrections: Corrections,
-    /// The slots that are open, one bit each.
-    pub(super) open: u64,
     pub(super) outbox: Outbox,
+    budget: usize,
+    pub(super) losses: Losses,
+    pub(super) corrections: Corrections,
     /// The first writer of each slot.
     writer: u64,
     /// How often each slot was forgotten; none if none ever was.

@@ -190,8 +190,11 @@ pub(crate) fn own<'a>(
     foreign: impl Iterator<Item = Kept<'a>>,
 ) -> SeriesWords {
     let mut own = SeriesWords::from_slice(words);
-    let frame = Frame::ending_at(rule, latest, latest);
-    Sums::of(rule, frame, foreign).take_from(&mut own, frame);
+    let mut foreign = foreign.peekable();
+    if foreign.peek().is_some() {
+        let frame = Frame::ending_at(rule, latest, latest);
+        Sums::of(rule, frame, foreign).take_from(&mut own, frame);
+    }
     own
 }
 

@@ -146,6 +146,11 @@ fn put_series(out: &mut Vec<u8>, series: &Series) -> Result<(), CodecError> {
         body,
     };
     codec::put(out, &raw)?;
+    // Most slices hold a small count, which bincode writes as one byte.
+    if words.iter().all(|word| size_of_word(*word) == 1) {
+        out.extend(words.iter().map(|word| word.to_le_bytes()[0]));
+        return Ok(());
+    }
     words.iter().try_for_each(|word| codec::put(out, word))
 }
 

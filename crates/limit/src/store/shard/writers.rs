@@ -47,7 +47,7 @@ impl Shard {
     }
 
     fn note_unsent(&mut self, now: Nanos, key: KeyHash, urge: Urge) {
-        let affordable = if self.outbox.has_room() {
+        let affordable = if self.outbox.has_room(urge) {
             0
         } else {
             self.budget.saturating_sub(self.bytes())
