@@ -124,6 +124,20 @@ impl LocalShares {
         }
     }
 
+    /// Starts a new share from its part of the `used` units that this node holds as owner or standby.
+    pub(crate) fn seed(&self, now: Nanos, applied: &Applied, used: u64, members: usize) {
+        let fallback = applied.limit.fallback();
+        if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
+            let parts = if fallback == Fallback::LocalFair {
+                members.max(1)
+            } else {
+                1
+            };
+            self.counters
+                .seed(now, applied.key, &rule, used.div_ceil(parts as u64));
+        }
+    }
+
     /// A full share starts from the last answer that this node had from the owner, unless that was about an
     /// earlier fixed window.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {

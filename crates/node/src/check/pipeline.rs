@@ -476,6 +476,11 @@ impl Pipeline {
         let members = self.routes.load().view.placement.members().len();
         let members = members.max(owner.degradation.minority_of());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
+        for applied in applied.iter().filter(|it| self.lacks_majority(it)) {
+            if let Some(known) = owner.store.read(now, applied.key, &applied.rule) {
+                shares.seed(now, applied, known.used, members);
+            }
+        }
         let fallback = shares.fall_back(now, &applied, check.request.mode, members);
         for applied in applied.iter().filter(|_| fallback.is_charged) {
             match self.lacks_majority(applied) {

@@ -170,10 +170,12 @@ fn half_of_a_fleet_notices_a_partition_within_two_seconds() {
 
 #[test]
 fn a_limit_can_apply_its_fallback_in_a_minority() {
-    for (fallback, expected) in [
-        (Fallback::Deny, 0),
-        (Fallback::LocalFull, UNITS),
-        (Fallback::LocalFair, UNITS / 5),
+    for (fallback, used_before, expected) in [
+        (Fallback::Deny, 0, 0),
+        (Fallback::LocalFull, 0, UNITS),
+        (Fallback::LocalFair, 0, UNITS / 5),
+        (Fallback::LocalFull, 50, UNITS - 50),
+        (Fallback::LocalFair, 50, (UNITS - 50) / 5),
     ] {
         run(5, Timeouts::adaptive(), async |rig| {
             for (_, node) in rig.nodes() {
@@ -194,6 +196,9 @@ fn a_limit_can_apply_its_fallback_in_a_minority() {
                     .await
                     .is_allowed()
             };
+            for _ in 0..used_before / 5 {
+                assert!(is_admitted(Seat(3)).await);
+            }
             split_two_from_three(rig);
             sleep(Duration::from_secs(10)).await;
             let mut admitted = 0;
@@ -208,7 +213,7 @@ fn a_limit_can_apply_its_fallback_in_a_minority() {
             sleep(Duration::from_secs(5)).await;
             assert_eq!(
                 rig.read(Seat(3), "user", &user).await.unwrap().used,
-                expected + 5
+                used_before + expected + 5
             );
         });
     }
