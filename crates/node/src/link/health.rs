@@ -54,6 +54,11 @@ impl Health {
         self.samples.into_iter().flatten().min()
     }
 
+    /// The same once there are three samples: the first ones of a connection include its setup.
+    pub(crate) fn confirmed_round_trip(&self) -> Option<Nanos> {
+        self.samples.into_iter().min().flatten()
+    }
+
     /// The latest round trip, if it ended after `since`.
     pub(crate) fn sample_since(&self, since: Nanos) -> Option<Nanos> {
         self.samples[0].filter(|_| self.sampled_at > since)
@@ -74,5 +79,20 @@ impl Health {
     /// Whether a peer that fails to respond is probably still running and serving others.
     pub(crate) fn may_be_deciding(&self, now: Nanos) -> bool {
         now < self.unreliable_until || self.silence(now) > DETECTION_BOUND
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_slow_ping_confirms_no_round_trip() {
+        let mut health = Health::default();
+        let confirmed = [200, 2, 3].map(|millis| {
+            health.handle_round_trip(Nanos::ZERO, Nanos::from_millis(millis));
+            health.confirmed_round_trip()
+        });
+        assert_eq!(confirmed, [None, None, Some(Nanos::from_millis(2))]);
     }
 }

@@ -112,13 +112,15 @@ impl Node {
     pub fn connectivity(&self) -> Connectivity {
         let routes = self.routes.load();
         let peers = routes.peers().map(|(member, link)| {
-            let round_trip = link.health().round_trip();
+            let health = link.health();
             let relay = self.transport.socket.relay_to(member.peer);
             PeerPath {
                 id: member.node.clone(),
-                round_trip: round_trip.map(Duration::from),
+                round_trip: health.round_trip().map(Duration::from),
                 relayed_by: relay.filter(|_| link.is_heard(self.now())),
-                advice: round_trip.and_then(|it| latency::advice(&self.config.timeouts, it)),
+                advice: health
+                    .confirmed_round_trip()
+                    .and_then(|it| latency::advice(&self.config.timeouts, it)),
             }
         });
         Connectivity {
