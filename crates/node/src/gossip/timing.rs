@@ -27,10 +27,9 @@ const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 const ANNOUNCE_DOWN_MEMBERS: usize = 2;
 /// How often each member passes a piece of news on: for 1.6 s, nearly as long as a suspect has. Who heard nothing for a
 /// moment still hears that it is suspected, and that those whom it suspects are there.
-const NEWS_TIMES: NonZeroU8 = match NonZeroU8::new(48) {
-    Some(times) => times,
-    None => NonZeroU8::MIN,
-};
+const NEWS_TIMES: u8 = 48;
+/// The most members that gossip at the full rate.
+const SMALL_CLUSTER: usize = 16;
 /// How long a member that is down is remembered, and called.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// The largest packet: fits the smallest datagram that QUIC promises, less its overhead.
@@ -49,6 +48,12 @@ pub(super) const GOODBYE_PAUSE: Nanos = Nanos::from_millis(100);
 
 /// The settings of the gossip library for a cluster of `members`.
 pub(super) fn config(members: usize) -> Config {
+    // News lasts as long in a large cluster, with a third of the packets per member.
+    let (period, fan_out, times) = if members > SMALL_CLUSTER {
+        (2 * GOSSIP_PERIOD, GOSSIP_MEMBERS - 1, NEWS_TIMES / 3)
+    } else {
+        (GOSSIP_PERIOD, GOSSIP_MEMBERS, NEWS_TIMES)
+    };
     let members = u32::try_from(members).ok().and_then(NonZeroU32::new);
     let lan = Config::new_lan(members.unwrap_or(NonZeroU32::MIN));
     Config {
@@ -57,11 +62,11 @@ pub(super) fn config(members: usize) -> Config {
         // The preset's is 4 * max(1, log10 N) s.
         suspect_to_down_after: lan.suspect_to_down_after / 2,
         remove_down_after: Some(REMOVE_DOWN_AFTER),
-        max_transmissions: NEWS_TIMES,
+        max_transmissions: NonZeroU8::new(times).unwrap_or(lan.max_transmissions),
         max_packet_size: NonZeroUsize::new(MAX_PACKET).unwrap_or(lan.max_packet_size),
         periodic_announce: periodic(ANNOUNCE_PERIOD, ANNOUNCE_MEMBERS),
         periodic_announce_to_down_members: periodic(ANNOUNCE_DOWN_PERIOD, ANNOUNCE_DOWN_MEMBERS),
-        periodic_gossip: periodic(GOSSIP_PERIOD, GOSSIP_MEMBERS),
+        periodic_gossip: periodic(period, fan_out),
         ..lan
     }
 }

@@ -3,14 +3,21 @@
 //! Bounded: above [`MAX_ORDERS`] the stream is given up and made anew, and the motion orders all that it
 //! still wants again.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::timeout};
+use tollgate_limit::SlotSet;
 use tollgate_wire::replica::Order;
 
 /// The most orders that wait for one source.
 const MAX_ORDERS: usize = 1_024;
+
+/// A subscription that only shrinks waits this long, and up to [`LINGER_JITTER_MS`] more, for later ones
+/// to replace it. Every join shrinks the subscription of each member to each other member. The wait
+/// ends before the slots are forgotten, after [`FORGET_AFTER`](tollgate_cluster::FORGET_AFTER).
+const LINGER_MS: u64 = 2_000;
+const LINGER_JITTER_MS: u64 = 6_000;
 
 /// Orders on their way to one source.
 #[derive(Debug, Default)]
@@ -22,8 +29,25 @@ pub(crate) struct Orders {
 #[derive(Debug, Default)]
 struct Waiting {
     orders: VecDeque<Order>,
+    /// The subscription that was sent last.
+    subscribed: SlotSet,
     /// Whether there were too many.
     is_over: bool,
+}
+
+impl Waiting {
+    fn only_unsubscribes(&self) -> bool {
+        self.orders.len() == 1
+            && matches!(&self.orders[0], Order::Subscribe(slots) if slots.without(&self.subscribed).is_empty())
+    }
+
+    fn pop(&mut self) -> Option<Order> {
+        let order = self.orders.pop_front()?;
+        if let Order::Subscribe(slots) = &order {
+            self.subscribed.clone_from(slots);
+        }
+        Some(order)
+    }
 }
 
 impl Orders {
@@ -32,7 +56,12 @@ impl Orders {
         let mut waiting = self.waiting.lock();
         let has_room = waiting.orders.len() < MAX_ORDERS;
         match (waiting.orders.back_mut(), order) {
-            (Some(Order::Subscribe(last)), Order::Subscribe(slots)) => *last = slots,
+            // A slot that is dropped and added again is copied again only if the source sees both steps.
+            (Some(Order::Subscribe(last)), Order::Subscribe(slots))
+                if slots.without(last).is_empty() =>
+            {
+                *last = slots
+            }
             (Some(Order::Take(last)), Order::Take(slots))
             | (Some(Order::Acked(last)), Order::Acked(slots))
             | (Some(Order::Offer(last)), Order::Offer(slots)) => last.extend(&slots),
@@ -48,25 +77,26 @@ impl Orders {
         self.waiting.lock().orders.len() < MAX_ORDERS / 2
     }
 
-    /// Waits for the next; `None` if there were too many. Cancel safe.
-    pub(crate) async fn next(&self) -> Option<Order> {
-        loop {
-            {
-                let mut waiting = self.waiting.lock();
-                if waiting.is_over {
-                    return None;
-                }
-                if let Some(order) = waiting.orders.pop_front() {
-                    return Some(order);
-                }
-            }
+    /// Waits for the next; `None` if there were too many. `jitter` is a random number. Cancel safe.
+    pub(crate) async fn next(&self, jitter: u64) -> Option<Order> {
+        while self.waiting.lock().orders.is_empty() {
             self.ready.notified().await;
         }
+        let urgent = async {
+            while self.waiting.lock().only_unsubscribes() {
+                self.ready.notified().await;
+            }
+        };
+        let linger = Duration::from_millis(LINGER_MS + jitter % LINGER_JITTER_MS);
+        drop(timeout(linger, urgent).await);
+        let mut waiting = self.waiting.lock();
+        waiting.pop().filter(|_| !waiting.is_over)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use tollgate_limit::{SlotId, SlotSet};
     use tollgate_wire::replica::Order;
 
@@ -83,11 +113,11 @@ mod tests {
         orders.push(Order::Take(slots(&[2])));
         orders.push(Order::Acked(slots(&[1])));
         orders.push(Order::Take(slots(&[3])));
-        orders.push(Order::Subscribe(slots(&[4])));
+        orders.push(Order::Subscribe(slots(&[4, 5])));
         orders.push(Order::Subscribe(slots(&[5])));
         let mut got = Vec::new();
         for _ in 0..4 {
-            got.extend(orders.next().await);
+            got.extend(orders.next(0).await);
         }
         assert_eq!(
             got,
@@ -101,12 +131,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_shrinking_subscription_waits_and_is_not_hidden_by_a_growing_one() {
+        let orders = Orders::default();
+        let subscribe = |numbers| Order::Subscribe(slots(numbers));
+        let ready = || std::iter::from_fn(|| orders.next(0).now_or_never()?).collect::<Vec<_>>();
+        orders.push(subscribe(&[1, 2, 3]));
+        assert_eq!(ready(), [subscribe(&[1, 2, 3])]);
+        orders.push(subscribe(&[1, 2]));
+        orders.push(subscribe(&[1]));
+        assert_eq!(ready(), []);
+        orders.push(subscribe(&[1, 2]));
+        assert_eq!(ready(), [subscribe(&[1]), subscribe(&[1, 2])]);
+    }
+
+    #[tokio::test]
     async fn too_many_orders_end_the_stream() {
         let orders = Orders::default();
         for _ in 0..MAX_ORDERS {
             orders.push(Order::Take(slots(&[1])));
             orders.push(Order::Acked(slots(&[1])));
         }
-        assert_eq!(orders.next().await, None);
+        assert_eq!(orders.next(0).await, None);
     }
 }

@@ -109,14 +109,14 @@ async fn converse(
     };
     tokio::select! {
         biased;
-        () = write(&connected.orders, send) => {}
+        () = write(&connected.orders, send, owner.boot.0 ^ boot.0) => {}
         () = read(owner, (source, boot), receive) => {}
     }
 }
 
-async fn write(orders: &Orders, mut send: SendStream) {
+async fn write(orders: &Orders, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
-    while let Some(order) = orders.next().await {
+    while let Some(order) = orders.next(jitter).await {
         bytes.clear();
         if let Err(error) = frame::put(&mut bytes, 0, |body| put_order(body, &order)) {
             warn!(%error, "an order cannot be said");
