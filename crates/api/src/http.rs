@@ -30,7 +30,6 @@ mod tests;
 mod token;
 mod trace;
 mod traffic;
-mod turns;
 mod waiting;
 mod whole;
 

@@ -86,7 +86,9 @@ async fn decide<C: Checker, O: Operator>(
 ) -> Reply {
     let answered = match operate::admit(shared, &request) {
         Ok(()) => {
-            let posted = Posted::new(request);
+            let mut posted = Posted::new(request);
+            // The caller needs the receipt in the body.
+            posted.is_minimal = false;
             check::one(call, &*shared.checker, shared.bounds(), posted).await
         }
         Err(problem) => Err(problem),

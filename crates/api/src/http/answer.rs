@@ -97,8 +97,18 @@ pub(super) fn respond<C: Checker>(
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
+    is_minimal: bool,
 ) -> Response<Whole> {
-    render(decision, call, families, checker, now, None)
+    // A delay is reported only in the body.
+    let has_body = !is_minimal || decision.delay() > Nanos::ZERO;
+    render(
+        decision,
+        has_body.then_some(call),
+        families,
+        checker,
+        now,
+        DENIED,
+    )
 }
 
 /// The answer to a proxy: of an admitted check no body, of a refused one this status.
@@ -109,25 +119,25 @@ pub(super) fn respond_to_proxy<C: Checker>(
     now: Nanos,
     denied: RefusalStatus,
 ) -> Response<Whole> {
-    let denied = Some(denied);
-    render(decision, Call::Check, families, checker, now, denied)
+    let body = (!decision.is_allowed()).then_some(Call::Check);
+    render(decision, body, families, checker, now, denied)
 }
 
+/// `body_of` is the call whose body to write, if any.
 fn render<C: Checker>(
     decision: &Decision,
-    call: Call,
+    body_of: Option<Call>,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
-    proxied: Option<RefusalStatus>,
+    denied: RefusalStatus,
 ) -> Response<Whole> {
-    let denied = proxied.unwrap_or(DENIED);
-    let sealing = Sealing::at(now, checker);
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
     let families = headline.map_or(HeaderFamilies::NONE, |_| families);
     let (body, mut headers) = cuts::cut(families, |cuts| {
-        if refusal.is_some() || proxied.is_none() {
+        if let Some(call) = body_of {
+            let sealing = Sealing::at(now, checker);
             body::write(&mut cuts.buffer, decision, call, sealing, denied);
         }
         cuts.end();
@@ -148,7 +158,8 @@ fn render<C: Checker>(
         if let Some(seconds) = refusal.seconds() {
             headers.insert(header::RETRY_AFTER, seconds.into());
         }
-    } else if proxied.is_some() {
+    }
+    if body_of.is_none() {
         headers.remove(header::CONTENT_TYPE);
     }
     if decision.is_degraded() {

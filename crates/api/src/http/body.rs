@@ -5,7 +5,7 @@
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, Request, StatusCode, header};
+use http::{HeaderMap, HeaderName, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
 use thiserror::Error;
@@ -80,6 +80,8 @@ pub(super) struct Posted<B> {
     pub(super) waits: Result<bool, NoTruth>,
     /// The recorded trace that the request is part of.
     pub(super) trace: Option<TraceContext>,
+    /// Whether the client sent `Prefer: return=minimal`.
+    pub(super) is_minimal: bool,
     /// Whether it was announced to be too large to be read at all.
     is_too_large: bool,
 }
@@ -91,6 +93,7 @@ impl<B: Body<Data = Bytes>> Posted<B> {
         let asks_first = || head.headers.contains_key(header::EXPECT);
         Self {
             is_json: is_json(&head.headers),
+            is_minimal: prefers_minimal(&head.headers),
             trace: trace_of(&head.headers),
             waits: head.uri.query().map_or(Ok(false), waits),
             is_too_large: claimed > MAX_DRAINED || (claimed > MAX_BODY && asks_first()),
@@ -150,6 +153,23 @@ fn is_json(headers: &HeaderMap) -> bool {
     essence
         .trim_ascii()
         .eq_ignore_ascii_case(b"application/json")
+}
+
+/// Whether the first `return` preference (RFC 7240) is `minimal`.
+fn prefers_minimal(headers: &HeaderMap) -> bool {
+    static PREFER: HeaderName = HeaderName::from_static("prefer");
+    let lines = headers.get_all(&PREFER).into_iter();
+    let mut preferences = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    let value = preferences.find_map(|preference| {
+        let mut parts = preference
+            .split(|byte| matches!(byte, b'=' | b';'))
+            .map(<[u8]>::trim_ascii);
+        parts
+            .next()?
+            .eq_ignore_ascii_case(b"return")
+            .then(|| parts.next())?
+    });
+    matches!(value, Some(b"minimal" | b"\"minimal\""))
 }
 
 async fn read<B: Body<Data = Bytes>>(body: B) -> Result<Bytes, BodyError> {

@@ -21,7 +21,6 @@ use crate::{
         ask::Ask,
         body::Posted,
         problem::Problem,
-        turns::Turns,
         waiting::Waiting,
         whole::Whole,
     },
@@ -48,9 +47,9 @@ pub(super) async fn one<C: Checker, B: Body<Data = Bytes>>(
     bounds: Bounds<'_>,
     posted: Posted<B>,
 ) -> Result<Response<Whole>, Problem> {
-    let (waits, trace) = (posted.waits?, posted.trace);
+    let (waits, trace, is_minimal) = (posted.waits?, posted.trace, posted.is_minimal);
     let body = json_body(bounds.config, posted, EXAMPLE).await?;
-    let (families, mut decision) = match take(call, checker, &body, (waits, trace))? {
+    let (families, mut decision) = match take(call, checker, &body, (waits, trace), is_minimal)? {
         Taken::Now(response) => return Ok(response),
         Taken::Later(families, decision) => (families, decision.await),
     };
@@ -60,7 +59,9 @@ pub(super) async fn one<C: Checker, B: Body<Data = Bytes>>(
         bounds.waiting.hold(&mut decision, longest, now).await;
     }
     let now = checker.now();
-    Ok(answer::respond(&decision, call, families, checker, now))
+    Ok(answer::respond(
+        &decision, call, families, checker, now, is_minimal,
+    ))
 }
 
 /// A check that was taken: answered, or waiting for its decision.
@@ -78,6 +79,7 @@ fn take<C: Checker>(
     checker: &C,
     body: &[u8],
     (waits, trace): (bool, Option<TraceContext>),
+    is_minimal: bool,
 ) -> Result<Taken, Problem> {
     let ask = Ask::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
     let families = checker.headers(ask.policy());
@@ -86,9 +88,9 @@ fn take<C: Checker>(
         Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
             Taken::Later(families, Box::pin(ready(decision)))
         }
-        Checked::Now(decision) => {
-            Taken::Now(answer::respond(&decision, call, families, checker, now))
-        }
+        Checked::Now(decision) => Taken::Now(answer::respond(
+            &decision, call, families, checker, now, is_minimal,
+        )),
         Checked::Later(decision) => Taken::Later(families, decision),
     })
 }
@@ -102,47 +104,31 @@ pub(super) async fn many<C: Checker, B: Body<Data = Bytes>>(
     let trace = posted.trace;
     let body = json_body(config, posted, LIST_EXAMPLE).await?;
     let asks = Ask::read_list(&body).map_err(|error| not_json(&body, &error, LIST_EXAMPLE))??;
-    let mut turns = Turns::new(checker);
-    let mut items = Vec::with_capacity(asks.len());
-    let mut waiting = Vec::new();
-    for ask in asks {
-        let now = turns.next().await;
-        let checked = ask
-            .map_err(Problem::from)
-            .and_then(|ask| Ok(ask.put(Call::Check, checker, (now, trace))?));
-        items.push(match checked {
-            Ok(Checked::Now(decision)) => Item::Done(Ok(decision)),
-            Ok(Checked::Later(decision)) => {
-                waiting.push(decision);
-                Item::Waiting
+    let mut out = BytesMut::with_capacity(asks.len().saturating_mul(ITEM_LENGTH));
+    out.extend_from_slice(RESULTS);
+    let mut asks = asks.into_iter();
+    loop {
+        let now = checker.now();
+        let mut started = Vec::new();
+        for ask in asks.by_ref() {
+            let checked = ask
+                .map_err(Problem::from)
+                .and_then(|ask| Ok(ask.put(Call::Check, checker, (now, trace))?));
+            started.push(decided(checked));
+            if started.len().is_multiple_of(CHECKS_PER_CLOCK_READ)
+                && checker.now().saturating_sub(now) >= TURN
+            {
+                break;
             }
-            Err(problem) => Item::Done(Err(problem)),
-        });
-    }
-    // Asked in the order of the list; only their answers are awaited together.
-    let mut waited = join_all(waiting).await.into_iter();
-    let mut out = BytesMut::with_capacity(items.len().saturating_mul(ITEM_LENGTH));
-    out.extend_from_slice(b"{\"results\":[");
-    for (place, item) in items.into_iter().enumerate() {
-        let sealing = Sealing::at(turns.next().await, checker);
-        if place > 0 {
-            out.extend_from_slice(b",");
         }
-        let result = match item {
-            Item::Done(result) => Some(result),
-            Item::Waiting => waited.next().map(Ok),
-        };
-        match result {
-            Some(Ok(decision)) => {
-                answer::write_decision(&mut out, &decision, Call::Check, sealing);
-            }
-            Some(Err(problem)) => {
-                out.extend_from_slice(b"{\"error\":");
-                problem.write(&mut out);
-                out.extend_from_slice(b"}");
-            }
-            None => debug_assert!(false, "every item that waits has an answer"),
+        let sealing = Sealing::at(now, checker);
+        for result in join_all(started).await {
+            write_item(&mut out, &result, sealing);
         }
+        if asks.as_slice().is_empty() {
+            break;
+        }
+        tokio::task::yield_now().await;
     }
     out.extend_from_slice(b"]}");
     let mut response = Response::new(Whole::new(out.freeze()));
@@ -153,9 +139,31 @@ pub(super) async fn many<C: Checker, B: Body<Data = Bytes>>(
 /// Bytes that the usual item fits in.
 const ITEM_LENGTH: usize = 512;
 
-enum Item {
-    Done(Result<Decision, Problem>),
-    Waiting,
+const RESULTS: &[u8] = b"{\"results\":[";
+/// For how long a list starts checks before it waits for their decisions and yields its thread. Without
+/// the wait, its checks would queue at their owners until they, and those of other callers, time out.
+const TURN: Nanos = Nanos::new(500_000);
+const CHECKS_PER_CLOCK_READ: usize = 8;
+
+async fn decided(checked: Result<Checked, Problem>) -> Result<Decision, Problem> {
+    Ok(match checked? {
+        Checked::Now(decision) => decision,
+        Checked::Later(decision) => decision.await,
+    })
+}
+
+fn write_item(out: &mut BytesMut, result: &Result<Decision, Problem>, sealing: Sealing<'_>) {
+    if out.len() > RESULTS.len() {
+        out.extend_from_slice(b",");
+    }
+    match result {
+        Ok(decision) => answer::write_decision(out, decision, Call::Check, sealing),
+        Err(problem) => {
+            out.extend_from_slice(b"{\"error\":");
+            problem.write(out);
+            out.extend_from_slice(b"}");
+        }
+    }
 }
 
 /// The whole of a body that is JSON by what its head says.

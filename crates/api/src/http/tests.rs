@@ -11,6 +11,7 @@ mod ids;
 mod inline;
 mod json_types;
 mod metrics;
+mod minimal;
 mod permits;
 mod proxies;
 mod shadow;

@@ -2,10 +2,10 @@
 
 use std::num::NonZeroU64;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use tollgate_limit::TraceContext;
 
-const HEADER: &str = "traceparent";
+static HEADER: HeaderName = HeaderName::from_static("traceparent");
 /// Version, trace, parent and flags, with a dash between each.
 const LENGTH: usize = 2 + 1 + 32 + 1 + 16 + 1 + 2;
 /// The flag of those that are recorded.
@@ -14,7 +14,7 @@ const SAMPLED: u8 = 1;
 /// The trace that a request is part of; `None` without one, if it is not recorded, or if the header is broken: then
 /// a request is to be taken as if it had none.
 pub(super) fn trace_of(headers: &HeaderMap) -> Option<TraceContext> {
-    let text = headers.get(HEADER)?.to_str().ok()?;
+    let text = headers.get(&HEADER)?.to_str().ok()?;
     let known = text.get(..LENGTH)?;
     // Later versions may have more behind another dash, version 0 may not.
     let is_whole =

@@ -64,6 +64,8 @@ pub(super) enum Answers {
 pub(super) enum Parameter {
     /// Of a check: whether the answer is held back.
     Wait,
+    /// The header that asks for a response without a body.
+    Prefer,
     /// The policy in the path.
     PolicyInPath,
     /// The status of a refusal.
@@ -108,6 +110,7 @@ fn deciding() -> Vec<Call> {
     vec![
         Call {
             needs_token: false,
+            parameters: &[Parameter::Wait, Parameter::Prefer],
             ..decision("/v1/check", &CHECKING, "Decides one check.")
         },
         Call {

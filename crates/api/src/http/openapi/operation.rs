@@ -77,6 +77,13 @@ fn said(parameter: Parameter) -> Said {
             built.name("wait").schema(Some(truth())),
             "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds.",
         ),
+        Parameter::Prefer => (
+            built
+                .name("Prefer")
+                .parameter_in(ParameterIn::Header)
+                .schema(Some(text())),
+            "`return=minimal` omits the body of a decision, unless it has a `delay_ms` above zero.",
+        ),
         Parameter::PolicyInPath => (
             built
                 .name("policy")

@@ -365,6 +365,25 @@ async fn a_long_list_leaves_others_their_turn() {
 }
 
 #[tokio::test]
+async fn a_long_list_does_not_queue_all_its_checks_at_the_owners() {
+    let tester = Tester::new();
+    let checker = &tester.checker;
+    checker.work.store(200_000, Ordering::Relaxed);
+    let check = json!({"policy": "later", "attributes": {"ip": "a"}});
+    let list = json!({"checks": vec![check; 1000]}).to_string();
+    let owners = async {
+        for _ in 0..1000 {
+            tokio::task::yield_now().await;
+        }
+        checker.gate.add_permits(1000);
+        checker.taken.load(Ordering::Relaxed)
+    };
+    let (answer, queued) = tokio::join!(tester.post("/v1/checks", list), owners);
+    assert!((1..=50).contains(&queued), "{queued} checks were queued");
+    assert_eq!(answer.json()["results"].as_array().unwrap().len(), 1000);
+}
+
+#[tokio::test]
 async fn a_list_is_bounded() {
     let tester = Tester::new();
     let list = |count: usize| format!("{{\"checks\":[{}]}}", vec!["{}"; count].join(","));
