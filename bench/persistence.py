@@ -37,7 +37,7 @@ class Node:
 
     @contextmanager
     def running(self, config: str) -> Iterator[int]:
-        command = [*servers.SERVER_CPU, self.binary, "node", f"--config={self.folder / config}"]
+        command = servers.pinned(servers.CPUS[:1], self.binary, "node", f"--config={self.folder / config}")
         with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
             try:
                 deadline = time.monotonic() + 120
@@ -56,8 +56,7 @@ class Node:
     def load(self, protocol: str, keys: int, seconds: int) -> None:
         target = [f"--to={self.addresses['http']}"]
         if protocol == "QUIC":
-            files = {"authority": "authority.pem", "certificate": "client.pem", "key": "client.key"}
-            target = [f"--quic={self.addresses['quic']}", *(f"--{k}={self.folder / v}" for k, v in files.items())]
+            target = servers.quic_options(self.addresses["quic"], self.folder)
         servers.load(self.binary, "bench", *target, f"--clients={keys}", f"--seconds={seconds}")
 
     def nanos_per_check(self, config: str, protocol: str, keys: int, seconds: int) -> float:

@@ -13,12 +13,24 @@ from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
 CPUS = sorted(os.sched_getaffinity(0))
-SERVER_CPU = ["taskset", "-c", str(CPUS[0])]
-LOAD_CPU = ["taskset", "-c", str(CPUS[-1])]
+
+
+def pinned(cpus: list[int], *command: str) -> list[str]:
+    return ["taskset", "-c", ",".join(map(str, cpus)), *command]
+
+
+def thread_nanos(pid: int) -> list[int]:
+    return [int(thread.read_text().split()[0]) for thread in Path(f"/proc/{pid}/task").glob("*/schedstat")]
 
 
 def cpu_nanos(pid: int) -> int:
-    return sum(int(thread.read_text().split()[0]) for thread in Path(f"/proc/{pid}/task").glob("*/schedstat"))
+    return sum(thread_nanos(pid))
+
+
+def quic_options(address: str, folder: Path) -> list[str]:
+    """The options of `tollgate bench` for a node of `tollgate dev`."""
+    files = {"authority": "authority.pem", "certificate": "client.pem", "key": "client.key"}
+    return [f"--quic={address}", *(f"--{option}={folder / name}" for option, name in files.items())]
 
 
 def get(url: str) -> str:
@@ -33,15 +45,15 @@ def metric(url: str, prefix: str) -> float:
 
 def load(*command: str) -> str:
     """Runs a client on the load generator's CPU and returns its output."""
-    result = subprocess.run([*LOAD_CPU, *command], capture_output=True, text=True, check=False)
+    result = subprocess.run(pinned(CPUS[-1:], *command), capture_output=True, text=True, check=False)
     if result.returncode:
         raise SystemExit(f"{command[0]} failed: {result.stderr}")
     return result.stdout
 
 
 @contextmanager
-def running(*command: str) -> Iterator[subprocess.Popen[str]]:
-    with subprocess.Popen([*SERVER_CPU, *command], stdout=subprocess.PIPE, text=True) as process:
+def running(*command: str, cpus: int = 1) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen(pinned(CPUS[:cpus], *command), stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
@@ -49,9 +61,9 @@ def running(*command: str) -> Iterator[subprocess.Popen[str]]:
 
 
 @contextmanager
-def dev(binary: str, *arguments: str) -> Iterator[dict[str, Any]]:
+def dev(binary: str, *arguments: str, cpus: int = 1) -> Iterator[dict[str, Any]]:
     """A `tollgate dev` cluster, as its JSON announcement."""
-    with running(binary, "dev", "--base-port=0", "--json", *arguments) as process:
+    with running(binary, "dev", "--base-port=0", "--json", *arguments, cpus=cpus) as process:
         yield json.loads(process.stdout.readline())
 
 

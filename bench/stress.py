@@ -1,0 +1,124 @@
+#!/usr/bin/env python3
+"""Measures three nodes under heavy load: the balance of two workers, large batches, and overload.
+
+Nodes and clients share all CPUs. Exits with 1 if a target is missed. Requires Linux and at least two CPUs.
+"""
+
+import argparse
+import json
+import re
+import resource
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import servers
+
+DEADLINE_MS = 50
+LIMITS = {"default": 1, "two": 2, "wide": 64}
+POLICIES = "".join(
+    f'[[limit]]\npolicy = "{policy}"\nname = "l{number}"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1m"\n'
+    for policy, limits in LIMITS.items()
+    for number in range(limits)
+)
+
+
+class Cluster:
+    def __init__(self, binary: str, announcement: dict[str, Any]) -> None:
+        self.binary, self.folder, self.nodes = binary, Path(announcement["dir"]), announcement["nodes"]
+
+    def bench(self, *options: str) -> dict[str, Any]:
+        """Loads the first node, which forwards two thirds of the checks."""
+        return json.loads(subprocess.check_output([self.binary, "bench", "--json", "--clients=10000", *options]))
+
+    def http(self, *options: str) -> dict[str, Any]:
+        return self.bench(f"--to={self.nodes[0]['http']}", *options)
+
+    def peak_mib(self) -> float:
+        statuses = "".join(Path(f"/proc/{node['pid']}/status").read_text() for node in self.nodes)
+        return max(map(int, re.findall(r"VmHWM:\s*(\d+)", statuses))) / 1024
+
+
+@contextmanager
+def started(binary: str) -> Iterator[Cluster]:
+    """A cluster on two CPUs, which gives each node two workers."""
+    with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
+        print(POLICIES, file=policies, flush=True)
+        with servers.dev(binary, "--nodes=3", f"--policies={policies.name}", cpus=2) as announcement:
+            yield Cluster(binary, announcement)
+
+
+def balance(cluster: Cluster) -> bool:
+    entry = cluster.nodes[0]
+    cluster.bench(*servers.quic_options(entry["quic"], cluster.folder), "--connections=8", "--seconds=5")
+    *_, second, first = sorted(servers.thread_nanos(entry["pid"]))
+    share = first / (first + second)
+    print(f"balance: the busier of the two busiest threads did {share:.0%} of their work")
+    return share <= 0.65
+
+
+def batches(cluster: Cluster) -> bool:
+    def run(policy: str, limits: int) -> bool:
+        body = json.dumps({"checks": [{"policy": policy, "attributes": {"ip": f"k{it}"}} for it in range(1000)]})
+        connection = HTTPConnection(cluster.nodes[0]["http"].removeprefix("http://"))
+        times, degraded = [], 0
+        with ThreadPoolExecutor() as pool:
+            others = pool.submit(cluster.http, "--rate=200", "--seconds=4")
+            while not others.done():
+                start = time.monotonic()
+                connection.request("POST", "/v1/checks", body)
+                response = connection.getresponse().read()
+                times.append(time.monotonic() - start)
+                degraded += 1000 * limits - response.count(b'"degraded":false')
+        slowest = others.result()["latency"]["max_us"] / 1000
+        print(
+            f"{len(times)} batches of 1,000 checks with {limits} limits: {median(times) * 1000:.0f} ms each, "
+            f"{degraded} limits degraded; other checks: slowest {slowest:.0f} ms, {others.result()['degraded']} degraded"
+        )
+        return degraded + others.result()["degraded"] == 0 and slowest <= DEADLINE_MS
+
+    results = [run(*policy) for policy in LIMITS.items()]
+    return all(results)
+
+
+def overload(cluster: Cluster) -> bool:
+    rate = 2 * int(cluster.http("--connections=256", "--seconds=3")["per_second"])
+    peaks = []
+    for _ in range(3):
+        result = cluster.http(f"--rate={rate}", "--connections=2000", "--seconds=8")
+        peaks.append(cluster.peak_mib())
+        print(
+            f"overload: {rate} offered and {result['per_second']:.0f} answered per second, "
+            f"{result['degraded'] / result['answered']:.0%} degraded, peak memory {peaks[-1]:.0f} MiB"
+        )
+    down = sum(log.read_text().count("a member is gone") for log in cluster.folder.glob("*.log"))
+    print(f"overload: {down} members declared down")
+    return down == 0 and peaks[-1] <= 1.25 * peaks[-2]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", help="path of the tollgate binary")
+    scenarios = {scenario.__name__: scenario for scenario in (balance, batches, overload)}
+    parser.add_argument("--only", nargs="+", choices=scenarios, default=scenarios)
+    options = parser.parse_args()
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    missed = []
+    for name in options.only:
+        with started(options.binary) as cluster:
+            if not scenarios[name](cluster):
+                missed.append(name)
+    if missed:
+        raise SystemExit(f"missed: {', '.join(missed)}")
+
+
+if __name__ == "__main__":
+    main()
