@@ -1,8 +1,10 @@
 //! `tollgate node`: one node, from its files to its end.
 //!
 //! Order: all configuration is read and checked; the ports are bound; the node starts; it has found the owners of the keys, or
-//! not in time; HTTP and client streams are served. One runtime of one thread for each processor: the first runs the node and serves
-//! too, the others serve HTTP alone.
+//! not in time; HTTP and client streams are served.
+//!
+//! The main thread runs replication and handoff, and a pool of workers serves all connections. With
+//! `workers = 1` there is no pool and the main thread does both.
 
 mod address_family;
 mod front_ends;
@@ -18,6 +20,7 @@ use std::{sync::Arc, time::Duration};
 
 use rand::{TryRng as _, rngs::SysRng};
 use tokio::{
+    runtime::{Builder, Handle},
     sync::mpsc,
     task::spawn_blocking,
     time::{sleep, timeout},
@@ -69,13 +72,22 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     let seed = seed()?;
     let data = DataDir::open(&file.data_dir).map_err(|error| unusable(&error))?;
     let plan = Plan::new(file, &data, seed)?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let pool = (plan.file.workers > 1).then(|| {
+        Builder::new_multi_thread()
+            .worker_threads(plan.file.workers.into())
+            .thread_name("worker")
+            .enable_all()
+            .build()
+    });
+    let pool = pool.transpose()?;
+    let workers = pool.as_ref().unwrap_or(&runtime).handle();
     let until_stdin_ends = arguments.until_stdin_ends;
-    let exit = runtime.block_on(run_node(plan, data, log.lines(), until_stdin_ends));
+    let exit = runtime.block_on(run_node(plan, data, workers, log.lines(), until_stdin_ends));
     // Whatever still runs has had its time.
-    runtime.shutdown_background();
+    for runtime in pool.into_iter().chain([runtime]) {
+        runtime.shutdown_background();
+    }
     exit
 }
 
@@ -141,6 +153,7 @@ impl Plan {
 async fn run_node(
     mut plan: Plan,
     data: DataDir,
+    workers: &Handle,
     log: Arc<LogLines>,
     until_stdin_ends: bool,
 ) -> Result<Exit, Failure> {
@@ -149,17 +162,14 @@ async fn run_node(
     let failed = |error: &dyn std::fmt::Display| Failure::Runtime(error.to_string());
     let http_address = plan.file.http.listen;
     let bound = BoundSockets::bind(&plan.file)?;
-    let surroundings = Surroundings::system(plan.file.quic.listen, plan.seed);
-    let mut surroundings = surroundings.map_err(|error| {
-        let source = std::error::Error::source(&error).map(ToString::to_string);
-        failed(&format_args!("{error}: {}", source.unwrap_or_default()))
-    })?;
+    let mut surroundings = bind_quic(&plan, workers)?;
     let traces = Traces::start(&plan.config.node, plan.file.collector.as_ref());
     surroundings.spans = traces.as_ref().map(Traces::sender);
     let policies = Arc::new(std::mem::take(&mut plan.file.policies.policies));
     let name = plan.config.node.clone();
     let certificate = plan.credentials.lifetime();
-    let node = Node::start_with(
+    let node = Node::start_on(
+        workers,
         plan.config,
         plan.credentials.clone(),
         policies,
@@ -188,11 +198,11 @@ async fn run_node(
     let grpc = plan.grpc.activate(&plan.file, &edge, &mut watches)?;
     tokio::spawn(hangup.run(watches));
     warm_up(&node).await;
-    let front_ends = start_front_ends(&plan.file, &edge, bound, grpc, http3)?;
+    let front_ends = start_front_ends(workers, &plan.file, &edge, bound, grpc, http3)?;
     // The directory stays locked until the last write.
     let data = Arc::new(data);
     let watched = tokio::spawn(keep_generation(Arc::clone(&node), Arc::clone(&data)));
-    tokio::spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
+    workers.spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
     let exit = tokio::select! {
         () = stop.asked() => Ok(Exit::Done),
         _ = watched => Err(Failure::Runtime(NO_CONTROL.to_owned())),
@@ -202,6 +212,12 @@ async fn run_node(
     shut_down(&node, front_ends, traces).await;
     info!(node_id = %name, "the node has left");
     exit
+}
+
+fn bind_quic(plan: &Plan, workers: &Handle) -> Result<Surroundings, Failure> {
+    let _context = workers.enter();
+    Surroundings::system(plan.file.quic.listen, plan.seed)
+        .map_err(|error| Failure::Runtime(format!("{error}: {}", error.source)))
 }
 
 /// Waits briefly for owners and saved counters, without which responses would be degraded.
@@ -215,12 +231,14 @@ async fn warm_up(node: &Node) {
 }
 
 fn start_front_ends(
+    workers: &Handle,
     file: &NodeFile,
     edge: &Arc<Edge>,
     bound: BoundSockets,
     grpc: GrpcConfig,
     http3: Option<mpsc::Receiver<Http3Connection>>,
 ) -> Result<FrontEnds, Failure> {
+    let _context = workers.enter();
     let config = HttpConfig {
         token: file.http.token.clone(),
         trusted_proxies: file.http.trusted_proxies.clone(),
@@ -228,7 +246,7 @@ fn start_front_ends(
         ..HttpConfig::default()
     };
     let http = Arc::new(Http::new(config, Arc::clone(edge), Arc::clone(edge)));
-    let mut front_ends = FrontEnds::new()?;
+    let mut front_ends = FrontEnds::default();
     if let Some(service) = &grpc.envoy {
         http.enable_envoy(Arc::clone(service));
     }

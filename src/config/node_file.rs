@@ -48,6 +48,8 @@ pub struct NodeFile {
     pub seeds: Vec<Seed>,
     /// Share of slots relative to other members'.
     pub weight: u8,
+    /// Threads that serve connections.
+    pub workers: u8,
     /// Memory for counters, in bytes.
     pub max_memory_bytes: u64,
     /// Whether checks may bring their own limit.
@@ -185,6 +187,7 @@ impl NodeFile {
             policies_path,
             seeds,
             weight: parts::weight(&source, raw.weight.as_ref())?,
+            workers: parts::workers(&source, raw.workers.as_ref())?,
             max_memory_bytes: parts::max_memory_bytes(&source, raw.max_memory_mb.as_ref())?,
             inline_limits: match raw.inline_limits {
                 Some(false) => InlineLimits::Refuse,

@@ -183,6 +183,8 @@ fn a_mistake_in_node_toml_names_line_field_and_right_form() {
     let right = fs::read_to_string(&file).unwrap();
     for (sound, mistaken, words) in [
         ("weight = 1", "weight = 0", "from 1 to 255"),
+        ("weight = 1", "workers = 0", "from 1 to 64"),
+        ("weight = 1", "workers = 65", "from 1 to 64"),
         ("weight = 1", "wieght = 1", "unknown field `wieght`"),
         ("max_memory_mb = 256", "max_memory_mb = 0", "from 1 to"),
         (

@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 
 use crate::transport::close::CloseCode;
 
-/// Bytes asked of the stream at first. A node has ten streams for each peer, most of them quiet.
+/// Bytes asked of the stream at first. A node has four streams for each peer, most of them quiet.
 const FIRST_READ_LENGTH: usize = 256;
 /// The most bytes asked of the stream at once.
 const READ_LENGTH: usize = 16 * 1024;

@@ -1,8 +1,8 @@
 //! The way to one peer: what this node asks it, and what it hears.
 //!
 //! A [`Link`] lives as long as the peer is a member. Its connection comes and goes; the rules of when
-//! to ask, when to give up and when to ask again are `cluster`'s. Four long-lived streams, the key
-//! picks one; all checks in flight share one timer.
+//! to ask, when to give up and when to ask again are `cluster`'s. All requests share one stream,
+//! which keeps them in order and in few packets, and one timer.
 //!
 //! Invariants: an ask that was taken is told exactly one [`Response`]; nothing waits for a peer whose
 //! breaker is open; numbers are dense and never used twice for different checks; an amendment that was
@@ -29,7 +29,7 @@ use quinn::Connection;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 use tollgate_cluster::{AmendQueue, Breaker, Failure, InFlight, SwitchBoard};
-use tollgate_limit::{Ask, KeyHash, Mode, Nanos, NodeId, TraceContext, Verdict};
+use tollgate_limit::{Ask, Mode, Nanos, NodeId, TraceContext, Verdict};
 use tollgate_wire::{
     identity::BootId,
     peer::{CheckHead, PeerAsk, Request, Said, Way, put_check, put_request},
@@ -53,8 +53,6 @@ use crate::{
     transport::Tunnel,
 };
 
-/// Streams in each direction.
-const LANES: usize = 4;
 /// Amendments are numbered apart from asks: their ids have this bit.
 const AMEND: u64 = 1 << 63;
 /// The id of a ping is this bit and the instant at which it was sent.
@@ -76,7 +74,7 @@ pub(crate) struct Link {
     switches: Arc<SwitchBoard>,
     /// Whether the peer has yet to be told how they stand, since the stream took nothing.
     owes_switches: AtomicBool,
-    lanes: [Lane; LANES],
+    lane: Lane,
     state: Mutex<State>,
     /// Mirrors the breaker and the connection, for those who only want to know.
     usable: AtomicBool,
@@ -205,7 +203,7 @@ impl Link {
             adjustments,
             switches,
             owes_switches: AtomicBool::new(false),
-            lanes: Default::default(),
+            lane: Lane::default(),
             state: Mutex::new(State {
                 connection: None,
                 in_flight: InFlight::new(),
@@ -306,7 +304,6 @@ impl Link {
             mode,
             is_provisional,
         } = group;
-        let lane = self.lane_of(asks.first()?.key)?;
         let (asked, was_first) = self.enter(now, deadline, repeats)?;
         let head = CheckHead {
             budget_micros: budget_micros(now, deadline),
@@ -315,7 +312,7 @@ impl Link {
             asks: u8::try_from(asks.len()).ok()?,
             way,
         };
-        let put = lane.put(|writer| {
+        let put = self.lane.put(|writer| {
             let mut shaped = SmallVec::<[PeerAsk; 2]>::new();
             for ask in asks {
                 let shape = writer.shape(&ask.rule)?;
@@ -334,19 +331,13 @@ impl Link {
 
     /// Asks the peer for the state of a counter.
     pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<SentRequest> {
-        let lane = self.lane_of(ask.key)?;
         let (asked, was_first) = self.enter(now, deadline, None)?;
-        let put = lane.put(|writer| {
+        let put = self.lane.put(|writer| {
             let shape = writer.shape(&ask.rule)?;
             let request = Request::Read(PeerAsk::new(shape, ask.key, ask.cost));
             writer.frame(asked.number, deadline, |body| put_request(body, &request))
         });
         self.entered(asked, was_first, put)
-    }
-
-    fn lane_of(&self, key: KeyHash) -> Option<&Lane> {
-        let lane = usize::try_from(key.low() % (LANES as u64)).ok()?;
-        self.lanes.get(lane)
     }
 
     /// Takes an ask into those in flight, with whether the timer must be set anew.

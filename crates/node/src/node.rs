@@ -24,7 +24,10 @@ use std::{
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::{
+    runtime::Handle,
+    sync::{Mutex, mpsc, watch},
+};
 use tollgate_cluster::{Switch, cluster_fingerprint};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, Cost, CounterOperation, KeyHash, KeySpace,
@@ -120,6 +123,30 @@ impl Node {
         surroundings: Surroundings,
         persistence: Option<Persistence>,
     ) -> Result<Arc<Self>, StartError> {
+        let workers = Handle::current();
+        Self::start_on(
+            &workers,
+            config,
+            credentials,
+            policies,
+            surroundings,
+            persistence,
+        )
+    }
+
+    /// As [`start_with`](Self::start_with), with QUIC and the checks of peers on `workers`, which may
+    /// have many threads. Replication and handoff stay on the current runtime, which should have one.
+    ///
+    /// # Errors
+    /// [`StartError`]: nothing runs.
+    pub fn start_on(
+        workers: &Handle,
+        config: NodeConfig,
+        credentials: Credentials,
+        policies: Arc<Policies>,
+        surroundings: Surroundings,
+        persistence: Option<Persistence>,
+    ) -> Result<Arc<Self>, StartError> {
         let Surroundings {
             clock,
             seed,
@@ -127,11 +154,14 @@ impl Node {
             ..
         } = &surroundings;
         let boot = BootId(StdRng::seed_from_u64(*seed).random());
+        let context = workers.enter();
         let (transport, accepted) = Transport::start(
             &credentials,
             (config.clients, config.timeouts.connection_age),
             &surroundings,
         )?;
+        let clients = ClientStreams::start(accepted.clients);
+        drop(context);
         let identity = first_identity(&config, boot, clock);
         let routes = Arc::new(RouteTable::new(identity.clone()));
         let last_heard = monitor::LinkEvidence {
@@ -150,7 +180,6 @@ impl Node {
             resolver: Arc::clone(&surroundings.resolver),
             last_heard: Arc::new(last_heard),
         })?;
-        let clients = ClientStreams::start(accepted.clients);
         let network = Network {
             transport,
             control,
@@ -200,6 +229,7 @@ impl Node {
             switches: Arc::default(),
             boots: Boots::new(config.timeouts.check_deadline.saturating_mul(2).into()),
             spans: Arc::new(spans),
+            main: Handle::current(),
         });
         let adjuster = Arc::new(Adjuster {
             queue: Arc::default(),

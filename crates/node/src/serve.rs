@@ -21,6 +21,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 
 use arc_swap::ArcSwap;
 use quinn::{Connection, RecvStream, SendStream};
+use tokio::runtime::Handle;
 use tollgate_cluster::{ClusterName, SwitchBoard};
 use tollgate_limit::NodeId;
 use tollgate_wire::{
@@ -56,6 +57,8 @@ pub(crate) struct PeerServer {
     pub(crate) switches: Arc<SwitchBoard>,
     pub(crate) boots: Boots,
     pub(crate) spans: Arc<Spans>,
+    /// The single-threaded runtime, for work whose order matters across tasks.
+    pub(crate) main: Handle,
 }
 
 impl PeerServer {
@@ -123,9 +126,13 @@ async fn serve_stream(
         match kind {
             StreamKind::Requests => {}
             StreamKind::Replication => {
-                let boot = stream.boot_id();
-                return replica::serve_follower(&server.owner, send, frames, peer, boot, protocol)
-                    .await;
+                let (owner, peer, boot) =
+                    (Arc::clone(&server.owner), peer.clone(), stream.boot_id());
+                // A final delta must not be sealed while the pump holds changes of its slots.
+                let serving = server.main.spawn(async move {
+                    replica::serve_follower(&owner, send, frames, &peer, boot, protocol).await
+                });
+                return serving.await.unwrap_or(Err(StreamError::Ended));
             }
         }
     }

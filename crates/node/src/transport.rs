@@ -30,7 +30,7 @@ use std::{
 
 use quinn::{Connection, Endpoint};
 use thiserror::Error;
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 use tollgate_wire::{
@@ -175,6 +175,8 @@ const NOBODY_REFUSES: [quinn::TransportErrorCode; 4] = [
 #[derive(Debug)]
 pub struct Transport {
     endpoint: Endpoint,
+    /// The runtime of the connections, and of the tasks that carry checks over them.
+    pub(crate) workers: Handle,
     pub(crate) activity: Arc<Activity>,
     pub(crate) socket: Arc<DetourSocket>,
     proof: Proof,
@@ -208,6 +210,7 @@ impl Transport {
         )?;
         let transport = Arc::new(Self {
             endpoint,
+            workers: Handle::current(),
             activity: Arc::default(),
             socket,
             proof,

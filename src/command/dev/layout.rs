@@ -32,6 +32,8 @@ const SAMPLE_POLICIES: &str = include_str!("sample_policies.toml");
 const POLICIES: &str = "policies.toml";
 /// The client that certificates are made for too.
 const CLIENT: &str = "client";
+/// In a larger cluster on one host, worker pools would only add context switches.
+const MAX_NODES_WITH_POOL: usize = 5;
 /// What the program's own errors start with.
 const ERROR: &str = "tollgate:";
 
@@ -187,6 +189,7 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
         ("check_deadline_ms", deadline),
         ("forward_timeout_ms", forward),
         ("max_memory_mb", memory),
+        ("workers", (nodes.len() > MAX_NODES_WITH_POOL).then_some(1)),
     ] {
         if let Some(value) = value {
             text.push_str(&format!("{name} = {value}\n"));

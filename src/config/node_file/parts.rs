@@ -308,22 +308,28 @@ pub(super) fn collector(
 }
 
 pub(super) fn weight(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u8, ConfigError> {
-    let Some(weight) = raw else {
-        return Ok(DEFAULTS.weight);
-    };
-    let number = weight.get_ref().0;
-    u8::try_from(number)
+    raw.map_or(Ok(DEFAULTS.weight), |raw| {
+        one_to(u8::MAX, source, "weight", raw)
+    })
+}
+
+/// The default is the number of CPUs that the affinity mask and the cgroup quota allow.
+pub(super) fn workers(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u8, ConfigError> {
+    const MAX: u8 = 64;
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let default = u8::try_from(cpus).unwrap_or(MAX).min(MAX);
+    raw.map_or(Ok(default), |raw| one_to(MAX, source, "workers", raw))
+}
+
+fn one_to(max: u8, source: &Source, key: &str, raw: &Spanned<Whole>) -> Result<u8, ConfigError> {
+    let number = raw.get_ref().0;
+    let valid = u8::try_from(number)
         .ok()
-        .filter(|weight| *weight > 0)
-        .ok_or_else(|| {
-            let wrong = format!("{number} is out of range");
-            source.mistake(
-                &weight.span(),
-                "weight",
-                wrong,
-                "expected a whole number from 1 to 255",
-            )
-        })
+        .filter(|it| (1..=max).contains(it));
+    valid.ok_or_else(|| {
+        let right = format!("expected a whole number from 1 to {max}");
+        source.mistake(&raw.span(), key, format!("{number} is out of range"), right)
+    })
 }
 
 pub(super) fn max_memory_bytes(

@@ -26,11 +26,7 @@ use tollgate_wire::{
 };
 use tracing::{debug, info, warn};
 
-use super::{
-    LANES, Link, Response, State,
-    lane::{Lane, Outlet},
-    timer,
-};
+use super::{Link, Response, State, lane::Outlet, timer};
 use crate::{
     adjustments::Reservation,
     clock::Clock as _,
@@ -78,7 +74,7 @@ pub(crate) async fn run(link: Arc<Link>, dialler: Dialler, identity: watch::Rece
 
 async fn keep(link: &Arc<Link>, dialler: &Dialler, mut identity: watch::Receiver<Identity>) {
     let mut tasks = JoinSet::new();
-    tasks.spawn(timer::run(Arc::clone(link)));
+    tasks.spawn_on(timer::run(Arc::clone(link)), &dialler.transport.workers);
     let mut random = StdRng::seed_from_u64(dialler.seed);
     let mut backoff = FIRST_BACKOFF;
     loop {
@@ -139,7 +135,7 @@ enum End {
     Refused,
 }
 
-type Streams = [(SendStream, RecvStream); LANES];
+type Streams = (SendStream, RecvStream);
 
 /// A connection on which nothing was asked yet.
 type Connected = (Connection, Streams);
@@ -155,13 +151,9 @@ async fn open_streams(connection: &Connection, hello: &Hello) -> Option<Streams>
     let mut bytes = Vec::new();
     let hello = Request::Hello(hello.clone());
     frame::put(&mut bytes, 0, |body| put_request(body, &hello)).ok()?;
-    let mut streams = Vec::with_capacity(LANES);
-    for _ in 0..LANES {
-        let (mut send, receive) = connection.open_bi().await.ok()?;
-        send.write_all(&bytes).await.ok()?;
-        streams.push((send, receive));
-    }
-    streams.try_into().ok()
+    let (mut send, receive) = connection.open_bi().await.ok()?;
+    send.write_all(&bytes).await.ok()?;
+    Some((send, receive))
 }
 
 /// The connection that takes the place of `last` when that one is too old.
@@ -249,15 +241,14 @@ impl Talk {
     fn start(
         link: &Arc<Link>,
         dialler: &Dialler,
-        (connection, streams): Connected,
+        (connection, (send, receive)): Connected,
         identity: &watch::Receiver<Identity>,
     ) -> Self {
-        let outlets = link.handle_connected(&connection);
+        let outlet = link.handle_connected(&connection);
         let mut tasks = JoinSet::new();
-        for ((lane, outlet), (send, receive)) in outlets.into_iter().enumerate().zip(streams) {
-            tasks.spawn(write(Arc::clone(link), (lane, outlet), send));
-            tasks.spawn(read(Arc::clone(link), receive));
-        }
+        let workers = &dialler.transport.workers;
+        tasks.spawn_on(write(Arc::clone(link), outlet, send), workers);
+        tasks.spawn_on(read(Arc::clone(link), receive), workers);
         let follower = tasks.spawn(Arc::clone(&dialler.replica).follow(
             connection.clone(),
             dialler.hello.clone(),
@@ -283,13 +274,12 @@ fn end_of(reason: &ConnectionError) -> End {
     if is_planned { End::Leaving } else { End::Lost }
 }
 
-async fn write(link: Arc<Link>, (lane, outlet): (usize, Arc<Outlet>), mut send: SendStream) {
-    let Some(lane) = link.lanes.get(lane) else {
-        return;
-    };
+async fn write(link: Arc<Link>, outlet: Arc<Outlet>, mut send: SendStream) {
     let mut bytes = Vec::new();
     loop {
-        lane.take(&outlet, || link.clock.now(), &mut bytes).await;
+        link.lane
+            .take(&outlet, || link.clock.now(), &mut bytes)
+            .await;
         if send.write_all(&bytes).await.is_err() {
             return;
         }
@@ -346,9 +336,9 @@ impl Link {
         self.adjustments.hand_back(now, &self.peer, returned);
     }
 
-    /// All that is asked from now on leaves by the streams of this connection.
-    fn handle_connected(&self, connection: &Connection) -> [Arc<Outlet>; LANES] {
-        let outlets = self.lanes.each_ref().map(Lane::connect);
+    /// All that is asked from now on leaves by the stream of this connection.
+    fn handle_connected(&self, connection: &Connection) -> Arc<Outlet> {
+        let outlet = self.lane.connect();
         let now = self.clock.now();
         self.counters.connects.raise();
         let mut state = self.state.lock();
@@ -368,7 +358,7 @@ impl Link {
         }
         self.ping(now);
         self.tell_switches();
-        outlets
+        outlet
     }
 
     fn handle_lost(&self, end: End) {

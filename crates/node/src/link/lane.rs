@@ -21,7 +21,7 @@ use tollgate_wire::{
 use super::shapes::{Shape, Shapes};
 
 /// The most bytes that wait for a stream's writer.
-const MAX_WAITING: usize = 256 * 1024;
+const MAX_WAITING: usize = 1 << 20;
 /// The id of frames that are never answered.
 const UNANSWERED: u64 = 0;
 
@@ -156,7 +156,7 @@ impl Lane {
         outlet
     }
 
-    /// Waits for frames of that stream and moves those that are still of use at `now()` into `out`. Cancel safe.
+    /// Waits for frames of that stream and moves those that are still of use at `now()` into `out`.
     pub(super) async fn take(
         &self,
         outlet: &Arc<Outlet>,
@@ -165,6 +165,8 @@ impl Lane {
     ) {
         loop {
             outlet.ready.notified().await;
+            // Requests that are ready in this turn of the event loop join the same packet.
+            tokio::task::yield_now().await;
             out.clear();
             let rest = outlet.rest.lock().take();
             if let Some(mut rest) = rest {

@@ -233,10 +233,7 @@ impl Link {
 
     pub(super) fn send_amendment(&self, sequence: u64, amendment: &Amendment) {
         let Amendment { ask, change } = amendment;
-        let Some(lane) = self.lane_of(ask.key) else {
-            return;
-        };
-        let put = lane.put(|writer| {
+        let put = self.lane.put(|writer| {
             let shape = writer.shape(&ask.rule)?;
             let request = Request::Amend(Amend {
                 sequence,

@@ -124,8 +124,8 @@ impl Link {
     /// Tells the peer how the switches stand. If the stream takes nothing the peer is told soon.
     pub(crate) fn tell_switches(&self) {
         let request = Request::Switches(self.switches.registers());
-        let [lane, ..] = &self.lanes;
-        let put = lane
+        let put = self
+            .lane
             .put(|writer| writer.frame(SWITCHES, Nanos::MAX, |body| put_request(body, &request)));
         if put.is_err() {
             self.owes_switches.store(true, Ordering::Relaxed);
@@ -143,9 +143,9 @@ impl Link {
         state.health.expect(now);
         drop(state);
         let (id, deadline) = (PING | now.as_nanos(), now.saturating_add(PING_INTERVAL));
-        let [lane, ..] = &self.lanes;
-        let put =
-            lane.put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)));
+        let put = self
+            .lane
+            .put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)));
         if put.is_err() {
             debug!(peer = %self.peer, "ping waits: the stream takes nothing");
         }
@@ -189,7 +189,7 @@ mod tests {
     /// The ids of the frames that wait.
     async fn sent(link: &Link, outlet: &Arc<super::super::lane::Outlet>) -> Vec<u64> {
         let (mut out, mut ids) = (Vec::new(), Vec::new());
-        link.lanes[0].take(outlet, || Nanos::ZERO, &mut out).await;
+        link.lane.take(outlet, || Nanos::ZERO, &mut out).await;
         let mut rest = &*out;
         while let Some((frame, length)) = split(rest, 1 << 20).unwrap() {
             ids.push(frame.id);
@@ -215,9 +215,9 @@ mod tests {
                 activity: Arc::default(),
             },
         ));
-        let outlet = link.lanes[0].connect();
+        let outlet = link.lane.connect();
         let fill = || {
-            link.lanes[0]
+            link.lane
                 .put(|writer| writer.frame(1, Nanos::MAX, |body| put_request(body, &Request::Ping)))
         };
         while fill().is_ok() {}

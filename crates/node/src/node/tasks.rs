@@ -44,7 +44,9 @@ pub(super) fn start(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConne
         routes: Arc::clone(&node.routes),
         socket: Arc::clone(&node.transport.socket),
     };
-    tokio::spawn(accept_peers(Arc::clone(&node.server), relay, peers));
+    node.transport
+        .workers
+        .spawn(accept_peers(Arc::clone(&node.server), relay, peers));
     tokio::spawn(Adjuster::run(Arc::downgrade(&node.adjuster)));
     tokio::spawn(maintenance::run(Arc::downgrade(node), seed));
     tokio::spawn(Pump::run_handoff_timer(Arc::downgrade(&node.pump)));

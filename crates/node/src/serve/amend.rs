@@ -53,6 +53,7 @@ impl PeerServer {
             amended.take_back(sequence);
             return self.not_owner();
         }
+        self.owner.activity.touch();
         if is_back {
             self.owner.counters.given_back.raise();
         }

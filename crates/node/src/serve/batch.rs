@@ -315,7 +315,8 @@ impl Stream {
             return put(out, id, &Reply::TooLate);
         };
         let outbox = Arc::clone(outbox);
-        tokio::spawn(async move {
+        // On one thread, tasks start in the order of their checks.
+        later.server.main.clone().spawn(async move {
             let say_none = || {
                 // Without a place its time ends for the caller as if nothing had been said.
                 let place = outbox.reserve()?;
@@ -343,7 +344,6 @@ impl Stream {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
         };
-        batch.server.owner.activity.touch();
         let amended = &self.boot.amended;
         Ok(batch.server.amend_for(
             amended,

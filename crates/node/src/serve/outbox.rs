@@ -10,7 +10,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tollgate_wire::CodecError;
 
 /// The most checks of one stream that are answered later.
-pub(super) const MAX_LATER: usize = 1_024;
+pub(super) const MAX_LATER: usize = 4_096;
 
 /// What waits to be written.
 #[derive(Debug)]
