@@ -16,6 +16,8 @@ use crate::{
 const SHOWN_ENTRIES: usize = 8;
 /// A description shows this many bytes of each part.
 const SHOWN_BYTES: usize = 64;
+/// A part of a Redis key with this many bytes may be a credential, whatever precedes it.
+const CREDENTIAL_BYTES: usize = 20;
 
 /// A counter and its current numbers. The window is part of its identity; the other numbers are not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,14 +105,13 @@ impl<'a> DirectCounter<'a> {
         hasher.finish()
     }
 
-    /// A short, printable name for reports. `limit` masks the values of entries named like credentials.
+    /// A short, printable name for reports. `limit` masks what looks like a credential.
     #[must_use]
     pub fn describe(&self, limit: &Limit) -> String {
-        let label = match self.space {
-            KeySpace::Envoy => "domain",
-            KeySpace::Redis => "key",
-        };
-        let mut parts = vec![format!("{label}={}", printable(self.name))];
+        if self.space == KeySpace::Redis {
+            return format!("key={}", printable(mask_key(self.name, limit).as_bytes()));
+        }
+        let mut parts = vec![format!("domain={}", printable(self.name))];
         for (key, value) in self.entries.iter().take(SHOWN_ENTRIES) {
             let key = printable(key);
             // `generic_key` is Envoy's name for a constant.
@@ -125,6 +126,18 @@ impl<'a> DirectCounter<'a> {
             parts.push("…".to_owned());
         }
         parts.join(", ")
+    }
+}
+
+/// Masks a Redis key from its first `:`-separated part that is long or named like a credential.
+fn mask_key(key: &[u8], limit: &Limit) -> String {
+    let key = String::from_utf8_lossy(key);
+    let is_public =
+        |part: &&str| part.trim_end_matches(':').len() < CREDENTIAL_BYTES && !is_credential(part);
+    let public = key.split_inclusive(':').take_while(is_public);
+    match key.split_at(public.map(str::len).sum()) {
+        (public, "") => public.to_owned(),
+        (public, secret) => format!("{public}{}", limit.mask(secret)),
     }
 }
 

@@ -136,6 +136,10 @@ fn a_description_is_short_printable_and_hides_credentials() {
         text.starts_with("domain=d, generic_key=a\u{fffd}\u{fffd}, api_key=***#"),
         "{text}"
     );
-    let text = DirectCounter::redis(&[b'k'; 999], 1, 1, MINUTE).describe(&limit);
-    assert_eq!(text, format!("key={}…", "k".repeat(64)));
+    let redis = |key: &str| DirectCounter::redis(key.as_bytes(), 1, 1, MINUTE).describe(&limit);
+    let shortened = format!("key={}…", "k:".repeat(32));
+    assert_eq!(redis(&"k:".repeat(999)), shortened);
+    assert_eq!(redis("user:7"), "key=user:7");
+    assert!(redis("rl:token:hunter2").starts_with("key=rl:***#"));
+    assert!(redis("rl:0123456789abcdefghij").starts_with("key=rl:***ghij#"));
 }
