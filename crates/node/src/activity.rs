@@ -1,8 +1,15 @@
 //! Wakes the node's maintenance task, which sleeps while the node is idle.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{
+    pin::pin,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::Duration,
+};
 
-use tokio::sync::Notify;
+use tokio::{
+    sync::Notify,
+    time::{error::Elapsed, timeout},
+};
 use tollgate_limit::Nanos;
 
 #[derive(Debug, Default)]
@@ -39,6 +46,24 @@ impl Activity {
     /// The time to add to failure detection timeouts because the maintenance task runs late.
     pub(crate) fn slack(&self) -> Nanos {
         Nanos::new(self.slack.load(Ordering::Relaxed))
+    }
+
+    /// Waits for `limit`, and then for the slack that the node has by that time.
+    pub(crate) async fn timeout<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Elapsed> {
+        let mut work = pin!(work);
+        match timeout(limit, &mut work).await {
+            Ok(done) => Ok(done),
+            Err(_elapsed) => timeout(self.slack().into(), work).await,
+        }
+    }
+
+    /// The recent delay of one hop, from which the slack derives.
+    pub(crate) fn delay(&self) -> Nanos {
+        Nanos::new(self.slack().as_nanos() / 4)
     }
 
     pub(crate) fn set_slack(&self, slack: Nanos) {

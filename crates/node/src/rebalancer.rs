@@ -327,8 +327,7 @@ impl Rebalancer {
         if let Some(saved) = self.saved.get() {
             saved.journal.push_changes(now, series);
         }
-        let followers = self.followers.lock().all();
-        for follower in followers {
+        for follower in self.followers.lock().all() {
             let mut source = follower.source.lock();
             source.handle_changed(now, series);
             if source.behind() != (0, 0) {

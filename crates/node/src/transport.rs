@@ -257,7 +257,11 @@ impl Transport {
     /// # Errors
     /// [`DialError`], within [`CONNECT_TIMEOUT`].
     pub async fn connect_peer(&self, peer: &Identity) -> Result<Connection, DialError> {
-        let dialled = self.dial(&self.proof.dialling().peer, peer.peer).await?;
+        let config = settings::peer_client(
+            self.proof.dialling().peer.clone(),
+            self.activity.slack().into(),
+        );
+        let dialled = self.dial(config, peer.peer).await?;
         let dialled = self.expect(dialled, Some(&peer.node)).await?;
         Ok(dialled.connection)
     }
@@ -271,7 +275,11 @@ impl Transport {
         address: SocketAddr,
         expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
-        let dialled = self.dial(&self.proof.dialling().gossip, address).await?;
+        let config = settings::gossip_client(
+            self.proof.dialling().gossip.clone(),
+            self.activity.slack().into(),
+        );
+        let dialled = self.dial(config, address).await?;
         self.expect(dialled, expected).await
     }
 
@@ -297,14 +305,11 @@ impl Transport {
 
     async fn dial(
         &self,
-        config: &quinn::ClientConfig,
+        config: quinn::ClientConfig,
         address: SocketAddr,
     ) -> Result<NodeConnection, DialError> {
-        let connecting = self
-            .endpoint
-            .connect_with(config.clone(), address, SERVER_NAME)?;
-        let patience = CONNECT_TIMEOUT + Duration::from(self.activity.slack());
-        let connection = match timeout(patience, connecting).await {
+        let connecting = self.endpoint.connect_with(config, address, SERVER_NAME)?;
+        let connection = match self.activity.timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(connected) => connected?,
             Err(_elapsed) => return Err(DialError::TimedOut),
         };
@@ -339,6 +344,7 @@ impl Transport {
         let (gossip_in, gossip) = mpsc::channel(ACCEPT_QUEUE);
         let (clients_in, clients_out) = mpsc::channel(ACCEPT_QUEUE);
         let gate = Gate {
+            activity: Arc::clone(&self.activity),
             cluster: self.cluster.clone(),
             node: self.node.clone(),
             port,

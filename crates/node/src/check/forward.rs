@@ -95,7 +95,8 @@ impl Forwarder {
         latency::timeout(
             &self.timeouts,
             forward.way,
-            forward.link.round_trip(),
+            // Failing over multiplies the work of a node that is already late.
+            forward.link.round_trip().max(self.owner.activity.delay()),
             budget,
         )
     }
@@ -285,6 +286,9 @@ impl<'a> Retry<'a> {
             .iter()
             .map(|ask| routes.failover(ask.key.slot(), Some(link.peer())))
             .reduce(|all, one| if all == one { all } else { Target::Nobody });
+        let left = self.forward.request.deadline.saturating_sub(now);
+        let is_hopeless =
+            self.failure == Failure::Timeout && left < self.forwarder.owner.activity.delay();
         match common.unwrap_or(Target::Nobody) {
             Target::Local => {
                 let (owner, group) = (&self.forwarder.owner, self.forward.group());
@@ -293,6 +297,7 @@ impl<'a> Retry<'a> {
                     owner, now, routes, group, is_stale,
                 ))
             }
+            Target::Peer(_) if is_hopeless => Some(Outcome::Undecided),
             Target::Peer(standby) => {
                 let last = self.in_doubt.last().map(|attempt| attempt.id);
                 let RequestId { link, number } = last.unwrap_or_default();

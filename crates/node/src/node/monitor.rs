@@ -30,6 +30,8 @@ use crate::{
 const SUSPECT_AFTER: Nanos = Nanos::from_millis(250);
 /// A peer that has been silent for this long does not count towards the quorum.
 const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
+/// With this much slack, silence is more likely overload than a broken link, and relaying would add to it.
+const OVERLOADED: Nanos = Nanos::from_millis(1_000);
 /// The minimum time between routine pings of one peer.
 const PING_SPACING: Nanos = Nanos::from_millis(900);
 /// Fingerprints are refreshed once this node's own have been stable for this long.
@@ -115,7 +117,9 @@ impl Monitor {
             self.stable_from = now.saturating_add(STABLE_AFTER).saturating_add(slack);
         }
         self.typical_round_trip = median_round_trip(now, &peers);
-        self.divert(socket, now, &peers);
+        if slack < OVERLOADED {
+            self.divert(socket, now, &peers);
+        }
         self.count_quorum(node, now, &routes.view.identity, &peers);
         ping_witnesses(now, &peers);
         self.repair_view(node, now, &peers);

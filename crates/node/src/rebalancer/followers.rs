@@ -64,9 +64,9 @@ impl Followers {
     }
 
     /// All streams: each may be the latest once more, and then lacks nothing.
-    pub(super) fn all(&self) -> Vec<Arc<Follower>> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Follower>> {
         let streams = self.0.values().flatten();
-        streams.map(|(_, follower)| Arc::clone(follower)).collect()
+        streams.map(|(_, follower)| follower)
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(followers.remove(&peer, &dies), None, "it is gone already");
         assert_eq!(followers.remove(&peer, &lives), None);
         assert!(followers.latest(&peer).is_none());
-        assert!(followers.all().is_empty());
+        assert!(followers.all().next().is_none());
     }
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
         let mut followers = Followers::default();
         let old = followers.add(&peer, BootId(1));
         let new = followers.add(&peer, BootId(1));
-        assert_eq!(followers.all().len(), 2);
+        assert_eq!(followers.all().count(), 2);
         assert_eq!(followers.remove(&peer, &old), None);
         assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &new));
     }
@@ -113,6 +113,6 @@ mod tests {
         for boot in 0..100 {
             followers.add(&peer, BootId(boot));
         }
-        assert_eq!(followers.all().len(), MAX_STREAMS);
+        assert_eq!(followers.all().count(), MAX_STREAMS);
     }
 }

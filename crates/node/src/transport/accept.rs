@@ -12,10 +12,7 @@ use std::{
 };
 
 use quinn::{Connection, Endpoint, Incoming};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
-    time::timeout,
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 use tollgate_wire::{
@@ -30,18 +27,19 @@ use super::{
     refusal::{Refusal, RefusalLog, protocol_of, role_of_connection},
     tls::ALPN_HTTP3,
 };
-use crate::{config::Clients, tls::RoleError};
+use crate::{activity::Activity, config::Clients, tls::RoleError};
 
 /// Handshakes with addresses that were not validated; above it the other side must prove its address.
 pub(super) const MAX_UNVALIDATED: usize = 256;
 /// Handshakes at a time; above it attempts are turned away.
 pub(super) const MAX_HANDSHAKES: usize = 4_096;
-/// How long a handshake may take.
+/// How long a handshake may take, unless this node is running late.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Decides who comes in.
 #[derive(Debug)]
 pub(super) struct Gate {
+    pub(super) activity: Arc<Activity>,
     pub(super) cluster: ClusterName,
     pub(super) node: NodeId,
     /// The port of the own socket.
@@ -92,7 +90,7 @@ pub(super) async fn run(endpoint: Endpoint, gate: Arc<Gate>) {
 async fn shake_hands(incoming: Incoming, gate: Arc<Gate>, places: Vec<OwnedSemaphorePermit>) {
     let remote = incoming.remote_address();
     let shaken = match incoming.accept() {
-        Ok(connecting) => timeout(HANDSHAKE_TIMEOUT, connecting).await,
+        Ok(connecting) => gate.activity.timeout(HANDSHAKE_TIMEOUT, connecting).await,
         Err(error) => Ok(Err(error)),
     };
     drop(places);

@@ -5,7 +5,7 @@
 
 use std::{pin::pin, sync::Arc};
 
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::sync::Semaphore;
 use tollgate_limit::Nanos;
 
 use crate::activity::Activity;
@@ -33,10 +33,11 @@ impl Pacer {
     pub(crate) async fn run<T>(&self, dial: impl Future<Output = T>) -> T {
         let turn = self.turns.acquire().await;
         let mut dial = pin!(dial);
-        if let Ok(done) = timeout(DIAL_COUNTS_FOR.into(), &mut dial).await {
-            return done;
-        }
-        if let Ok(done) = timeout(self.activity.slack().into(), &mut dial).await {
+        if let Ok(done) = self
+            .activity
+            .timeout(DIAL_COUNTS_FOR.into(), &mut dial)
+            .await
+        {
             return done;
         }
         drop(turn);

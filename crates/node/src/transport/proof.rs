@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use quinn::{ClientConfig, Endpoint, ServerConfig};
+use quinn::{Endpoint, ServerConfig, crypto::rustls::QuicClientConfig};
 use ring::hkdf;
 use tollgate_wire::{ALPN_GOSSIP, version::PEER};
 
@@ -22,10 +22,9 @@ pub(super) struct Proof {
 }
 
 /// The dialling side, by protocol.
-#[derive(Debug)]
 pub(super) struct Dialling {
-    pub(super) peer: ClientConfig,
-    pub(super) gossip: ClientConfig,
+    pub(super) peer: Arc<QuicClientConfig>,
+    pub(super) gossip: Arc<QuicClientConfig>,
     pub(super) expires_unix_seconds: u64,
 }
 
@@ -84,16 +83,18 @@ impl Proof {
     }
 }
 
+impl std::fmt::Debug for Dialling {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Dialling").finish_non_exhaustive()
+    }
+}
+
 impl Dialling {
     fn new(credentials: &Credentials, clock: &TokioClock) -> Result<Self, TlsError> {
         Ok(Self {
             expires_unix_seconds: credentials.lifetime().until_unix_seconds,
-            peer: settings::peer_client(tls::client(credentials, PEER.alpn_ids(), clock)?),
-            gossip: settings::gossip_client(tls::client(
-                credentials,
-                vec![ALPN_GOSSIP.to_vec()],
-                clock,
-            )?),
+            peer: Arc::new(tls::client(credentials, PEER.alpn_ids(), clock)?),
+            gossip: Arc::new(tls::client(credentials, vec![ALPN_GOSSIP.to_vec()], clock)?),
         })
     }
 }

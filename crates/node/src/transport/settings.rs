@@ -18,7 +18,8 @@ const IDLE: Duration = Duration::from_secs(30);
 /// Keeps an unused data connection and its firewall state alive. It does not detect failures.
 const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 
-/// The assumed round trip before one was measured: a first packet that was lost is sent again soon.
+/// The round trip that a healthy dialler assumes, so that it repeats a lost first packet soon. An overloaded
+/// dialler assumes more, and the accepting side keeps QUIC's default: spurious repeats prolong an overload.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
 /// Streams that the other side may have open; their state is allocated beforehand.
 const MAX_BIDI_STREAMS: VarInt = VarInt::from_u32(16);
@@ -62,23 +63,25 @@ pub(super) fn server(
 }
 
 /// The dialling side of data connections.
-pub(super) fn peer_client(tls: QuicClientConfig) -> ClientConfig {
+pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
     let mut settings = transport();
     settings.keep_alive_interval(Some(DATA_KEEP_ALIVE));
     settings.datagram_receive_buffer_size(None);
-    client(tls, settings)
+    client(tls, settings, slack)
 }
 
 /// The dialling side of gossip connections.
-pub(super) fn gossip_client(tls: QuicClientConfig) -> ClientConfig {
-    let mut settings = transport();
-    // Gossip packets fit the smallest MTU.
-    settings.mtu_discovery_config(None);
-    client(tls, settings)
+pub(super) fn gossip_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
+    client(tls, transport(), slack)
 }
 
-fn client(tls: QuicClientConfig, settings: TransportConfig) -> ClientConfig {
-    let mut config = ClientConfig::new(Arc::new(tls));
+fn client(
+    tls: Arc<QuicClientConfig>,
+    mut settings: TransportConfig,
+    slack: Duration,
+) -> ClientConfig {
+    settings.initial_rtt(INITIAL_RTT + slack / 4);
+    let mut config = ClientConfig::new(tls);
     config.transport_config(Arc::new(settings));
     config
 }
@@ -86,7 +89,8 @@ fn client(tls: QuicClientConfig, settings: TransportConfig) -> ClientConfig {
 fn transport() -> TransportConfig {
     let mut settings = TransportConfig::default();
     settings.max_idle_timeout(IdleTimeout::try_from(IDLE).ok());
-    settings.initial_rtt(INITIAL_RTT);
+    // Discovery takes more packets than the handshake, and most messages fit the smallest MTU.
+    settings.mtu_discovery_config(None);
     settings.max_concurrent_bidi_streams(MAX_BIDI_STREAMS);
     settings.max_concurrent_uni_streams(MAX_UNI_STREAMS);
     settings.stream_receive_window(STREAM_WINDOW);
