@@ -22,7 +22,7 @@ pub(crate) struct Degradation {
     /// The rules that mark receipts as used. A degraded claim is refused, and releases and refunds
     /// must keep working after a loss of nodes.
     pub(crate) exempt: OnceLock<Vec<Rule>>,
-    /// Whether saved counters may still be missing. Receipts are not exempt from this.
+    /// Whether saved counters may still be missing.
     is_restoring: AtomicBool,
     pub(crate) saved: OnceLock<Arc<Saved>>,
 }
@@ -40,23 +40,27 @@ impl Degradation {
     /// Whether a decision of this node on that key is degraded.
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
-        if self.is_restoring() && self.is_saved(&ask.rule) {
+        if self.is_restoring() && self.awaits_saved(&ask.rule) {
             return true;
         }
         let has_doubts = now.as_nanos() < self.doubts_end.load(Ordering::Relaxed);
         (self.is_minority() || has_doubts && self.is_in_doubt(now, ask))
-            && !self
-                .exempt
-                .get()
-                .is_some_and(|rules| rules.contains(&ask.rule))
+            && !self.is_exempt(&ask.rule)
     }
 
-    fn is_saved(&self, rule: &Rule) -> bool {
-        rule.ban.is_some()
-            || self
-                .saved
-                .get()
-                .is_some_and(|it| it.journal.selection.includes(&rule.algorithm))
+    fn is_exempt(&self, rule: &Rule) -> bool {
+        self.exempt.get().is_some_and(|rules| rules.contains(rule))
+    }
+
+    /// Receipts wait only for running nodes: an absent one would delay them for minutes.
+    fn awaits_saved(&self, rule: &Rule) -> bool {
+        self.saved.get().is_some_and(|saved| {
+            if self.is_exempt(rule) {
+                saved.exchange.is_any_restoring()
+            } else {
+                rule.ban.is_some() || saved.journal.selection.includes(&rule.algorithm)
+            }
+        })
     }
 
     pub(crate) fn is_restoring(&self) -> bool {

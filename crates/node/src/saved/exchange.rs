@@ -71,6 +71,13 @@ impl Exchange {
         });
     }
 
+    /// Whether this node or a peer has saved counters that have not reached their owners.
+    pub(crate) fn is_any_restoring(&self) -> bool {
+        let own = self.own.borrow().progress;
+        let peers = self.peers.lock();
+        own == Progress::Restoring || peers.values().any(|it| it.progress == Progress::Restoring)
+    }
+
     pub(crate) fn departure_of(&self, boot: BootId) -> Option<Departure> {
         self.own
             .borrow()

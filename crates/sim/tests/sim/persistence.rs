@@ -288,6 +288,22 @@ fn responses_are_degraded_until_the_saved_state_is_back_or_five_minutes_have_pas
 }
 
 #[test]
+fn reports_take_effect_while_nodes_are_missing() {
+    run(3, async |cluster| {
+        cluster.count_to(1).await;
+        cluster.kill(1..=3).await;
+        cluster.0.start(Seat(1)).unwrap();
+        seconds(20).await;
+        let login = cluster.charge("login", 0).await;
+        let success = || cluster.act(&login, Action::Report(Ending::Success));
+        assert_eq!(success().await, Ok(()));
+        assert_eq!(success().await, Err(ActionError::Used));
+        let next = cluster.ask("login", 0, 1).await;
+        assert!(next.is_allowed() && next.is_degraded());
+    });
+}
+
+#[test]
 fn downtime_expires_counts_and_a_clock_set_back_extends_none() {
     let limits = ["hour", "fixed-hour", "month", "log"];
     for (shift, expected) in [
