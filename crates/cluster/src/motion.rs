@@ -158,6 +158,8 @@ pub struct Motion {
     forgetting: Forgetting,
     /// When to repeat what was not answered.
     repeat_at: Option<Nanos>,
+    /// Added to [`RETRY`].
+    backoff: Nanos,
 }
 
 impl Motion {
@@ -171,6 +173,11 @@ impl Motion {
     #[must_use]
     pub fn states(&self) -> Arc<SlotStates> {
         Arc::clone(&self.states)
+    }
+
+    /// Repeats orders less often than every [`RETRY`], and expects followers to do the same.
+    pub const fn set_backoff(&mut self, backoff: Nanos) {
+        self.backoff = backoff;
     }
 
     /// The view has changed.
@@ -271,7 +278,9 @@ impl Motion {
         if !fresh.is_empty() && has_room {
             let wanted = self.wanted.entry(follower.clone());
             let wanted = wanted.or_insert_with(|| Wanted::new(now));
+            wanted.turn(now, self.backoff);
             wanted.order(now, &fresh);
+            self.give(now, follower, &fresh.common(&self.held));
         }
         self.settle(now);
     }

@@ -70,6 +70,7 @@ pub(crate) struct Rebalancer {
     told_owed: Mutex<SlotSet>,
     /// Set before the node starts, if it has persistence.
     pub(crate) saved: OnceLock<Arc<Saved>>,
+    turns: tokio::sync::Mutex<()>,
     moved: Notify,
     timer: Notify,
     pub(crate) counters: RebalancerCounters,
@@ -110,6 +111,7 @@ impl Rebalancer {
             reports: Mutex::new(reports),
             told_owed: Mutex::default(),
             saved: OnceLock::new(),
+            turns: tokio::sync::Mutex::default(),
             moved: Notify::new(),
             timer: Notify::new(),
             counters: RebalancerCounters::default(),
@@ -336,9 +338,18 @@ impl Rebalancer {
         }
     }
 
-    /// When the motion wants to be told of the time, if it does.
-    pub(crate) fn poll_timeout(&self) -> Option<Nanos> {
-        self.motion.lock().poll_timeout()
+    /// Sets the backoff of repeated orders, and returns when the next timed work is due.
+    pub(crate) fn poll_timeout(&self, backoff: Nanos) -> Option<Nanos> {
+        let mut motion = self.motion.lock();
+        motion.set_backoff(backoff);
+        motion.poll_timeout()
+    }
+
+    /// Lets one peer's handoff messages through per turn of the event loop, so that packets, probes and checks
+    /// are served first however many peers send them.
+    pub(crate) async fn turn(&self) {
+        let _queue = self.turns.lock().await;
+        tokio::task::yield_now().await;
     }
 
     /// Waits until that may be another instant. Cancel safe.

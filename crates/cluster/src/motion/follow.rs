@@ -74,7 +74,10 @@ impl Motion {
         self.subscribe();
         self.forgetting.handle_needed(now, self.needed());
         self.repeat_at = if !astray.is_empty() || self.is_unfinished() {
-            Some(self.repeat_at.unwrap_or_else(|| now.saturating_add(RETRY)))
+            Some(
+                self.repeat_at
+                    .unwrap_or_else(|| now.saturating_add(RETRY).saturating_add(self.backoff)),
+            )
         } else {
             None
         };
@@ -153,7 +156,7 @@ impl Motion {
         let own = own.unwrap_or_default();
         let awaited = self.awaiting.all();
         for (node, passed) in &mut self.passed {
-            if passed.had(now, ACK_WAIT) {
+            if passed.had(now, ACK_WAIT.saturating_add(self.backoff)) {
                 passed.in_flight = SlotSet::new();
             }
             if passed.had(now, RELAY) {

@@ -35,7 +35,7 @@ impl Motion {
     }
 
     /// Hands slots over, held or not.
-    fn give(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
+    pub(super) fn give(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
         if slots.is_empty() {
             return;
         }
@@ -62,7 +62,7 @@ impl Motion {
         }
     }
 
-    /// Hands followers what they ordered: what this node holds at once. Of the rest it says so, to the owner,
+    /// Hands followers what they ordered and own: what this node holds at once. Of the rest it says so, to the owner,
     /// when it does not wait for it itself; if it seems that another one holds it, after a while.
     pub(super) fn serve(&mut self, now: Nanos) {
         if self.wanted.is_empty() {
@@ -79,7 +79,7 @@ impl Motion {
             let Some(wanted) = self.wanted.get_mut(&follower) else {
                 continue;
             };
-            wanted.turn(now);
+            wanted.turn(now, self.backoff);
             let slots = wanted.slots().clone();
             if slots.is_empty() {
                 self.wanted.remove(&follower);
@@ -96,10 +96,11 @@ impl Motion {
                 }
                 given.subtract(&given_to_others);
             }
+            // An order that had to wait may be outdated, so it needs the view's agreement.
+            given.extend(&slots.common(&self.held));
             if let Some(view) = &self.view {
                 given = view.owned_by(&follower, &given);
             }
-            given.extend(&slots.common(&self.held));
             self.give(now, &follower, &given);
             recently_given.extend(&given);
         }

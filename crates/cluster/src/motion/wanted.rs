@@ -30,7 +30,6 @@ impl Wanted {
     }
 
     pub(super) fn order(&mut self, now: Nanos, slots: &SlotSet) {
-        self.turn(now);
         if !slots.without(&self.slots).is_empty() {
             self.since = now;
         }
@@ -39,8 +38,9 @@ impl Wanted {
     }
 
     /// Drops what was not ordered again.
-    pub(super) fn turn(&mut self, now: Nanos) {
-        if now >= self.turned.saturating_add(WANTED_FOR) {
+    pub(super) fn turn(&mut self, now: Nanos, backoff: Nanos) {
+        let lifetime = WANTED_FOR.saturating_add(backoff).saturating_add(backoff);
+        if now >= self.turned.saturating_add(lifetime) {
             self.slots = std::mem::take(&mut self.fresh);
             self.turned = now;
         }

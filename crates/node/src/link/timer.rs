@@ -91,12 +91,16 @@ impl Link {
             return true;
         };
         let silence = state.health.silence(now);
-        if silence.min(now.saturating_sub(state.connected_at)) > REDIAL_AFTER.saturating_add(slack)
-        {
+        // A handshake is the most expensive thing to ask of a peer that is only overloaded.
+        let patience = REDIAL_AFTER.saturating_add(slack).saturating_add(slack);
+        if silence.min(now.saturating_sub(state.connected_at)) > patience {
             CloseCode::Replaced.close(connection);
         }
         let due: Vec<_> = match self.is_usable() {
-            true => state.amendments.due(now, PING_INTERVAL).collect(),
+            true => state
+                .amendments
+                .due(now, PING_INTERVAL.saturating_add(slack))
+                .collect(),
             false => Vec::new(),
         };
         let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);

@@ -147,7 +147,11 @@ async fn read(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStr
                 if !has_status {
                     take_status(owner, source, without_persistence(boot));
                 }
-                read_delivery(frame.body).map(|delivery| take_delivery(owner, source, delivery))
+                let delivery = read_delivery(frame.body);
+                if matches!(delivery, Ok(Delivery::Copied(_) | Delivery::Final(_))) {
+                    owner.rebalancer.turn().await;
+                }
+                delivery.map(|delivery| take_delivery(owner, source, delivery))
             };
             has_status = true;
             if let Err(error) = taken {

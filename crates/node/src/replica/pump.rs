@@ -56,15 +56,11 @@ impl Pump {
             let Some(strong) = pump.upgrade() else { return };
             strong.tell_warm();
             let owner = Arc::clone(&strong.owner);
+            let backoff = strong.handoff_backoff();
             drop(strong);
             // Looks up now and then whether the node is still there.
             let longest = owner.clock.now().saturating_add(LONGEST_WAIT);
-            // Repeating handoff requests faster than peers read them would keep a cluster overloaded.
-            let backoff = Nanos::new(owner.activity.slack().as_nanos() / 2);
-            let due = owner
-                .rebalancer
-                .poll_timeout()
-                .map(|due| due.saturating_add(backoff));
+            let due = owner.rebalancer.poll_timeout(backoff);
             let wake = due.map_or(longest, |due| due.min(longest));
             tokio::select! {
                 biased;
@@ -77,6 +73,20 @@ impl Pump {
                 () = owner.rebalancer.timer_changed() => {}
             }
         }
+    }
+
+    /// Repeating handoff requests faster than peers read them would keep a cluster overloaded. A node
+    /// can have one outstanding with every peer, so each peer above 16 adds 60 ms, up to 2.4 s.
+    fn handoff_backoff(&self) -> Nanos {
+        let peers = self
+            .routes
+            .load()
+            .view
+            .members
+            .len()
+            .saturating_sub(16)
+            .min(40);
+        Nanos::from_millis(60 * peers as u64 + self.owner.activity.slack().ceil_millis())
     }
 
     /// Tells control, while joining, that the counts of the slots to come are here.

@@ -134,7 +134,7 @@ async fn read(
             take_order(owner, peer, follower, order);
         }
         match frames.fill().await? {
-            Filled::More => {}
+            Filled::More => owner.rebalancer.turn().await,
             Filled::Finished => return Ok(()),
         }
     }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use quinn::{Connection, Endpoint, Incoming};
+use quinn::{Connection, ConnectionError, Endpoint, Incoming, TransportErrorCode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
@@ -91,6 +91,12 @@ async fn shake_hands(incoming: Incoming, gate: Arc<Gate>, places: Vec<OwnedSemap
     let remote = incoming.remote_address();
     let shaken = match incoming.accept() {
         Ok(connecting) => gate.activity.timeout(HANDSHAKE_TIMEOUT, connecting).await,
+        // A late copy of a packet from a finished handshake looks like a first packet that does not decrypt.
+        Err(ConnectionError::TransportError(error))
+            if error.code == TransportErrorCode::PROTOCOL_VIOLATION =>
+        {
+            return tracing::debug!(%remote, %error, "ignored an invalid first packet");
+        }
         Err(error) => Ok(Err(error)),
     };
     drop(places);
