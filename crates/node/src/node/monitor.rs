@@ -40,6 +40,8 @@ const STABLE_AFTER: Nanos = Nanos::from_millis(400);
 const RECENT: Nanos = Nanos::from_millis(1_500);
 /// The most pings of one turn that refresh a fingerprint.
 const MAX_REFRESHES: usize = 2;
+/// With more peers, fingerprints are refreshed only along with routine pings.
+const FEW_PEERS: usize = 16;
 /// The peers that are pinged when one is silent.
 const WITNESSES: usize = 4;
 /// The minimum time between two routine pings.
@@ -144,7 +146,8 @@ impl Monitor {
                 routine.push(peer);
             }
         }
-        let mut most = if slack < PING_INTERVAL {
+        // After a change every member pings every other, which a large cluster must spread over time.
+        let mut most = if slack < PING_INTERVAL && peers.len() <= FEW_PEERS {
             MAX_REFRESHES
         } else {
             0
