@@ -22,6 +22,8 @@ from typing import Any
 import servers
 
 DEADLINE_MS = 50
+# A budget that the overload fills, and the headroom that the manual asks for.
+OVERLOAD_MEMORY_MB, HEADROOM_MB = 32, 128
 LIMITS = {"default": 1, "two": 2, "wide": 64}
 POLICIES = "".join(
     f'[[limit]]\npolicy = "{policy}"\nname = "l{number}"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1m"\n'
@@ -47,11 +49,12 @@ class Cluster:
 
 
 @contextmanager
-def started(binary: str) -> Iterator[Cluster]:
+def started(binary: str, memory_mb: int) -> Iterator[Cluster]:
     """A cluster on two CPUs, which gives each node two workers."""
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
         print(POLICIES, file=policies, flush=True)
-        with servers.dev(binary, "--nodes=3", f"--policies={policies.name}", cpus=2) as announcement:
+        options = (f"--policies={policies.name}", f"--max-memory-mb={memory_mb}")
+        with servers.dev(binary, "--nodes=3", *options, cpus=2) as announcement:
             yield Cluster(binary, announcement)
 
 
@@ -91,7 +94,7 @@ def batches(cluster: Cluster) -> bool:
 def overload(cluster: Cluster) -> bool:
     rate = 2 * int(cluster.http("--connections=256", "--seconds=3")["per_second"])
     peaks = []
-    for _ in range(3):
+    for _ in range(5):
         result = cluster.http(f"--rate={rate}", "--connections=2000", "--seconds=8")
         peaks.append(cluster.peak_mib())
         print(
@@ -100,7 +103,7 @@ def overload(cluster: Cluster) -> bool:
         )
     down = sum(log.read_text().count("a member is gone") for log in cluster.folder.glob("*.log"))
     print(f"overload: {down} members declared down")
-    return down == 0 and peaks[-1] <= 1.25 * peaks[-2]
+    return down == 0 and peaks[-1] <= OVERLOAD_MEMORY_MB + HEADROOM_MB
 
 
 def main() -> None:
@@ -113,7 +116,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     missed = []
     for name in options.only:
-        with started(options.binary) as cluster:
+        with started(options.binary, OVERLOAD_MEMORY_MB if name == "overload" else 256) as cluster:
             if not scenarios[name](cluster):
                 missed.append(name)
     if missed:

@@ -119,6 +119,8 @@ struct State {
     is_retired: bool,
     /// Whether an "unsupported" response was logged for this connection.
     logged_unsupported: bool,
+    /// A dropped rollback is not logged again before then.
+    quiet_until: Nanos,
     late: LateReplies,
     health: Health,
     connected_at: Nanos,
@@ -212,6 +214,7 @@ impl Link {
                 amendments: AmendQueue::new(boot),
                 is_retired: false,
                 logged_unsupported: false,
+                quiet_until: Nanos::ZERO,
                 late: LateReplies::default(),
                 health: Health::default(),
                 connected_at: Nanos::ZERO,

@@ -24,6 +24,8 @@ use crate::{adjustments::Reservation, clock::Clock as _};
 
 /// How long who has passed a check on waits for an answer that is late already.
 const LATE_ANSWER: Duration = Duration::from_millis(200);
+/// The least time between two warnings about dropped rollbacks.
+const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 impl Link {
     /// Takes one frame of the peer.
@@ -180,9 +182,10 @@ impl Link {
             expires: now.saturating_add(amendment.life_left(age)),
             boot: boot.filter(|_| !amendment.outlives_owner()),
         };
-        match self.amend_until(now, change, None) {
-            Ok(_) => {}
-            Err(NotTaken(_no_room)) => {
+        if self.amend_until(now, change, None).is_err() {
+            let mut state = self.state.lock();
+            if now >= state.quiet_until {
+                state.quiet_until = now.saturating_add(WARNING_INTERVAL);
                 warn!(peer = %self.peer, "a charge stays: too much is outstanding");
             }
         }

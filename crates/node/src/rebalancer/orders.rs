@@ -12,6 +12,9 @@ use tollgate_wire::replica::Order;
 
 /// The most orders that wait for one source.
 const MAX_ORDERS: usize = 1_024;
+/// No further report is made while this many series wait. Unacknowledged reports are repeated, so
+/// they would otherwise pile up behind a slow owner.
+const MAX_SERIES: usize = 4_096;
 
 /// A subscription that only shrinks waits this long, and up to [`LINGER_JITTER_MS`] more, for later ones
 /// to replace it. Every join shrinks the subscription of each member to each other member. The wait
@@ -29,6 +32,8 @@ pub(crate) struct Orders {
 #[derive(Debug, Default)]
 struct Waiting {
     orders: VecDeque<Order>,
+    /// The series in those orders.
+    series: usize,
     /// The subscription that was sent last.
     subscribed: SlotSet,
     /// Whether there were too many.
@@ -43,6 +48,7 @@ impl Waiting {
 
     fn pop(&mut self) -> Option<Order> {
         let order = self.orders.pop_front()?;
+        self.series -= series_in(&order);
         if let Order::Subscribe(slots) = &order {
             self.subscribed.clone_from(slots);
         }
@@ -54,6 +60,7 @@ impl Orders {
     /// Adds an order behind the others.
     pub(crate) fn push(&self, order: Order) {
         let mut waiting = self.waiting.lock();
+        waiting.series += series_in(&order);
         let has_room = waiting.orders.len() < MAX_ORDERS;
         match (waiting.orders.back_mut(), order) {
             // A slot that is dropped and added again is copied again only if the source sees both steps.
@@ -72,9 +79,10 @@ impl Orders {
         self.ready.notify_one();
     }
 
-    /// Whether another order finds room.
+    /// Whether another report finds room.
     pub(crate) fn has_room(&self) -> bool {
-        self.waiting.lock().orders.len() < MAX_ORDERS / 2
+        let waiting = self.waiting.lock();
+        waiting.orders.len() < MAX_ORDERS / 2 && waiting.series < MAX_SERIES
     }
 
     /// Waits for the next; `None` if there were too many. `jitter` is a random number. Cancel safe.
@@ -94,13 +102,20 @@ impl Orders {
     }
 }
 
+const fn series_in(order: &Order) -> usize {
+    match order {
+        Order::Report { series, .. } => series.len(),
+        Order::Subscribe(_) | Order::Take(_) | Order::Acked(_) | Order::Offer(_) => 0,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tollgate_limit::{SlotId, SlotSet};
+    use tollgate_limit::{Body, Counter, KeyHash, Series, SlotId, SlotSet, Writer};
     use tollgate_wire::replica::Order;
 
-    use super::{MAX_ORDERS, Orders};
+    use super::{MAX_ORDERS, MAX_SERIES, Orders};
 
     fn slots(slots: &[u16]) -> SlotSet {
         slots.iter().copied().map(SlotId::new).collect()
@@ -142,6 +157,23 @@ mod tests {
         assert_eq!(ready(), []);
         orders.push(subscribe(&[1, 2]));
         assert_eq!(ready(), [subscribe(&[1]), subscribe(&[1, 2])]);
+    }
+
+    #[tokio::test]
+    async fn reports_are_bounded_by_their_series() {
+        let one = Series {
+            key: KeyHash::from_halves(1, 1),
+            counter: Counter::Ban,
+            writer: Writer::new(1),
+            version: 1,
+            clock: 0,
+            body: Body::Void,
+        };
+        let (orders, series) = (Orders::default(), vec![one; MAX_SERIES]);
+        orders.push(Order::Report { number: 1, series });
+        assert!(!orders.has_room());
+        orders.next(0).await.unwrap();
+        assert!(orders.has_room());
     }
 
     #[tokio::test]
