@@ -10,8 +10,9 @@
 //! # use tollgate_client::{Check, Client, ClientConfig, Trust};
 //! # async fn ask(ca_pem: &[u8]) -> Result<(), Box<dyn std::error::Error>> {
 //! let trust = Trust::from_pem(ca_pem)?;
-//! let config = ClientConfig::new("production", vec!["127.0.0.1:7601".parse()?], trust);
+//! let config = ClientConfig::new("tollgate", vec!["127.0.0.1:7601".parse()?], trust);
 //! let client = Client::start(config)?;
+//! client.connected(std::time::Duration::from_secs(2)).await?;
 //! let check = Check::policy("default").attribute("ip", "203.0.113.7");
 //! match client.check(&check).await {
 //!     Ok(answer) if !answer.is_allowed() => { /* refuse */ }
