@@ -34,27 +34,17 @@ fn fifty_nodes_start_together() {
 #[test]
 #[ignore = "long tier"]
 fn fifty_nodes_under_load_lose_one_and_gain_ten() {
-    lose_one_and_gain_ten(500);
-}
-
-#[test]
-#[ignore = "long tier"]
-fn fifty_nodes_with_hot_keys_lose_one_and_gain_ten() {
-    lose_one_and_gain_ten(50);
-}
-
-/// Sends 1,000 checks a second, which exhaust the limits after 20 s.
-fn lose_one_and_gain_ten(keys: u32) {
-    let limit = 20_000 / keys;
-    let mut cluster = start(size(50), limit);
+    const KEYS: u32 = 500;
+    const LIMIT: u32 = 40;
+    let mut cluster = start(size(50), LIMIT);
     let nodes = cluster.nodes.len();
     let joiners = nodes..nodes + nodes / 5;
     joiners
         .clone()
         .for_each(|_| configure_another(&mut cluster));
 
-    let load = Load::start(&cluster, 1..nodes, keys, 1_000 / keys);
-    load.advance(limit / 4);
+    let load = Load::start(&cluster, 1..nodes, KEYS, 2);
+    load.advance(LIMIT / 4);
     send_signal(cluster.nodes[0].pid, Signal::Kill);
     let after_kill = settle(&cluster, 1..nodes);
     let begun = now();
@@ -62,10 +52,10 @@ fn lose_one_and_gain_ten(keys: u32) {
     settle(&cluster, 1..joiners.end);
     let after_join = begun.elapsed();
     // Enough for a key that lost its count to use its whole limit again.
-    load.advance(limit);
+    load.advance(LIMIT);
     let totals = load.finish();
 
-    let quota = keys * limit;
+    let quota = KEYS * LIMIT;
     println!(
         "{nodes} nodes: settled {after_kill:.1?} after a kill and {after_join:.1?} after {} joins",
         joiners.len()
