@@ -8,6 +8,7 @@
 mod accept;
 pub(crate) mod age;
 pub mod close;
+mod congestion;
 mod detour;
 mod http3;
 mod keys;

@@ -10,7 +10,7 @@ use quinn::{
 };
 use ring::hkdf;
 
-use super::keys;
+use super::{congestion::FlooredCubic, keys};
 use crate::{clock::TokioClock, credentials::Credentials, tls::ClockTime};
 
 /// A connection on which nothing arrived for this long is closed.
@@ -89,6 +89,7 @@ fn client(
 fn transport() -> TransportConfig {
     let mut settings = TransportConfig::default();
     settings.max_idle_timeout(IdleTimeout::try_from(IDLE).ok());
+    settings.congestion_controller_factory(Arc::new(FlooredCubic));
     // Discovery takes more packets than the handshake, and most messages fit the smallest MTU.
     settings.mtu_discovery_config(None);
     settings.max_concurrent_bidi_streams(MAX_BIDI_STREAMS);
