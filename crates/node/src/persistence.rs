@@ -117,6 +117,8 @@ pub(crate) struct Persister {
     /// `None` once the log describes this boot.
     recovery: Mutex<Option<Recovery>>,
     history: Mutex<History>,
+    /// Whether this node started without saved state and may be joining a cluster that is restarting.
+    is_new: Mutex<bool>,
     is_damaged: bool,
 }
 
@@ -153,6 +155,7 @@ impl Persister {
         owner.rebalancer.saved.get_or_init(|| Arc::clone(&saved));
         owner.degradation.saved.get_or_init(|| Arc::clone(&saved));
         let writer = Writer::new(storage, owner, Arc::clone(&saved), interval.into());
+        let is_new = Mutex::new(replay.manifest.is_none());
         writer.state.lock().manifest = replay.manifest;
         Ok(Self {
             owner: Arc::clone(owner),
@@ -161,6 +164,7 @@ impl Persister {
             running: writer.spawn(host)?,
             recovery: Mutex::new(Some(recovery)),
             history: Mutex::default(),
+            is_new,
             is_damaged: replay.is_damaged,
         })
     }
@@ -189,6 +193,13 @@ impl Persister {
             if let Some(recovery) = recovery.take() {
                 recovery.finish(now, owner, saved);
             }
+        }
+        let mut is_new = self.is_new.lock();
+        if *is_new {
+            // Peers announce missing state only once they are active, and this node can be active first.
+            is_incomplete |= view.own.is_none() && view.members.is_empty()
+                || saved.exchange.may_be_restoring(&view.members);
+            *is_new = is_incomplete || view.own.is_none();
         }
         let peers = saved.exchange.peers.lock();
         owner

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tollgate_limit::NodeId;
 use tollgate_wire::{
-    identity::BootId,
+    identity::{BootId, Identity, Phase},
     replica::saved::{Departure, MAX_DEPARTURES, MAX_LOST_WITH, Progress, Status},
 };
 
@@ -76,6 +76,15 @@ impl Exchange {
         let own = self.own.borrow().progress;
         let peers = self.peers.lock();
         own == Progress::Restoring || peers.values().any(|it| it.progress == Progress::Restoring)
+    }
+
+    /// Whether one of these members is restoring, or is joining and has not sent its status yet.
+    pub(crate) fn may_be_restoring(&self, members: &[Identity]) -> bool {
+        let peers = self.peers.lock();
+        members.iter().any(|member| match peers.get(&member.node) {
+            Some(status) => status.progress == Progress::Restoring,
+            None => member.phase == Phase::Joining,
+        })
     }
 
     pub(crate) fn departure_of(&self, boot: BootId) -> Option<Departure> {

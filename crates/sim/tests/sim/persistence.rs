@@ -483,7 +483,8 @@ fn writes_follow_changes_and_disk_use_follows_live_state() {
 
 #[test]
 fn full_restarts_under_load_stay_within_the_bound() {
-    for seed in 0..2 {
+    // In seed 60 a node without saved state is the first to be active.
+    for seed in [0, 1, 60] {
         let report = shipped::run_profile(seed, Profile::FullRestart);
         assert!(report.is_good() && report.checks > 1_000, "{report:?}");
     }
