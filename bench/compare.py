@@ -8,6 +8,7 @@ keys that are all admitted. Requires Linux and `.ci/install --benchmarks`.
 import argparse
 import random
 import re
+import shutil
 import socket
 import tempfile
 import time
@@ -153,15 +154,18 @@ def report(measured: list[Server], chart: Path | None) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
     parser.add_argument("--previous", help="path of another tollgate binary to measure beside it")
     parser.add_argument("--million", action="store_true", help="also measure a node with 1,000,000 keys")
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--rounds", type=int, default=7, help="number of runs per server")
     parser.add_argument("--seconds", type=int, default=2, help="length of each run at full load")
     parser.add_argument("--rate", type=int, default=1000, help="checks per second for the latencies")
     parser.add_argument("--chart", type=Path, help="write the ratios to this SVG file")
     options = parser.parse_args()
+    for program in ("throttlecrab-server", "wrk", "redis-server", "redis-benchmark"):
+        if not shutil.which(program):
+            parser.error(f"{program} not found; run .ci/install --benchmarks and add ~/.cache/tollgate-tools/bin to PATH")
     random.seed(1)
     sched_setaffinity(0, servers.CPUS[-1:])
     with ExitStack() as stack:
