@@ -71,6 +71,10 @@ fn waits(query: &str) -> Result<bool, NoTruth> {
 
 /// A body that was posted, and what its head says of it.
 #[derive(Debug)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each comes from a different header"
+)]
 pub(super) struct Posted<B> {
     body: B,
     /// Whether it may be read as JSON: it says so, or says nothing.

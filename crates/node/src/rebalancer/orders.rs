@@ -67,7 +67,7 @@ impl Orders {
             (Some(Order::Subscribe(last)), Order::Subscribe(slots))
                 if slots.without(last).is_empty() =>
             {
-                *last = slots
+                *last = slots;
             }
             (Some(Order::Take(last)), Order::Take(slots))
             | (Some(Order::Acked(last)), Order::Acked(slots))
