@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures the CPU time that persistence adds to a check, and restore time and disk use by number of keys.
 
-One node is started with and without [persistence] in alternating rounds. Requires Linux. Files go to TMPDIR.
+A node with [persistence] and one without share a CPU and are loaded at the same time, so that changes in the
+machine's speed affect both. Requires Linux. Files go to TMPDIR.
 """
 
 import argparse
@@ -11,6 +12,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -83,16 +85,16 @@ def main() -> None:
     parser.add_argument("binary", help="path of the tollgate binary")
     parser.add_argument("--keys", type=int, nargs="+", default=[100_000, 1_000_000])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=6, help="length of each run")
+    parser.add_argument("--seconds", type=int, default=10, help="length of each run")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        node = Node(options.binary, Path(folder))
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
+        nodes = {config: Node(options.binary, Path(folder, config)) for config in ("baseline.toml", "n1.toml")}
         for keys in options.keys:
             for protocol in ("HTTP", "QUIC"):
-                rounds = [
-                    [node.nanos_per_check(it, protocol, keys, options.seconds) for it in ("baseline.toml", "n1.toml")]
-                    for _ in range(options.rounds)
-                ]
+                rounds = []
+                for _ in range(options.rounds):
+                    runs = [pool.submit(nodes[it].nanos_per_check, it, protocol, keys, options.seconds) for it in nodes]
+                    rounds.append([run.result() for run in runs])
                 baseline = statistics.median(without for without, _ in rounds)
                 ratios = [saving / without for without, saving in rounds]
                 ratio = statistics.median(ratios)
@@ -101,7 +103,7 @@ def main() -> None:
                     f"(rounds {min(ratios):.2f} to {max(ratios):.2f}); "
                     f"target {TARGET}: {'met' if ratio <= TARGET else 'missed'}"
                 )
-            print(f"restored {node.restore()}")
+            print(f"restored {nodes['n1.toml'].restore()}")
 
 
 if __name__ == "__main__":
