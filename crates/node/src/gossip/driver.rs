@@ -159,10 +159,12 @@ impl Driver {
             peer = %own.peer,
             "control has started"
         );
+        let mut now = self.clock.now();
         while !self.life.is_over() {
-            let deadline = self.next_deadline(self.clock.now());
+            // From the last wake-up, so that a pause while handling it counts as lateness too.
+            let deadline = self.next_deadline(now);
             let wake = self.wait(deadline).await;
-            let now = self.clock.now();
+            now = self.clock.now();
             self.notice_sleep(now, deadline);
             if matches!(wake, Wake::Abandoned) {
                 break;
