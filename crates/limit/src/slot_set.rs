@@ -217,11 +217,12 @@ impl SlotSet {
         match &mut self.words {
             Words::Sparse(words) => {
                 let at = words.partition_point(|(other, _)| *other < shard);
-                if before != 0 {
-                    words.remove(at);
-                }
-                if after != 0 {
+                if before == 0 {
                     words.insert(at, (shard, after));
+                } else if after == 0 {
+                    words.remove(at);
+                } else if let Some((_, word)) = words.get_mut(at) {
+                    *word = after;
                 }
             }
             Words::Dense { words, non_zero } => {

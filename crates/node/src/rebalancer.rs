@@ -298,27 +298,27 @@ impl Rebalancer {
         has_more
     }
 
-    /// Merges what another node has counted; who follows this node is told of what is new. How much that is.
-    pub(crate) fn take_in(&self, store: &Store, now: Nanos, series: &[Series]) -> usize {
-        let changing = self.changing.lock();
-        let mut taken = Vec::new();
-        for one in series {
-            let TakenIn {
-                taken: new,
-                refused,
-                ..
-            } = take_in(store, now, std::slice::from_ref(one));
+    /// Replaces the slots that a follower receives.
+    pub(crate) fn subscribe(&self, follower: &Follower, slots: &SlotSet) {
+        self.followers.lock().subscribe(follower, slots);
+        follower.ready.notify_one();
+    }
+
+    /// Merges another node's series and passes the new ones to the followers. Returns their number.
+    pub(crate) fn take_in(&self, store: &Store, now: Nanos, mut series: Vec<Series>) -> usize {
+        let _changing = self.changing.lock();
+        series.retain(|one| {
+            let TakenIn { taken, refused, .. } = take_in(store, now, std::slice::from_ref(one));
             if refused > 0 {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
             }
-            if new > 0 {
-                self.counters.taken.fetch_add(1, Ordering::Relaxed);
-                taken.push(one.clone());
-            }
-        }
-        self.tell_followers(now, &taken);
-        drop(changing);
-        taken.len()
+            taken > 0
+        });
+        self.counters
+            .taken
+            .fetch_add(series.len() as u64, Ordering::Relaxed);
+        self.tell_followers(now, &series);
+        series.len()
     }
 
     /// Passes changed series to the journal and to the followers of their slots.
@@ -329,7 +329,8 @@ impl Rebalancer {
         if let Some(saved) = self.saved.get() {
             saved.journal.push_changes(now, series);
         }
-        for follower in self.followers.lock().all() {
+        let slots = series.iter().map(|series| series.key.slot());
+        for follower in self.followers.lock().of_slots(slots) {
             let mut source = follower.source.lock();
             source.handle_changed(now, series);
             if source.behind() != (0, 0) {

@@ -7,12 +7,12 @@
 //! Knows nothing of what is told. Invariant: while a stream of a peer lives, one is the latest; at most
 //! [`MAX_STREAMS`] of one peer are known.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tollgate_cluster::Source;
-use tollgate_limit::NodeId;
+use tollgate_limit::{NodeId, SHARD_COUNT, SLOT_COUNT, SlotId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 /// The most streams of one peer; the oldest is told nothing any more.
@@ -25,48 +25,93 @@ pub(crate) struct Follower {
     pub(crate) ready: Notify,
 }
 
-/// The streams of each peer, the latest last.
+/// The streams of all peers, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Followers(BTreeMap<NodeId, Vec<(BootId, Arc<Follower>)>>);
+pub(super) struct Followers(Vec<Stream>);
+
+#[derive(Debug)]
+struct Stream {
+    peer: NodeId,
+    boot: BootId,
+    follower: Arc<Follower>,
+    /// Stored inline, so that a change skips most followers of a large cluster without locking them.
+    subscribed: ShardSet,
+}
 
 impl Followers {
-    /// A stream of that boot of a peer has come.
+    /// Registers a new stream from this boot of a peer.
     pub(super) fn add(&mut self, peer: &NodeId, boot: BootId) -> Arc<Follower> {
-        let follower = Arc::<Follower>::default();
-        let streams = self.0.entry(peer.clone()).or_default();
-        if streams.len() >= MAX_STREAMS {
-            streams.remove(0);
+        let streams = self.0.iter().enumerate();
+        let mut own = streams.filter(|(_, stream)| stream.peer == *peer);
+        if let Some((oldest, _)) = own.nth_back(MAX_STREAMS - 1) {
+            self.0.remove(oldest);
         }
-        streams.push((boot, Arc::clone(&follower)));
+        let follower = Arc::<Follower>::default();
+        self.0.push(Stream {
+            peer: peer.clone(),
+            boot,
+            follower: Arc::clone(&follower),
+            subscribed: ShardSet::default(),
+        });
         follower
     }
 
-    /// A stream has ended. If it was the latest and another one lives, the boot of that one: it is as if it had
-    /// come just now.
-    pub(super) fn remove(&mut self, peer: &NodeId, ended: &Arc<Follower>) -> Option<BootId> {
-        let streams = self.0.get_mut(peer)?;
-        let at = streams
-            .iter()
-            .position(|(_, known)| Arc::ptr_eq(known, ended))?;
-        streams.remove(at);
-        let was_latest = at == streams.len();
-        let latest = streams.last().map(|(boot, _)| *boot);
-        if latest.is_none() {
-            self.0.remove(peer);
+    /// Removes a stream. If that makes an older one the latest, returns that one's boot.
+    pub(super) fn remove(&mut self, peer: &NodeId, ended: &Follower) -> Option<BootId> {
+        let at = self.position(ended)?;
+        self.0.remove(at);
+        let latest = self.0.iter().rposition(|stream| stream.peer == *peer)?;
+        (latest < at).then(|| self.0[latest].boot)
+    }
+
+    /// Replaces the subscription of a stream.
+    pub(super) fn subscribe(&mut self, follower: &Follower, slots: &SlotSet) {
+        if let Some(at) = self.position(follower) {
+            self.0[at].subscribed = ShardSet::new(slots.shards());
         }
-        latest.filter(|_| was_latest)
+        follower.source.lock().handle_subscribe(slots);
     }
 
     /// The latest stream of a peer.
     pub(super) fn latest(&self, peer: &NodeId) -> Option<Arc<Follower>> {
-        let (_, follower) = self.0.get(peer)?.last()?;
-        Some(Arc::clone(follower))
+        let stream = self.0.iter().rfind(|stream| stream.peer == *peer)?;
+        Some(Arc::clone(&stream.follower))
     }
 
-    /// All streams: each may be the latest once more, and then lacks nothing.
+    /// All streams, including older ones, which may become the latest again.
     pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Follower>> {
-        let streams = self.0.values().flatten();
-        streams.map(|(_, follower)| follower)
+        self.0.iter().map(|stream| &stream.follower)
+    }
+
+    /// The streams whose subscription shares a shard with these slots.
+    pub(super) fn of_slots(
+        &self,
+        slots: impl Iterator<Item = SlotId>,
+    ) -> impl Iterator<Item = &Arc<Follower>> {
+        let shards = ShardSet::new(slots.map(|slot| slot.index() / (SLOT_COUNT / SHARD_COUNT)));
+        self.0
+            .iter()
+            .filter(move |stream| stream.subscribed.intersects(&shards))
+            .map(|stream| &stream.follower)
+    }
+
+    fn position(&self, follower: &Follower) -> Option<usize> {
+        self.all().position(|it| std::ptr::eq(&**it, follower))
+    }
+}
+
+#[derive(Debug, Default)]
+struct ShardSet([u64; SHARD_COUNT / 64]);
+
+impl ShardSet {
+    fn new(shards: impl Iterator<Item = usize>) -> Self {
+        let mut set = Self::default();
+        shards.for_each(|shard| set.0[shard / 64] |= 1 << (shard % 64));
+        set
+    }
+
+    fn intersects(&self, other: &Self) -> bool {
+        std::iter::zip(&self.0, &other.0).any(|(own, other)| own & other != 0)
     }
 }
 
@@ -74,7 +119,7 @@ impl Followers {
 mod tests {
     use std::sync::Arc;
 
-    use tollgate_limit::NodeId;
+    use tollgate_limit::{NodeId, SlotId};
     use tollgate_wire::identity::BootId;
 
     use super::{Followers, MAX_STREAMS};
@@ -104,6 +149,25 @@ mod tests {
         assert_eq!(followers.all().count(), 2);
         assert_eq!(followers.remove(&peer, &old), None);
         assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &new));
+    }
+
+    #[test]
+    fn a_change_reaches_only_the_current_subscribers_of_its_shard() {
+        let mut followers = Followers::default();
+        let [a, b] = ["a", "b"].map(|it| followers.add(&NodeId::new(it).unwrap(), BootId(1)));
+        for (follower, slots) in [(&a, [64, 65]), (&a, [63, 9_000]), (&b, [9_000, 65_535])] {
+            followers.subscribe(follower, &slots.into_iter().map(SlotId::new).collect());
+        }
+        let reached = |slots: &[u16]| -> String {
+            let found = followers.of_slots(slots.iter().copied().map(SlotId::new));
+            found
+                .map(|it| if Arc::ptr_eq(it, &a) { 'a' } else { 'b' })
+                .collect()
+        };
+        assert_eq!(reached(&[63]), "a");
+        assert_eq!(reached(&[64]), "");
+        assert_eq!(reached(&[64, 65_535]), "b");
+        assert_eq!(reached(&[9_000]), "ab");
     }
 
     #[test]

@@ -189,7 +189,7 @@ fn take_delivery(owner: &Owner, source: &NodeId, delivery: Delivery) {
     } = owner;
     match delivery {
         Delivery::Batch(series) => {
-            rebalancer.take_in(store, now, &series);
+            rebalancer.take_in(store, now, series);
         }
         Delivery::Copied(slots) => {
             rebalancer.handle(store, now, |motion| {

@@ -49,7 +49,7 @@ fn make(
         saved.staging.export(now, &report.slots, &mut series);
     }
     let Some(to) = report.to.clone() else {
-        rebalancer.take_in(store, now, &series);
+        rebalancer.take_in(store, now, series);
         reports.handle_sent(now, report, (0, Vec::new()));
         return;
     };

@@ -10,7 +10,7 @@ use std::sync::{
 
 use quinn::SendStream;
 use tokio::sync::watch;
-use tollgate_limit::NodeId;
+use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
     frame,
     identity::BootId,
@@ -146,10 +146,7 @@ fn take_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order) {
         rebalancer, store, ..
     } = owner;
     match order {
-        Order::Subscribe(slots) => {
-            follower.source.lock().handle_subscribe(&slots);
-            follower.ready.notify_one();
-        }
+        Order::Subscribe(slots) => rebalancer.subscribe(follower, &slots),
         Order::Take(slots) => {
             rebalancer.handle(store, now, |motion| motion.handle_take(now, peer, &slots));
         }
@@ -160,11 +157,11 @@ fn take_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order) {
             rebalancer.handle(store, now, |motion| motion.handle_offer(now, peer, &slots));
         }
         Order::Report { number, series } => {
-            let new = rebalancer.take_in(store, now, &series);
+            let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
+            let new = rebalancer.take_in(store, now, series);
             add(&rebalancer.counters.reconciled, new);
             // Only who still decides there has it for good: else it is reported again to who does.
-            let holds = |slot| owner.states.holds(slot);
-            if series.iter().all(|series| holds(series.key.slot())) {
+            if slots.iter().all(|slot| owner.states.holds(slot)) {
                 follower.source.lock().handle_reported(number);
                 follower.ready.notify_one();
             }
