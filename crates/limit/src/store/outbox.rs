@@ -13,6 +13,8 @@ use std::sync::{
 use super::{SEND_AFTER, SHARD_COUNT, cell::Urge};
 use crate::units::Nanos;
 
+/// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
+const DEADLINE_STEP_NANOS: u64 = 25_000_000;
 /// A list names at most one in so many cells.
 const LIST_SHARE: usize = 8;
 /// The least that a list has room for.
@@ -87,7 +89,8 @@ impl Outbox {
     /// Notes a counter that is sent after a while; `cells` and `affordable` bound the list.
     pub(super) fn push_due(&mut self, now: Nanos, low: u64, (cells, affordable): (usize, usize)) {
         if !self.has_due() {
-            self.due_at = now.saturating_add(SEND_AFTER);
+            let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
+            self.due_at = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
             if let Some((signals, shard)) = &self.signals {
                 signals.raise_due(*shard, self.due_at);
             }
@@ -212,6 +215,14 @@ impl Signals {
             self.due.take(shard);
         }
         is_ready
+    }
+
+    /// The earliest deadline of the pending shards.
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        let deadlines = self.pending(0).filter_map(|shard| self.due_at.get(shard));
+        deadlines
+            .map(|at| Nanos::new(at.load(Ordering::Relaxed)))
+            .min()
     }
 
     /// Whether a shard has something that is sent at once.

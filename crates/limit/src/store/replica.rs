@@ -141,10 +141,10 @@ impl Store {
         left == 0
     }
 
-    /// Whether any change has yet to be sent.
+    /// When to call [`take_due`](Self::take_due) at the latest; `None` if every change has been sent.
     #[must_use]
-    pub fn has_unsent(&self) -> bool {
-        self.signals.pending(0).next().is_some()
+    pub fn next_due(&self) -> Option<Nanos> {
+        self.signals.next_deadline()
     }
 
     /// Whether a counter is due before [`SEND_AFTER`]: a look costs one atomic read.

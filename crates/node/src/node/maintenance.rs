@@ -4,14 +4,11 @@
 //! Otherwise it runs every 50 ms under load, every 100 ms while a link is in trouble, and every 500 ms
 //! when idle. Waking a process costs more than any of this work.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Weak},
-};
+use std::sync::{Arc, Weak};
 
 use tokio::time::{sleep_until, timeout_at};
 use tollgate_cluster::{LocalHealth, PING_INTERVAL};
-use tollgate_limit::{Nanos, SEND_AFTER, Series};
+use tollgate_limit::{Nanos, Series};
 use tracing::{debug, warn};
 
 use super::{Node, monitor::Monitor};
@@ -39,8 +36,6 @@ struct Maintenance {
     pauses: UntoldPauses,
     resumed_at: Nanos,
     busy_until: Nanos,
-    /// When recent changes are due for replication: at most one entry per [`MIN_TICK`].
-    flushes: VecDeque<Nanos>,
     last_turn: Nanos,
     next_shares: Nanos,
     next_caches: Nanos,
@@ -117,12 +112,8 @@ impl Maintenance {
         if has_changed || is_restoring || !node.owner.rebalancer.reports.lock().is_settled() {
             self.busy_until = now.saturating_add(BUSY_FOR);
         }
-        self.flushes.retain(|due| *due > now);
-        if has_changed && node.owner.store.has_unsent() {
-            self.flushes.push_back(now.saturating_add(SEND_AFTER));
-        }
         let tick = (now < self.busy_until).then(|| now.saturating_add(BUSY_TICK));
-        let times = [has_more.then_some(now), self.flushes.front().copied(), tick];
+        let times = [has_more.then_some(now), node.owner.store.next_due(), tick];
         times.into_iter().flatten().min().unwrap_or(Nanos::MAX)
     }
 

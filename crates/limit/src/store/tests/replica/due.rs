@@ -8,6 +8,21 @@ fn just_before(instant: Nanos) -> Nanos {
 }
 
 #[test]
+fn changes_within_one_step_are_sent_together_and_in_time() {
+    let store = store_of(1);
+    let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
+    for millis in [1, 24, 25] {
+        let ask = ask(key_in_shard(millis, 1), soft(320), 1);
+        store.decide(at(millis), &ask, Mode::Consume);
+    }
+    for (deadline, series) in [(250, 2), (275, 1)] {
+        assert_eq!(store.next_due(), Some(at(deadline)));
+        assert_eq!(due(&store, at(deadline)).len(), series);
+    }
+    assert_eq!(store.next_due(), None);
+}
+
+#[test]
 fn a_small_part_of_a_limit_waits_and_a_large_one_does_not() {
     let store = store_of(1);
     let wide = ask(key(1), soft(320), 1);
