@@ -93,17 +93,18 @@ def batches(cluster: Cluster) -> bool:
 
 def overload(cluster: Cluster) -> bool:
     rate = 2 * int(cluster.http("--connections=256", "--seconds=3")["per_second"])
-    peaks = []
+    peaks, degraded = [], []
     for _ in range(5):
         result = cluster.http(f"--rate={rate}", "--connections=2000", "--seconds=8")
         peaks.append(cluster.peak_mib())
+        degraded.append(result["degraded"] / result["answered"])
         print(
             f"overload: {rate} offered and {result['per_second']:.0f} answered per second, "
-            f"{result['degraded'] / result['answered']:.0%} degraded, peak memory {peaks[-1]:.0f} MiB"
+            f"{degraded[-1]:.2%} degraded, peak memory {peaks[-1]:.0f} MiB"
         )
     down = sum(log.read_text().count("a member is gone") for log in cluster.folder.glob("*.log"))
     print(f"overload: {down} members declared down")
-    return down == 0 and peaks[-1] <= OVERLOAD_MEMORY_MB + HEADROOM_MB
+    return down == 0 and peaks[-1] <= OVERLOAD_MEMORY_MB + HEADROOM_MB and median(degraded) <= 0.01
 
 
 def main() -> None:

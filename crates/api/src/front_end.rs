@@ -7,6 +7,7 @@
 mod direct;
 mod limiter;
 mod listener;
+mod pacer;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -19,13 +20,13 @@ use tokio::{
 };
 use tracing::warn;
 
-pub(crate) use self::tally::ProtocolCount;
 pub use self::{
     direct::{Counting, DirectLimiter},
     limiter::Limiter,
     listener::{ByteStream, Listener, Origin, Reach, Tcp, Unix},
     tally::{Protocol, ProtocolTally},
 };
+pub(crate) use self::{pacer::Pacer, tally::ProtocolCount};
 
 /// The pause after a failed accept, as when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);

@@ -21,7 +21,7 @@ use tonic::{Status, body::Body};
 use self::{health::Health, message::Budget};
 use crate::{
     envoy::{Caller, RateLimitService, RequestError},
-    front_end::{ByteStream, FrontEnd, Origin, Protocol, ProtocolTally, Stage},
+    front_end::{ByteStream, FrontEnd, Origin, Pacer, Protocol, ProtocolTally, Stage},
     http::{Token, bearer},
     operator::Operator,
 };
@@ -38,6 +38,7 @@ pub struct Grpc {
     operator: Arc<dyn Operator>,
     tally: Arc<ProtocolTally>,
     connections: Arc<Semaphore>,
+    pacer: Pacer,
     leaving: watch::Sender<bool>,
 }
 
@@ -71,6 +72,7 @@ impl Grpc {
             operator,
             tally,
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            pacer: Pacer::new(),
             leaving: watch::Sender::new(false),
         }
     }
@@ -122,6 +124,7 @@ impl Session {
             ));
         };
         let request = self.budget.read(request).await?;
+        let _in_progress = self.server.pacer.start().await;
         match envoy.should_rate_limit(&request, caller).await {
             Ok(response) => self.budget.respond(response),
             Err(RequestError::Invalid(message)) => Err(Status::invalid_argument(message)),

@@ -75,7 +75,7 @@ pub use self::{
 use crate::{
     checker::Checker,
     envoy::RateLimitService,
-    front_end::{Origin, Protocol, ProtocolTally, Reach},
+    front_end::{Origin, Pacer, Protocol, ProtocolTally, Reach},
     operator::Operator,
 };
 
@@ -89,6 +89,7 @@ pub struct Http<C, O> {
     shared: Arc<Shared<C, O>>,
     router: TowerToHyperService<Router>,
     connections: Arc<Semaphore>,
+    pacer: Pacer,
     is_leaving: AtomicBool,
 }
 
@@ -128,6 +129,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             router: TowerToHyperService::new(router(&shared)),
             shared,
             connections: Arc::new(Semaphore::new(most)),
+            pacer: Pacer::new(),
             is_leaving: AtomicBool::new(false),
         }
     }
@@ -187,6 +189,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             (_, _) => Asked::Other(Box::pin(self.route(origin, request))),
         };
         async move {
+            let _in_progress = self.pacer.start().await;
             let response = match asked {
                 Asked::Check(posted) => self.shared.check(posted).await,
                 Asked::Other(answer) => answer.await,

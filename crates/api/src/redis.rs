@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, watch};
 pub use self::reader::{Arguments, MAX_ARGUMENTS, MAX_COMMAND_BYTES, ProtocolError, parse_command};
 use crate::{
     Token,
-    front_end::{ByteStream, DirectLimiter, FrontEnd, Origin, ProtocolTally, Stage},
+    front_end::{ByteStream, DirectLimiter, FrontEnd, Origin, Pacer, ProtocolTally, Stage},
 };
 
 const MAX_CONNECTIONS: usize = 16_384;
@@ -47,6 +47,7 @@ pub struct Redis {
     limiter: Arc<dyn DirectLimiter>,
     tally: Arc<ProtocolTally>,
     connections: Arc<Semaphore>,
+    pacer: Pacer,
     next_client_id: AtomicU64,
 }
 
@@ -63,6 +64,7 @@ impl Redis {
             limiter,
             tally,
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            pacer: Pacer::new(),
             next_client_id: AtomicU64::new(1),
         }
     }
@@ -76,7 +78,9 @@ impl FrontEnd for Redis {
         mut stage: watch::Receiver<Stage>,
     ) {
         let session = session::Session::new(&self, origin);
-        if let Err(error) = connection::serve(Box::new(stream), session, &mut stage).await {
+        if let Err(error) =
+            connection::serve(Box::new(stream), session, &self.pacer, &mut stage).await
+        {
             tracing::debug!(%error, "a Redis connection failed");
         }
     }

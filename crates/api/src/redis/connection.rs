@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{reply::Replies, session::Session};
-use crate::front_end::{ByteStream, Stage};
+use crate::front_end::{ByteStream, Pacer, Stage};
 
 const READ_BYTES: usize = 16 << 10;
 /// Reading stops at this many bytes of unsent replies. It continues below that, because many clients write
@@ -29,6 +29,7 @@ const LINGER: Duration = Duration::from_millis(250);
 pub(super) async fn serve(
     stream: Box<dyn ByteStream>,
     mut session: Session<'_>,
+    pacer: &Pacer,
     stage: &mut watch::Receiver<Stage>,
 ) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
@@ -37,6 +38,7 @@ pub(super) async fn serve(
     let mut expects_input = true;
     loop {
         while !input.is_empty() && output.0.len() < MAX_UNSENT {
+            let _in_progress = pacer.start().await;
             let consumed = session.answer(&input, &mut output).await;
             if consumed == 0 {
                 break;
