@@ -5,6 +5,9 @@ use std::{env, ffi::OsString, io::Write as _, process::ExitCode};
 use clap::Parser as _;
 use tollgate::{arguments::Arguments, command};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse_from(env::args_os().flat_map(split_envoy_flag));
     match command::run(arguments.command) {
