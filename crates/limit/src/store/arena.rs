@@ -1,17 +1,18 @@
 //! An arena: cells of one length, dense, without holes.
 //!
-//! Cells lie in chunks of [`CELLS_PER_CHUNK`]; the first few are listed in the arena itself, since
-//! another page costs more than another line. Only the last chunk grows, by about a kibibyte or a sixteenth, so that few cells take little memory, many
-//! waste little, and the allocator is not left with holes as large as the arena. A removed cell is
-//! replaced by the last one. Knows nothing of keys or of what the words mean. Invariants: every chunk
-//! but the last is full; what is spare is at most two steps; `chunk_bytes` is what the chunks take.
+//! Cells lie in chunks that nearly fill a power of two bytes, because the allocator rounds other sizes
+//! up. The first few chunks are listed inline, which saves a cache miss. Only the last chunk grows, by
+//! about a kibibyte or a sixteenth. A removed cell is replaced by the last one. Invariants: every chunk
+//! but the last is full; at most two steps are spare; `chunk_bytes` is the capacity of the chunks.
+
+use std::num::NonZeroUsize;
 
 use smallvec::SmallVec;
 
 /// Chunks that are listed in the arena itself.
-const INLINE_CHUNKS: usize = 4;
-/// Cells of a full chunk.
-const CELLS_PER_CHUNK: usize = 256;
+const INLINE_CHUNKS: usize = 5;
+/// A full chunk has at most this many cells, and at least half as many.
+const MAX_CHUNK_CELLS: usize = 256;
 /// A growing step is one in so many cells of a chunk.
 const STEP_SHARE: usize = 16;
 /// Bytes that the smallest step stays below, unless two cells need more.
@@ -25,6 +26,7 @@ pub(super) struct Arena {
     chunks: SmallVec<[Vec<u64>; INLINE_CHUNKS]>,
     /// Words of a cell.
     length: usize,
+    chunk_cells: NonZeroUsize,
     /// Cells in use.
     cells: usize,
     chunk_bytes: usize,
@@ -33,8 +35,13 @@ pub(super) struct Arena {
 impl Arena {
     /// An arena of cells of `length` words; allocates nothing.
     pub(super) fn new(length: usize) -> Self {
+        let rounded = length.saturating_add(1).next_power_of_two() / 2;
+        let chunk_cells = rounded.saturating_mul(MAX_CHUNK_CELLS).checked_div(length);
         Self {
             chunks: SmallVec::new(),
+            chunk_cells: chunk_cells
+                .and_then(NonZeroUsize::new)
+                .unwrap_or(NonZeroUsize::MIN),
             length,
             cells: 0,
             chunk_bytes: 0,
@@ -67,16 +74,16 @@ impl Arena {
     /// The cell of this index.
     #[inline]
     pub(super) fn cell(&self, index: usize) -> Option<&[u64]> {
-        let start = (index % CELLS_PER_CHUNK).saturating_mul(self.length);
-        let chunk = self.chunks.get(index / CELLS_PER_CHUNK)?;
+        let start = (index % self.chunk_cells).saturating_mul(self.length);
+        let chunk = self.chunks.get(index / self.chunk_cells)?;
         chunk.get(start..start.saturating_add(self.length))
     }
 
     /// The cell of this index, to write.
     #[inline]
     pub(super) fn cell_mut(&mut self, index: usize) -> Option<&mut [u64]> {
-        let start = (index % CELLS_PER_CHUNK).saturating_mul(self.length);
-        let chunk = self.chunks.get_mut(index / CELLS_PER_CHUNK)?;
+        let start = (index % self.chunk_cells).saturating_mul(self.length);
+        let chunk = self.chunks.get_mut(index / self.chunk_cells)?;
         chunk.get_mut(start..start.saturating_add(self.length))
     }
 
@@ -106,7 +113,7 @@ impl Arena {
         }
         self.cells = last;
         let step = self.step().saturating_mul(self.length);
-        let start = (last % CELLS_PER_CHUNK).saturating_mul(self.length);
+        let start = (last % self.chunk_cells).saturating_mul(self.length);
         if let Some(chunk) = self.chunks.last_mut() {
             chunk.truncate(start);
             let wanted = start.saturating_add(step);
@@ -129,9 +136,9 @@ impl Arena {
 
     fn copy(&mut self, from: usize, to: usize) {
         let words = self.length;
-        let start = |index: usize| (index % CELLS_PER_CHUNK).saturating_mul(words);
+        let start = |index: usize| (index % self.chunk_cells).saturating_mul(words);
         let source = start(from)..start(from).saturating_add(words);
-        let (from_chunk, to_chunk) = (from / CELLS_PER_CHUNK, to / CELLS_PER_CHUNK);
+        let (from_chunk, to_chunk) = (from / self.chunk_cells, to / self.chunk_cells);
         if from_chunk == to_chunk {
             if let Some(chunk) = self.chunks.get_mut(to_chunk) {
                 chunk.copy_within(source, start(to));
@@ -148,13 +155,13 @@ impl Arena {
     }
 
     fn grow(&mut self, affordable: usize) {
-        let within = self.cells % CELLS_PER_CHUNK;
+        let within = self.cells % self.chunk_cells;
         if within == 0 {
             self.chunks.reserve_exact(1);
             self.chunks.push(Vec::new());
         }
         let most = affordable.checked_div(self.cell_bytes()).unwrap_or(0);
-        let left = CELLS_PER_CHUNK.saturating_sub(within);
+        let left = self.chunk_cells.get().saturating_sub(within);
         let step = self.step().min(most).min(left).max(1);
         let words = step.saturating_mul(self.length);
         if let Some(chunk) = self.chunks.last_mut() {
@@ -191,7 +198,7 @@ impl Arena {
     /// What one more cell would add to the list of chunks.
     fn bytes_for_list(&self) -> usize {
         let length = self.chunks.len();
-        if self.cells.is_multiple_of(CELLS_PER_CHUNK) && length == self.chunks.capacity() {
+        if self.cells.is_multiple_of(self.chunk_cells.get()) && length == self.chunks.capacity() {
             let longer = length.saturating_add(1).saturating_mul(LIST_ENTRY_BYTES);
             longer.saturating_sub(self.list_bytes())
         } else {
@@ -200,7 +207,7 @@ impl Arena {
     }
 
     fn has_room(&self) -> bool {
-        !self.cells.is_multiple_of(CELLS_PER_CHUNK)
+        !self.cells.is_multiple_of(self.chunk_cells.get())
             && self
                 .chunks
                 .last()
@@ -208,8 +215,8 @@ impl Arena {
     }
 
     /// Cells of a growing step.
-    const fn step(&self) -> usize {
-        let share = (self.cells % CELLS_PER_CHUNK) / STEP_SHARE;
+    fn step(&self) -> usize {
+        let share = (self.cells % self.chunk_cells) / STEP_SHARE;
         let least = match SMALL_STEP_BYTES.checked_div(self.cell_bytes()) {
             Some(least) if least > 2 => least,
             Some(_) | None => 2,

@@ -1,6 +1,6 @@
 //! Tests of the arena: words, places and bytes.
 
-use super::{Arena, CELLS_PER_CHUNK};
+use super::Arena;
 
 impl Arena {
     /// Checks the invariants.
@@ -9,7 +9,10 @@ impl Arena {
         assert_eq!(self.chunk_bytes, capacity * 8);
         let words: usize = self.chunks.iter().map(Vec::len).sum();
         assert_eq!(words, self.cells * self.length);
-        assert_eq!(self.chunks.len(), self.cells.div_ceil(CELLS_PER_CHUNK));
+        assert_eq!(
+            self.chunks.len(),
+            self.cells.div_ceil(self.chunk_cells.get())
+        );
         let spare = (capacity - words) / self.length;
         assert!(spare <= 2 * self.step(), "{spare} cells are spare");
     }
@@ -72,6 +75,14 @@ fn no_more_is_allocated_than_can_be_afforded() {
         let told = arena.bytes() + arena.bytes_for_one_more();
         arena.push(0);
         assert_eq!(arena.bytes(), told, "with {cells} cells");
+    }
+}
+
+#[test]
+fn a_full_chunk_is_within_one_cell_of_a_power_of_two() {
+    for words in [8, 9, 18, 19, 31, 67] {
+        let capacity = numbered(words, 300).chunks[0].capacity();
+        assert!(capacity.next_power_of_two() - capacity < words, "{words}");
     }
 }
 
