@@ -15,23 +15,24 @@
 use std::{hint::black_box, num::NonZeroU32, thread, time::Duration};
 
 use criterion::{
-    BenchmarkGroup, Criterion, Throughput, criterion_group, criterion_main,
+    Criterion, Throughput, criterion_group, criterion_main,
     measurement::{Measurement, WallTime},
 };
-use governor::{
-    Quota, RateLimiter,
-    clock::{Clock, DefaultClock, FakeRelativeClock},
-    middleware::NoOpMiddleware,
-    state::keyed::DashMapStateStore,
-};
+use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use tollgate_limit::{
     Algorithm, Ask, Cost, HashKey, KeyHash, KeyHasher, Mode, Nanos, OldestSlice, Rule, Series,
     SlidingWindow, Store, StoreConfig, Window,
 };
 
+/// The allocator of the `tollgate` binary.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const KEYS: u64 = 1_000_000;
 /// Checks before the order of keys repeats.
 const ORDER: usize = 1 << 22;
+/// Checks in one round of a comparison.
+const ROUND: usize = 1 << 18;
 /// High enough that every check is admitted and written.
 const LIMIT: u32 = 1_000_000_000;
 const MINUTE: Nanos = Nanos::from_millis(60_000);
@@ -132,18 +133,7 @@ impl Checks for Tollgate {
     }
 }
 
-type Governor<C> =
-    RateLimiter<String, DashMapStateStore<String>, C, NoOpMiddleware<<C as Clock>::Instant>>;
-
-fn governor<C: Clock>(clock: C) -> Governor<C> {
-    let limit = NonZeroU32::new(LIMIT).expect("not zero");
-    RateLimiter::dashmap_with_clock(Quota::per_minute(limit), clock)
-}
-
-impl<C: Clock + Sync> Checks for Governor<C>
-where
-    C::Instant: Sync,
-{
+impl Checks for DefaultKeyedRateLimiter<String> {
     fn check(&self, name: &String, _: u64) -> bool {
         self.check_key(name).is_ok()
     }
@@ -194,37 +184,39 @@ fn run_one(checks: &impl Checks, order: &[u32], thread: u64, checks_to_do: u64) 
     total
 }
 
-fn measure(
-    group: &mut BenchmarkGroup<'_, WallTime>,
-    label: &str,
-    checks: &impl Checks,
-    order: &[u32],
-) {
+/// Prints the store's time per check relative to governor's. Short alternating rounds cancel out
+/// changes in the machine's speed.
+fn compare(label: &str, store: &Tollgate, baseline: &impl Checks, order: &[u32]) {
+    let rounds = if is_smoke_test() { 1 } else { usize::MAX };
     for threads in [1, 2] {
-        group.bench_function(format!("{label}, threads: {threads}"), |bencher| {
-            bencher.iter_custom(|iterations| run(checks, order, threads, iterations));
+        let ratios = order.chunks(ROUND).take(rounds).map(|keys| {
+            let checks = keys.len() as u64;
+            run(store, keys, threads, checks).div_duration_f64(run(baseline, keys, threads, checks))
         });
+        let mut ratios: Vec<f64> = ratios.collect();
+        ratios.sort_by(f64::total_cmp);
+        let [low, median, high] = [1, 2, 3].map(|quartile| ratios[ratios.len() * quartile / 4]);
+        println!("{label}, threads: {threads}: {median:.2} (quartiles {low:.2} to {high:.2})");
     }
 }
 
-fn decisions(criterion: &mut Criterion) {
-    let ten = Tollgate::new(10);
-    let one = Tollgate::new(1);
-    let governor_with_clock = governor(DefaultClock::default());
-    let governor_without = governor(FakeRelativeClock::default());
-    fill(&ten);
-    fill(&one);
-    fill(&governor_with_clock);
-    fill(&governor_without);
-    for (keys, order) in [("uniform", uniform()), ("zipf", zipf())] {
-        let mut group = criterion.benchmark_group(keys);
-        group.throughput(Throughput::Elements(1));
-        measure(&mut group, "store, 10 slices", &ten, &order);
-        measure(&mut group, "store, 1 slice", &one, &order);
-        measure(&mut group, "governor", &governor_with_clock, &order);
-        measure(&mut group, "governor, no clock", &governor_without, &order);
-        group.finish();
+fn decisions(_: &mut Criterion) {
+    let baseline =
+        RateLimiter::dashmap(Quota::per_minute(NonZeroU32::new(LIMIT).expect("not zero")));
+    fill(&baseline);
+    let orders = [("uniform", uniform()), ("zipf", zipf())];
+    for slices in [1, 10] {
+        let store = Tollgate::new(slices);
+        fill(&store);
+        for (keys, order) in &orders {
+            let label = format!("against governor, {keys}, slices: {slices}");
+            compare(&label, &store, &baseline, order);
+        }
     }
+}
+
+fn is_smoke_test() -> bool {
+    std::env::args().any(|argument| argument == "--test" || argument == "--list")
 }
 
 /// What a check costs more that is replicated: to take what is due and to merge it, beside the decide.
@@ -296,7 +288,7 @@ fn resident_bytes() -> f64 {
 
 /// Prints the bytes for each key, averaged over the doubling from one million keys to two.
 fn memory(_: &mut Criterion) {
-    if std::env::args().any(|argument| argument == "--test" || argument == "--list") {
+    if is_smoke_test() {
         return;
     }
     // Both are kept, so that the second does not fill what the first gave back.
