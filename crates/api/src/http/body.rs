@@ -18,7 +18,7 @@ use crate::{
 
 /// The most bytes of a body above the bound that are read before it is refused: a client that writes
 /// all before it reads would see a reset instead of the answer.
-const MAX_DRAINED: usize = 4 * MAX_BODY;
+pub(super) const MAX_DRAINED: usize = 4 * MAX_BODY;
 
 /// A body that was not taken. The client's fault.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]

@@ -9,7 +9,12 @@ mod aside;
 pub(super) mod unread;
 mod watched;
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use hyper::{
     Request,
@@ -22,7 +27,10 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::graceful::GracefulConnection,
 };
-use tokio::sync::watch;
+use tokio::{
+    io::{self, AsyncReadExt as _, AsyncWriteExt as _},
+    sync::watch,
+};
 use tracing::debug;
 
 use self::{
@@ -34,7 +42,7 @@ use self::{
 use crate::{
     checker::Checker,
     front_end::{ByteStream, Origin, Stage},
-    http::Http,
+    http::{Http, body::MAX_DRAINED},
     operator::Operator,
 };
 
@@ -98,8 +106,11 @@ pub(super) async fn serve<C: Checker, O: Operator>(
                 .max_headers(MAX_HEADERS)
                 .writev(false)
                 .half_close(true);
-            let connection = builder.serve_connection(TokioIo::new(stream), service);
-            drive(connection, ends).await;
+            let mut connection = builder.serve_connection(TokioIo::new(stream), service);
+            if let Some(ends) = drive(Pin::new(&mut connection), ends).await {
+                let stream = connection.into_parts().io.into_inner();
+                linger(stream, ends).await;
+            }
         }
         Ok(Version::Http2) => {
             let room = Arc::new(Room::new());
@@ -118,15 +129,18 @@ pub(super) async fn serve<C: Checker, O: Operator>(
                 .max_concurrent_streams(MAX_STREAMS)
                 .max_header_list_size(MAX_HEAD);
             let connection = builder.serve_connection(TokioIo::new(stream), service);
-            drive(connection, ends).await;
+            drive(pin!(connection), ends).await;
         }
         Err(error) => debug!(%error, "a connection failed before it asked"),
     }
 }
 
-/// Serves a connection whose version is known.
-async fn drive<S: GracefulConnection<Error = hyper::Error>>(connection: S, mut ends: Ends) {
-    let mut connection = pin!(connection);
+/// Serves a connection whose version is known. Returns `ends` if none of them has occurred.
+async fn drive<S>(mut connection: Pin<&mut S>, mut ends: Ends) -> Option<Ends>
+where
+    S: GracefulConnection<Error = hyper::Error>,
+{
+    let mut is_drained = false;
     loop {
         let ending = pin!(ends.next());
         let end = tokio::select! {
@@ -135,18 +149,36 @@ async fn drive<S: GracefulConnection<Error = hyper::Error>>(connection: S, mut e
                 if let Err(error) = served {
                     debug!(%error, "a connection failed");
                 }
-                return;
+                break;
             }
             end = Aside::new(ending) => end,
         };
         match end {
-            End::Drain => connection.as_mut().graceful_shutdown(),
+            End::Drain => {
+                is_drained = true;
+                connection.as_mut().graceful_shutdown();
+            }
             End::LetGo => {
                 debug!("a connection was let go since nothing came of it");
-                return;
+                return None;
             }
-            End::Close => return,
+            End::Close => return None,
         }
+    }
+    (!is_drained).then_some(ends)
+}
+
+/// Closes in stages (RFC 9112, 9.6), discarding the rest of a rejected request. Closing at once would
+/// reset the connection, which a proxy takes for a dead node and answers by failing open.
+async fn linger(mut stream: impl ByteStream, mut ends: Ends) {
+    let discard = async {
+        stream.shutdown().await?;
+        io::copy(&mut stream.take(MAX_DRAINED as u64), &mut io::sink()).await
+    };
+    tokio::select! {
+        biased;
+        _ = discard => {}
+        _ = ends.next() => {}
     }
 }
 

@@ -203,15 +203,8 @@ async fn a_wrong_method_and_a_broken_head_are_told() {
     let answer = server.exchange(b"what is this\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
     let huge = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "y".repeat(1 << 17));
-    let mut stream = server.connect().await;
-    // The server may close before all is written.
-    drop(stream.write_all(huge.as_bytes()).await);
-    let mut read = [0; 12];
-    timeout(DEADLINE, stream.read_exact(&mut read))
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(&read, b"HTTP/1.1 431");
+    let answer = server.exchange(huge.as_bytes()).await;
+    assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
 }
 
 #[tokio::test]
@@ -354,5 +347,46 @@ async fn a_request_may_have_1024_headers() {
         let headers = "a: b\r\n".repeat(count - 4) + "Connection: close\r\n";
         let response = server.exchange(post(&headers).as_bytes()).await;
         assert_eq!(response.split(' ').nth(1), Some(status), "{count} headers");
+    }
+}
+
+/// A proxy whose write fails takes the node for dead and fails open.
+#[tokio::test]
+async fn a_rejected_request_can_be_written_to_its_end() {
+    let server = Server::start(HttpConfig::default()).await;
+    let line = "POST /v1/check HTTP/1.1\r\n";
+    for (start, status) in [
+        (format!("{line}{}\r\n", "a:\r\n".repeat(1025)), "431"),
+        (format!("{line}a: {}", "b".repeat(1 << 17)), "431"),
+        (format!("{line}a: \u{1}\r\n\r\n"), "400"),
+        (format!("{line}Content-Length: 99999999\r\n\r\n"), "413"),
+    ] {
+        let mut stream = server.connect().await;
+        stream.write_all(start.as_bytes()).await.unwrap();
+        let response = to_end(&mut stream).await;
+        assert_eq!(response.split(' ').nth(1), Some(status), "{start:.40}");
+        for _ in 0..100 {
+            stream.write_all(&[b'x'; 1000]).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn discarding_a_rejected_request_is_bounded_in_bytes_and_in_time() {
+    let patient = HttpConfig {
+        header_timeout: Duration::from_secs(3600),
+        ..HttpConfig::default()
+    };
+    for (config, piece) in [(patient, 1 << 16), (short(), 1)] {
+        let server = Server::start(config).await;
+        let mut stream = server.connect().await;
+        let piece = vec![0; piece];
+        let flood = async {
+            while stream.write_all(&piece).await.is_ok() {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(DEADLINE, flood).await.expect("the server closes");
     }
 }
