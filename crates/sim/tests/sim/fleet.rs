@@ -15,6 +15,7 @@ pub(crate) const UNITS: u64 = 100;
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs a scenario on a settled cluster with one hard limit, `user`.
+#[expect(clippy::print_stdout, reason = "the documented figures")]
 pub(crate) fn run<T>(nodes: u8, timeouts: Timeouts, scenario: impl AsyncFnOnce(&Rig) -> T) -> T {
     let run = Simulation::run(24, async |simulation| {
         let limits = vec![limit("user", UNITS, window(HOUR))];
@@ -28,10 +29,23 @@ pub(crate) fn run<T>(nodes: u8, timeouts: Timeouts, scenario: impl AsyncFnOnce(&
         )
         .unwrap();
         rig.start_all(nodes).unwrap();
-        rig.settle(PATIENCE).await.unwrap();
+        let took = rig.wait_until("one placement", PATIENCE, || has_one_placement(&rig));
+        let took = took.await.unwrap();
+        println!("{nodes} nodes: one placement after {took:?}");
+        // `settle` also waits for each node's status, which refreshes ten peers a second.
+        let refresh = Duration::from_millis(125) * nodes.into();
+        rig.settle(refresh.max(PATIENCE - took)).await.unwrap();
         scenario(&rig).await
     });
     run.unwrap().output
+}
+
+fn has_one_placement(rig: &Rig) -> bool {
+    let views: Vec<_> = rig.nodes().iter().map(|(_, node)| node.view()).collect();
+    views.iter().all(|view| {
+        view.placement.members().len() == views.len()
+            && view.placement.fingerprint() == views[0].placement.fingerprint()
+    })
 }
 
 #[expect(clippy::print_stdout, reason = "the documented figures")]
