@@ -18,33 +18,49 @@ const UNSENT: u64 = LIMIT / 32;
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Checks a second.
 const RATE: u32 = 150;
-const CLIENT: &str = "192.0.2.7";
 
 #[test]
 #[ignore = "long tier"]
 fn a_killed_owner_takes_no_more_with_it_than_it_had_not_replicated() {
-    kill_owner_of(5);
+    kill_owner_of(5, 0, Survivors::Majority);
 }
 
 /// The only other node is entry, standby and next owner.
 #[test]
 #[ignore = "long tier"]
 fn nor_does_one_of_two() {
-    kill_owner_of(2);
+    kill_owner_of(2, 1, Survivors::Majority);
 }
 
-fn kill_owner_of(nodes: u16) {
+/// The lowest id wins a tie, so `n2` marks its responses but keeps the count.
+#[test]
+#[ignore = "long tier"]
+fn nor_does_the_first_of_two() {
+    kill_owner_of(2, 0, Survivors::Minority);
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Survivors {
+    Majority,
+    Minority,
+}
+
+fn kill_owner_of(nodes: u16, number: usize, survivors: Survivors) {
     let cluster = cluster(nodes, LIMIT, "1h");
     let nodes = usize::from(nodes);
-    let owner = owner_of(&cluster, 0, CLIENT).unwrap();
-    let number: usize = owner[1..].parse().unwrap();
-    let number = number - 1;
+    let is_minority = survivors == Survivors::Minority;
+    let owner = format!("n{}", number + 1);
+    let client = (0..=255)
+        .map(|host| format!("192.0.2.{host}"))
+        .find(|client| owner_of(&cluster, 0, client).unwrap() == owner)
+        .unwrap();
     let others: Vec<_> = (0..nodes).filter(|other| *other != number).collect();
     let urls: Vec<_> = others
         .iter()
         .map(|other| cluster.nodes[*other].http.clone())
         .collect();
-    let load = Load::start(&urls, RATE, |_| CLIENT.to_owned());
+    let key = client.clone();
+    let load = Load::start(&urls, RATE, move |_| key.clone());
     until("900 are used", Duration::from_secs(60), || {
         let admitted = |sent: &[Sent]| sent.iter().filter(|one| one.is_admitted()).count();
         let admitted = load.so_far(admitted);
@@ -62,7 +78,8 @@ fn kill_owner_of(nodes: u16) {
         );
     }
     until("the new owner refuses", Duration::from_secs(60), || {
-        let refused = |one: &Sent| matches!(&one.end, End::Refused(said) if !said.degraded);
+        let refused =
+            |one: &Sent| matches!(&one.end, End::Refused(said) if said.degraded == is_minority);
         let last = |sent: &[Sent]| {
             sent.last_chunk::<20>()
                 .is_some_and(|it| it.iter().all(refused))
@@ -77,12 +94,12 @@ fn kill_owner_of(nodes: u16) {
     let in_flight = count(&|one| one.at < dead && one.at + one.took > killed);
     let before = |one: &Sent| one.at + one.took > killed - INTERVAL && one.at < dead;
     let interval = count(&|one| one.is_admitted() && before(one));
-    let degraded = count(&|one| one.is_admitted() && one.is_degraded());
+    let degraded = count(&|one| one.is_admitted() && one.is_degraded() && !is_minority);
     let (least, most) = (LIMIT - in_flight, LIMIT + UNSENT + interval + degraded);
     println!(
         "killed owner of {nodes}: {admitted} admitted of {LIMIT}, within {least} and {most}: {in_flight} in \
          flight, {interval} admitted in one interval, {degraded} degraded; {} counted",
-        used(&cluster, others[0], CLIENT)
+        used(&cluster, others[0], &client)
     );
     assert!((least..=most).contains(&admitted), "{admitted}");
     let faulty = super::load::faulty(&sent);
