@@ -47,6 +47,8 @@ pub(crate) struct Run {
     pub(crate) changes: Vec<MemberChange>,
     pub(crate) boots: Vec<Boot>,
     pub(crate) absences: Vec<Absence>,
+    /// Clients whose key lost both copies. Their responses must stay degraded.
+    pub(crate) orphans: Vec<u32>,
 }
 
 /// One start of a node.
@@ -114,12 +116,29 @@ impl Run {
             faults: Vec::new(),
             changes: Vec::new(),
             absences: Vec::new(),
+            orphans: Vec::new(),
         }
     }
 
     /// The time of the run.
     pub(crate) fn now(&self) -> Nanos {
         self.load.time().into()
+    }
+
+    /// The clients whose key has both its owner and its standby among these nodes.
+    pub(crate) fn clients_only_on(&self, nodes: &[usize]) -> Vec<u32> {
+        let mut asker = self.cluster.asker(self.alive[0]);
+        let names = || nodes.iter().map(|node| &self.cluster.nodes[*node].name);
+        let is_only_there = |client: &u32| {
+            let path = format!("/v1/keys?limit=per-ip&attr.ip={}", address(*client));
+            let key = until("the owner responds", LONG, || {
+                asker.get(&path).filter(|key| key["owner"].is_string())
+            });
+            ["owner", "standby"]
+                .iter()
+                .all(|role| names().any(|name| key[role] == *name))
+        };
+        (0..CLIENTS).filter(is_only_there).collect()
     }
 
     fn until_used(&self) {
@@ -148,7 +167,8 @@ impl Run {
             }
             let settled = *settled.get_or_insert_with(|| self.load.time());
             let degraded = self.load.look(|asked| {
-                let degraded = asked.iter().filter(|it| it.is("degraded"));
+                let others = asked.iter().filter(|it| !self.orphans.contains(&it.client));
+                let degraded = others.filter(|it| it.is("degraded"));
                 degraded.map(|it| it.at + it.took).max()
             });
             let since = degraded.map_or(settled, |last| last.max(settled));
@@ -178,6 +198,16 @@ impl Run {
         trouble.extend(self.load.look(record::wrong));
         if healed.is_none_or(|healed| healed > HEAL) {
             trouble.push(format!("not healed within {HEAL:?}"));
+        }
+        for client in &self.orphans {
+            let is_marked = self.load.look(|asked| {
+                let last = asked.iter().rfind(|it| it.client == *client);
+                last.is_some_and(|it| it.is("degraded"))
+            });
+            if !is_marked {
+                let key = address(*client);
+                trouble.push(format!("key {key}: lost its count and is not degraded"));
+            }
         }
         let counts = |is: &dyn Fn(&Asked) -> bool| {
             self.load

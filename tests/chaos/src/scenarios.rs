@@ -32,7 +32,10 @@ fn one_of_five_is_killed() {
 #[test]
 #[ignore = "needs Docker"]
 fn two_of_five_are_killed() {
-    scenario("two of five are killed at once", |run| run.kill(&[1, 3]));
+    scenario("two of five are killed at once", |run| {
+        run.orphans = run.clients_only_on(&[1, 3]);
+        run.kill(&[1, 3]);
+    });
 }
 
 #[test]
