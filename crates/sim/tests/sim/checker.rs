@@ -461,6 +461,25 @@ fn invented(violation: &Violation) -> bool {
 }
 
 #[test]
+fn a_rollback_in_flight_at_a_second_fault_may_be_applied_twice() {
+    let story = |answered, second_fault| {
+        Story::of(log(100, 600_000))
+            .admit(1_000, 5)
+            .cut(1, 9, 2_000, 3_000)
+            .answer(2_500, 2, 2)
+            .but(|it| {
+                (it.by, it.degraded) = (DecidedBy::Fallback, true);
+                it.answered = Some(at(answered));
+            })
+            .cut(1, 9, second_fault, 9_000)
+    };
+    story(2_520, 3_050).end(5).keeps();
+    story(2_520, 3_050).end(4).breaks(lost);
+    story(2_520, 3_051).end(6).breaks(lost);
+    story(2_501, 3_050).end(6).breaks(lost);
+}
+
+#[test]
 fn what_is_counted_at_the_end_is_what_was_admitted() {
     let story = || {
         Story::of(log(100, 600_000))
