@@ -8,6 +8,7 @@
 
 mod address_family;
 mod address_watch;
+mod former_peers;
 mod front_ends;
 mod grpc;
 mod hangup;
@@ -198,16 +199,13 @@ async fn run_node(
     let mut watches = Vec::from(watch_files(&plan.file, &edge)?);
     let grpc = plan.grpc.activate(&plan.file, &edge, &mut watches)?;
     tokio::spawn(hangup.run(watches));
-    let quic = plan.file.quic.clone();
-    tokio::spawn(address_watch::run(
-        Arc::clone(&node),
-        Arc::clone(&edge),
-        quic,
-    ));
-    warm_up(&node).await;
-    let front_ends = start_front_ends(workers, &plan.file, &edge, bound, grpc, http3)?;
+    let watch = address_watch::run(Arc::clone(&node), Arc::clone(&edge), plan.file.quic.clone());
+    tokio::spawn(watch);
     // The directory stays locked until the last write.
     let data = Arc::new(data);
+    former_peers::start(Arc::clone(&node), Arc::clone(&data));
+    warm_up(&node).await;
+    let front_ends = start_front_ends(workers, &plan.file, &edge, bound, grpc, http3)?;
     let watched = tokio::spawn(keep_generation(Arc::clone(&node), Arc::clone(&data)));
     workers.spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
     let exit = tokio::select! {

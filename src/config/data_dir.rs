@@ -54,6 +54,7 @@ const LOCK: &str = "lock";
 const NODE_ID: &str = "node_id";
 const SECRET: &str = "secret";
 const GENERATION: &str = "generation";
+const HAD_PEERS: &str = "had_peers";
 
 /// They begin with a node's Unix time in milliseconds, and each is larger than the last: there must be room for more.
 const MAX_GENERATION: u64 = u64::MAX / 2;
@@ -125,6 +126,16 @@ impl DataDir {
     /// [`DataDirError`]; the old one stands.
     pub fn keep_generation(&self, generation: u64) -> Result<(), DataDirError> {
         self.write(GENERATION, &generation.to_string())
+    }
+
+    /// Whether a node without seeds was in a cluster when it last ran. An unreadable file counts as yes.
+    pub(crate) fn had_peers(&self) -> bool {
+        let text = self.read(HAD_PEERS);
+        text.map_or(true, |text| text.is_some_and(|it| it.trim() != "false"))
+    }
+
+    pub(crate) fn set_had_peers(&self, had_peers: bool) -> Result<(), DataDirError> {
+        self.write(HAD_PEERS, &had_peers.to_string())
     }
 
     /// Where a single node stores its generated secret.

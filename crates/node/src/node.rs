@@ -524,6 +524,12 @@ impl Node {
         self.control.change_address(ip);
     }
 
+    /// Marks this node's decisions `degraded` for a while, because other nodes may count the same keys.
+    pub fn mark_degraded(&self, duration: Duration) {
+        let until = self.owner.clock.now().saturating_add(duration.into());
+        self.owner.degradation.set_contested(until);
+    }
+
     /// What became of checks that brought their own limit.
     #[must_use]
     pub const fn inline_tally(&self) -> &Tally {

@@ -1,6 +1,7 @@
 //! Notices when the host loses the address that the node advertises.
 //!
-//! A detected address is detected again, and the node rejoins there. A configured one gets a warning.
+//! A detected address is detected again, and the node rejoins there. If a configured one is lost,
+//! `status` warns and responses are degraded.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -46,6 +47,7 @@ pub(super) async fn run(node: Arc<Node>, edge: Arc<Edge>, quic: QuicSettings) {
                 warn!(address = %ip, "the advertised address is no longer local");
             }
             notice_periods = 0;
+            node.mark_degraded(2 * PERIOD);
             edge.set_address_warning(Some(format!(
                 "the advertised address {ip} is no longer local, so peers cannot reach this node; \
                  restore it, or restart the node with another --advertise"

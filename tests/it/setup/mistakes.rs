@@ -79,6 +79,24 @@ fn a_cloned_data_directory_is_refused_until_the_original_stops() {
 }
 
 #[test]
+fn a_restarted_node_without_seeds_is_degraded_until_its_peer_finds_it() {
+    let [first, second] = hosts();
+    let without_seeds = "--policies policies.toml --secret-file secret";
+    let running = first.start(without_seeds);
+    assert!(!first.api().check("192.0.2.1").unwrap().is_degraded());
+    let _second = second.start(&flags(&first, ""));
+    until_settled(&[&first, &second]);
+    while second.api().check("192.0.2.1").unwrap().is_allowed() {}
+    running.stop();
+
+    let _first = first.start(without_seeds);
+    let unmarked = until("a response without the mark", PATIENCE, || {
+        Some(first.api().check("192.0.2.1").unwrap()).filter(|it| !it.is_degraded())
+    });
+    assert!(!unmarked.is_allowed());
+}
+
+#[test]
 fn a_wrong_secret_is_named() {
     let ([seed], [stranger]) = (hosts(), hosts());
     let _nodes = [seed.start(&flags(&seed, "")), launch(&stranger, &seed)];

@@ -99,7 +99,8 @@ fn a_node_whose_address_changes_rejoins_or_says_so() {
     until_settled("the node is back", "192.0.2.102:");
     assert_eq!(check(&hosts, 6), 8 * 6);
     renumber(3, "another --advertise");
-    assert!((1..=8 * 5).contains(&check(&hosts, 21)));
+    let unmarked = check(&hosts, 21);
+    assert!((1..=8 * 5).contains(&unmarked), "{unmarked}");
 }
 
 /// A bridge, and three hosts with one secret at 192.0.2.1 to 3. Namespaces are numbered from `first`.
