@@ -1,169 +1,308 @@
-//! The queue of counter adjustments (rollbacks, refunds, releases) that cannot be delivered yet.
+//! Applies adjustments to counters and reads counters, on whichever node holds them.
 //!
-//! An adjustment waits here while its owner is unknown, has too much outstanding, or has rejected it.
-//! It is in one place at a time (here, in one link's queue, or applied) and is dropped when it expires.
-//!
-//! At most [`MAX_WAITING`] wait. An adjustment with a [`Reservation`] is never turned away, and keeps the
-//! reservation until its owner acknowledges it. One without is logged and lost if the queue is full;
-//! a permit that is not released for that reason ends with its TTL.
+//! Queued adjustments are retried at each change of the routes and every [`RETRY`]. A standby's
+//! charge is rolled back on that standby while it is a member and has the charge. If only this node
+//! cannot reach the standby, the owner takes the rollback after [`HEARD_BY_OTHERS`].
 
-use std::{collections::VecDeque, sync::Arc};
+mod actions;
 
-use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tollgate_cluster::{Amendment, Returned};
-use tollgate_limit::{Ask, Change, Charge, Nanos, NodeId};
-use tollgate_wire::identity::BootId;
-use tracing::warn;
+use std::sync::{Arc, Weak};
 
-/// The most changes that wait, those included that room is reserved for and those on links that have room.
-pub(crate) const MAX_WAITING: usize = 4_096;
-/// No boot's: whoever owns the key has the charge from a report.
-pub(crate) const OF_A_SHARE: BootId = BootId(0);
-/// How often what nobody takes is offered again.
-pub(crate) const RETRY: Nanos = Nanos::from_millis(100);
+use thiserror::Error;
+use tollgate_cluster::{Amendment, Hold, Returned};
+use tollgate_limit::{Ask, Cost, Nanos, NodeId, Outcome, Reason, Rule, SlotId, Verdict};
+use tollgate_wire::identity::{BootId, Phase};
+use tracing::debug;
 
-/// All that waits.
-#[derive(Debug)]
-pub(crate) struct AdjustmentQueue {
-    waiting: Mutex<VecDeque<Adjustment>>,
-    room: Arc<Semaphore>,
-    arrived: Notify,
+pub(crate) use self::actions::Actions;
+use crate::{
+    adjustment_queue::{Adjustment, AdjustmentQueue, RETRY, Rejection, Reservation},
+    clock::Clock as _,
+    gossip::Control,
+    link::{NotTaken, Response},
+    owner::Owner,
+    routes::{RouteTable, Routes, Target},
+};
+
+/// Who is out of this node's reach and still a member by then is heard by others, and has told the owner what it charged.
+const HEARD_BY_OTHERS: Nanos = Nanos::from_millis(8_000);
+
+/// How often the idle task looks whether its node still exists.
+const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
+
+/// The state of one counter.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CounterReading {
+    /// What a peek for one unit says.
+    pub verdict: Verdict,
+    /// The key's owner, which told it.
+    pub owner: NodeId,
+    /// The key's standby; `None` if there is no second active member.
+    pub standby: Option<NodeId>,
 }
 
-/// Room for one change or more, free again when it is dropped.
-#[derive(Debug)]
-pub(crate) struct Reservation(OwnedSemaphorePermit);
+/// The counter's owner did not tell. Nobody's fault: ask again.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[error("the counter's owner did not answer in time")]
+pub struct CounterUnreachable;
 
-impl Reservation {
-    /// Takes room for one out of it.
-    pub(crate) fn split(&mut self) -> Option<Self> {
-        self.0.split(1).map(Self)
-    }
+/// Delivers adjustments.
+#[derive(Debug)]
+pub(crate) struct Adjuster {
+    pub(crate) queue: Arc<AdjustmentQueue>,
+    pub(crate) owner: Arc<Owner>,
+    pub(crate) routes: Arc<RouteTable>,
+    pub(crate) control: Control,
 }
 
-/// One change that waits.
-#[derive(Debug)]
-pub(crate) struct Adjustment {
-    pub(crate) returned: Returned,
-    pub(crate) since: Nanos,
-    pub(crate) refused: Option<Rejection>,
-    pub(crate) room: Reservation,
-}
-
-/// The peer that rejected an adjustment, and when it may be tried again.
-#[derive(Debug)]
-pub(crate) struct Rejection {
-    pub(crate) peer: NodeId,
-    pub(crate) not_before: Nanos,
-}
-
-impl Default for AdjustmentQueue {
-    fn default() -> Self {
-        Self {
-            waiting: Mutex::default(),
-            room: Arc::new(Semaphore::new(MAX_WAITING)),
-            arrived: Notify::new(),
+impl Adjuster {
+    /// Delivers queued adjustments until the adjuster is dropped.
+    pub(crate) async fn run(adjuster: Weak<Self>) {
+        while let Some(adjuster) = adjuster.upgrade() {
+            let (queue, routes) = (Arc::clone(&adjuster.queue), Arc::clone(&adjuster.routes));
+            let changed = routes.changed();
+            let now = adjuster.owner.clock.now();
+            queue.drain(|adjustment| adjuster.deliver(now, &routes.load(), adjustment));
+            drop(adjuster);
+            let wait = if queue.waiting() > 0 {
+                RETRY
+            } else {
+                IDLE_WAIT
+            };
+            tokio::select! {
+                biased;
+                () = queue.arrived() => {}
+                () = changed => {}
+                () = tokio::time::sleep(wait.into()) => {}
+            }
         }
     }
-}
 
-impl AdjustmentQueue {
-    /// Reserves room for so many changes; `None` if there is not as much.
-    pub(crate) fn reserve(&self, changes: usize) -> Option<Reservation> {
-        let changes = u32::try_from(changes).ok()?;
-        let permits = Arc::clone(&self.room).try_acquire_many_owned(changes);
-        permits.ok().map(Reservation)
+    /// A permit that a standby gave stands in its counts, and would come back with them: it hears of the release
+    /// beside the owner. If it is gone, so are they.
+    pub(crate) fn release_at_standby(&self, now: Nanos, giver: BootId, release: Amendment) {
+        match self.charger(&self.routes.load(), release.ask.key.slot(), giver) {
+            Some(Target::Local) => self.owner.amend_replica(now, &release),
+            Some(Target::Peer(link)) => link.give_back(now, Nanos::ZERO, release, None),
+            Some(Target::Nobody) | None => {}
+        }
     }
 
-    /// A change that nobody can be given now.
-    pub(crate) fn put(&self, now: Nanos, room: Reservation, returned: Returned) {
-        self.add([Adjustment {
-            returned,
-            since: now,
-            refused: None,
-            room,
-        }]);
-    }
-
-    /// Gives a charge that is so old at most back to whoever owns its key; `boot` has charged it. Without room it
-    /// stays: the error is to refuse.
-    pub(crate) fn give_back(&self, now: Nanos, age: Nanos, amendment: Amendment, boot: BootId) {
-        let Some(room) = self.reserve(1) else {
-            warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
-            return;
-        };
-        let returned = Returned {
-            amendment,
-            expires: now.saturating_add(amendment.life_left(age)),
-            boot: Some(boot),
-        };
-        self.put(now, room, returned);
-    }
-
-    /// Changes that a peer did not take.
-    pub(crate) fn hand_back(
+    /// Tells the owner of a counter, and waits for the state behind the change. What the owner cannot be
+    /// told waits in `room`; without room it is not done.
+    pub(crate) async fn apply(
         &self,
         now: Nanos,
-        peer: &NodeId,
-        returned: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
-    ) {
-        let not_before = now.saturating_add(RETRY);
-        self.add(returned.into_iter().filter_map(|(returned, room)| {
-            let Some(room) = room.or_else(|| self.reserve(1)) else {
-                warn!(%peer, "a change of a counter is lost: {MAX_WAITING} wait for an owner");
-                return None;
+        deadline: Nanos,
+        ask: Ask,
+        change: Option<Returned>,
+        room: Option<Reservation>,
+    ) -> Result<CounterReading, CounterUnreachable> {
+        if self.owner.hold(&[ask]) == Hold::Awaiting {
+            self.owner.await_handoff(&[ask], deadline).await;
+        }
+        let routes = self.routes.load_full();
+        // A receipt lives as long as its longest window, so a shorter one's charge may have expired.
+        // Only the boot that made it can tell: any other owner would refund a newer charge instead.
+        let holder = routes
+            .owner(ask.key.slot())
+            .and_then(|it| routes.view.boot_of(it));
+        let is_stale = |it: &Returned| it.expires <= now && it.boot.is_some() && it.boot != holder;
+        let mut sent = None;
+        if let Some(change) = change.filter(|it| !is_stale(it)) {
+            let taken = match self.owner.target(&routes, ask.key.slot()) {
+                Target::Local if self.amend_here(now, change) => Ok(None),
+                Target::Local | Target::Nobody => Err(NotTaken(room)),
+                Target::Peer(link) => link
+                    .amend_until(now, change, room)
+                    .map(|sequence| Some((link, sequence))),
             };
-            Some(Adjustment {
-                returned,
-                since: now,
-                refused: Some(Rejection {
-                    peer: peer.clone(),
-                    not_before,
-                }),
-                room,
-            })
-        }));
+            match taken {
+                Ok(on_its_way) => sent = on_its_way,
+                Err(NotTaken(room)) => {
+                    if let Some(room) = room {
+                        self.queue.put(now, room, change);
+                    }
+                    return Err(CounterUnreachable);
+                }
+            }
+        }
+        // On the stream that the change went by: what is read is behind it.
+        let reading = self.read_counter(&routes, deadline, ask).await?;
+        // Unless the stream was made anew between the two.
+        if sent.is_some_and(|(link, sequence)| !link.has_amended(sequence)) {
+            return Err(CounterUnreachable);
+        }
+        Ok(reading)
     }
 
-    /// How many wait.
-    pub(crate) fn waiting(&self) -> usize {
-        self.waiting.lock().len()
+    /// Reads a counter at its owner.
+    pub(crate) async fn read_counter(
+        &self,
+        routes: &Routes,
+        deadline: Nanos,
+        Ask { key, rule, .. }: Ask,
+    ) -> Result<CounterReading, CounterUnreachable> {
+        // A reading says whether one more unit fits the limit, whatever may be overdrawn.
+        let rule = match rule.has_overdraft() {
+            true => Rule::new(rule.algorithm),
+            false => rule,
+        };
+        let now = self.owner.clock.now();
+        let placement = &routes.view.placement;
+        let standby = placement.standby(key.slot());
+        let ask = Ask {
+            key,
+            rule,
+            cost: Cost::ONE,
+        };
+        let (owner, counter) = match self.owner.target(routes, key.slot()) {
+            Target::Local => (&self.owner.node, self.owner.store.read(now, key, &rule)),
+            Target::Nobody => return Err(CounterUnreachable),
+            Target::Peer(link) => {
+                let asked = link.read(now, deadline, &ask).ok_or(CounterUnreachable)?;
+                match asked.response.await {
+                    Ok(Response::Counter(counter)) => (link.peer(), counter),
+                    Ok(Response::Verdicts(..) | Response::Failed(_)) | Err(_) => {
+                        return Err(CounterUnreachable);
+                    }
+                }
+            }
+        };
+        Ok(CounterReading {
+            verdict: counter.unwrap_or_else(|| untouched(&rule)),
+            owner: owner.clone(),
+            standby: standby
+                .and_then(|standby| placement.member(standby))
+                .cloned(),
+        })
     }
 
-    /// Waits until an adjustment is queued. Cancel safe.
-    pub(crate) async fn arrived(&self) {
-        self.arrived.notified().await;
+    /// Changes a counter that this node keeps, or what it has counted for another; false if its slot was closed this
+    /// instant, or its counts have not come: what goes back need not be there yet.
+    fn amend_here(&self, now: Nanos, change: Returned) -> bool {
+        let Returned {
+            amendment, boot, ..
+        } = change.for_owner(now, self.owner.boot);
+        let Amendment { ask, change } = amendment;
+        let is_missing = boot != Some(self.owner.boot)
+            && self.owner.states.hold(ask.key.slot()) == Hold::Overdue;
+        if !is_missing && self.owner.store.try_amend(now, &ask, change) {
+            self.owner.activity.touch();
+            return true;
+        }
+        let is_own =
+            boot == Some(self.owner.boot) && self.owner.rebalancer.has_stood_in(ask.key.slot());
+        if is_own {
+            self.owner.amend_replica(now, &amendment);
+        }
+        is_own
     }
 
-    /// Offers each adjustment to `deliver`, outside the lock. Those it returns keep their place.
-    pub(crate) fn drain(&self, deliver: impl FnMut(Adjustment) -> Option<Adjustment>) {
-        let queued = std::mem::take(&mut *self.waiting.lock());
-        let mut kept: VecDeque<_> = queued.into_iter().filter_map(deliver).collect();
-        if !kept.is_empty() {
-            let mut waiting = self.waiting.lock();
-            kept.append(&mut waiting);
-            *waiting = kept;
+    /// Who has charged as this boot, if it is there and does not own the slot: what it has counted in the owner's stead
+    /// only it can change.
+    fn charger<'a>(&self, routes: &'a Routes, slot: SlotId, boot: BootId) -> Option<Target<'a>> {
+        if boot == self.owner.boot {
+            let owner = &self.owner;
+            let has_stood_in = !owner.states.holds(slot) && owner.rebalancer.has_stood_in(slot);
+            return has_stood_in.then_some(Target::Local);
+        }
+        let owner = routes.owner(slot);
+        if owner.and_then(|owner| routes.view.boot_of(owner)) == Some(boot) {
+            return None;
+        }
+        let mut members = routes.view.members.iter();
+        let member = members.find(|member| member.boot == boot)?;
+        routes.link_to(&member.node).map(Target::Peer)
+    }
+
+    /// Whether what goes back was charged in the owner's stead by one that is there.
+    pub(crate) fn has_charger(&self, change: &Returned) -> bool {
+        let slot = change.amendment.ask.key.slot();
+        let charger = |boot| self.charger(&self.routes.load(), slot, boot).is_some();
+        change.boot.is_some_and(charger)
+    }
+
+    /// Who is to make a change: who has charged what goes back, unless it has refused that.
+    fn recipient<'a>(&self, now: Nanos, routes: &'a Routes, adjustment: &Adjustment) -> Target<'a> {
+        let slot = adjustment.returned.amendment.ask.key.slot();
+        let boot = adjustment.returned.boot;
+        let charger = boot.and_then(|boot| self.charger(routes, slot, boot));
+        let owner = self.owner.target(routes, slot);
+        match (charger, &adjustment.refused) {
+            (Some(Target::Peer(link)), Some(Rejection { peer, .. })) if link.peer() == peer => {
+                owner
+            }
+            (Some(Target::Peer(link)), _) if !link.is_heard(now) => {
+                let has_waited = now >= adjustment.since.saturating_add(HEARD_BY_OTHERS);
+                // Who leaves has no time to wait.
+                let is_due = has_waited || routes.view.phase() == Phase::Leaving;
+                match owner {
+                    Target::Peer(_) if is_due => owner,
+                    // It may not have told this node.
+                    Target::Local | Target::Peer(_) | Target::Nobody => Target::Nobody,
+                }
+            }
+            (Some(charger), _) => charger,
+            (None, _) => owner,
         }
     }
 
-    fn add(&self, adjustments: impl IntoIterator<Item = Adjustment>) {
-        self.waiting.lock().extend(adjustments);
-        self.arrived.notify_one();
+    /// Hands it on; it comes back if it must wait on.
+    fn deliver(&self, now: Nanos, routes: &Routes, adjustment: Adjustment) -> Option<Adjustment> {
+        let change = adjustment.returned;
+        if change.expires <= now {
+            debug!("a change of a counter has expired before its owner was reached");
+            return None;
+        }
+        let link = match self.recipient(now, routes, &adjustment) {
+            Target::Local => {
+                let is_done = self.amend_here(now, change);
+                return (!is_done).then_some(adjustment);
+            }
+            Target::Peer(link) => link,
+            Target::Nobody => return Some(adjustment),
+        };
+        if let Some(Rejection { peer, not_before }) = &adjustment.refused
+            && peer == link.peer()
+            && now < *not_before
+        {
+            // It goes by other members than this node.
+            self.control.pull(peer);
+            return Some(adjustment);
+        }
+        let Adjustment {
+            returned,
+            since,
+            refused,
+            room,
+        } = adjustment;
+        match link.amend_until(now, returned, Some(room)) {
+            Ok(_) => None,
+            Err(NotTaken(room)) => room.map(|room| Adjustment {
+                returned,
+                since,
+                refused,
+                room,
+            }),
+        }
     }
 }
 
-/// The amendment that takes a charge back which is so old at most.
-pub(crate) const fn rollback_of(charge: &Charge, age: Nanos) -> Amendment {
-    Amendment {
-        ask: Ask {
-            key: charge.key,
-            rule: charge.rule,
-            cost: charge.cost,
-        },
-        change: Change::GiveBack {
-            slice: charge.slice,
-            age,
-        },
+/// What a counter says that nothing was counted in.
+pub(crate) const fn untouched(rule: &Rule) -> Verdict {
+    let (outcome, retry_after) = match rule.open_capacity() {
+        0 => (Outcome::Refuse(Reason::LimitIsZero), None),
+        _ => (Outcome::Allow, Some(Nanos::ZERO)),
+    };
+    Verdict {
+        outcome,
+        used: 0,
+        remaining: rule.open_capacity(),
+        retry_after,
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: 0,
     }
 }

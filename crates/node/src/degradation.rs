@@ -9,7 +9,7 @@ use std::sync::{
 
 use tollgate_limit::{Ask, Nanos, Rule};
 
-use crate::{lost_slots::LostSlots, saved::Saved};
+use crate::{lost_slots::LostSlots, persistence_state::Saved};
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {

@@ -12,9 +12,8 @@
 //! and `serve`; `replica` and `persistence`; `owner`; `routes`, `rebalancer` and `shares`; `link` and `saved`;
 //! `transport`.
 
-mod actions;
 mod activity;
-mod adjuster;
+mod adjustment_queue;
 mod adjustments;
 pub mod certificates;
 mod check;
@@ -24,7 +23,8 @@ mod config;
 mod counters;
 pub mod credentials;
 mod degradation;
-mod direct;
+mod direct_counters;
+mod fallback;
 mod frames;
 pub mod gossip;
 mod hot;
@@ -33,14 +33,13 @@ mod link;
 mod lost_slots;
 mod node;
 mod owner;
+mod peer_server;
 mod persistence;
+mod persistence_state;
 mod rebalancer;
-mod replica;
+mod replication;
 mod routes;
-mod saved;
 pub mod seeds;
-mod serve;
-mod shares;
 mod socket;
 mod spans;
 mod status;
@@ -51,7 +50,7 @@ pub mod transport;
 mod view;
 
 pub use self::{
-    adjuster::{CounterReading, CounterUnreachable},
+    adjustments::{CounterReading, CounterUnreachable},
     check::Checked,
     clients::{AuthorizedStream, ClientStream},
     clock::{Clock, TokioClock},
@@ -59,7 +58,7 @@ pub use self::{
         Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings, Timeouts,
     },
     counters::{LATENCY_BOUNDS_MICROS, LatencyReading},
-    direct::Counting,
+    direct_counters::Counting,
     hot::{HotKey, HotReport},
     latency::TimeoutAdvice,
     node::{

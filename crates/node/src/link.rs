@@ -47,7 +47,7 @@ use self::{
 };
 use crate::{
     activity::Activity,
-    adjustments::{AdjustmentQueue, Reservation},
+    adjustment_queue::{AdjustmentQueue, Reservation},
     clock::TokioClock,
     counters::{Counter, Latencies},
     status::StatusBoard,

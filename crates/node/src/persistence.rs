@@ -30,9 +30,9 @@ use self::{
 use crate::{
     clock::Clock as _,
     config::ControlHost,
+    fallback::LocalShares,
     owner::Owner,
-    saved::{Exchange, Journal, Saved, Selection, Staging},
-    shares::LocalShares,
+    persistence_state::{Exchange, Journal, Saved, Selection, Staging},
     view::View,
 };
 

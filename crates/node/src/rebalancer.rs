@@ -34,7 +34,7 @@ use tracing::debug;
 pub(crate) use self::{followers::Follower, orders::Orders};
 use self::{followers::Followers, seen::motion_view, shared::Shared};
 use crate::{
-    saved::Saved,
+    persistence_state::Saved,
     view::{View, ViewStamp},
 };
 

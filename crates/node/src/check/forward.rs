@@ -23,12 +23,12 @@ use super::{
 use crate::{
     clock::Clock as _,
     config::Timeouts,
+    fallback::LocalShares,
     gossip::Control,
     latency,
     link::{Charges, Group, Link, PeerCheck, RequestId, Response, SentRequest},
     owner::Owner,
     routes::{RouteTable, Routes, Target},
-    shares::LocalShares,
 };
 
 /// Sends groups of limits to peers and caches their responses.

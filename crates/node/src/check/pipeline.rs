@@ -25,12 +25,12 @@ use super::{
     state::{Asks, Check, Outcome, Purpose, Request},
 };
 use crate::{
-    adjustments::{AdjustmentQueue, OF_A_SHARE, rollback_of},
+    adjustment_queue::{AdjustmentQueue, OF_A_SHARE, rollback_of},
     clock::Clock as _,
+    fallback::LocalShares,
     link::{Link, SentRequest},
     owner::Owner,
     routes::{RouteTable, Routes, Target},
-    shares::LocalShares,
 };
 
 /// What became of a question.

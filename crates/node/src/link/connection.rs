@@ -28,7 +28,7 @@ use tracing::{debug, info, warn};
 
 use super::{Link, Response, State, lane::Outlet, timer};
 use crate::{
-    adjustments::Reservation,
+    adjustment_queue::Reservation,
     clock::Clock as _,
     frames::{Filled, FrameReader},
     transport::{

@@ -23,7 +23,7 @@ use super::{
     charges::{Charges, RequestId},
     late::{Late, Unwanted},
 };
-use crate::{adjustments::Reservation, clock::Clock as _};
+use crate::{adjustment_queue::Reservation, clock::Clock as _};
 
 /// How long who has passed a check on waits for an answer that is late already.
 const LATE_ANSWER: Duration = Duration::from_millis(200);

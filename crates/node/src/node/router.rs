@@ -12,7 +12,7 @@ use tollgate_wire::identity::Identity;
 use tracing::{info, warn};
 
 use crate::{
-    adjustments::AdjustmentQueue,
+    adjustment_queue::AdjustmentQueue,
     clock::Clock as _,
     link::{self, Dialler, Link, LinkContext},
     owner::Owner,

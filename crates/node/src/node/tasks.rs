@@ -8,10 +8,10 @@ use tollgate_wire::peer::Hello;
 
 use super::{Node, maintenance, relay::Relay, router::Router};
 use crate::{
-    adjuster::Adjuster,
+    adjustments::Adjuster,
     link::Dialler,
-    replica::Pump,
-    serve::{PeerServer, serve_peer},
+    peer_server::{PeerServer, serve_peer},
+    replication::Pump,
     transport::{NodeConnection, pacer::Pacer},
 };
 

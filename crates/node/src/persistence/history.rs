@@ -9,7 +9,7 @@ use tollgate_wire::{
 };
 
 use super::roster::Roster;
-use crate::{clock::Clock as _, owner::Owner, saved::Saved, view::View};
+use crate::{clock::Clock as _, owner::Owner, persistence_state::Saved, view::View};
 
 /// Members lost within this time of each other may not have passed their counters on.
 pub(super) const LOSS_WINDOW: Nanos = Nanos::from_millis(10_000);

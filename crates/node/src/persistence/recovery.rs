@@ -17,7 +17,7 @@ use super::{Replay, history::LOSS_WINDOW, roster::Roster};
 use crate::{
     clock::Clock as _,
     owner::Owner,
-    saved::{PeerStatus, Saved},
+    persistence_state::{PeerStatus, Saved},
     view::View,
 };
 

@@ -13,7 +13,7 @@ use tollgate_wire::{
     replica::saved::{Manifest, Record, SavedMember},
 };
 
-use crate::{clock::Clock as _, owner::Owner, saved::Journal, view::View};
+use crate::{clock::Clock as _, owner::Owner, persistence_state::Journal, view::View};
 
 #[derive(Clone, Debug)]
 pub(super) struct Roster {

@@ -16,7 +16,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     config::ControlHost,
     owner::Owner,
-    saved::Saved,
+    persistence_state::Saved,
 };
 
 /// How long a change takes to reach the journal.

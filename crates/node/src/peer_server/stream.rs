@@ -19,8 +19,8 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
-    boots::{Boot, Caller},
-    later::{Answer, Later},
+    dedup::{Boot, Caller},
+    deferred::{Answer, Later},
     outbox::Outbox,
 };
 use crate::{

@@ -10,10 +10,10 @@
 //! first frame is not a right hello is closed.
 
 mod amend;
-mod batch;
-mod boots;
-mod later;
+mod dedup;
+mod deferred;
 mod outbox;
+mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -29,17 +29,17 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-pub(crate) use self::boots::Boots;
+pub(crate) use self::dedup::Boots;
 use self::{
-    batch::{Stream, StreamKind},
-    boots::Caller,
+    dedup::Caller,
+    stream::{Stream, StreamKind},
 };
 use crate::{
     clock::Clock as _,
     frames::{Filled, FrameReader, FramesError, StreamError},
     gossip::Introductions,
     owner::Owner,
-    replica,
+    replication,
     routes::RouteTable,
     spans::Spans,
     status::StatusBoard,
@@ -158,7 +158,7 @@ async fn serve_stream(
                     (Arc::clone(&server.owner), peer.clone(), stream.boot_id());
                 // A final delta must not be sealed while the pump holds changes of its slots.
                 let serving = server.main.spawn(async move {
-                    replica::serve_follower(&owner, send, frames, &peer, boot, protocol).await
+                    replication::serve_follower(&owner, send, frames, &peer, boot, protocol).await
                 });
                 return serving.await.unwrap_or(Err(StreamError::Ended));
             }

@@ -17,7 +17,7 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
-    boots::{Boot, Caller},
+    dedup::{Boot, Caller},
 };
 use crate::{
     clock::Clock as _,

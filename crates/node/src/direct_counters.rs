@@ -19,7 +19,7 @@ use tollgate_limit::{
 };
 
 use crate::{
-    adjuster::{Adjuster, untouched},
+    adjustments::{Adjuster, untouched},
     check::{Checked, Checker, DirectCheck},
     clock::Clock as _,
     config::NodeConfig,

@@ -13,7 +13,7 @@ use tollgate_limit::{ActionError, AmendedLimit, Receipt};
 use tracing::debug;
 
 use super::{Actions, Timing, Update, Updates, claims::Claim};
-use crate::{adjustments::Reservation, clock::Clock as _};
+use crate::{adjustment_queue::Reservation, clock::Clock as _};
 
 /// How long it waits until it asks again: by then what an owner counted too late has gone back.
 const CLAIM_AGAIN: Duration = Duration::from_secs(1);

@@ -6,9 +6,9 @@
 //! A series is merged before the rebalancer learns of the handoff that it completes. A source
 //! forgets nothing that its follower has not acknowledged.
 
-mod follow;
+mod follower;
 mod pump;
-mod report;
+mod reports;
 mod source;
 
 pub(crate) use self::{pump::Pump, source::serve_follower};

@@ -34,8 +34,8 @@ use self::{
     pending::Pending,
 };
 use crate::{
-    adjuster::{Adjuster, CounterUnreachable},
-    adjustments::{OF_A_SHARE, Reservation, rollback_of},
+    adjustment_queue::{OF_A_SHARE, Reservation, rollback_of},
+    adjustments::{Adjuster, CounterUnreachable},
     check::Checker,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,

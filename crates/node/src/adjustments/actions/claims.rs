@@ -19,8 +19,8 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 use crate::{
-    adjuster::Adjuster,
-    adjustments::rollback_of,
+    adjustment_queue::rollback_of,
+    adjustments::Adjuster,
     check::{Checker, Purpose},
 };
 

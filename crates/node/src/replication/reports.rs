@@ -9,9 +9,9 @@ use tollgate_limit::{Nanos, Series, SlotId};
 use tollgate_wire::replica::{BATCH_BYTES, MAX_BATCH, Order, size_of};
 
 use crate::{
+    fallback::LocalShares,
     owner::Owner,
     routes::{Routes, Target},
-    shares::LocalShares,
 };
 
 /// Reports that are made in one turn; what is left waits for the next.

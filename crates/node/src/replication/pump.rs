@@ -6,9 +6,9 @@ use tokio::time::sleep_until;
 use tollgate_limit::{Nanos, Series};
 use tollgate_wire::identity::Phase;
 
-use super::report::report_owed;
+use super::reports::report_owed;
 use crate::{
-    clock::Clock as _, gossip::Control, owner::Owner, routes::RouteTable, shares::LocalShares,
+    clock::Clock as _, fallback::LocalShares, gossip::Control, owner::Owner, routes::RouteTable,
     status::StatusBoard,
 };
 
