@@ -191,8 +191,8 @@ impl Adjuster {
             self.owner.activity.touch();
             return true;
         }
-        let is_own =
-            boot == Some(self.owner.boot) && self.owner.rebalancer.has_stood_in(ask.key.slot());
+        let is_own = boot == Some(self.owner.boot)
+            && self.owner.unreported.has_replica_charges(ask.key.slot());
         if is_own {
             self.owner.amend_replica(now, &amendment);
         }
@@ -204,7 +204,8 @@ impl Adjuster {
     fn charger<'a>(&self, routes: &'a Routes, slot: SlotId, boot: BootId) -> Option<Target<'a>> {
         if boot == self.owner.boot {
             let owner = &self.owner;
-            let has_stood_in = !owner.states.holds(slot) && owner.rebalancer.has_stood_in(slot);
+            let has_stood_in =
+                !owner.states.holds(slot) && owner.unreported.has_replica_charges(slot);
             return has_stood_in.then_some(Target::Local);
         }
         let owner = routes.owner(slot);

@@ -9,7 +9,7 @@ use std::sync::{
 
 use tollgate_limit::{Ask, Nanos, Rule};
 
-use crate::{lost_slots::LostSlots, persistence_state::Saved};
+use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {
@@ -22,7 +22,7 @@ pub(crate) struct Degradation {
     pub(crate) exempt: OnceLock<Vec<Rule>>,
     /// Whether saved counters may still be missing.
     is_restoring: AtomicBool,
-    pub(crate) saved: OnceLock<Arc<Saved>>,
+    pub(crate) saved: OnceLock<Arc<PersistenceState>>,
 }
 
 impl Degradation {

@@ -245,7 +245,7 @@ impl DirectCounters {
             Target::Nobody => false,
         };
         if !is_reachable && self.checker.pipeline.shares.amend(now, &amendment) {
-            owner.rebalancer.owe_shares([slot]);
+            owner.unreported.record_share(slot);
             return None;
         }
         // A late refund must not reduce the next window's count.

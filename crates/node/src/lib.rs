@@ -36,7 +36,6 @@ mod owner;
 mod peer_server;
 mod persistence;
 mod persistence_state;
-mod rebalancer;
 mod replication;
 mod routes;
 pub mod seeds;
@@ -65,8 +64,8 @@ pub use self::{
         Connectivity, ForgetError, MemberDetails, MemberReport, Node, NodeReport, PeerPath,
         PeerReport, StartError,
     },
+    owner::{FollowerReport, ReplicaReport},
     persistence::{Persistence, PersistenceReport, Replay, Storage},
-    rebalancer::{FollowerReport, ReplicaReport},
     spans::{Did, MAX_SPANS, Span},
     tls::{RoleError, TlsError},
     view::View,

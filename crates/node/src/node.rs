@@ -575,7 +575,7 @@ impl Node {
         let view = self.view();
         let owns = |slot| view.own.is_some() && view.placement.owner(slot) == view.own;
         let mut slots = (0..=u16::MAX).map(SlotId::new);
-        self.owner.rebalancer.moving() == (0, 0)
+        self.owner.handoff.moving() == (0, 0)
             && slots.all(|slot| self.owner.states.holds(slot) == owns(slot))
     }
 

@@ -1,6 +1,23 @@
 //! The counters on this node, and decisions on them as their owner or standby.
+//!
+//! Three parts keep the counters in step with other nodes: [`HandoffDriver`] moves slots,
+//! [`Replicator`] passes changes on, and [`Unreported`] tracks counts that an owner has not seen.
+//!
+//! # Lock order
+//!
+//! 1. `HandoffDriver::state` or `Unreported::reports`, never both.
+//! 2. `Replicator::followers` or `Replicator::sources`.
+//! 3. The queue of one stream: `Follower::queue` or an [`OrderQueue`].
+//! 4. A shard of the store, the journal, or `Unreported::slots`.
+//!
+//! A check locks only the last level, unless it times out waiting for a handoff.
 
-use std::sync::Arc;
+mod handoff;
+mod orders;
+mod replicator;
+mod unreported;
+
+use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::timeout_at;
 use tollgate_cluster::{Amendment, Hold, PauseWatch, ProvisionalCharges, SlotStates};
@@ -10,6 +27,9 @@ use tollgate_limit::{
 };
 use tollgate_wire::{identity::BootId, peer::Said};
 
+pub use self::replicator::FollowerReport;
+use self::{handoff::HandoffDriver, replicator::Replicator, unreported::Unreported};
+pub(crate) use self::{orders::OrderQueue, replicator::Follower};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
@@ -17,12 +37,11 @@ use crate::{
     counters::NodeCounters,
     degradation::Degradation,
     link::Group,
-    rebalancer::Rebalancer,
     routes::{Routes, Target},
     view::View,
 };
 
-/// This node's store, and the state that says in which slots it may decide.
+/// This node's store, and the state that determines in which slots it may decide.
 #[derive(Debug)]
 pub(crate) struct Owner {
     pub(crate) node: NodeId,
@@ -30,7 +49,9 @@ pub(crate) struct Owner {
     pub(crate) clock: TokioClock,
     pub(crate) store: Store,
     pub(crate) states: Arc<SlotStates>,
-    pub(crate) rebalancer: Rebalancer,
+    pub(crate) handoff: HandoffDriver,
+    pub(crate) replicator: Arc<Replicator>,
+    pub(crate) unreported: Arc<Unreported>,
     pub(crate) pause: PauseWatch,
     pub(crate) activity: Arc<Activity>,
     pub(crate) degradation: Degradation,
@@ -47,7 +68,8 @@ impl Owner {
         store: &StoreConfig,
         activity: Arc<Activity>,
     ) -> Self {
-        let (rebalancer, states) = Rebalancer::new();
+        let (replicator, unreported) = (Arc::default(), Arc::new(Unreported::new()));
+        let handoff = HandoffDriver::new(&replicator, &unreported);
         let store = Store::new(store);
         store.close(&SlotSet::all());
         Self {
@@ -55,8 +77,10 @@ impl Owner {
             boot,
             clock: clock.clone(),
             store,
-            states,
-            rebalancer,
+            states: handoff.slot_states(),
+            handoff,
+            replicator,
+            unreported,
             pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into()),
             activity,
             degradation: Degradation::default(),
@@ -66,11 +90,11 @@ impl Owner {
     }
 
     pub(crate) fn handle_view(&self, view: &View) {
-        self.rebalancer
+        self.handoff
             .handle_view(&self.store, self.clock.now(), view);
     }
 
-    /// How this node holds the slots of these asks together. One atomic read for each, if it does.
+    /// The combined state of the slots of these keys. Costs one atomic read for each held slot.
     pub(crate) fn hold(&self, asks: &[Ask]) -> Hold {
         if asks.iter().all(|ask| self.states.holds(ask.key.slot())) {
             return Hold::Yes;
@@ -84,12 +108,15 @@ impl Owner {
         let slots: SlotSet = asks.iter().map(|ask| ask.key.slot()).collect();
         loop {
             // Subscribe first, so that a change right after the test is not missed.
-            let moved = self.rebalancer.moved();
+            let changed = self.handoff.changed();
             if !self.is_in_handoff(&slots) {
                 return true;
             }
-            if timeout_at(self.clock.instant(until), moved).await.is_err() {
-                self.rebalancer
+            if timeout_at(self.clock.instant(until), changed)
+                .await
+                .is_err()
+            {
+                self.handoff
                     .handle_overdue(&self.store, self.clock.now(), &slots);
                 return false;
             }
@@ -106,7 +133,8 @@ impl Owner {
         })
     }
 
-    /// Decides in one step; false if a slot was closed this instant: nothing was done.
+    /// Decides a group of limits atomically. Returns false, with nothing charged, if a handoff has just
+    /// closed one of the slots.
     pub(crate) fn try_decide<V>(&self, now: Nanos, group: Group<'_>, verdicts: &mut V) -> bool
     where
         V: Extend<Verdict> + AsRef<[Verdict]>,
@@ -144,7 +172,8 @@ impl Owner {
             .any(|ask| !self.states.holds(ask.key.slot()) || self.degradation.applies(now, ask))
     }
 
-    /// What is said of who has decided so; `None` where that is simply this node.
+    /// The attribution for an owner's response. `None` stands for the usual case: this node decided,
+    /// the decision is not degraded, and no refusal rests on a provisional charge.
     pub(crate) fn said_as_owner(
         &self,
         now: Nanos,
@@ -160,7 +189,7 @@ impl Owner {
         })
     }
 
-    /// Who keeps the counters of a slot.
+    /// The node that holds the counters of a slot.
     pub(crate) fn target<'a>(&self, routes: &'a Routes, slot: SlotId) -> Target<'a> {
         let link = match self.states.hold(slot) {
             Hold::Yes | Hold::Overdue => return Target::Local,
@@ -174,7 +203,7 @@ impl Owner {
         link.map_or(Target::Nobody, Target::Peer)
     }
 
-    /// Decides on this node's copy: as standby, or without anybody else. What it counts is owed to the owner.
+    /// Decides on this node's replica, and records that the charges must be reported to the owner.
     pub(crate) fn decide_on_replica(
         &self,
         now: Nanos,
@@ -185,20 +214,23 @@ impl Owner {
         self.store.decide_all(now, asks, mode, out);
         self.counters.stood_by.raise();
         if mode == Mode::Consume {
-            self.rebalancer.owe(asks.iter().map(|ask| ask.key.slot()));
+            self.unreported
+                .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));
             self.activity.touch();
         }
     }
 
-    /// Changes what this node has counted for another, who is told of it at once.
+    /// Adjusts a charge that this node made on its replica. The change is reported to the owner at
+    /// once.
     pub(crate) fn amend_replica(&self, now: Nanos, Amendment { ask, change }: &Amendment) {
         self.store.amend(now, ask, *change);
-        self.rebalancer.owe_soon(ask.key.slot());
+        self.unreported.record_replica_rollback(ask.key.slot());
         self.activity.touch();
     }
 
-    /// Whether this node's copy of these counters is complete since the present boot of their owner. Of short
-    /// windows there is none. It is not complete while the owner, or a majority elsewhere, may be deciding.
+    /// Whether this node has a complete replica of these counters from the current boot of their owner.
+    /// Short windows are not replicated, and a replica is incomplete while the owner, or a majority
+    /// elsewhere, may be deciding.
     pub(crate) fn has_copy(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {
@@ -216,7 +248,7 @@ impl Owner {
         })
     }
 
-    /// That this node decided.
+    /// Attributes a decision to this node.
     pub(crate) fn said(&self, by: DecidedBy, degraded: bool) -> Said {
         Said {
             node: self.node.as_str().to_owned(),
@@ -228,13 +260,52 @@ impl Owner {
         }
     }
 
-    /// That this node decided, as it has said before.
+    /// Attributes an earlier decision to this node, in response to a duplicate request.
     pub(crate) fn said_again(&self, by: DecidedBy, degraded: bool) -> Said {
         Said {
             repeated: true,
             ..self.said(by, degraded)
         }
     }
+
+    pub(crate) fn replica_report(&self) -> ReplicaReport {
+        let (incoming_slots, outgoing_slots) = self.handoff.moving();
+        let counters = &self.replicator.counters;
+        ReplicaReport {
+            incoming_slots,
+            outgoing_slots,
+            is_warm: self.handoff.is_warm(),
+            sent: counters.sent.load(Ordering::Relaxed),
+            handed_over_slots: counters.handed_over_slots.load(Ordering::Relaxed),
+            taken_in: counters.merged.load(Ordering::Relaxed),
+            reconciled: counters.reconciled.load(Ordering::Relaxed),
+            lost: counters.refused.load(Ordering::Relaxed),
+            owed_slots: self.unreported.len(),
+        }
+    }
+}
+
+/// The progress of replication and handoff on one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaReport {
+    /// Slots that this node owns and whose final delta has not arrived.
+    pub incoming_slots: usize,
+    /// Slots that this node still decides although another node owns them.
+    pub outgoing_slots: usize,
+    /// While joining: whether this node has replicated all the slots that it will own.
+    pub is_warm: bool,
+    /// Series sent to followers.
+    pub sent: u64,
+    /// Slots whose final delta was sent to their new owner.
+    pub handed_over_slots: u64,
+    /// Received series that were new to this node.
+    pub taken_in: u64,
+    /// The part of `taken_in` that came in reports from nodes that did not hold the slot.
+    pub reconciled: u64,
+    /// Received series that the store could not keep.
+    pub lost: u64,
+    /// Slots with counts that their owner has not acknowledged.
+    pub owed_slots: usize,
 }
 
 /// The limits that have refused a check.

@@ -85,7 +85,7 @@ impl PeerServer {
         }
         self.statuses.record(now, status, &view);
         // A joining node waits for the status of every member.
-        self.owner.rebalancer.wake_timer();
+        self.owner.handoff.wake_timer();
         self.owner.activity.wake();
         Ok(())
     }

@@ -32,7 +32,7 @@ use crate::{
     config::ControlHost,
     fallback::LocalShares,
     owner::Owner,
-    persistence_state::{Exchange, Journal, Saved, Selection, Staging},
+    persistence_state::{Exchange, Journal, PersistenceState, Selection, Staging},
     view::View,
 };
 
@@ -112,7 +112,7 @@ pub struct PersistenceReport {
 #[derive(Debug)]
 pub(crate) struct Persister {
     owner: Arc<Owner>,
-    saved: Arc<Saved>,
+    saved: Arc<PersistenceState>,
     writer: Arc<Mutex<WriterState>>,
     /// Closed when the writer has stopped.
     running: watch::Receiver<()>,
@@ -144,7 +144,7 @@ impl Persister {
             receipts: receipts.map(|rule| rule.algorithm).collect(),
         };
         let recovery = Recovery::new(now, &replay, interval.into());
-        let saved = Arc::new(Saved {
+        let saved = Arc::new(PersistenceState {
             journal: Journal::new(selection, owner.clock.clone(), offset),
             staging: Staging::new(replay.store, offset),
             exchange: Exchange::new(Status {
@@ -154,7 +154,10 @@ impl Persister {
                 departures: replay.departures,
             }),
         });
-        owner.rebalancer.saved.get_or_init(|| Arc::clone(&saved));
+        owner
+            .replicator
+            .persistence
+            .get_or_init(|| Arc::clone(&saved));
         owner.degradation.saved.get_or_init(|| Arc::clone(&saved));
         let writer = Writer::new(storage, owner, Arc::clone(&saved), interval.into());
         let is_new = Mutex::new(replay.roster.latest.is_none());
@@ -234,7 +237,7 @@ impl Persister {
         if is_complete
             && writer.has_trimmed
             && !view.placement.members().is_empty()
-            && self.owner.rebalancer.is_drained_for(view)
+            && self.owner.handoff.is_drained_for(view)
         {
             let now = self.owner.clock.now();
             writer.set_manifest(now, Roster::new(now, view, &self.owner), &self.saved);

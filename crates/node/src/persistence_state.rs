@@ -15,13 +15,13 @@ pub(crate) use self::{
 
 /// Exists only on a node with persistence.
 #[derive(Debug)]
-pub(crate) struct Saved {
+pub(crate) struct PersistenceState {
     pub(crate) journal: Journal,
     pub(crate) staging: Staging,
     pub(crate) exchange: Exchange,
 }
 
-impl Saved {
+impl PersistenceState {
     pub(crate) fn save_departures(&self, now: Nanos) {
         let departures = self.exchange.own.borrow().departures.clone();
         self.journal

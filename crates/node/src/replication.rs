@@ -1,14 +1,128 @@
-//! Replication: the streams that carry slots and their counts between nodes.
+//! Replication: the tasks that carry slots and their counts between nodes.
 //!
-//! Each link has a replication stream on which this node follows the peer (`follow`); `source` serves
-//! the other end. The [`Pump`] sends changes to followers and reports failover counts to owners.
+//! Each link has a stream on which this node follows the peer (`follower`); `source` serves the
+//! other end. The [`Pump`] publishes changes, sends `reports` of failover and fallback counts, and
+//! runs the handoff timer. The state of all these tasks is in [`Owner`].
 //!
-//! A series is merged before the rebalancer learns of the handoff that it completes. A source
-//! forgets nothing that its follower has not acknowledged.
+//! Invariants: a follower merges a final delta before its handoff state machine learns that the
+//! handoff is complete. A source keeps a slot's counters until the new owner acknowledges them.
 
 mod follower;
-mod pump;
 mod reports;
 mod source;
 
-pub(crate) use self::{pump::Pump, source::serve_follower};
+use std::sync::{Arc, Weak};
+
+use tokio::time::sleep_until;
+use tollgate_limit::{Nanos, Series};
+use tollgate_wire::identity::Phase;
+
+pub(crate) use self::source::serve_follower;
+use crate::{
+    clock::Clock as _, fallback::LocalShares, gossip::Control, owner::Owner, routes::RouteTable,
+    status::StatusBoard,
+};
+
+/// The most counters that are published under one lock.
+const BATCH_SIZE: usize = 1_024;
+/// The most batches in one call of [`Pump::send`].
+const MAX_BATCHES: usize = 16;
+/// How often the idle handoff timer checks whether its node still exists.
+const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
+
+/// The periodic work of replication. Its tasks end when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Pump {
+    pub(crate) owner: Arc<Owner>,
+    pub(crate) shares: Arc<LocalShares>,
+    pub(crate) routes: Arc<RouteTable>,
+    pub(crate) statuses: Arc<StatusBoard>,
+    pub(crate) control: Control,
+}
+
+impl Pump {
+    /// Sends the changes and reports that are due. Returns whether more changes are due already.
+    pub(crate) fn send(&self, buffer: &mut Vec<Series>) -> bool {
+        let has_more = self.publish_changes(buffer);
+        let (routes, now) = (self.routes.load(), self.owner.clock.now());
+        reports::send_due(&self.owner, &self.shares, &routes, now);
+        has_more
+    }
+
+    fn publish_changes(&self, series: &mut Vec<Series>) -> bool {
+        let owner = &*self.owner;
+        for _ in 0..MAX_BATCHES {
+            let (store, now) = (&owner.store, owner.clock.now());
+            series.clear();
+            let has_more = owner.replicator.publish_due(store, now, BATCH_SIZE, series);
+            if !series.is_empty() {
+                // A change in a slot that another node holds must also be reported to that node.
+                let slots = series.iter().map(|series| series.key.slot());
+                let not_held = slots.filter(|slot| !owner.states.holds(*slot));
+                owner.unreported.record_replica_charges(not_held);
+            }
+            if !has_more {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Ends a waiting period of the fallback shares, so that the oldest become due for reporting.
+    pub(crate) fn release_shares(&self, now: Nanos) {
+        let owner = &*self.owner;
+        if !owner.degradation.is_minority() {
+            owner.unreported.release_minority_shares();
+        }
+        owner.unreported.advance_period();
+        owner.handoff.pin_unreported(&owner.store, now);
+    }
+
+    /// Fires the timeouts of the handoff state machine until the pump is dropped.
+    pub(crate) async fn run_handoff_timer(pump: Weak<Self>) {
+        while let Some(pump) = pump.upgrade() {
+            pump.activate_if_warm();
+            let owner = Arc::clone(&pump.owner);
+            let backoff = pump.handoff_backoff();
+            drop(pump);
+            let idle_until = owner.clock.now().saturating_add(IDLE_WAIT);
+            let due = owner.handoff.poll_timeout(backoff);
+            let wake = due.map_or(idle_until, |due| due.min(idle_until));
+            tokio::select! {
+                biased;
+                () = sleep_until(owner.clock.instant(wake)) => {
+                    let now = owner.clock.now();
+                    if due.is_some_and(|due| due <= now) {
+                        owner.handoff.handle(&owner.store, now, |it| it.handle_timeout(now));
+                    }
+                }
+                () = owner.handoff.timer_woken() => {}
+            }
+        }
+    }
+
+    /// Repeating handoff requests faster than peers read them would keep a cluster overloaded. A node
+    /// can have one outstanding with every peer, so each peer above 16 adds 60 ms, up to 2.4 s.
+    fn handoff_backoff(&self) -> Nanos {
+        let peers = self
+            .routes
+            .load()
+            .view
+            .members
+            .len()
+            .saturating_sub(16)
+            .min(40);
+        Nanos::from_millis(60 * peers as u64 + self.owner.activity.slack().ceil_millis())
+    }
+
+    /// Lets a joining node become active once it has replicated the slots that it will own.
+    fn activate_if_warm(&self) {
+        let view = self.control.view();
+        // Once this node is active, a member without a connection to it would have to fail over.
+        let is_known =
+            || view.placement.members().is_empty() || self.statuses.has_heard_from_all(&view);
+        if view.phase() == Phase::Joining && self.owner.handoff.is_warm_for(&view) && is_known() {
+            self.control.warm(&view);
+        }
+    }
+}

@@ -493,8 +493,8 @@ impl Pipeline {
         let fallback = shares.fall_back(now, &applied, check.request.mode, members);
         for applied in applied.iter().filter(|_| fallback.is_charged) {
             match self.lacks_majority(applied) {
-                true => owner.rebalancer.hold_share(applied.key.slot()),
-                false => owner.rebalancer.owe_shares([applied.key.slot()]),
+                true => owner.unreported.record_minority_share(applied.key.slot()),
+                false => owner.unreported.record_share(applied.key.slot()),
             }
         }
         let verdicts = fallback.verdicts.into_iter();
@@ -534,7 +534,9 @@ impl Pipeline {
                 self.owner.store.amend(now, &ask, change);
                 // A charge made as standby may already have been reported to the owner.
                 if !self.owner.states.holds(ask.key.slot()) {
-                    self.owner.rebalancer.owe_soon(ask.key.slot());
+                    self.owner
+                        .unreported
+                        .record_replica_rollback(ask.key.slot());
                 }
                 self.owner.activity.touch();
             }

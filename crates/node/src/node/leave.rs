@@ -49,8 +49,8 @@ impl Node {
             tokio::time::sleep(JOURNAL_LAG.into()).await;
         }
         self.control.leave().await;
-        let rebalancer = &self.owner.rebalancer;
-        rebalancer.hurry();
+        let handoff = &self.owner.handoff;
+        self.owner.unreported.flush();
         self.owner.activity.touch();
         let started = self.clock.instant(self.clock.now());
         let until = started + DRAIN;
@@ -59,7 +59,7 @@ impl Node {
             if self.view().members.is_empty() {
                 break;
             }
-            let drained = rebalancer.drained(|| self.view());
+            let drained = handoff.drained(|| self.view());
             let is_late = tokio::time::timeout_at(until, drained).await.is_err();
             if is_late {
                 warn!("leaving before all slots were handed over");
@@ -68,7 +68,7 @@ impl Node {
             tokio::time::sleep(RELAY).await;
             let may_wait = self.clock.instant(self.clock.now()) < started + NEWCOMER;
             if is_late
-                || rebalancer.is_drained_for(&self.view()) && !(may_wait && self.needs_newcomer())
+                || handoff.is_drained_for(&self.view()) && !(may_wait && self.needs_newcomer())
             {
                 break;
             }
@@ -88,7 +88,7 @@ impl Node {
                 .iter()
                 .any(|seed| matches!(seed, Seed::Name { .. }))
             && !self.view().has_takers()
-            && self.owner.rebalancer.holds_any()
+            && self.owner.handoff.holds_any()
             && has_counters()
     }
 
@@ -100,7 +100,7 @@ impl Node {
     /// Tells peers of the changes that still wait, that it goes, and closes all connections: no peer can be asked
     /// any more. Takes a second and the timeouts of control and transport at most.
     pub async fn depart(&self) {
-        self.owner.rebalancer.hurry();
+        self.owner.unreported.flush();
         self.owner.activity.touch();
         let told = tokio::time::timeout(LAST_CHANGES, self.all_told());
         if told.await.is_err() {
@@ -120,7 +120,7 @@ impl Node {
             let routes = self.routes.load();
             self.adjuster.queue.waiting() > 0
                 || routes.links().any(|link| link.is_amending())
-                || routes.view.has_takers() && !self.owner.rebalancer.is_told()
+                || routes.view.has_takers() && !self.owner.unreported.is_empty()
         };
         while waits() {
             tokio::time::sleep(LOOK_AGAIN).await;

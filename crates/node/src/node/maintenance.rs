@@ -109,7 +109,7 @@ impl Maintenance {
             .as_ref()
             .is_some_and(|it| it.turn(now, &node.view()));
         let has_more = node.pump.send(&mut self.series);
-        if has_changed || is_restoring || !node.owner.rebalancer.reports.lock().is_settled() {
+        if has_changed || is_restoring || !node.owner.unreported.reports().is_settled() {
             self.busy_until = now.saturating_add(BUSY_FOR);
         }
         let tick = (now < self.busy_until).then(|| now.saturating_add(BUSY_TICK));

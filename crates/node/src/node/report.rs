@@ -11,7 +11,7 @@ use crate::{
     gossip::list,
     latency::{self, TimeoutAdvice},
     link::Fingerprints,
-    rebalancer::{FollowerReport, ReplicaReport},
+    owner::{FollowerReport, ReplicaReport},
     view::View,
 };
 
@@ -247,7 +247,7 @@ impl Node {
             policies,
             members: std::iter::once(this).chain(others).collect(),
             peers: routes.links().map(|link| self.peer_report(link)).collect(),
-            replicas: self.owner.rebalancer.report(),
+            replicas: self.owner.replica_report(),
             known_denials: self.checker.pipeline.cache.denials.len(),
             store: self.owner.store.stats(),
             local_shares: self.checker.pipeline.shares.keys(),
@@ -269,7 +269,7 @@ impl Node {
             timeouts: link.counters.timeouts.value(),
             openings: link.counters.openings.value(),
             connects: link.counters.connects.value(),
-            follower: self.owner.rebalancer.behind(self.now(), link.peer()),
+            follower: self.owner.replicator.backlog(self.now(), link.peer()),
         }
     }
 }

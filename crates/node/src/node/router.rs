@@ -69,8 +69,8 @@ impl Router {
     fn update_status(&self, view: &View) {
         let (owner, last) = (&*self.owner, self.routes.load());
         let (now, lost) = (owner.clock.now(), &owner.degradation.lost);
-        let awaited_from = |node: &NodeId| owner.rebalancer.awaited_from(node);
-        let copied_from = |it: &Identity| owner.rebalancer.copied_from(&it.node, it.boot);
+        let awaited_from = |node: &NodeId| owner.handoff.awaited_from(node);
+        let copied_from = |it: &Identity| owner.handoff.copied_from(&it.node, it.boot);
         let losses = lost.detect(&last.view, view, &owner.states, awaited_from, copied_from);
         for loss in &losses {
             warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");

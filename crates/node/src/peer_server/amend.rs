@@ -29,7 +29,7 @@ impl PeerServer {
         let is_back = matches!(change, Change::GiveBack { .. });
         // What is to be this node's need not be here until its counts come.
         let is_another_s = matches!(hold, Hold::No | Hold::Given(_));
-        let stood_in = is_another_s && is_back && self.owner.rebalancer.has_stood_in(slot);
+        let stood_in = is_another_s && is_back && self.owner.unreported.has_replica_charges(slot);
         // Held until it is done, so that nobody is told of it before.
         let mut amended = amended.lock();
         // What waited through a pause has been done by another, if this node was taken for dead.

@@ -9,7 +9,7 @@ use tollgate_wire::{
 };
 
 use super::roster::Roster;
-use crate::{clock::Clock as _, owner::Owner, persistence_state::Saved, view::View};
+use crate::{clock::Clock as _, owner::Owner, persistence_state::PersistenceState, view::View};
 
 /// Members lost within this time of each other may not have passed their counters on.
 pub(super) const LOSS_WINDOW: Nanos = Nanos::from_millis(10_000);
@@ -39,7 +39,7 @@ impl History {
         now: Nanos,
         view: &Arc<View>,
         owner: &Owner,
-        saved: &Saved,
+        saved: &PersistenceState,
     ) {
         if !self
             .view
@@ -106,16 +106,16 @@ impl History {
         view: &View,
         owner: &Owner,
     ) -> Option<Roster> {
-        let rebalancer = &owner.rebalancer;
         let has_copy = |node| {
-            rebalancer
-                .behind(now, node)
+            owner
+                .replicator
+                .backlog(now, node)
                 .is_some_and(|it| it.slots_to_copy == 0)
         };
         self.unsaved_since.take_if(|since| {
             now.saturating_sub(*since) >= STABLE_AFTER
                 && view.phase() == Phase::Active
-                && rebalancer.moving() == (0, 0)
+                && owner.handoff.moving() == (0, 0)
                 && view
                     .members
                     .iter()

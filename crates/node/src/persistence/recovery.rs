@@ -17,7 +17,7 @@ use super::{Replay, history::LOSS_WINDOW, roster::Roster};
 use crate::{
     clock::Clock as _,
     owner::Owner,
-    persistence_state::{PeerStatus, Saved},
+    persistence_state::{PeerStatus, PersistenceState},
     view::View,
 };
 
@@ -103,7 +103,13 @@ impl Recovery {
     }
 
     /// Returns whether it needs another turn soon.
-    pub(super) fn turn(&mut self, now: Nanos, view: &View, owner: &Owner, saved: &Saved) -> bool {
+    pub(super) fn turn(
+        &mut self,
+        now: Nanos,
+        view: &View,
+        owner: &Owner,
+        saved: &PersistenceState,
+    ) -> bool {
         let peers = saved.exchange.peers.lock().clone();
         self.account(owner.clock.unix_millis(now), view, &peers, saved);
         let is_active = view.phase() == Phase::Active;
@@ -151,7 +157,7 @@ impl Recovery {
         unix_ms: u64,
         view: &View,
         peers: &BTreeMap<NodeId, PeerStatus>,
-        saved: &Saved,
+        saved: &PersistenceState,
     ) {
         let Some(manifest) = &self.manifest else {
             return;
@@ -223,8 +229,8 @@ impl Recovery {
     }
 
     /// Releases more slots for reporting. Returns whether owners have acknowledged all of them.
-    fn report(&mut self, owner: &Owner, saved: &Saved) -> bool {
-        let owed = owner.rebalancer.reports.lock().owed_slots();
+    fn report(&mut self, owner: &Owner, saved: &PersistenceState) -> bool {
+        let owed = owner.unreported.reports().owed_slots();
         let in_flight = saved.staging.retain(&owed);
         let next: SlotSet = self
             .waiting
@@ -233,11 +239,11 @@ impl Recovery {
             .collect();
         self.waiting.subtract(&next);
         saved.staging.release(&next);
-        owner.rebalancer.owed.mark_all(&next);
+        owner.unreported.mark_due(&next);
         in_flight == 0 && next.is_empty()
     }
 
-    fn end_reporting(&mut self, trim_at: Nanos, owner: &Owner, saved: &Saved) {
+    fn end_reporting(&mut self, trim_at: Nanos, owner: &Owner, saved: &PersistenceState) {
         saved.staging.clear();
         (self.stage, self.trim_at) = (Stage::Awaiting, trim_at);
         if self.stopped_at_ms > 0 {
@@ -271,7 +277,7 @@ impl Recovery {
 
     /// Announces that the logs of the manifest's members are superseded: this node's at once, and
     /// those of missing members unless they restart soon.
-    pub(super) fn finish(self, now: Nanos, owner: &Owner, saved: &Saved) {
+    pub(super) fn finish(self, now: Nanos, owner: &Owner, saved: &PersistenceState) {
         let Some(manifest) = &self.manifest else {
             return;
         };

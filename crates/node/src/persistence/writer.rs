@@ -16,7 +16,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     config::ControlHost,
     owner::Owner,
-    persistence_state::Saved,
+    persistence_state::PersistenceState,
 };
 
 /// How long a change takes to reach the journal.
@@ -38,7 +38,7 @@ pub(super) struct Writer {
     pub(super) state: Arc<Mutex<WriterState>>,
     storage: Box<dyn Storage>,
     owner: Weak<Owner>,
-    saved: Arc<Saved>,
+    saved: Arc<PersistenceState>,
     clock: TokioClock,
     /// How long a record may wait in the journal.
     delay: Nanos,
@@ -71,7 +71,7 @@ pub(super) struct WriterState {
 }
 
 impl WriterState {
-    pub(super) fn set_manifest(&mut self, now: Nanos, roster: Roster, saved: &Saved) {
+    pub(super) fn set_manifest(&mut self, now: Nanos, roster: Roster, saved: &PersistenceState) {
         self.roster.insert(roster).save(now, &saved.journal);
     }
 
@@ -98,7 +98,7 @@ impl Writer {
     pub(super) fn new(
         storage: Box<dyn Storage>,
         owner: &Arc<Owner>,
-        saved: Arc<Saved>,
+        saved: Arc<PersistenceState>,
         interval: Nanos,
     ) -> Self {
         Self {

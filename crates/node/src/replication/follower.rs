@@ -1,4 +1,4 @@
-//! Following one source: ordering from it, and taking in what it delivers.
+//! The follower's end of a replication stream: sends orders to one source and merges its deliveries.
 
 use std::sync::Arc;
 
@@ -21,8 +21,7 @@ use crate::{
     clock::Clock as _,
     frames::{Filled, FrameReader},
     link::Replicate,
-    owner::Owner,
-    rebalancer::Orders,
+    owner::{OrderQueue, Owner},
 };
 
 impl Replicate for Owner {
@@ -36,8 +35,8 @@ impl Replicate for Owner {
     }
 }
 
-/// Follows the peer at the other end of a connection until it breaks; with each new boot of the peer on a
-/// new stream, since what an earlier boot copied says nothing of this one.
+/// Follows a peer until the connection breaks. Each boot of the peer gets a new stream, because a copy
+/// from an earlier boot is not a replica of the current one.
 async fn follow(
     owner: Arc<Owner>,
     connection: Connection,
@@ -51,14 +50,14 @@ async fn follow(
         };
         tokio::select! {
             biased;
-            () = converse(&owner, streams, (&node, boot)) => return,
-            () = other_boot(&mut identity, boot) => {}
+            () = run_stream(&owner, streams, (&node, boot)) => return,
+            () = await_restart(&mut identity, boot) => {}
         }
     }
 }
 
-async fn other_boot(identity: &mut watch::Receiver<Identity>, boot: BootId) {
-    // When it is gone the connection is closed by who keeps it.
+async fn await_restart(identity: &mut watch::Receiver<Identity>, boot: BootId) {
+    // If the peer has left the cluster, its link closes the connection.
     if identity
         .wait_for(|identity| identity.boot != boot)
         .await
@@ -78,48 +77,48 @@ async fn open(connection: &Connection, hello: &Hello) -> Option<(SendStream, Rec
     Some((send, receive))
 }
 
-/// A stream to a source, as the rebalancer knows it.
-struct Connected<'a> {
+/// Disconnects the source from the handoff driver when the stream ends or its task is cancelled.
+struct Registration<'a> {
     owner: &'a Owner,
     source: &'a NodeId,
-    orders: Arc<Orders>,
+    orders: Arc<OrderQueue>,
 }
 
-impl Drop for Connected<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let Owner {
-            rebalancer, store, ..
-        } = self.owner;
+        let Owner { handoff, store, .. } = self.owner;
         let now = self.owner.clock.now();
-        rebalancer.disconnect(store, now, self.source, &self.orders);
+        handoff.disconnect_source(store, now, self.source, &self.orders);
     }
 }
 
-async fn converse(
+async fn run_stream(
     owner: &Owner,
     (send, receive): (SendStream, RecvStream),
     (source, boot): (&NodeId, BootId),
 ) {
     let now = owner.clock.now();
-    let orders = owner.rebalancer.connect(&owner.store, now, source, boot);
-    let connected = Connected {
+    let orders = owner
+        .handoff
+        .connect_source(&owner.store, now, source, boot);
+    let registration = Registration {
         owner,
         source,
         orders,
     };
     tokio::select! {
         biased;
-        () = write(&connected.orders, send, owner.boot.0 ^ boot.0) => {}
-        () = read(owner, (source, boot), receive) => {}
+        () = write_orders(&registration.orders, send, owner.boot.0 ^ boot.0) => {}
+        () = read_deliveries(owner, (source, boot), receive) => {}
     }
 }
 
-async fn write(orders: &Orders, mut send: SendStream, jitter: u64) {
+async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
     while let Some(order) = orders.next(jitter).await {
         bytes.clear();
         if let Err(error) = frame::put(&mut bytes, 0, |body| put_order(body, &order)) {
-            warn!(%error, "an order cannot be said");
+            warn!(%error, "cannot encode an order");
             return;
         }
         if send.write_all(&bytes).await.is_err() {
@@ -128,7 +127,7 @@ async fn write(orders: &Orders, mut send: SendStream, jitter: u64) {
     }
 }
 
-async fn read(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStream) {
+async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStream) {
     let mut has_status = false;
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {
@@ -141,30 +140,30 @@ async fn read(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStr
                     return;
                 }
             };
-            let taken = if frame.version == STATUS_VERSION {
-                Status::read(frame.body).map(|status| take_status(owner, source, status))
+            let handled = if frame.version == STATUS_VERSION {
+                Status::read(frame.body).map(|status| handle_status(owner, source, status))
             } else {
                 if !has_status {
-                    take_status(owner, source, without_persistence(boot));
+                    handle_status(owner, source, status_without_persistence(boot));
                 }
                 let delivery = read_delivery(frame.body);
                 if matches!(delivery, Ok(Delivery::Copied(_) | Delivery::Final(_))) {
-                    owner.rebalancer.turn().await;
+                    owner.handoff.throttle().await;
                 }
-                delivery.map(|delivery| take_delivery(owner, source, delivery))
+                delivery.map(|delivery| handle_delivery(owner, source, delivery))
             };
             has_status = true;
-            if let Err(error) = taken {
+            if let Err(error) = handled {
                 warn!(%source, %error, "closing peer connection: malformed delivery");
                 return;
             }
         }
     }
-    debug!(%source, "a replica stream ended");
+    debug!(%source, "a replication stream ended");
 }
 
 /// The status of a source that starts its stream without one.
-const fn without_persistence(boot: BootId) -> Status {
+const fn status_without_persistence(boot: BootId) -> Status {
     Status {
         boot,
         progress: Progress::Unavailable,
@@ -173,36 +172,27 @@ const fn without_persistence(boot: BootId) -> Status {
     }
 }
 
-fn take_status(owner: &Owner, source: &NodeId, status: Status) {
-    if let Some(saved) = owner.rebalancer.saved.get() {
-        if saved.exchange.handle_status(source, status) {
-            saved.save_departures(owner.clock.now());
+fn handle_status(owner: &Owner, source: &NodeId, status: Status) {
+    if let Some(persistence) = owner.replicator.persistence.get() {
+        if persistence.exchange.handle_status(source, status) {
+            persistence.save_departures(owner.clock.now());
         }
         owner.activity.wake();
     }
 }
 
-fn take_delivery(owner: &Owner, source: &NodeId, delivery: Delivery) {
-    let now = owner.clock.now();
-    let Owner {
-        rebalancer, store, ..
-    } = owner;
+fn handle_delivery(owner: &Owner, source: &NodeId, delivery: Delivery) {
+    let (handoff, store, now) = (&owner.handoff, &owner.store, owner.clock.now());
     match delivery {
         Delivery::Batch(series) => {
-            rebalancer.take_in(store, now, series);
+            owner.replicator.merge(store, now, series);
         }
         Delivery::Copied(slots) => {
-            rebalancer.handle(store, now, |motion| {
-                motion.handle_copied(now, source, &slots);
-            });
+            handoff.handle(store, now, |it| it.handle_copied(now, source, &slots));
         }
         Delivery::Final(slots) => {
-            rebalancer.handle(store, now, |motion| {
-                motion.handle_final(now, source, &slots);
-            });
+            handoff.handle(store, now, |it| it.handle_final(now, source, &slots));
         }
-        Delivery::Reported(number) => {
-            rebalancer.reports.lock().handle_reported(source, number);
-        }
+        Delivery::Reported(number) => owner.unreported.reports().handle_reported(source, number),
     }
 }

@@ -1,8 +1,8 @@
-//! Reporting to owners what this node counted in slots that it does not hold: as a standby, from its own
-//! copy; without anybody else, in its local shares.
+//! Reports to owners the charges that this node made as a standby or in its fallback shares, and the
+//! counters that it restored from disk.
 //!
-//! What is due, to whom and when is `cluster`'s to say ([`Reports`]). What the shares counted is taken out of
-//! them when it is reported, so that it is not counted twice when the owner answers again.
+//! [`Reports`] chooses the slots, the recipient and the time. A share's counts are withdrawn when
+//! they are reported, so that they are not counted twice once the owner responds again.
 
 use tollgate_cluster::{Hold, Report, ReportTo, Reports};
 use tollgate_limit::{Nanos, Series, SlotId};
@@ -14,51 +14,48 @@ use crate::{
     routes::{Routes, Target},
 };
 
-/// Reports that are made in one turn; what is left waits for the next.
-const AT_ONCE: usize = 16;
+/// The most reports in one call of [`send_due`].
+const MAX_REPORTS: usize = 16;
 
-/// Makes the reports that are due.
-pub(super) fn report_owed(owner: &Owner, shares: &LocalShares, routes: &Routes, now: Nanos) {
-    let Owner { rebalancer, .. } = owner;
-    let mut reports = rebalancer.reports.lock();
-    for _ in 0..AT_ONCE {
-        let to = |slot| owed_to(owner, routes, slot);
-        let Some(report) = reports.poll_report(now, to) else {
+/// Sends the reports that are due.
+pub(super) fn send_due(owner: &Owner, shares: &LocalShares, routes: &Routes, now: Nanos) {
+    let mut reports = owner.unreported.reports();
+    for _ in 0..MAX_REPORTS {
+        let Some(report) = reports.poll_report(now, |slot| recipient(owner, routes, slot)) else {
             return;
         };
-        make(owner, shares, now, &mut reports, report);
+        send(owner, shares, now, &mut reports, report);
     }
 }
 
-fn make(
+fn send(
     owner: &Owner,
     shares: &LocalShares,
     now: Nanos,
     reports: &mut Reports,
     mut report: Report,
 ) {
-    let Owner {
-        rebalancer, store, ..
-    } = owner;
+    let (replicator, unreported) = (&owner.replicator, &owner.unreported);
     let mut withdrawn = std::mem::take(&mut report.kept);
-    let slots = rebalancer.without_held_shares(report.slots.clone());
-    let left = shares.withdraw(now, &slots, report.room, &mut withdrawn);
-    rebalancer.owed.mark_all(&left);
+    let slots = unreported.without_minority_shares(report.slots.clone());
+    let skipped = shares.withdraw(now, &slots, report.room, &mut withdrawn);
+    unreported.mark_due(&skipped);
     let mut series = withdrawn.clone();
-    if let Some(saved) = rebalancer.saved.get() {
-        saved.staging.export(now, &report.slots, &mut series);
+    if let Some(persistence) = replicator.persistence.get() {
+        persistence.staging.export(now, &report.slots, &mut series);
     }
     let Some(to) = report.to.clone() else {
-        rebalancer.take_in(store, now, series);
+        // This node has become the owner.
+        replicator.merge(&owner.store, now, series);
         reports.handle_sent(now, report, (0, Vec::new()));
         return;
     };
-    let Some(orders) = rebalancer.orders_to(&to) else {
+    let Some(orders) = replicator.orders_to(&to) else {
         reports.handle_unsent(now, &report, withdrawn);
         return;
     };
-    store.export_own(now, &report.slots, &mut series);
-    let frames = frames_of(series);
+    owner.store.export_own(now, &report.slots, &mut series);
+    let frames = split_into_frames(series);
     let count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
     let numbers = reports.handle_sent(now, report, (count, withdrawn));
     for (number, series) in numbers.zip(frames) {
@@ -66,21 +63,20 @@ fn make(
     }
 }
 
-fn owed_to(owner: &Owner, routes: &Routes, slot: SlotId) -> ReportTo {
+fn recipient(owner: &Owner, routes: &Routes, slot: SlotId) -> ReportTo {
     match owner.target(routes, slot) {
-        // Until its counts come, or it turns out that another one holds it.
+        // Wait until the final delta arrives, or another node turns out to hold the slot.
         Target::Local if owner.states.hold(slot) == Hold::Overdue => ReportTo::Later,
         Target::Local => ReportTo::Here,
-        // A share that is taken out for an owner that does not answer would start anew.
-        Target::Peer(link) if link.is_usable() && owner.rebalancer.can_order(link.peer()) => {
+        // Withdrawing a share for an unresponsive owner would reset the share while it is in use.
+        Target::Peer(link) if link.is_usable() && owner.replicator.can_report_to(link.peer()) => {
             ReportTo::Peer(link.peer().clone())
         }
         Target::Peer(_) | Target::Nobody => ReportTo::Later,
     }
 }
 
-/// Series in as many frames as they need.
-fn frames_of(series: Vec<Series>) -> Vec<Vec<Series>> {
+fn split_into_frames(series: Vec<Series>) -> Vec<Vec<Series>> {
     let mut frames = Vec::new();
     let mut frame = Vec::new();
     let mut bytes = 0_usize;

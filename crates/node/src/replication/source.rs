@@ -1,7 +1,7 @@
-//! Serving one follower: its orders in, what it is to hold out.
+//! The source's end of a replication stream: handles one follower's orders and sends it deliveries.
 //!
-//! One task for each follower, paced by its stream: what it does not take yet waits in the bounded
-//! `Source`.
+//! Each follower has a task that is paced by the stream's flow control. Unsent changes wait in the
+//! follower's bounded queue.
 
 use std::sync::{
     Arc,
@@ -24,28 +24,25 @@ use tollgate_wire::{
 use crate::{
     clock::Clock as _,
     frames::{Filled, FrameReader, FramesError, StreamError},
-    owner::Owner,
-    rebalancer::Follower,
+    owner::{Follower, Owner},
 };
 
-/// A follower, as the rebalancer knows it.
-struct Admitted<'a> {
+/// Disconnects the follower from the handoff driver when the stream ends or its task is cancelled.
+struct Registration<'a> {
     owner: &'a Owner,
     peer: &'a NodeId,
     follower: Arc<Follower>,
 }
 
-impl Drop for Admitted<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        let Owner {
-            rebalancer, store, ..
-        } = self.owner;
+        let Owner { handoff, store, .. } = self.owner;
         let now = self.owner.clock.now();
-        rebalancer.dismiss(store, now, self.peer, &self.follower);
+        handoff.disconnect_follower(store, now, self.peer, &self.follower);
     }
 }
 
-/// Serves a stream that follows this node, until it ends.
+/// Serves a follower's stream until it ends.
 pub(crate) async fn serve_follower(
     owner: &Arc<Owner>,
     send: SendStream,
@@ -55,25 +52,27 @@ pub(crate) async fn serve_follower(
     protocol: Protocol,
 ) -> Result<(), StreamError> {
     let now = owner.clock.now();
-    let admitted = Admitted {
+    let registration = Registration {
         owner,
         peer,
-        follower: owner.rebalancer.admit(&owner.store, now, peer, boot),
+        follower: owner
+            .handoff
+            .connect_follower(&owner.store, now, peer, boot),
     };
-    let saved = owner
-        .rebalancer
-        .saved
+    let persistence = owner
+        .replicator
+        .persistence
         .get()
         .filter(|_| protocol.newest() >= STATUS_VERSION);
-    let status = saved.map(|saved| saved.exchange.own.subscribe());
+    let status = persistence.map(|it| it.exchange.own.subscribe());
     tokio::select! {
         biased;
-        ended = read(owner, frames, peer, &admitted.follower) => ended,
-        ended = write(owner, send, &admitted.follower, status) => ended,
+        ended = read_orders(owner, frames, peer, &registration.follower) => ended,
+        ended = write_deliveries(owner, send, &registration.follower, status) => ended,
     }
 }
 
-async fn write(
+async fn write_deliveries(
     owner: &Owner,
     mut send: SendStream,
     follower: &Follower,
@@ -95,7 +94,7 @@ async fn write(
                 .map_err(|_closed| StreamError::Ended)?;
         }
         let now = owner.clock.now();
-        let delivery = follower.source.lock().poll_delivery(now, &owner.store);
+        let delivery = follower.queue.lock().poll_delivery(now, &owner.store);
         let Some(delivery) = delivery else {
             match &mut status {
                 Some(status) => tokio::select! {
@@ -107,10 +106,10 @@ async fn write(
             }
             continue;
         };
-        let counters = &owner.rebalancer.counters;
+        let counters = &owner.replicator.counters;
         match &delivery {
             Delivery::Batch(series) => add(&counters.sent, series.len()),
-            Delivery::Final(slots) => add(&counters.handed_over, slots.len()),
+            Delivery::Final(slots) => add(&counters.handed_over_slots, slots.len()),
             Delivery::Copied(_) | Delivery::Reported(_) => {}
         }
         bytes.clear();
@@ -121,48 +120,46 @@ async fn write(
     }
 }
 
-async fn read(
+async fn read_orders(
     owner: &Owner,
     mut frames: FrameReader,
     peer: &NodeId,
     follower: &Follower,
 ) -> Result<(), StreamError> {
     loop {
-        // What came behind the request to follow is there already.
+        // Orders that arrived together with the `Follow` request are already buffered.
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
             let order = read_order(frame.body)?;
-            take_order(owner, peer, follower, order);
+            handle_order(owner, peer, follower, order);
         }
         match frames.fill().await? {
-            Filled::More => owner.rebalancer.turn().await,
+            Filled::More => owner.handoff.throttle().await,
             Filled::Finished => return Ok(()),
         }
     }
 }
 
-fn take_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order) {
-    let now = owner.clock.now();
-    let Owner {
-        rebalancer, store, ..
-    } = owner;
+fn handle_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order) {
+    let (handoff, store, now) = (&owner.handoff, &owner.store, owner.clock.now());
+    let replicator = &owner.replicator;
     match order {
-        Order::Subscribe(slots) => rebalancer.subscribe(follower, &slots),
+        Order::Subscribe(slots) => replicator.subscribe(follower, &slots),
         Order::Take(slots) => {
-            rebalancer.handle(store, now, |motion| motion.handle_take(now, peer, &slots));
+            handoff.handle(store, now, |it| it.handle_take(now, peer, &slots));
         }
         Order::Acked(slots) => {
-            rebalancer.handle(store, now, |motion| motion.handle_acked(now, peer, &slots));
+            handoff.handle(store, now, |it| it.handle_acked(now, peer, &slots));
         }
         Order::Offer(slots) => {
-            rebalancer.handle(store, now, |motion| motion.handle_offer(now, peer, &slots));
+            handoff.handle(store, now, |it| it.handle_offer(now, peer, &slots));
         }
         Order::Report { number, series } => {
             let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
-            let new = rebalancer.take_in(store, now, series);
-            add(&rebalancer.counters.reconciled, new);
-            // Only who still decides there has it for good: else it is reported again to who does.
+            let new = replicator.merge(store, now, series);
+            add(&replicator.counters.reconciled, new);
+            // Only the holder acknowledges. Otherwise the report times out and goes to the new holder.
             if slots.iter().all(|slot| owner.states.holds(slot)) {
-                follower.source.lock().handle_reported(number);
+                follower.queue.lock().handle_reported(number);
                 follower.ready.notify_one();
             }
         }

@@ -1,7 +1,7 @@
-//! What this node orders from one source: written by the rebalancer, sent by the stream's task.
+//! The queue of orders from this node to one source: subscriptions, handoff requests and reports.
 //!
-//! Bounded: above [`MAX_ORDERS`] the stream is given up and made anew, and the motion orders all that it
-//! still wants again.
+//! If it overflows, the stream is closed and reopened, and the handoff state machine repeats the orders
+//! that it still needs.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::{sync::Notify, time::timeout};
 use tollgate_limit::SlotSet;
 use tollgate_wire::replica::Order;
 
-/// The most orders that wait for one source.
+/// The most orders in the queue.
 const MAX_ORDERS: usize = 1_024;
 /// No further report is made while this many series wait. Unacknowledged reports are repeated, so
 /// they would otherwise pile up behind a slow owner.
@@ -22,25 +22,24 @@ const MAX_SERIES: usize = 4_096;
 const LINGER_MS: u64 = 2_000;
 const LINGER_JITTER_MS: u64 = 6_000;
 
-/// Orders on their way to one source.
+/// Orders that wait for the task that writes the stream.
 #[derive(Debug, Default)]
-pub(crate) struct Orders {
-    waiting: Mutex<Waiting>,
+pub(crate) struct OrderQueue {
+    state: Mutex<State>,
     ready: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct State {
     orders: VecDeque<Order>,
-    /// The series in those orders.
+    /// The number of series in `orders`.
     series: usize,
     /// The subscription that was sent last.
     subscribed: SlotSet,
-    /// Whether there were too many.
-    is_over: bool,
+    has_overflowed: bool,
 }
 
-impl Waiting {
+impl State {
     fn only_unsubscribes(&self) -> bool {
         self.orders.len() == 1
             && matches!(&self.orders[0], Order::Subscribe(slots) if slots.without(&self.subscribed).is_empty())
@@ -56,13 +55,13 @@ impl Waiting {
     }
 }
 
-impl Orders {
-    /// Adds an order behind the others.
+impl OrderQueue {
+    /// Appends an order, or merges it into the last one if both are of the same kind.
     pub(crate) fn push(&self, order: Order) {
-        let mut waiting = self.waiting.lock();
-        waiting.series += series_in(&order);
-        let has_room = waiting.orders.len() < MAX_ORDERS;
-        match (waiting.orders.back_mut(), order) {
+        let mut state = self.state.lock();
+        state.series += series_in(&order);
+        let has_room = state.orders.len() < MAX_ORDERS;
+        match (state.orders.back_mut(), order) {
             // A slot that is dropped and added again is copied again only if the source sees both steps.
             (Some(Order::Subscribe(last)), Order::Subscribe(slots))
                 if slots.without(last).is_empty() =>
@@ -72,33 +71,33 @@ impl Orders {
             (Some(Order::Take(last)), Order::Take(slots))
             | (Some(Order::Acked(last)), Order::Acked(slots))
             | (Some(Order::Offer(last)), Order::Offer(slots)) => last.extend(&slots),
-            (_, order) if has_room => waiting.orders.push_back(order),
-            (_, _order) => waiting.is_over = true,
+            (_, order) if has_room => state.orders.push_back(order),
+            (_, _order) => state.has_overflowed = true,
         }
-        drop(waiting);
+        drop(state);
         self.ready.notify_one();
     }
 
-    /// Whether another report finds room.
+    /// Whether there is room for another report.
     pub(crate) fn has_room(&self) -> bool {
-        let waiting = self.waiting.lock();
-        waiting.orders.len() < MAX_ORDERS / 2 && waiting.series < MAX_SERIES
+        let state = self.state.lock();
+        state.orders.len() < MAX_ORDERS / 2 && state.series < MAX_SERIES
     }
 
-    /// Waits for the next; `None` if there were too many. `jitter` is a random number. Cancel safe.
+    /// Waits for the next order; `None` after an overflow. `jitter` is a random number. Cancel safe.
     pub(crate) async fn next(&self, jitter: u64) -> Option<Order> {
-        while self.waiting.lock().orders.is_empty() {
+        while self.state.lock().orders.is_empty() {
             self.ready.notified().await;
         }
         let urgent = async {
-            while self.waiting.lock().only_unsubscribes() {
+            while self.state.lock().only_unsubscribes() {
                 self.ready.notified().await;
             }
         };
         let linger = Duration::from_millis(LINGER_MS + jitter % LINGER_JITTER_MS);
         drop(timeout(linger, urgent).await);
-        let mut waiting = self.waiting.lock();
-        waiting.pop().filter(|_| !waiting.is_over)
+        let mut state = self.state.lock();
+        state.pop().filter(|_| !state.has_overflowed)
     }
 }
 
@@ -115,15 +114,15 @@ mod tests {
     use tollgate_limit::{Body, Counter, KeyHash, Series, SlotId, SlotSet, Writer};
     use tollgate_wire::replica::Order;
 
-    use super::{MAX_ORDERS, MAX_SERIES, Orders};
+    use super::{MAX_ORDERS, MAX_SERIES, OrderQueue};
 
     fn slots(slots: &[u16]) -> SlotSet {
         slots.iter().copied().map(SlotId::new).collect()
     }
 
     #[tokio::test]
-    async fn equal_orders_in_a_row_are_one_and_no_order_passes_another() {
-        let orders = Orders::default();
+    async fn consecutive_orders_of_one_kind_merge_and_keep_their_order() {
+        let orders = OrderQueue::default();
         orders.push(Order::Take(slots(&[1])));
         orders.push(Order::Take(slots(&[2])));
         orders.push(Order::Acked(slots(&[1])));
@@ -147,7 +146,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_shrinking_subscription_waits_and_is_not_hidden_by_a_growing_one() {
-        let orders = Orders::default();
+        let orders = OrderQueue::default();
         let subscribe = |numbers| Order::Subscribe(slots(numbers));
         let ready = || std::iter::from_fn(|| orders.next(0).now_or_never()?).collect::<Vec<_>>();
         orders.push(subscribe(&[1, 2, 3]));
@@ -169,7 +168,7 @@ mod tests {
             clock: 0,
             body: Body::Void,
         };
-        let (orders, series) = (Orders::default(), vec![one; MAX_SERIES]);
+        let (orders, series) = (OrderQueue::default(), vec![one; MAX_SERIES]);
         orders.push(Order::Report { number: 1, series });
         assert!(!orders.has_room());
         orders.next(0).await.unwrap();
@@ -178,7 +177,7 @@ mod tests {
 
     #[tokio::test]
     async fn too_many_orders_end_the_stream() {
-        let orders = Orders::default();
+        let orders = OrderQueue::default();
         for _ in 0..MAX_ORDERS {
             orders.push(Order::Take(slots(&[1])));
             orders.push(Order::Acked(slots(&[1])));

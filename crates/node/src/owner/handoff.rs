@@ -1,0 +1,301 @@
+//! Drives the handoff state machine, [`Motion`]: feeds it events and executes its actions.
+//!
+//! An event and all of its actions run under one lock, so actions take effect in the order in which
+//! the machine emits them. In particular, a slot never opens before its final delta has been merged.
+//! That lock is never held across an `await`.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, futures::Notified};
+use tollgate_cluster::{Motion, MotionAction, MotionView, Placement, SlotStates};
+use tollgate_limit::{Nanos, NodeId, SlotSet, Store};
+use tollgate_wire::{
+    identity::{BootId, Phase},
+    replica::Order,
+};
+use tracing::debug;
+
+use super::{
+    orders::OrderQueue,
+    replicator::{Follower, Replicator},
+    unreported::Unreported,
+};
+use crate::view::{View, ViewStamp};
+
+/// How often a leaving node polls for acknowledged reports, which cause no handoff event.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Moves slots between this node and its peers.
+#[derive(Debug)]
+pub(crate) struct HandoffDriver {
+    state: Mutex<State>,
+    replicator: Arc<Replicator>,
+    unreported: Arc<Unreported>,
+    /// The queue of [`throttle`](Self::throttle). It protects no data.
+    throttle: tokio::sync::Mutex<()>,
+    changed: Notify,
+    timer: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    machine: Motion,
+    /// The last view that the machine was given.
+    view: ViewStamp,
+    /// While this node is joining: the placement that will apply once it is active.
+    prospective: Option<Arc<Placement>>,
+}
+
+impl HandoffDriver {
+    /// A driver that holds no slots.
+    pub(super) fn new(replicator: &Arc<Replicator>, unreported: &Arc<Unreported>) -> Self {
+        Self {
+            state: Mutex::new(State {
+                machine: Motion::new(),
+                view: ViewStamp::default(),
+                prospective: None,
+            }),
+            replicator: Arc::clone(replicator),
+            unreported: Arc::clone(unreported),
+            throttle: tokio::sync::Mutex::default(),
+            changed: Notify::new(),
+            timer: Notify::new(),
+        }
+    }
+
+    /// The state of each slot, which checks read without a lock.
+    pub(super) fn slot_states(&self) -> Arc<SlotStates> {
+        self.state.lock().machine.states()
+    }
+
+    /// Applies an event to the state machine and executes the resulting actions.
+    pub(crate) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Motion)) {
+        self.update(store, now, |state| event(&mut state.machine));
+    }
+
+    fn update<T>(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = event(&mut state);
+        while let Some(action) = state.machine.poll_action() {
+            self.execute(store, now, action);
+        }
+        drop(state);
+        self.changed.notify_waiters();
+        self.timer.notify_one();
+        result
+    }
+
+    fn execute(&self, store: &Store, now: Nanos, action: MotionAction) {
+        let replicator = &self.replicator;
+        match action {
+            MotionAction::Open(slots) => {
+                store.open(&slots);
+                // A follower may have subscribed to these slots before this node held them.
+                replicator.wake_followers();
+            }
+            MotionAction::Close(slots) => store.close(&slots),
+            MotionAction::Forget(slots) => {
+                let forgotten = replicator.forget(store, now, &slots);
+                self.unreported.handle_forgotten(&slots);
+                debug!(slots = slots.len(), forgotten, "dropped unused replicas");
+            }
+            MotionAction::Subscribe(peer, slots) => {
+                replicator.order(&peer, Order::Subscribe(slots));
+            }
+            MotionAction::Take(peer, slots) => replicator.order(&peer, Order::Take(slots)),
+            MotionAction::Acked(peer, slots) => replicator.order(&peer, Order::Acked(slots)),
+            MotionAction::Offer(peer, slots) => replicator.order(&peer, Order::Offer(slots)),
+            MotionAction::Give(peer, slots) => replicator.send_final(store, now, &peer, &slots),
+        }
+    }
+
+    /// Follows a new view. Calls must not overlap.
+    pub(super) fn handle_view(&self, store: &Store, now: Nanos, view: &View) {
+        // Computing a placement is slow, so it happens outside the lock.
+        let previous = self.state.lock().prospective.clone();
+        let machine_view = machine_view(view, previous.as_ref());
+        self.update(store, now, |state| {
+            state.machine.handle_view(now, &machine_view);
+            state.view = ViewStamp::of(view);
+            state.prospective = machine_view.prospective;
+        });
+    }
+
+    /// Checks have timed out waiting for these slots. Until the final delta arrives, this node
+    /// decides them on its replica, and must report the charges if another node turns out to hold them.
+    pub(super) fn handle_overdue(&self, store: &Store, now: Nanos, slots: &SlotSet) {
+        self.handle(store, now, |machine| {
+            let overdue = machine.handle_overdue(slots);
+            self.unreported.record_replica_charges(overdue.iter());
+        });
+    }
+
+    /// Keeps the state machine from dropping replicas that have unreported counts.
+    pub(crate) fn pin_unreported(&self, store: &Store, now: Nanos) {
+        if let Some(slots) = self.unreported.poll_pinned() {
+            self.handle(store, now, |machine| machine.handle_owed(now, &slots));
+        }
+    }
+
+    /// Registers a stream on which this node follows `source`. It replaces any older one.
+    pub(crate) fn connect_source(
+        &self,
+        store: &Store,
+        now: Nanos,
+        source: &NodeId,
+        boot: BootId,
+    ) -> Arc<OrderQueue> {
+        let orders = Arc::<OrderQueue>::default();
+        let has_replaced = self.replicator.add_source(source, &orders);
+        self.unreported.reports().handle_disconnected(source);
+        self.handle(store, now, |machine| {
+            if has_replaced {
+                machine.handle_disconnected(now, source);
+            }
+            machine.handle_connected(now, source, boot);
+        });
+        orders
+    }
+
+    /// Removes a stream to a source, unless a newer one has replaced it.
+    pub(crate) fn disconnect_source(
+        &self,
+        store: &Store,
+        now: Nanos,
+        source: &NodeId,
+        orders: &Arc<OrderQueue>,
+    ) {
+        if self.replicator.remove_source(source, orders) {
+            self.unreported.reports().handle_disconnected(source);
+            self.handle(store, now, |it| it.handle_disconnected(now, source));
+        }
+    }
+
+    /// Registers a stream on which `peer` follows this node.
+    pub(crate) fn connect_follower(
+        &self,
+        store: &Store,
+        now: Nanos,
+        peer: &NodeId,
+        boot: BootId,
+    ) -> Arc<Follower> {
+        // One critical section, so that the machine's next final delta goes to this stream.
+        self.update(store, now, |state| {
+            let follower = self.replicator.add_follower(peer, boot);
+            state.machine.handle_followed(now, peer, boot);
+            follower
+        })
+    }
+
+    /// Removes a follower's stream. If an older one takes over, final deltas are sent again on it.
+    pub(crate) fn disconnect_follower(
+        &self,
+        store: &Store,
+        now: Nanos,
+        peer: &NodeId,
+        follower: &Follower,
+    ) {
+        self.handle(store, now, |machine| {
+            if let Some(boot) = self.replicator.remove_follower(peer, follower) {
+                machine.handle_followed(now, peer, boot);
+            }
+        });
+    }
+
+    /// Lets one peer's handoff messages through per turn of the event loop, so that packets, probes
+    /// and checks are served first however many peers send them.
+    pub(crate) async fn throttle(&self) {
+        let _queue = self.throttle.lock().await;
+        tokio::task::yield_now().await;
+    }
+
+    /// Completes at the first event after this call.
+    pub(super) fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Sets the backoff of repeated orders, and returns when the next timed work is due.
+    pub(crate) fn poll_timeout(&self, backoff: Nanos) -> Option<Nanos> {
+        let machine = &mut self.state.lock().machine;
+        machine.set_backoff(backoff);
+        machine.poll_timeout()
+    }
+
+    /// Makes the handoff timer check its conditions again.
+    pub(crate) fn wake_timer(&self) {
+        self.timer.notify_one();
+    }
+
+    /// Waits for an event or for [`wake_timer`](Self::wake_timer). Cancel safe.
+    pub(crate) async fn timer_woken(&self) {
+        self.timer.notified().await;
+    }
+
+    /// The slots that `source` has yet to hand off to this node.
+    pub(crate) fn awaited_from(&self, source: &NodeId) -> SlotSet {
+        self.state.lock().machine.awaited_from(source)
+    }
+
+    /// The slots that this node has replicated from that boot of `source`.
+    pub(crate) fn copied_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
+        self.state.lock().machine.copied_from(source, boot)
+    }
+
+    pub(crate) fn holds_any(&self) -> bool {
+        self.state.lock().machine.holds_any()
+    }
+
+    /// The numbers of incoming and outgoing slots.
+    pub(crate) fn moving(&self) -> (usize, usize) {
+        self.state.lock().machine.moving()
+    }
+
+    /// Whether a joining node has replicated all the slots that it will own.
+    pub(super) fn is_warm(&self) -> bool {
+        self.state.lock().machine.is_warm()
+    }
+
+    /// As [`is_warm`](Self::is_warm), but false unless the state machine has exactly this view.
+    pub(crate) fn is_warm_for(&self, view: &View) -> bool {
+        let state = self.state.lock();
+        state.view == ViewStamp::of(view) && state.machine.is_warm()
+    }
+
+    /// Whether a leaving node has handed off all slots and reported all counts. False unless the
+    /// state machine has exactly this view.
+    pub(crate) fn is_drained_for(&self, view: &View) -> bool {
+        let is_reported = !view.has_takers() || self.unreported.is_empty();
+        let state = self.state.lock();
+        is_reported && state.view == ViewStamp::of(view) && state.machine.is_drained()
+    }
+
+    /// Waits until this node [is drained](Self::is_drained_for) for the then current view.
+    pub(crate) async fn drained(&self, view: impl Fn() -> Arc<View>) {
+        while !self.is_drained_for(&view()) {
+            drop(tokio::time::timeout(DRAIN_POLL_INTERVAL, self.changed()).await);
+        }
+    }
+}
+
+/// The part of a view that the state machine uses. A joining node derives its prospective placement
+/// from the `previous` one, which is cheaper.
+fn machine_view(view: &View, previous: Option<&Arc<Placement>>) -> MotionView {
+    let phase = view.phase();
+    let prospective = (phase == Phase::Joining).then(|| {
+        let mut members = vec![(view.identity.node.clone(), view.identity.weight)];
+        let active = view.placement.members().iter();
+        members.extend(active.map(|member| (member.node.clone(), member.weight)));
+        Arc::new(previous.unwrap_or(&view.placement).with_members(&members))
+    });
+    let members = view.members.iter();
+    MotionView {
+        placement: Arc::clone(&view.placement),
+        own: view.own,
+        phase,
+        prospective,
+        members: members
+            .map(|member| (member.node.clone(), member.boot, member.phase))
+            .collect(),
+    }
+}
