@@ -24,56 +24,57 @@
     )
 )]
 
-mod amend;
-mod breaker;
-mod decided;
-mod denials;
-mod fallback;
-mod in_flight;
-mod joining;
-mod key_map;
-mod local_health;
+mod adjustment;
+mod check;
+mod health;
 mod membership;
 mod motion;
 mod name;
-mod pause;
 mod placement;
-mod plan;
-mod provisional;
-mod quorum;
-mod replica;
-mod reports;
-mod retry;
+mod replication;
 pub mod sabotage;
-mod settle;
-mod standby;
 mod switches;
 
 pub use self::{
-    amend::{AMEND_WINDOW, Acceptance, AmendQueue, AmendWindow, Amendment, QueueFull, Returned},
-    breaker::{Breaker, Opening, PING_INTERVAL, TIMEOUTS_IN_A_ROW, Turn},
-    decided::{DecidedRing, MAX_RING, MIN_RING},
-    denials::{Denials, KEPT_AT_MOST, Known, MAX_DENIALS, PROVISIONAL_KEPT, ProbeTicket},
-    fallback::{LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for},
-    in_flight::{Full, InFlight, MAX_IN_FLIGHT, Pending},
-    joining::{JOIN_TIMEOUT, JoinNews, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT},
-    local_health::LocalHealth,
-    membership::{Change, GRACE, Gone, MemberState, MemberView, Membership, VETO},
+    adjustment::{
+        AMEND_WINDOW, Acceptance, AmendQueue, AmendWindow, Amendment, QueueFull, Returned,
+    },
+    check::{
+        combine::{Answer, GiveBackTo, Settled, Settlement, Step},
+        dedup::{DecidedRing, MAX_RING, MIN_RING},
+        failover::{AskedAs, Behind, Course},
+        fallback::{
+            LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for,
+        },
+        in_flight::{Full, InFlight, MAX_IN_FLIGHT, Pending},
+        negative_cache::{
+            Denials, KEPT_AT_MOST, Known, MAX_DENIALS, PROVISIONAL_KEPT, ProbeTicket,
+        },
+        plan::{Group, Indices, Place, Plan},
+        provisional::{PROVISIONAL_FOR, ProvisionalCharges},
+        retry::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in},
+    },
+    health::{
+        breaker::{Breaker, Opening, PING_INTERVAL, TIMEOUTS_IN_A_ROW, Turn},
+        local::LocalHealth,
+        pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
+    },
+    membership::{
+        Change, GRACE, Gone, MemberState, MemberView, Membership, VETO,
+        joining::{JOIN_TIMEOUT, JoinNews, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT},
+        quorum::{MINORITY_TIMEOUT, Quorum},
+    },
     motion::{FORGET_AFTER, Hold, Motion, MotionAction, MotionView, RETRY, SlotStates},
     name::{ClusterName, Role, cluster_fingerprint},
-    pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
-    plan::{Group, Indices, Place, Plan},
-    provisional::{PROVISIONAL_FOR, ProvisionalCharges},
-    quorum::{MINORITY_TIMEOUT, Quorum},
-    replica::{MAX_QUEUED, MAX_QUEUED_BYTES, Source, TakenIn, take_in},
-    reports::{
-        MAX_KEPT, MAX_REPORTS, OwedSlots, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
-        ReportTo, Reports,
+    replication::{
+        receiver::{TakenIn, take_in},
+        reports::{
+            MAX_KEPT, MAX_REPORTS, OwedSlots, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT,
+            Report, ReportTo, Reports,
+        },
+        sender::{MAX_QUEUED, MAX_QUEUED_BYTES, Source},
     },
-    retry::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in},
-    settle::{Answer, GiveBackTo, Settled, Settlement, Step},
-    standby::{AskedAs, Behind, Course},
     switches::{Switch, SwitchBoard},
 };
 

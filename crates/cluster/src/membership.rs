@@ -9,6 +9,8 @@
 //! placement in force is that of the members in phase active, this node included.
 
 mod change;
+pub(crate) mod joining;
+pub(crate) mod quorum;
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -7,7 +7,7 @@ use tollgate_limit::{
 };
 
 use super::{Answer, GiveBackTo, Settled, Settlement, Step};
-use crate::plan::{
+use crate::check::plan::{
     Plan,
     tests::{applied_in, node, placement, plan_at, plan_of, slot_of},
 };

@@ -1,7 +1,7 @@
 //! Taking over what another node has counted.
 //!
 //! What is new here is to go on to this node's own followers:
-//! [`Source::handle_changed`](super::Source::handle_changed).
+//! [`Source::handle_changed`](crate::Source::handle_changed).
 
 #[cfg(feature = "sabotage")]
 mod broken;

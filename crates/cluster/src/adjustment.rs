@@ -5,11 +5,11 @@
 //! left the counter anyway; the owner tells repetitions by number. Where a give-back fails the error is
 //! towards refusing.
 
+mod dedup;
 mod life;
 mod queue;
-mod window;
 
 pub use self::{
+    dedup::{AMEND_WINDOW, Acceptance, AmendWindow},
     queue::{AmendQueue, Amendment, QueueFull, Returned},
-    window::{AMEND_WINDOW, Acceptance, AmendWindow},
 };

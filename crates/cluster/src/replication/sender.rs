@@ -12,7 +12,6 @@
 //! [`MAX_QUEUED_BYTES`].
 
 mod batches;
-mod taken;
 
 use std::collections::VecDeque;
 
@@ -20,7 +19,6 @@ use tollgate_limit::{Body, Nanos, Series, SlotSet, Store};
 use tollgate_wire::replica::Delivery;
 
 use self::batches::Batches;
-pub use self::taken::{TakenIn, take_in};
 use crate::sabotage::{self, Sabotage};
 
 /// The most series that wait for one follower; above it their slots are copied again later.

@@ -7,7 +7,7 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 use super::{AMEND_WINDOW, AmendQueue, Amendment, MAY_BE_OLDER, QueueFull, Returned};
-use crate::amend::{Acceptance, AmendWindow};
+use crate::adjustment::{Acceptance, AmendWindow};
 
 const RETRY: Nanos = at(100);
 

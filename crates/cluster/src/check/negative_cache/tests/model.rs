@@ -9,7 +9,7 @@ use tollgate_limit::{
 };
 
 use super::{KEPT_AT_MOST, at, window};
-use crate::denials::{Denials, Known, ProbeTicket};
+use crate::check::negative_cache::{Denials, Known, ProbeTicket};
 
 /// One rule of each kind, of ten units in a second or so.
 pub(super) fn rules() -> Vec<Rule> {

@@ -7,7 +7,7 @@ use tollgate_limit::{
     Rule, SlidingLog, SlidingWindow, TokenBucket, Verdict, Window,
 };
 
-use crate::key_map::KeyMap;
+use super::key_map::KeyMap;
 
 /// When to ask again after a refusal by `fallback = "deny"`.
 pub const UNDECIDED_RETRY_AFTER: Nanos = Nanos::from_millis(1_000);

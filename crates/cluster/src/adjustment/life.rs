@@ -46,7 +46,7 @@ mod tests {
     };
     use tollgate_wire::identity::BootId;
 
-    use crate::amend::{AmendQueue, Amendment};
+    use crate::adjustment::{AmendQueue, Amendment};
 
     const fn at(millis: u64) -> Nanos {
         Nanos::from_millis(millis)

@@ -8,8 +8,8 @@
 use tollgate_limit::{Nanos, NodeId};
 
 use crate::{
+    check::retry::LEAST_TIME_TO_ASK,
     motion::Hold,
-    retry::LEAST_TIME_TO_ASK,
     sabotage::{self, Sabotage},
 };
 

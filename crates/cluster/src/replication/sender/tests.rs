@@ -6,7 +6,8 @@ use tollgate_limit::{
 };
 use tollgate_wire::replica::{Delivery, MAX_BATCH};
 
-use super::{MAX_QUEUED, MAX_QUEUED_BYTES, Source, TakenIn, take_in};
+use super::{MAX_QUEUED, MAX_QUEUED_BYTES, Source};
+use crate::replication::receiver::{TakenIn, take_in};
 
 const fn at(millis: u64) -> Nanos {
     Nanos::from_millis(millis)

@@ -18,10 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollgate_limit::{Algorithm, Ask, Cost, KeyHash, Nanos, Rule, Verdict};
 
-use crate::{
-    key_map::KeyMap,
-    sabotage::{self, Sabotage},
-};
+use super::key_map::KeyMap;
+use crate::sabotage::{self, Sabotage};
 
 /// The most keys whose denials are known. When full, those of other keys are not kept: their checks go
 /// to the owner.

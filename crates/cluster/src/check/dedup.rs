@@ -1,4 +1,9 @@
-//! The latest verdicts for one caller: a direct-mapped ring by request number.
+//! Deduplication of forwarded checks: an owner remembers its recent verdicts by request number.
+//!
+//! INV-DECIDED-ONCE: each request number of a caller (one link of one boot of an entry node) is
+//! decided at most once. Verdicts are kept for two check deadlines, after which the sender has given
+//! up and no longer retries. A rejection for lateness counts as a decision. If a caller uses more
+//! than [`MAX_RING`] numbers in that time, the oldest entry is overwritten and the loss is counted.
 
 use smallvec::SmallVec;
 use tollgate_limit::{Nanos, Verdict};
@@ -155,3 +160,6 @@ impl DecidedRing {
         usize::try_from(number & mask).ok()
     }
 }
+
+#[cfg(test)]
+mod tests;
