@@ -51,7 +51,7 @@ const EDGES: [(&str, &[&str]); 12] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
-    ("crates/tls", &["cluster"]),
+    ("crates/tls", &["wire"]),
     ("crates/node", &["limit", "wire", "cluster", "tls"]),
     ("crates/storage", &[]),
     ("crates/envoy", &[]),

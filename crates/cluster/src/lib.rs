@@ -29,11 +29,12 @@ mod check;
 mod health;
 mod membership;
 mod motion;
-mod name;
 mod placement;
 mod replication;
 pub mod sabotage;
 mod switches;
+
+pub use tollgate_wire::name::{ClusterName, Role, cluster_fingerprint};
 
 pub use self::{
     adjustment::{
@@ -65,7 +66,6 @@ pub use self::{
         quorum::{MINORITY_TIMEOUT, Quorum},
     },
     motion::{FORGET_AFTER, Hold, Motion, MotionAction, MotionView, RETRY, SlotStates},
-    name::{ClusterName, Role, cluster_fingerprint},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
         receiver::{TakenIn, take_in},

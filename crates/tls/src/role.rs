@@ -2,7 +2,7 @@
 
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
-use tollgate_cluster::{ClusterName, Role};
+use tollgate_wire::name::{ClusterName, Role};
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
 
 /// A certificate does not name exactly one role. Its issuer has to replace it.

@@ -16,7 +16,7 @@ use rustls::{
     server::ParsedCertificate,
 };
 use thiserror::Error as ThisError;
-use tollgate_cluster::Role;
+use tollgate_wire::name::Role;
 
 use crate::role::{RoleError, role_of};
 

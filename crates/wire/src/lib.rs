@@ -9,6 +9,7 @@ pub mod client;
 mod codec;
 pub mod frame;
 pub mod identity;
+pub mod name;
 pub mod peer;
 pub mod receipt;
 pub mod relay;
