@@ -32,6 +32,7 @@ use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
 pub(crate) use self::joiner::{Discovery, list};
+pub(crate) use self::timing::SMALL_CLUSTER;
 use self::{driver::Driver, events::Command};
 pub use self::{identity::first_identity, timing::LEAVE_TIMEOUT};
 use crate::{

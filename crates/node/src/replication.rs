@@ -19,7 +19,11 @@ use tollgate_wire::identity::Phase;
 
 pub(crate) use self::source::serve_follower;
 use crate::{
-    clock::Clock as _, fallback::LocalShares, gossip::Control, owner::Owner, routes::RouteTable,
+    clock::Clock as _,
+    fallback::LocalShares,
+    gossip::{Control, SMALL_CLUSTER},
+    owner::Owner,
+    routes::RouteTable,
     status::StatusBoard,
 };
 
@@ -102,7 +106,8 @@ impl Pump {
     }
 
     /// Repeating handoff requests faster than peers read them would keep a cluster overloaded. A node
-    /// can have one outstanding with every peer, so each peer above 16 adds 60 ms, up to 2.4 s.
+    /// can have one outstanding with every peer, so each member above [`SMALL_CLUSTER`] adds 60 ms,
+    /// up to 2.4 s.
     fn handoff_backoff(&self) -> Nanos {
         let peers = self
             .routes
@@ -110,7 +115,7 @@ impl Pump {
             .view
             .members
             .len()
-            .saturating_sub(16)
+            .saturating_sub(SMALL_CLUSTER)
             .min(40);
         Nanos::from_millis(60 * peers as u64 + self.owner.activity.slack().ceil_millis())
     }

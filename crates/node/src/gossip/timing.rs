@@ -28,8 +28,8 @@ const ANNOUNCE_DOWN_MEMBERS: usize = 2;
 /// How often each member passes a piece of news on: for 1.6 s, nearly as long as a suspect has. Who heard nothing for a
 /// moment still hears that it is suspected, and that those whom it suspects are there.
 const NEWS_TIMES: u8 = 48;
-/// The most members that gossip at the full rate.
-const SMALL_CLUSTER: usize = 16;
+/// A larger cluster gossips, refreshes fingerprints and repeats handoff requests less often.
+pub(crate) const SMALL_CLUSTER: usize = 16;
 /// How long a member that is down is remembered, and called.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// The largest packet: fits the smallest datagram that QUIC promises, less its overhead.

@@ -19,7 +19,7 @@ use super::{Node, voters::Voters};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
-    gossip::LastHeard,
+    gossip::{LastHeard, SMALL_CLUSTER},
     latency,
     link::{Fingerprints, Health, Link},
     routes::RouteTable,
@@ -41,8 +41,6 @@ const STABLE_AFTER: Nanos = Nanos::from_millis(400);
 const RECENT: Nanos = Nanos::from_millis(1_500);
 /// The most pings of one turn that refresh a fingerprint.
 const MAX_REFRESHES: usize = 2;
-/// With more peers, fingerprints are refreshed only along with routine pings.
-const FEW_PEERS: usize = 16;
 /// The peers that are pinged when one is silent.
 const WITNESSES: usize = 4;
 /// The minimum time between two routine pings.
@@ -174,7 +172,7 @@ impl Monitor {
             }
         }
         // After a change every member pings every other, which a large cluster must spread over time.
-        let mut most = if slack < PING_INTERVAL && peers.len() <= FEW_PEERS {
+        let mut most = if slack < PING_INTERVAL && peers.len() <= SMALL_CLUSTER {
             MAX_REFRESHES
         } else {
             0
