@@ -26,6 +26,7 @@ use std::{
 };
 
 use ipnet::IpNet;
+use tollgate_cluster::JOIN_TIMEOUT;
 
 pub use self::{
     cluster_file::ClusterFile,
@@ -88,7 +89,7 @@ pub const DEFAULTS: Defaults = Defaults {
     max_memory_mb: 256,
     weight: 1,
     check_deadline_ms: 50,
-    join_timeout: Duration::from_secs(3),
+    join_timeout: Duration::from_nanos(JOIN_TIMEOUT.as_nanos()),
     max_connection_age: Duration::from_secs(12 * 3600),
     data_dir: "data",
     cluster_file: "cluster.toml",

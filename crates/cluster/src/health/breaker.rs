@@ -111,6 +111,10 @@ impl Breaker {
     }
 
     /// Whether to ping now: while open, at once and then every [`PING_INTERVAL`]. A yes counts as sent.
+    #[deprecated(
+        since = "0.3.0",
+        note = "schedule pings yourself while `is_open` is true"
+    )]
     pub fn ping_due(&mut self, now: Nanos) -> bool {
         match &mut self.state {
             State::Open { next_ping } if *next_ping <= now => {
@@ -122,6 +126,10 @@ impl Breaker {
     }
 
     /// When to ask [`ping_due`](Self::ping_due) next; `None` while closed.
+    #[deprecated(
+        since = "0.3.0",
+        note = "schedule pings yourself while `is_open` is true"
+    )]
     #[must_use]
     pub const fn poll_timeout(&self) -> Option<Nanos> {
         match self.state {
@@ -217,7 +225,23 @@ mod tests {
     }
 
     #[test]
-    fn it_pings_at_once_and_then_at_its_interval() {
+    fn a_pong_resets_the_timeout_count_and_the_breaker_can_open_again() {
+        let mut breaker = Breaker::new();
+        let timeout = |breaker: &mut Breaker| breaker.handle_timeout(at(10), at(11));
+        assert_eq!([timeout(&mut breaker), timeout(&mut breaker)], [None; 2]);
+        assert_eq!(breaker.handle_pong(), None);
+        for _ in 0..2 {
+            assert_eq!([timeout(&mut breaker), timeout(&mut breaker)], [None; 2]);
+            assert_eq!(timeout(&mut breaker), Some(Turn::Opened(Opening::Timeouts)));
+            assert_eq!(timeout(&mut breaker), None, "it is already open");
+            assert!(breaker.is_open());
+            assert_eq!(breaker.handle_pong(), Some(Turn::Closed));
+        }
+    }
+
+    #[test]
+    #[expect(deprecated, reason = "released methods must keep working")]
+    fn the_deprecated_ping_schedule_still_works() {
         let mut breaker = Breaker::new();
         assert!(!breaker.ping_due(at(0)));
         assert_eq!(breaker.poll_timeout(), None);
