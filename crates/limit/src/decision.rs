@@ -9,7 +9,7 @@ use crate::{
     policy::Limit,
     rule::Rule,
     units::{Cost, Nanos},
-    verdict::Verdict,
+    verdict::{DecidedBy, Verdict},
 };
 
 /// The name of a node, stable over its restarts: `[A-Za-z0-9._-]{1,64}`.
@@ -38,35 +38,6 @@ impl NodeId {
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
-    }
-}
-
-/// Who decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum DecidedBy {
-    /// The key's owner.
-    Owner,
-    /// Its standby, on its copy.
-    Standby,
-    /// The entry node, from a denial that the owner gave before.
-    Cached,
-    /// The entry node, by the limit's fallback: local share, allow or deny.
-    Fallback,
-    /// The kill switch.
-    Switch,
-}
-
-impl DecidedBy {
-    /// Its name in answers and metrics.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Owner => "owner",
-            Self::Standby => "standby",
-            Self::Cached => "cached",
-            Self::Fallback => "fallback",
-            Self::Switch => "switch",
-        }
     }
 }
 
@@ -185,9 +156,11 @@ mod tests {
     use super::{CheckId, DecidedBy, Decision, LimitDecision, NodeId};
     use crate::{
         key::{HashKey, KeyHash},
-        policy::Limit,
+        policy::{
+            Limit,
+            spec::{AlgorithmSpec, LimitNumber, LimitSpec},
+        },
         rule::Enforcement,
-        spec::{AlgorithmSpec, LimitNumber, LimitSpec},
         units::{Cost, Nanos},
         verdict::{Outcome, Reason, Verdict},
     };

@@ -1,15 +1,16 @@
 //! Counters that a protocol addresses directly, by arbitrary bytes and without a policy.
 
 use crate::{
-    decision::DecidedBy,
     key::{HashKey, KeyHash, KeyHasher},
-    policy::Limit,
+    policy::{
+        Limit,
+        spec::{AlgorithmSpec, LimitNumber, LimitSpec, SpecError},
+    },
     request::is_credential,
     rule::{Algorithm, Rule, TokenBucket},
-    spec::{AlgorithmSpec, LimitNumber, LimitSpec, SpecError},
     store::Ask,
     units::{Cost, MAX_UNITS, Nanos, Window},
-    verdict::Verdict,
+    verdict::{DecidedBy, Verdict},
 };
 
 /// A description shows this many entries.

@@ -25,16 +25,11 @@
     )
 )]
 
-mod action;
-mod attributes;
-mod bucket;
+mod algorithm;
 mod calendar;
 mod counter;
 mod decision;
 mod direct;
-mod entries;
-mod fixed_window;
-mod judge;
 mod key;
 mod policy;
 mod question;
@@ -43,28 +38,32 @@ mod request;
 mod rule;
 mod series;
 mod slot_set;
-mod spec;
 mod store;
-mod trace;
 mod units;
 mod verdict;
-mod window;
 
 pub use self::{
-    action::{Action, ActionError, AmendedLimit, Ending, Settling},
-    attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
     calendar::{CalendarUnit, Zone},
-    decision::{CheckId, DecidedBy, Decision, LimitDecision, NodeId},
+    decision::{CheckId, Decision, LimitDecision, NodeId},
     direct::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
-        Application, Applied, AppliedLimits, Limit, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause,
-        Pattern, Policies, Policy, PolicyError, Tally, parse_address, parse_network,
+        Application, Applied, AppliedLimits, Call, CheckError, Limit, MAX_LIMITS_PER_POLICY,
+        Mismatch, MismatchCause, Pattern, Policies, Policy, PolicyError, Tally, parse_network,
+        spec::{
+            AlgorithmSpec, BanSpec, CostSource, Counted, DEFAULT_IPV6_PREFIX, DEFAULT_SLICES,
+            Fallback, LimitNumber, LimitOptions, LimitSpec, SetAsideSpec, SpecError, TierNumber,
+        },
     },
-    question::{Call, CheckError, DEFAULT_POLICY, Question, Subject},
-    receipt::{Charge, ChargedAt, Receipt, ReceiptItem, ReceiptItems},
+    question::{DEFAULT_POLICY, Question, Subject, TraceContext},
+    receipt::{
+        Action, ActionError, AmendedLimit, Charge, ChargedAt, Ending, Receipt, ReceiptItem,
+        ReceiptItems, Settling,
+    },
     request::{
-        AMBIGUOUS_PATH, AttributeRules, Repeated, client_address, header_text, is_credential,
+        AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, MAX_ATTRIBUTES,
+        MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Repeated, client_address, header_text, is_credential,
+        parse_address,
     },
     rule::{
         Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
@@ -73,14 +72,9 @@ pub use self::{
     },
     series::{Body, Counter, Merged, Series, SeriesWords, Writer},
     slot_set::SlotSet,
-    spec::{
-        AlgorithmSpec, BanSpec, CostSource, Counted, DEFAULT_IPV6_PREFIX, DEFAULT_SLICES, Fallback,
-        LimitNumber, LimitOptions, LimitSpec, SetAsideSpec, SpecError, TierNumber,
-    },
     store::{
         Ask, Change, MIN_REPLICATED_WINDOW, SEND_AFTER, SHARD_COUNT, Store, StoreConfig, StoreStats,
     },
-    trace::TraceContext,
     units::{Cost, MAX_UNITS, Nanos, OutOfRange, Window},
-    verdict::{Mode, Outcome, Reason, Verdict},
+    verdict::{DecidedBy, Mode, Outcome, Reason, Verdict},
 };

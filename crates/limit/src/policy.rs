@@ -4,29 +4,31 @@
 //! hashed, its tally at hand, so that a check looks nothing up by name but its policy. Knows nothing
 //! of files, counters or owners.
 
+mod compile;
 mod field;
 mod limit;
 mod networks;
 mod pattern;
 mod selector;
+pub(crate) mod spec;
 mod tally;
+mod tiers;
 
 use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
 use smallvec::SmallVec;
 
 pub use self::{
-    limit::{Application, Limit, parse_address},
+    limit::{Application, Limit},
     networks::parse_network,
     pattern::Pattern,
     selector::{Mismatch, MismatchCause},
     tally::Tally,
 };
 use crate::{
-    attributes::Attributes,
     key::{HashKey, KeyHash, KeyHasher},
-    question::{Call, CheckError},
-    request::AttributeRules,
+    policy::spec::SpecError,
+    request::{AttributeError, AttributeRules, Attributes},
     rule::Rule,
     store::Ask,
     units::Cost,
@@ -34,6 +36,16 @@ use crate::{
 
 /// The most limits of one policy.
 pub const MAX_LIMITS_PER_POLICY: usize = 64;
+
+/// Which limits of a policy a question meets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Call {
+    /// All but those on concurrency, whose permits nobody would release.
+    #[default]
+    Check,
+    /// All of them.
+    Acquire,
+}
 
 /// A limit that applies to a check, and the key of its counter.
 #[derive(Clone, Debug)]
@@ -250,6 +262,53 @@ impl Policies {
             .iter()
             .map(|(name, policy)| (name.as_str(), policy))
     }
+}
+
+/// A check that cannot be decided because it is wrong. The caller's fault; nothing was counted.
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
+pub enum CheckError {
+    /// No such policy is configured.
+    #[error("policy `{name}` is not configured")]
+    UnknownPolicy {
+        /// The name asked for.
+        name: String,
+    },
+    /// Inline limits are switched off on this node.
+    #[error("inline limits are switched off on this node")]
+    InlineOff,
+    /// An attribute breaks a bound.
+    #[error(transparent)]
+    Attribute(#[from] AttributeError),
+    /// A limit requires an attribute that the check does not have.
+    #[error("limit `{limit}` requires attribute `{attribute}`")]
+    Required {
+        /// The limit.
+        limit: String,
+        /// The attribute.
+        attribute: String,
+    },
+    /// An attribute that a limit takes its cost from is no cost.
+    #[error(
+        "limit `{limit}` takes its cost from attribute `{attribute}`, which is not a whole number from 0 to 2^53"
+    )]
+    NoCost {
+        /// The limit.
+        limit: String,
+        /// The attribute.
+        attribute: String,
+    },
+    /// All limits that the check meets are on concurrency.
+    #[error("only concurrency limits match this check")]
+    OnlyConcurrency,
+    /// An inline limit's key attribute has no value.
+    #[error("key attribute `{attribute}` of an inline limit must have a value")]
+    EmptyKey {
+        /// The attribute.
+        attribute: String,
+    },
+    /// The inline limit itself is wrong.
+    #[error(transparent)]
+    Spec(#[from] SpecError),
 }
 
 /// A limit that cannot be added. The writer's fault; nothing was changed.

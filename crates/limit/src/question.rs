@@ -2,15 +2,11 @@
 //!
 //! Knows nothing of HTTP or frames: the edges fill a [`Question`] and map a [`CheckError`].
 
-use std::sync::Arc;
-
-use thiserror::Error;
+use std::{num::NonZeroU64, sync::Arc};
 
 use crate::{
-    attributes::{AttributeError, Attributes},
-    policy::Limit,
-    spec::SpecError,
-    trace::TraceContext,
+    policy::{Call, Limit},
+    request::Attributes,
     units::Cost,
     verdict::Mode,
 };
@@ -33,16 +29,6 @@ pub struct Question<'a> {
     pub trace: Option<TraceContext>,
 }
 
-/// Which limits of a policy a question meets.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Call {
-    /// All but those on concurrency, whose permits nobody would release.
-    #[default]
-    Check,
-    /// All of them.
-    Acquire,
-}
-
 /// What a check asks about.
 #[derive(Clone, Debug)]
 pub enum Subject<'a> {
@@ -62,49 +48,11 @@ pub enum Subject<'a> {
     },
 }
 
-/// A check that cannot be decided because it is wrong. The caller's fault; nothing was counted.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum CheckError {
-    /// No such policy is configured.
-    #[error("policy `{name}` is not configured")]
-    UnknownPolicy {
-        /// The name asked for.
-        name: String,
-    },
-    /// Inline limits are switched off on this node.
-    #[error("inline limits are switched off on this node")]
-    InlineOff,
-    /// An attribute breaks a bound.
-    #[error(transparent)]
-    Attribute(#[from] AttributeError),
-    /// A limit requires an attribute that the check does not have.
-    #[error("limit `{limit}` requires attribute `{attribute}`")]
-    Required {
-        /// The limit.
-        limit: String,
-        /// The attribute.
-        attribute: String,
-    },
-    /// An attribute that a limit takes its cost from is no cost.
-    #[error(
-        "limit `{limit}` takes its cost from attribute `{attribute}`, which is not a whole number from 0 to 2^53"
-    )]
-    NoCost {
-        /// The limit.
-        limit: String,
-        /// The attribute.
-        attribute: String,
-    },
-    /// All limits that the check meets are on concurrency.
-    #[error("only concurrency limits match this check")]
-    OnlyConcurrency,
-    /// An inline limit's key attribute has no value.
-    #[error("key attribute `{attribute}` of an inline limit must have a value")]
-    EmptyKey {
-        /// The attribute.
-        attribute: String,
-    },
-    /// The inline limit itself is wrong.
-    #[error(transparent)]
-    Spec(#[from] SpecError),
+/// A span of a trace that is recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceContext {
+    /// The trace.
+    pub trace: [u8; 16],
+    /// The span that what is done next belongs to.
+    pub span: NonZeroU64,
 }

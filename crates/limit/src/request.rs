@@ -4,7 +4,8 @@
 //! output is canonical: extracting it again changes nothing. Settings that make further spellings
 //! equal are applied later, when a limit reads an attribute, so that they cover every front end.
 
-mod client_address;
+pub(crate) mod address;
+mod attributes;
 mod credentials;
 pub(crate) mod headers;
 pub(crate) mod path;
@@ -13,13 +14,16 @@ mod tests;
 
 use std::borrow::Cow;
 
-pub use self::{client_address::client_address, credentials::is_credential, headers::header_text};
-use crate::attributes::Attributes;
+pub(crate) use self::attributes::{HEADER, same_name};
+pub use self::{
+    address::{client_address, parse_address},
+    attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
+    credentials::is_credential,
+    headers::header_text,
+};
 
 /// The attribute that holds the second interpretation of a path that servers disagree about.
 pub const AMBIGUOUS_PATH: &str = "ambiguous_path";
-/// The prefix of attributes that are request headers.
-pub(crate) const HEADER: &str = "header.";
 /// The attributes that every request gets, whether or not a limit uses them.
 const STANDARD: [&str; 4] = ["ip", "method", "path", "host"];
 
@@ -202,9 +206,4 @@ pub(crate) fn ascii_lowercase(text: &str) -> Cow<'_, str> {
         return Cow::Owned(text.to_ascii_lowercase());
     }
     Cow::Borrowed(text)
-}
-
-/// Whether two names refer to one attribute. Only header names are case-insensitive.
-pub(crate) fn same_name(one: &str, other: &str) -> bool {
-    one == other || (one.starts_with(HEADER) && one.eq_ignore_ascii_case(other))
 }

@@ -100,7 +100,7 @@ impl Rule {
     }
 
     /// What a counter notes of a rule that charged it: of a bucket the ceiling, of others the capacity.
-    pub(crate) const fn noted(&self) -> u64 {
+    pub(crate) const fn recorded_capacity(&self) -> u64 {
         match &self.algorithm {
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => self.ceiling,
             Algorithm::SlidingWindow(_)

@@ -11,7 +11,7 @@
 
 use smallvec::SmallVec;
 
-use crate::{bucket, key::KeyHash, rule::Algorithm, units::Nanos};
+use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
 /// Who writes a series: one start of a node, until it has forgotten the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -82,28 +82,6 @@ pub struct Series {
     pub body: Body,
 }
 
-impl Series {
-    /// Makes it the last that its writer says. Of a bucket only what is left: nobody needs to know what was given back.
-    pub(crate) fn end(&mut self) {
-        if matches!(self.body, Body::Counts { .. }) {
-            self.version = LAST_VERSION;
-        }
-        let Counter::Charges(algorithm) = &self.counter else {
-            return;
-        };
-        let is_bucket = matches!(
-            algorithm,
-            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
-        );
-        if let Body::Counts { latest, words, .. } = &mut self.body
-            && is_bucket
-        {
-            let passed = Nanos::new(self.clock).saturating_sub(*latest);
-            bucket::merge::sum_up(algorithm.window(), words, passed);
-        }
-    }
-}
-
 /// What became of a series that was merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Merged {
@@ -115,4 +93,67 @@ pub enum Merged {
     Own,
     /// It could not be kept: too many series of one counter, or its words are none of its counter's.
     Refused,
+}
+
+/// A series as a store keeps it: its words on its writer's clock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SeriesRef<'a> {
+    pub(crate) writer: u64,
+    /// The last charge, by the writer's clock.
+    pub(crate) latest: Nanos,
+    /// What is added to an instant of the writer to make it one of this store; wraps.
+    pub(crate) offset: u64,
+    pub(crate) words: &'a [u64],
+}
+
+impl<'a> SeriesRef<'a> {
+    /// What a total holds, as if it were a series.
+    pub(crate) const fn from_total(latest: Nanos, words: &'a [u64]) -> Self {
+        Self {
+            writer: SEED,
+            latest,
+            offset: 0,
+            words,
+        }
+    }
+
+    /// An instant of the writer by the clock here, at most `bound`; one before the origin is the origin.
+    pub(crate) fn local_time(&self, instant: u64, bound: Nanos) -> u64 {
+        shifted(instant, self.offset).min(bound.as_nanos())
+    }
+
+    /// The last charge by the clock here.
+    pub(crate) fn local_latest(&self, bound: Nanos) -> Nanos {
+        Nanos::new(self.local_time(self.latest.as_nanos(), bound))
+    }
+}
+
+/// Who writes the series of a counter beside those that are held.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Writers<'a> {
+    /// This store.
+    pub(crate) own: u64,
+    /// Those of which nothing counts any more.
+    pub(crate) tombstoned: &'a [u64],
+    /// Those of which nothing was in the total until now.
+    pub(crate) was_tombstoned: &'a [u64],
+}
+
+/// The writer of what was not counted but told: no store has that number, and none sends its series.
+pub(crate) const SEED: u64 = u64::MAX;
+
+/// An instant moved by an offset; one before the origin is the origin.
+pub(crate) fn shifted(instant: u64, offset: u64) -> u64 {
+    match offset.cast_signed() {
+        back @ ..0 => instant.saturating_sub(back.unsigned_abs()),
+        ahead => instant.saturating_add(ahead.unsigned_abs()),
+    }
+}
+
+/// The offset of a series that is there at `now`, whose writer's clock showed `clock` when it was sent. What
+/// the writer charged after that, as only a wrong clock says, is taken for charged now.
+pub(crate) fn clock_offset(now: Nanos, clock: u64, latest: Nanos) -> u64 {
+    let ahead = latest.as_nanos().wrapping_sub(clock).cast_signed().max(0);
+    let clock = clock.wrapping_add(ahead.unsigned_abs());
+    now.as_nanos().wrapping_sub(clock)
 }

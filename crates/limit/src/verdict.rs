@@ -101,3 +101,32 @@ impl Verdict {
         matches!(self.outcome, Outcome::Allow)
     }
 }
+
+/// Who decided.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum DecidedBy {
+    /// The key's owner.
+    Owner,
+    /// Its standby, on its copy.
+    Standby,
+    /// The entry node, from a denial that the owner gave before.
+    Cached,
+    /// The entry node, by the limit's fallback: local share, allow or deny.
+    Fallback,
+    /// The kill switch.
+    Switch,
+}
+
+impl DecidedBy {
+    /// Its name in answers and metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Owner => "owner",
+            Self::Standby => "standby",
+            Self::Cached => "cached",
+            Self::Fallback => "fallback",
+            Self::Switch => "switch",
+        }
+    }
+}

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// A counter as it stands at an instant.
-pub(crate) trait Reading {
+pub(crate) trait Usage {
     /// Units used, rounded up.
     fn used(&self) -> u64;
 
@@ -23,7 +23,7 @@ pub(crate) trait Reading {
 
 /// The numbers that a rule is judged by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Terms {
+pub(crate) struct Admission {
     capacity: u64,
     /// What the asker may fill.
     open: u64,
@@ -32,7 +32,7 @@ pub(crate) struct Terms {
     has_overdraft: bool,
 }
 
-impl Terms {
+impl Admission {
     /// The terms of a rule.
     pub(crate) const fn of(rule: &Rule) -> Self {
         let full = match (rule.set_aside, &rule.algorithm) {
@@ -56,7 +56,7 @@ impl Terms {
     }
 
     /// Whether `cost` fits on top of what is used and of `pending`, which is about to be charged.
-    pub(crate) fn outcome(&self, reading: &impl Reading, cost: Cost, pending: Cost) -> Outcome {
+    pub(crate) fn outcome(&self, reading: &impl Usage, cost: Cost, pending: Cost) -> Outcome {
         let wanted = cost.units().saturating_add(pending.units());
         if cost == Cost::ZERO || self.has_overdraft {
             Outcome::Allow
@@ -74,7 +74,7 @@ impl Terms {
     /// The verdict with the numbers as they stand.
     pub(crate) fn verdict(
         &self,
-        reading: &impl Reading,
+        reading: &impl Usage,
         outcome: Outcome,
         (cost, pending): (Cost, Cost),
     ) -> Verdict {

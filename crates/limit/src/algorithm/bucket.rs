@@ -10,7 +10,7 @@
 //!
 //! A charge that goes back leaves the level as high as if it had never been, or higher where that cannot be known. Two
 //! rules tell: what was charged later lies on top, and what flows out was charged first, so that there is left what the
-//! level holds below that; and what [`recent`] says, whatever went back of later charges.
+//! level holds below that; and what [`history`] says, whatever went back of later charges.
 //!
 //! Of two series of one key the one is the level, and what the other was charged that the
 //! one does not know, the growth of its running total, is charged on top, as what it gave back is taken off:
@@ -21,16 +21,16 @@
 //! charge on, a lowered ceiling clamps the level, a debt above the ceiling stays one; after a give-back the
 //! level is at least what was charged after the charge, so that what stands never exceeds the promise.
 
+mod history;
 pub(crate) mod merge;
-mod recent;
 
 use crate::{
-    judge,
+    algorithm::admission,
     units::{Cost, Nanos, Window},
 };
 
 /// Words of a counter.
-pub(crate) const WORDS: usize = recent::END;
+pub(crate) const WORDS: usize = history::END;
 /// The word of the mark.
 const MARK: usize = 4;
 /// The word of the units charged here.
@@ -100,7 +100,7 @@ impl Numbers {
 
 /// A bucket as it stands at an instant.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct BucketUsage {
     numbers: Numbers,
     /// Parts in it.
     level: u128,
@@ -110,7 +110,7 @@ pub(crate) struct Reading {
     behind: Nanos,
 }
 
-impl Reading {
+impl BucketUsage {
     /// Reads a bucket that was charged last at `latest`, when its ceiling was `seen`.
     pub(crate) fn at(
         numbers: Numbers,
@@ -160,7 +160,7 @@ impl Reading {
     }
 }
 
-impl judge::Reading for Reading {
+impl admission::Usage for BucketUsage {
     fn used(&self) -> u64 {
         self.numbers.units_of(self.level)
     }
@@ -175,14 +175,14 @@ impl judge::Reading for Reading {
 }
 
 /// Adds units at an instant without asking whether they fit. Returns their place.
-pub(crate) fn charge(words: &mut [u64], reading: &Reading, now: Nanos, units: u64) -> u64 {
+pub(crate) fn charge(words: &mut [u64], reading: &BucketUsage, now: Nanos, units: u64) -> u64 {
     let level = reading
         .level
         .saturating_add(reading.numbers.parts_of(units));
-    let slice = recent::charge(words, reading, now, units);
+    let slice = history::charge(words, reading, now, units);
     store(words, reading, level);
     note_charged(words, now, units);
-    recent::place(slice, raise_mark(words, now, units))
+    history::place(slice, raise_mark(words, now, units))
 }
 
 /// Counts units as charged here.
@@ -229,24 +229,24 @@ fn raise_mark(words: &mut [u64], now: Nanos, units: u64) -> u64 {
 ///
 /// It lies under what was charged later, and has flowed out for so long at most: each of these, as what was charged
 /// lately, says how much is left at least.
-pub(crate) fn give_back(
+pub(crate) fn refund_at(
     words: &mut [u64],
-    reading: &Reading,
+    reading: &BucketUsage,
     now: Nanos,
     (place, age, cost): (u64, Nanos, Cost),
 ) -> bool {
     let mark = words.get(MARK).copied().unwrap_or(0);
     let begun = words.get(BEGUN).copied().unwrap_or(0);
     // A place that was never made is after all: then more lies on top than there is.
-    let charged_after = recent::charged_after(place, mark);
+    let charged_after = history::charged_after(place, mark);
     let on_top = reading.numbers.parts_of(charged_after);
     let given = reading.numbers.parts_of(cost.units());
     let mut left = reading.level.saturating_sub(on_top);
     // A place of a counter that went lies before this one has begun.
     if begun > 0 && charged_after <= mark.wrapping_sub(begun) {
         left = left.max(given.saturating_sub(reading.numbers.drained(age)));
-        let which = recent::Which::Place(place, age);
-        if let Some(floor) = recent::take_out(words, reading, now, (which, cost)) {
+        let which = history::Which::Place(place, age);
+        if let Some(floor) = history::take_out(words, reading, now, (which, cost)) {
             left = left.max(reading.level.saturating_sub(floor));
         }
     }
@@ -264,15 +264,15 @@ pub(crate) fn give_back(
 /// nothing. Returns whether a word changed.
 pub(crate) fn refund(
     words: &mut [u64],
-    reading: &Reading,
+    reading: &BucketUsage,
     now: Nanos,
     (cost, age): (Cost, Nanos),
 ) -> bool {
     let given = reading.numbers.parts_of(cost.units());
     let mut left = given.saturating_sub(reading.numbers.drained(age));
     if left < given {
-        let which = recent::Which::Age(age);
-        if let Some(floor) = recent::take_out(words, reading, now, (which, cost)) {
+        let which = history::Which::Age(age);
+        if let Some(floor) = history::take_out(words, reading, now, (which, cost)) {
             left = left.max(reading.level.saturating_sub(floor));
         }
     }
@@ -289,20 +289,20 @@ pub(crate) fn limit_of(words: &[u64]) -> u64 {
     words.get(2).copied().unwrap_or(0)
 }
 
-fn take(words: &mut [u64], reading: &Reading, now: Nanos, parts: u128) -> bool {
+fn take(words: &mut [u64], reading: &BucketUsage, now: Nanos, parts: u128) -> bool {
     let level = reading.level.saturating_sub(parts);
     if level == reading.level {
         return false;
     }
     let taken = reading.level.saturating_sub(level);
     let instants = (reading.latest, now.max(reading.latest));
-    recent::note(words, reading.numbers.window, instants, 0);
+    history::note(words, reading.numbers.window, instants, 0);
     store(words, reading, level);
     note_given(words, now, &reading.numbers, taken);
     true
 }
 
-fn store(words: &mut [u64], reading: &Reading, parts: u128) {
+fn store(words: &mut [u64], reading: &BucketUsage, parts: u128) {
     if let [high, low, limit, capacity, ..] = words {
         *high = u64::try_from(parts >> u64::BITS).unwrap_or(u64::MAX);
         *low = u64::try_from(parts & u128::from(u64::MAX)).unwrap_or(u64::MAX);

@@ -12,7 +12,7 @@
 pub(crate) mod merge;
 
 use crate::{
-    judge::{self, Reading as _},
+    algorithm::admission::{self, Usage as _},
     rule::FixedWindow,
     units::{Cost, Nanos},
 };
@@ -22,7 +22,7 @@ pub(crate) const WORDS: usize = 3;
 
 /// A counter as it stands at an instant.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct FixedUsage {
     /// The window of the instant, in Unix time.
     start: Nanos,
     end: Nanos,
@@ -32,7 +32,7 @@ pub(crate) struct Reading {
     asked: Nanos,
 }
 
-impl Reading {
+impl FixedUsage {
     /// Reads a counter at an instant of Unix time, of which the last charge was at `latest`.
     pub(crate) fn at(rule: &FixedWindow, words: &[u64], latest: Nanos, asked: Nanos) -> Self {
         let unix = asked.max(latest);
@@ -63,7 +63,7 @@ impl Reading {
     }
 }
 
-impl judge::Reading for Reading {
+impl admission::Usage for FixedUsage {
     fn used(&self) -> u64 {
         self.counted.max(0).unsigned_abs()
     }
@@ -81,7 +81,7 @@ impl judge::Reading for Reading {
 }
 
 /// Counts units without asking whether they fit.
-pub(crate) fn charge(words: &mut [u64], reading: &Reading, units: u64) {
+pub(crate) fn charge(words: &mut [u64], reading: &FixedUsage, units: u64) {
     if let [start, end, used] = words {
         *start = reading.start.as_nanos();
         *end = reading.end.as_nanos();
@@ -91,7 +91,7 @@ pub(crate) fn charge(words: &mut [u64], reading: &Reading, units: u64) {
 }
 
 /// Takes units back if that window is still the counter's. Returns whether a word changed.
-pub(crate) fn give_back(words: &mut [u64], reading: &Reading, start: u64, cost: Cost) -> bool {
+pub(crate) fn refund_at(words: &mut [u64], reading: &FixedUsage, start: u64, cost: Cost) -> bool {
     if reading.start() != start {
         return false;
     }
@@ -99,7 +99,7 @@ pub(crate) fn give_back(words: &mut [u64], reading: &Reading, start: u64, cost: 
 }
 
 /// Takes units back from the window of the reading. Returns whether a word changed.
-pub(crate) fn refund(words: &mut [u64], reading: &Reading, cost: Cost) -> bool {
+pub(crate) fn refund(words: &mut [u64], reading: &FixedUsage, cost: Cost) -> bool {
     match words {
         [start, _, used] if *start == reading.start() => {
             let taken = cost.units().min(reading.used());

@@ -16,9 +16,8 @@
 pub(crate) mod merge;
 
 use crate::{
-    judge,
+    algorithm::{admission, sliding_window::to_u64},
     units::{Cost, Nanos, Window},
-    window::to_u64,
 };
 
 /// Words before the ring.
@@ -29,7 +28,7 @@ pub(crate) const ENTRY_WORDS: usize = 3;
 const FEWEST_ENTRIES: usize = 3;
 
 /// Words of the smallest ring.
-pub(crate) const FEWEST_WORDS: usize = words_for(FEWEST_ENTRIES);
+pub(crate) const MIN_WORDS: usize = words_for(FEWEST_ENTRIES);
 
 /// Words of a ring of so many entries.
 pub(crate) const fn words_for(entries: usize) -> usize {
@@ -66,7 +65,7 @@ const fn units_of(cost: u64) -> u64 {
 
 /// The entries as they stand at an instant.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading<'a> {
+pub(crate) struct LogUsage<'a> {
     ring: Ring<'a>,
     window: Nanos,
     /// The instant as it was asked for; waits are told from here.
@@ -76,7 +75,7 @@ pub(crate) struct Reading<'a> {
     used: u64,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> LogUsage<'a> {
     /// Reads entries of which the last was made at `latest`.
     pub(crate) fn at(words: &'a [u64], window: Window, latest: Nanos, now: Nanos) -> Self {
         let ring = Ring::of(words);
@@ -114,7 +113,7 @@ impl<'a> Reading<'a> {
     }
 }
 
-impl judge::Reading for Reading<'_> {
+impl admission::Usage for LogUsage<'_> {
     fn used(&self) -> u64 {
         self.used
     }
@@ -155,7 +154,7 @@ pub(crate) fn charge(
     number: u64,
 ) -> Nanos {
     let instant = now.max(*latest);
-    let reading = Reading::at(words, window, *latest, now);
+    let reading = LogUsage::at(words, window, *latest, now);
     let (first, used) = (reading.first, reading.used);
     let mut ring = RingMut::of(words);
     ring.drop_first(first, used);
@@ -181,7 +180,7 @@ pub(crate) enum Which {
 }
 
 /// Takes units back from one entry, at most down to zero. Returns whether a word changed.
-pub(crate) fn give_back(words: &mut [u64], which: Which, cost: Cost) -> bool {
+pub(crate) fn refund_at(words: &mut [u64], which: Which, cost: Cost) -> bool {
     let mut ring = RingMut::of(words);
     let length = ring.view().length();
     let found = (0..length).find(|at| {
@@ -200,7 +199,7 @@ pub(crate) fn refund(
     (latest, now): (Nanos, Nanos),
     cost: Cost,
 ) -> bool {
-    let first = Reading::at(words, window, latest, now).first;
+    let first = LogUsage::at(words, window, latest, now).first;
     let mut ring = RingMut::of(words);
     let mut left = cost.units();
     let (mut at, entries) = (first, ring.view().length());
@@ -214,7 +213,7 @@ pub(crate) fn refund(
 }
 
 /// Copies the entries into a longer ring.
-pub(crate) fn move_to(words: &[u64], longer: &mut [u64]) {
+pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
     longer.fill(0);
     let old = Ring::of(words);
     let mut new = RingMut::of(longer);

@@ -14,13 +14,13 @@
 //! first instant at which a cost fits has a closed form within each slice; nothing overflows (rule
 //! 9); a clock that goes back stands still at the last charge.
 
+mod grid;
 pub(crate) mod merge;
-mod place;
 
-pub(crate) use self::place::to_u64;
-use self::place::{Place, index_of, kept, units_of};
+pub(crate) use self::grid::to_u64;
+use self::grid::{Place, index_of, kept, units_of};
 use crate::{
-    judge::{self, Terms},
+    algorithm::admission::{self, Admission},
     rule::SlidingWindow,
     units::{Cost, Nanos},
     verdict::{Mode, Outcome, Verdict},
@@ -31,14 +31,14 @@ use crate::{
 /// `counters` has `slices + 1` words. `latest` is the instant of the last charge.
 #[inline]
 pub(crate) fn decide(
-    (rule, terms): (&SlidingWindow, &Terms),
+    (rule, terms): (&SlidingWindow, &Admission),
     counters: &mut [u64],
     latest: &mut Nanos,
     now: Nanos,
     (cost, mode): (Cost, Mode),
 ) -> Verdict {
     let place = Place::new(rule, *latest, now);
-    let reading = Reading::new(rule, place, counters);
+    let reading = WindowUsage::new(rule, place, counters);
     let outcome = terms.outcome(&reading, cost, Cost::ZERO);
     if outcome != Outcome::Allow || mode == Mode::Peek || cost == Cost::ZERO {
         return told(terms, &reading, outcome, cost);
@@ -49,7 +49,7 @@ pub(crate) fn decide(
     let counter = counters.get(index_of(place.slice, counters.len()));
     let counted = units_of(counter.copied().unwrap_or(0)).min(cost.units());
     let (used, total) = (used.saturating_add(counted), total.saturating_add(counted));
-    let charged = Reading {
+    let charged = WindowUsage {
         rule,
         place,
         counters,
@@ -60,7 +60,7 @@ pub(crate) fn decide(
 }
 
 #[inline]
-fn told(terms: &Terms, reading: &Reading<'_>, outcome: Outcome, cost: Cost) -> Verdict {
+fn told(terms: &Admission, reading: &WindowUsage<'_>, outcome: Outcome, cost: Cost) -> Verdict {
     Verdict {
         charged_slice: reading.place.slice,
         ..terms.verdict(reading, outcome, (cost, Cost::ZERO))
@@ -115,7 +115,7 @@ pub(crate) fn since(
 
 /// Takes units back from just that slice, at most down to zero. Returns whether a word changed: not
 /// if the slice has left the window or was never charged.
-pub(crate) fn give_back(
+pub(crate) fn refund_at(
     rule: &SlidingWindow,
     counters: &mut [u64],
     latest: Nanos,
@@ -169,7 +169,7 @@ pub(crate) fn refund_since(
 
 /// A counter as it stands at an instant. Changes nothing.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading<'a> {
+pub(crate) struct WindowUsage<'a> {
     rule: &'a SlidingWindow,
     place: Place,
     counters: &'a [u64],
@@ -178,7 +178,7 @@ pub(crate) struct Reading<'a> {
     used: u64,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> WindowUsage<'a> {
     /// Reads a counter that was last charged at `latest`.
     pub(crate) fn at(
         rule: &'a SlidingWindow,
@@ -210,7 +210,7 @@ impl<'a> Reading<'a> {
     }
 }
 
-impl judge::Reading for Reading<'_> {
+impl admission::Usage for WindowUsage<'_> {
     fn used(&self) -> u64 {
         self.used
     }

@@ -1,7 +1,7 @@
 //! Series of one counter made into what decisions are made on, and back: whatever the algorithm.
 //!
 //! A total is what its own store has counted and what it knows of others' series. Three rules make all of
-//! it: [`gather`] adds series up, [`own`] says what of a total is in none of the others' series, and
+//! it: [`combine`] adds series up, [`local_series`] says what of a total is in none of the others' series, and
 //! [`replace`] is the one after the other, with the newer content of a series in the place of the older.
 //! So any order of any deliveries leads to one state, and what a store counted itself is never lost by one.
 //!
@@ -14,132 +14,70 @@
 //! Pure functions on borrowed words; knows nothing of keys, tables, versions or locks. Nothing here trusts
 //! words that a peer has sent: what is not of its counter counts for little or nothing, and never panics.
 
-use super::{Held, HeldMut, Moment, words};
+use super::{CounterMut, CounterRef, Moment, word_count};
 use crate::{
-    bucket, entries, fixed_window,
+    algorithm::{bucket, fixed_window, log, sliding_window},
     rule::{Algorithm, Rule},
-    series::SeriesWords,
+    series::{Body, Counter, LAST_VERSION, Series, SeriesRef, SeriesWords, Writers},
     units::Nanos,
-    window,
 };
-
-/// A series as a store keeps it: its words on its writer's clock.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Kept<'a> {
-    pub(crate) writer: u64,
-    /// The last charge, by the writer's clock.
-    pub(crate) latest: Nanos,
-    /// What is added to an instant of the writer to make it one of this store; wraps.
-    pub(crate) offset: u64,
-    pub(crate) words: &'a [u64],
-}
-
-impl<'a> Kept<'a> {
-    /// What a total holds, as if it were a series.
-    pub(crate) const fn at_home(latest: Nanos, words: &'a [u64]) -> Self {
-        Self {
-            writer: SEED,
-            latest,
-            offset: 0,
-            words,
-        }
-    }
-
-    /// An instant of the writer by the clock here, at most `bound`; one before the origin is the origin.
-    pub(crate) fn here(&self, instant: u64, bound: Nanos) -> u64 {
-        shifted(instant, self.offset).min(bound.as_nanos())
-    }
-
-    /// The last charge by the clock here.
-    pub(crate) fn latest_here(&self, bound: Nanos) -> Nanos {
-        Nanos::new(self.here(self.latest.as_nanos(), bound))
-    }
-}
-
-/// Who writes the series of a counter beside those that are held.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Writers<'a> {
-    /// This store.
-    pub(crate) own: u64,
-    /// Those of which nothing counts any more.
-    pub(crate) void: &'a [u64],
-    /// Those of which nothing was in the total until now.
-    pub(crate) was_void: &'a [u64],
-}
-
-/// The writer of what was not counted but told: no store has that number, and none sends its series.
-pub(crate) const SEED: u64 = u64::MAX;
-
-/// An instant moved by an offset; one before the origin is the origin.
-pub(crate) fn shifted(instant: u64, offset: u64) -> u64 {
-    match offset.cast_signed() {
-        back @ ..0 => instant.saturating_sub(back.unsigned_abs()),
-        ahead => instant.saturating_add(ahead.unsigned_abs()),
-    }
-}
-
-/// The offset of a series that is there at `now`, whose writer's clock showed `clock` when it was sent. What
-/// the writer charged after that, as only a wrong clock says, is taken for charged now.
-pub(crate) fn offset(now: Nanos, clock: u64, latest: Nanos) -> u64 {
-    let ahead = latest.as_nanos().wrapping_sub(clock).cast_signed().max(0);
-    let clock = clock.wrapping_add(ahead.unsigned_abs());
-    now.as_nanos().wrapping_sub(clock)
-}
 
 /// Makes a total, whose words are all zero, of what is held of all series of a counter. Of the writers in `void`
 /// nothing counts any more.
-pub(crate) fn gather(
+pub(crate) fn combine(
     rule: &Rule,
-    total: HeldMut<'_>,
+    total: CounterMut<'_>,
     at: Moment,
-    series: &[Kept<'_>],
+    series: &[SeriesRef<'_>],
     void: &[u64],
 ) {
-    let HeldMut { latest, words, .. } = total;
+    let CounterMut { latest, words, .. } = total;
     let (now, all) = (at.now, series.iter().copied());
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
-            window::merge::gather(rule, (words, latest), now, all);
+            sliding_window::merge::combine(rule, (words, latest), now, all);
         }
         Algorithm::SlidingLog(rule) => {
-            let form = entries::merge::Form::Log(rule.window);
-            entries::merge::gather(form, (words, latest), now, all);
+            let form = log::merge::Form::Log(rule.window);
+            log::merge::combine(form, (words, latest), now, all);
         }
         Algorithm::Concurrency(rule) => {
-            let form = entries::merge::Form::Permits(rule.ttl);
-            entries::merge::gather(form, (words, latest), now, all);
+            let form = log::merge::Form::Permits(rule.ttl);
+            log::merge::combine(form, (words, latest), now, all);
         }
-        Algorithm::FixedWindow(_) => fixed_window::merge::gather((words, latest), now, all),
+        Algorithm::FixedWindow(_) => fixed_window::merge::combine((words, latest), now, all),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::gather(rule.window(), (words, latest), now, all, void);
+            bucket::merge::combine(rule.window(), (words, latest), now, all, void);
         }
     }
 }
 
 /// What of a total is of none of these: its writer's own series. Of a bucket the level of all, and how much
 /// of it each writer has charged.
-pub(crate) fn own(
+pub(crate) fn local_series(
     rule: &Rule,
-    total: Held<'_>,
+    total: CounterRef<'_>,
     at: Moment,
-    foreign: &[Kept<'_>],
+    foreign: &[SeriesRef<'_>],
     writers: Writers<'_>,
 ) -> SeriesWords {
-    let Held { latest, words, .. } = total;
+    let CounterRef { latest, words, .. } = total;
     let all = foreign.iter().copied();
     match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => window::merge::own(rule, (words, latest), all),
+        Algorithm::SlidingWindow(rule) => {
+            sliding_window::merge::local_series(rule, (words, latest), all)
+        }
         Algorithm::SlidingLog(rule) => {
-            let form = entries::merge::Form::Log(rule.window);
-            entries::merge::own(form, (words, latest), at.now, all)
+            let form = log::merge::Form::Log(rule.window);
+            log::merge::local_series(form, (words, latest), at.now, all)
         }
         Algorithm::Concurrency(rule) => {
-            let form = entries::merge::Form::Permits(rule.ttl);
-            entries::merge::own(form, (words, latest), at.now, all)
+            let form = log::merge::Form::Permits(rule.ttl);
+            log::merge::local_series(form, (words, latest), at.now, all)
         }
-        Algorithm::FixedWindow(_) => fixed_window::merge::own(words, all),
+        Algorithm::FixedWindow(_) => fixed_window::merge::local_series(words, all),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::own((words, latest), at.now, all, writers)
+            bucket::merge::local_series((words, latest), at.now, all, writers)
         }
     }
 }
@@ -148,25 +86,25 @@ pub(crate) fn own(
 /// writers that it holds.
 pub(crate) fn replace(
     rule: &Rule,
-    total: HeldMut<'_>,
+    total: CounterMut<'_>,
     at: Moment,
-    others: &[Kept<'_>],
-    (old, new): (Option<Kept<'_>>, Option<Kept<'_>>),
+    others: &[SeriesRef<'_>],
+    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
     writers: Writers<'_>,
 ) -> bool {
-    let HeldMut { latest, words, .. } = total;
+    let CounterMut { latest, words, .. } = total;
     let now = at.now;
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
-            window::merge::replace(rule, (words, latest), now, others, (old, new));
+            sliding_window::merge::replace(rule, (words, latest), now, others, (old, new));
         }
         Algorithm::SlidingLog(rule) => {
-            let form = entries::merge::Form::Log(rule.window);
-            entries::merge::replace(form, (words, latest), now, others, (old, new));
+            let form = log::merge::Form::Log(rule.window);
+            log::merge::replace(form, (words, latest), now, others, (old, new));
         }
         Algorithm::Concurrency(rule) => {
-            let form = entries::merge::Form::Permits(rule.ttl);
-            entries::merge::replace(form, (words, latest), now, others, (old, new));
+            let form = log::merge::Form::Permits(rule.ttl);
+            log::merge::replace(form, (words, latest), now, others, (old, new));
         }
         Algorithm::FixedWindow(_) => {
             fixed_window::merge::replace((words, latest), now, others, (old, new));
@@ -181,41 +119,57 @@ pub(crate) fn replace(
 }
 
 /// Two series made one, of a writer that nobody is: its last charge, and its words on the clock here.
-pub(crate) fn fold(
+pub(crate) fn compact(
     rule: &Rule,
     at: Moment,
-    both: [Kept<'_>; 2],
+    both: [SeriesRef<'_>; 2],
     writers: Writers<'_>,
 ) -> (Nanos, SeriesWords) {
-    let (mut latest, mut words) = (Nanos::ZERO, vec![0; words_to_hold(rule, None, &both)]);
-    let seen = rule.noted();
-    let total = HeldMut {
+    let (mut latest, mut words) = (Nanos::ZERO, vec![0; words_needed(rule, None, &both)]);
+    let seen = rule.recorded_capacity();
+    let total = CounterMut {
         seen,
         latest: &mut latest,
         words: &mut words,
     };
     match &rule.algorithm {
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            return bucket::merge::fold(rule.window(), at.now, both, writers);
+            return bucket::merge::compact(rule.window(), at.now, both, writers);
         }
         Algorithm::SlidingWindow(_)
         | Algorithm::SlidingLog(_)
         | Algorithm::FixedWindow(_)
-        | Algorithm::Concurrency(_) => gather(rule, total, at, &both, writers.void),
+        | Algorithm::Concurrency(_) => combine(rule, total, at, &both, writers.tombstoned),
     }
-    let total = Held {
+    let total = CounterRef {
         seen,
         latest,
         words: &words,
     };
-    (latest, own(rule, total, at, &[], writers))
+    (latest, local_series(rule, total, at, &[], writers))
+}
+
+/// Marks a series as its writer's last. A bucket then reports only its remaining level as charged, and no refunds.
+pub(crate) fn finalize(series: &mut Series) {
+    let Body::Counts { latest, words, .. } = &mut series.body else {
+        return;
+    };
+    series.version = LAST_VERSION;
+    if let Counter::Charges(algorithm @ (Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_))) =
+        &series.counter
+    {
+        let elapsed = Nanos::new(series.clock).saturating_sub(*latest);
+        bucket::merge::finalize(algorithm.window(), words, elapsed);
+    }
 }
 
 /// Says of all in a new total that another has counted it. For all but buckets a series that says the same is
 /// enough: what is in none of the others' series is one's own.
-pub(crate) fn disown(rule: &Rule, words: &mut [u64]) {
+pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     match &rule.algorithm {
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => bucket::merge::disown(words),
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
+            bucket::merge::clear_local_charges(words);
+        }
         Algorithm::SlidingWindow(_)
         | Algorithm::SlidingLog(_)
         | Algorithm::FixedWindow(_)
@@ -225,24 +179,24 @@ pub(crate) fn disown(rule: &Rule, words: &mut [u64]) {
 
 /// Words that a total needs to take these series in beside what it holds: for rings as many as there are
 /// entries, up to a bound, for the other algorithms its usual words.
-pub(crate) fn words_to_hold(rule: &Rule, total: Option<&[u64]>, series: &[Kept<'_>]) -> usize {
+pub(crate) fn words_needed(rule: &Rule, total: Option<&[u64]>, series: &[SeriesRef<'_>]) -> usize {
     match &rule.algorithm {
         Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
             let series = series.iter().map(|kept| kept.words);
-            entries::merge::words_to_hold(total.into_iter().chain(series))
+            log::merge::words_needed(total.into_iter().chain(series))
         }
         Algorithm::SlidingWindow(_)
         | Algorithm::FixedWindow(_)
         | Algorithm::TokenBucket(_)
-        | Algorithm::LeakyBucket(_) => words(&rule.algorithm),
+        | Algorithm::LeakyBucket(_) => word_count(&rule.algorithm),
     }
 }
 
 /// How many of the words of a cell are those of its series: a cell may be longer.
 pub(crate) fn words_in_use(rule: &Rule, cell: &[u64]) -> usize {
     let most = match &rule.algorithm {
-        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => entries::merge::words_in_use(cell),
-        Algorithm::SlidingWindow(_) | Algorithm::FixedWindow(_) => words(&rule.algorithm),
+        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => log::merge::words_in_use(cell),
+        Algorithm::SlidingWindow(_) | Algorithm::FixedWindow(_) => word_count(&rule.algorithm),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
             bucket::merge::words_in_use(cell.len())
         }
@@ -251,25 +205,25 @@ pub(crate) fn words_in_use(rule: &Rule, cell: &[u64]) -> usize {
 }
 
 /// When nothing of a series counts any more, on the clock here.
-pub(crate) fn ends_at(rule: &Rule, at: Moment, kept: Kept<'_>) -> Nanos {
+pub(crate) fn expires_at(rule: &Rule, at: Moment, kept: SeriesRef<'_>) -> Nanos {
     match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => window::merge::ends_at(rule, kept),
-        Algorithm::SlidingLog(rule) => entries::merge::ends_at(rule.window, kept),
-        Algorithm::Concurrency(rule) => entries::merge::ends_at(rule.ttl, kept),
-        Algorithm::FixedWindow(_) => fixed_window::merge::ends_at(at.unix_origin, kept.words),
+        Algorithm::SlidingWindow(rule) => sliding_window::merge::expires_at(rule, kept),
+        Algorithm::SlidingLog(rule) => log::merge::expires_at(rule.window, kept),
+        Algorithm::Concurrency(rule) => log::merge::expires_at(rule.ttl, kept),
+        Algorithm::FixedWindow(_) => fixed_window::merge::expires_at(at.unix_origin, kept.words),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::ends_at(rule.window(), kept)
+            bucket::merge::expires_at(rule.window(), kept)
         }
     }
 }
 
 /// Whether words can be those of a series of such a counter: what a peer has sent is kept only then.
-pub(crate) fn is_sound(rule: &Rule, words: &[u64]) -> bool {
+pub(crate) fn is_valid(rule: &Rule, words: &[u64]) -> bool {
     match &rule.algorithm {
-        Algorithm::SlidingWindow(_) => words.len() == super::words(&rule.algorithm),
-        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => entries::merge::is_sound(words),
-        Algorithm::FixedWindow(rule) => fixed_window::merge::is_sound(rule, words),
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => bucket::merge::is_sound(words),
+        Algorithm::SlidingWindow(_) => words.len() == word_count(&rule.algorithm),
+        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => log::merge::is_valid(words),
+        Algorithm::FixedWindow(rule) => fixed_window::merge::is_valid(rule, words),
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => bucket::merge::is_valid(words),
     }
 }
 

@@ -4,26 +4,27 @@
 
 use std::collections::HashSet;
 
-use super::{
-    MAX_KEY_ATTRIBUTES,
-    tiers::{Rules, Tiers},
-};
+use super::tiers::{Rules, Tiers};
 use crate::{
     calendar::Zone,
-    policy::field::Field,
+    policy::{
+        field::Field,
+        spec::{
+            AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
+            SpecError, TierNumber,
+        },
+    },
     request::AttributeRules,
     rule::{
         Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
         MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog, SlidingWindow,
         TokenBucket,
     },
-    spec::{
-        AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
-        SpecError, TierNumber,
-    },
     units::{MAX_UNITS, Nanos, Window},
 };
 
+/// The most key attributes of a limit.
+const MAX_KEY_ATTRIBUTES: usize = 16;
 /// The most values that tiers or a share set aside may name.
 const MAX_VALUES: usize = 1024;
 /// The longest ban unless told otherwise: 24 hours.

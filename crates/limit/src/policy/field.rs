@@ -4,9 +4,8 @@ use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
-use crate::{
-    attributes::Attributes,
-    request::{AMBIGUOUS_PATH, AttributeRules, ascii_lowercase, chain, headers, path, same_name},
+use crate::request::{
+    AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, chain, headers, path, same_name,
 };
 
 /// One normalisation step.

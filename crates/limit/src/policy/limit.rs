@@ -3,32 +3,22 @@
 //! Invariant: the prefix of its key is hashed from its policy, name, algorithm and window only, so that a
 //! changed `limit` or `hard` keeps the counter and a changed window starts a new one.
 
-mod address;
-mod compile;
-mod prefix;
-mod tiers;
-
 use std::{borrow::Cow, sync::Arc};
 
-pub use self::address::parse_address;
-use self::tiers::Tiers;
 use crate::{
-    attributes::Attributes,
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
-        Tally,
+        CheckError, Tally, compile,
         field::{Field, Syntax},
         selector::{Condition, Mismatch, Selector},
+        spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
+        tiers::Tiers,
     },
-    question::CheckError,
-    request::{AttributeRules, chain, is_credential, same_name},
-    rule::{Algorithm, Rule},
-    spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
+    request::{AttributeRules, Attributes, address, chain, is_credential, same_name},
+    rule::{Algorithm, Alignment, Rule},
     units::Cost,
 };
 
-/// The most key attributes of a limit.
-const MAX_KEY_ATTRIBUTES: usize = 16;
 /// A masked value shows its last four characters only if it has at least this many.
 const MIN_LENGTH_FOR_SUFFIX: usize = 20;
 
@@ -137,7 +127,7 @@ impl Limit {
         compile::check_name("name", &spec.name)?;
         compile::check_key(&spec.key)?;
         let tiers = compile::tiers_of(&spec, &options.rules)?;
-        let mut prefix = prefix::prefix_of(policy, kind, &spec.name, &tiers, hash_key);
+        let mut prefix = prefix_of(policy, kind, &spec.name, &tiers, hash_key);
         if let Some(first) = spec.key.first() {
             prefix.part(first.as_bytes());
         }
@@ -427,6 +417,46 @@ impl Limit {
             Kind::Inline => Err(CheckError::EmptyKey {
                 attribute: attribute.to_owned(),
             }),
+        }
+    }
+}
+
+/// The fixed parts of a limit's key, hashed: kind, policy, name, and what its counter is made of.
+fn prefix_of(policy: &str, kind: Kind, name: &str, tiers: &Tiers, hash_key: &HashKey) -> KeyHasher {
+    let kind: &[u8] = match kind {
+        Kind::Configured | Kind::Required => b"configured",
+        Kind::Inline => b"inline",
+    };
+    let mut hasher = KeyHasher::new(hash_key);
+    hasher.part(kind);
+    hasher.part(policy.as_bytes());
+    hasher.part(name.as_bytes());
+    // All tiers have the same algorithm and window.
+    if let Some(rules) = tiers.usual() {
+        add_algorithm(&mut hasher, &rules.named.algorithm);
+    }
+    hasher
+}
+
+fn add_algorithm(hasher: &mut KeyHasher, algorithm: &Algorithm) {
+    hasher.part(algorithm.name().as_bytes());
+    match algorithm {
+        Algorithm::SlidingWindow(rule) => {
+            hasher.part(&rule.window.span().as_nanos().to_le_bytes());
+            hasher.part(&[rule.slices]);
+        }
+        Algorithm::FixedWindow(rule) => match rule.alignment {
+            Alignment::Epoch(window) => hasher.part(&window.span().as_nanos().to_le_bytes()),
+            Alignment::Calendar(unit, zone) => {
+                hasher.part(unit.name().as_bytes());
+                hasher.part(zone.name().as_bytes());
+            }
+        },
+        Algorithm::SlidingLog(_)
+        | Algorithm::TokenBucket(_)
+        | Algorithm::LeakyBucket(_)
+        | Algorithm::Concurrency(_) => {
+            hasher.part(&algorithm.window().span().as_nanos().to_le_bytes());
         }
     }
 }

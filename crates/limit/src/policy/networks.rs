@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::parse_address;
+use crate::request::parse_address;
 
 /// Parses an address or a CIDR network. Host bits are cleared, and IPv4 in IPv6 is IPv4.
 #[must_use]

@@ -6,12 +6,10 @@ use super::{
     Pattern,
     field::{Field, Syntax},
     networks::{Networks, parse_network},
-    parse_address,
 };
 use crate::{
-    attributes::Attributes,
-    request::{AttributeRules, path},
-    spec::{LimitNumber, LimitOptions, LimitSpec},
+    policy::spec::{LimitNumber, LimitOptions, LimitSpec},
+    request::{AttributeRules, Attributes, parse_address, path},
 };
 
 /// Why a limit does not select a check.

@@ -4,10 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::{
-    decision::DecidedBy,
-    verdict::{Outcome, Reason, Verdict},
-};
+use crate::verdict::{DecidedBy, Outcome, Reason, Verdict};
 
 /// The counters of one limit.
 #[derive(Debug, Default)]
@@ -98,9 +95,8 @@ const fn reason_index(reason: Reason) -> usize {
 mod tests {
     use super::Tally;
     use crate::{
-        decision::DecidedBy,
         units::Nanos,
-        verdict::{Outcome, Reason, Verdict},
+        verdict::{DecidedBy, Outcome, Reason, Verdict},
     };
 
     fn verdict(outcome: Outcome) -> Verdict {

@@ -6,10 +6,12 @@ mod wrong_specs;
 
 use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, PolicyError};
 use crate::{
-    attributes::Attributes,
     key::HashKey,
-    question::{Call, CheckError},
-    spec::{AlgorithmSpec, LimitNumber, LimitSpec},
+    policy::{
+        Call, CheckError,
+        spec::{AlgorithmSpec, LimitNumber, LimitSpec},
+    },
+    request::Attributes,
     units::{Cost, Nanos},
 };
 

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, HashMap};
 use ipnet::IpNet;
 
 use crate::{
-    attributes::Attributes,
     policy::{
         field::{Field, Syntax},
-        parse_address, parse_network,
+        parse_network,
     },
+    request::{Attributes, parse_address},
     rule::Rule,
 };
 

@@ -8,8 +8,8 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 use thiserror::Error;
 
-use crate::request::same_name;
-
+/// The prefix of attributes that are request headers.
+pub(crate) const HEADER: &str = "header.";
 /// The most attributes of a check.
 pub const MAX_ATTRIBUTES: usize = 64;
 /// The longest value, in bytes.
@@ -157,6 +157,11 @@ impl AttributeError {
             Self::IllegalName | Self::TooMany => None,
         }
     }
+}
+
+/// Whether two names refer to one attribute. Only header names are case-insensitive.
+pub(crate) fn same_name(one: &str, other: &str) -> bool {
+    one == other || (one.starts_with(HEADER) && one.eq_ignore_ascii_case(other))
 }
 
 #[cfg(test)]

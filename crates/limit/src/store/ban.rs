@@ -7,8 +7,8 @@
 
 use super::cell::Standing;
 use crate::{
-    counter::merge::shifted,
     rule::Ban,
+    series::shifted,
     units::{Nanos, Window},
 };
 

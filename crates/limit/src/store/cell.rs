@@ -18,7 +18,7 @@ pub(super) use self::{
     standing::{Standing, standing, standing_of_foreign},
 };
 use crate::{
-    counter::{Held, HeldMut},
+    counter::{CounterMut, CounterRef},
     key::KeyHash,
     rule::{Algorithm, OldestSlice, Rule},
     units::{Nanos, Window},
@@ -134,11 +134,11 @@ pub(super) fn start(
 
 /// The counter of a total.
 #[inline]
-pub(super) fn held(cell: &[u64]) -> Option<Held<'_>> {
+pub(super) fn held(cell: &[u64]) -> Option<CounterRef<'_>> {
     let [_, _, meta, _, seen, latest, _, words @ ..] = cell else {
         return None;
     };
-    Some(Held {
+    Some(CounterRef {
         seen: *seen,
         latest: Nanos::new(*latest),
         words: words.get(..words_in_use(*meta, words.len()))?,
@@ -162,7 +162,7 @@ fn words_in_use(meta: u64, own_words: usize) -> usize {
 pub(super) fn change<T>(
     cell: &mut [u64],
     rule: &Rule,
-    change: impl FnOnce(HeldMut<'_>) -> (T, Wrote),
+    change: impl FnOnce(CounterMut<'_>) -> (T, Wrote),
 ) -> Option<(T, Urge)> {
     let [_, _, meta, window, seen, latest, unsent, words @ ..] = cell else {
         return None;
@@ -170,7 +170,7 @@ pub(super) fn change<T>(
     let in_use = words_in_use(*meta, words.len());
     let words = words.get_mut(..in_use)?;
     let mut instant = Nanos::new(*latest);
-    let (result, wrote) = change(HeldMut {
+    let (result, wrote) = change(CounterMut {
         seen: *seen,
         latest: &mut instant,
         words,
@@ -179,7 +179,7 @@ pub(super) fn change<T>(
         Wrote::No => return Some((result, Urge::None)),
         Wrote::Amended(units) => (*meta & FULL_FLAG, units),
         Wrote::Yes(units) => {
-            *seen = rule.noted();
+            *seen = rule.recorded_capacity();
             let is_full = is_full(&rule.algorithm);
             (if is_full { FULL_FLAG } else { 0 }, units)
         }
@@ -193,13 +193,13 @@ pub(super) fn change<T>(
 }
 
 /// Changes what others' series have a part in. No write of this writer, so it has no number.
-pub(super) fn mix<T: Default>(cell: &mut [u64], change: impl FnOnce(HeldMut<'_>) -> T) -> T {
+pub(super) fn mix<T: Default>(cell: &mut [u64], change: impl FnOnce(CounterMut<'_>) -> T) -> T {
     let [_, _, meta, _, seen, latest, _, words @ ..] = cell else {
         return T::default();
     };
     let in_use = words_in_use(*meta, words.len());
     let mut instant = Nanos::new(*latest);
-    let changed = change(HeldMut {
+    let changed = change(CounterMut {
         seen: *seen,
         latest: &mut instant,
         words: words.get_mut(..in_use).unwrap_or_default(),

@@ -10,8 +10,8 @@ use super::{
     shard::{Found, Shard},
 };
 use crate::{
-    counter::{self, Held, Moment, Reading},
-    judge::Reading as _,
+    algorithm::admission::Usage as _,
+    counter::{self, CounterRef, CounterUsage, Moment},
     key::KeyHash,
     rule::{Algorithm, Ban, Rule},
     units::{Cost, Nanos},
@@ -48,7 +48,7 @@ impl Shard {
         let identity = Identity::of(&rule.algorithm, Part::Charges);
         if is_of_entries(rule) && matches!(found, Found::Total(_)) {
             let outcome = self.outcome(at, ask, Cost::ZERO);
-            if counter::charges(outcome, *cost, mode) {
+            if counter::should_charge(outcome, *cost, mode) {
                 self.lengthen(at, (*key, identity), rule);
                 found = self.look_up(*key, identity);
             }
@@ -57,14 +57,14 @@ impl Shard {
             && let Some(cell) = self.cell_mut(handle)
         {
             let (verdict, urge) = decide_cell(cell, rule, at, (*cost, mode), number);
-            if counter::charges(verdict.outcome, *cost, mode) {
+            if counter::should_charge(verdict.outcome, *cost, mode) {
                 self.note_write(at.now, *key);
                 self.note_urge(at.now, *key, urge);
             }
             return verdict;
         }
         let foreseen = self.foresee_unbanned(at, ask, Cost::ZERO);
-        if !counter::charges(foreseen.outcome, *cost, mode) {
+        if !counter::should_charge(foreseen.outcome, *cost, mode) {
             return foreseen;
         }
         let cell = self.insert_counter(at.now, (*key, identity), rule);
@@ -90,15 +90,15 @@ impl Shard {
 
     fn outcome(&self, at: Moment, ask: &Ask, pending: Cost) -> Outcome {
         self.with_held(at, (ask.key, &ask.rule), |held| {
-            let held = held.unwrap_or_else(|| Held::untouched(&ask.rule, at.now));
+            let held = held.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::outcome(&ask.rule, held, at, (ask.cost, pending))
         })
     }
 
     fn foresee_unbanned(&self, at: Moment, ask: &Ask, pending: Cost) -> Verdict {
         self.with_held(at, (ask.key, &ask.rule), |held| {
-            let held = held.unwrap_or_else(|| Held::untouched(&ask.rule, at.now));
-            counter::foresee(&ask.rule, held, at, (ask.cost, pending))
+            let held = held.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
+            counter::peek(&ask.rule, held, at, (ask.cost, pending))
         })
     }
 
@@ -114,7 +114,7 @@ impl Shard {
             return Some(banned);
         }
         let verdict = self.with_held(at, (key, rule), |held| {
-            held.map(|held| counter::foresee(rule, held, at, (Cost::ONE, Cost::ZERO)))
+            held.map(|held| counter::peek(rule, held, at, (Cost::ONE, Cost::ZERO)))
         });
         verdict.filter(|verdict| verdict.used > 0)
     }
@@ -127,7 +127,7 @@ impl Shard {
         match change {
             Change::GiveBack { slice, age } => {
                 return self.take(at, (*key, identity), (rule, *cost), |held| {
-                    counter::give_back(rule, held, at, (slice, age, *cost))
+                    counter::refund_at(rule, held, at, (slice, age, *cost))
                 });
             }
             Change::Refund => {
@@ -167,7 +167,7 @@ impl Shard {
         let identity = Identity::of(&rule.algorithm, Part::Failures);
         self.charge(at, (key, identity), rule, (cost.units(), 0));
         let failed = self.find(key, identity).and_then(cell::held);
-        let failed = failed.map_or(0, |held| Reading::at(rule, held, at).used());
+        let failed = failed.map_or(0, |held| CounterUsage::at(rule, held, at).used());
         if failed >= rule.capacity() {
             self.begin_ban(at, key, rule, &terms);
         }
@@ -259,7 +259,7 @@ impl Shard {
                 counter::charge(rule, held, at, (units, number));
                 return Wrote::Yes(units);
             }
-            counter::charge_later(rule, held, at, (units, number));
+            counter::charge_adjustment(rule, held, at, (units, number));
             Wrote::Amended(units)
         });
     }
@@ -270,7 +270,7 @@ impl Shard {
         at: Moment,
         (key, identity): (KeyHash, Identity),
         (rule, cost): (&Rule, Cost),
-        take: impl FnOnce(counter::HeldMut<'_>) -> bool,
+        take: impl FnOnce(counter::CounterMut<'_>) -> bool,
     ) -> bool {
         let mut was_there = false;
         self.gather(at, (key, identity), rule);
@@ -290,7 +290,7 @@ impl Shard {
         at: Moment,
         (key, identity): (KeyHash, Identity),
         rule: &Rule,
-        change: impl FnOnce(counter::HeldMut<'_>) -> Wrote,
+        change: impl FnOnce(counter::CounterMut<'_>) -> Wrote,
     ) {
         if let Some(cell) = self.find_mut(key, identity) {
             let changed = cell::change(cell, rule, |held| ((), change(held)));
@@ -306,15 +306,15 @@ impl Shard {
         let Some(held) = self.find(key, identity).and_then(cell::held) else {
             return;
         };
-        if let Some(words) = Reading::at(rule, held, at).longer_words() {
+        if let Some(words) = CounterUsage::at(rule, held, at).words_to_grow() {
             self.lengthen_to(at, (key, identity), words);
         }
     }
 
     fn insert_counter(&mut self, now: Nanos, cell: (KeyHash, Identity), rule: &Rule) -> &mut [u64] {
-        let words = counter::words(&rule.algorithm);
+        let words = counter::word_count(&rule.algorithm);
         let window = self.window_after_rewind(now, rule);
-        let cell = self.insert(now, cell, (rule.noted(), now), words);
+        let cell = self.insert(now, cell, (rule.recorded_capacity(), now), words);
         if let Some(window) = window
             && let [start, end, _] = cell::counter_words(cell)
         {
@@ -341,7 +341,7 @@ fn decide_cell(
 ) -> (Verdict, Urge) {
     let verdict = cell::change(cell, rule, |held| {
         let verdict = counter::decide(rule, held, at, (cost, mode), number);
-        let wrote = if counter::charges(verdict.outcome, cost, mode) {
+        let wrote = if counter::should_charge(verdict.outcome, cost, mode) {
             Wrote::Yes(cost.units())
         } else {
             Wrote::No
@@ -349,8 +349,8 @@ fn decide_cell(
         (verdict, wrote)
     });
     verdict.unwrap_or_else(|| {
-        let untouched = Held::untouched(rule, at.now);
-        let foreseen = counter::foresee(rule, untouched, at, (cost, Cost::ZERO));
+        let untouched = CounterRef::empty(rule, at.now);
+        let foreseen = counter::peek(rule, untouched, at, (cost, Cost::ZERO));
         (foreseen, Urge::None)
     })
 }

@@ -15,9 +15,9 @@ use super::{
     shard::Shard,
 };
 use crate::{
-    counter::merge::{self, Kept, SEED, Writers},
+    counter::merge,
     key::KeyHash,
-    series::{Body, Counter, Series, SeriesWords, Writer},
+    series::{Body, Counter, SEED, Series, SeriesRef, SeriesWords, Writer, Writers},
     units::Nanos,
 };
 
@@ -175,7 +175,7 @@ impl Shard {
         let at = self.moment(now);
         let words = match cell::rule_of(total) {
             Some(rule) => {
-                let foreign: SmallVec<[Kept<'_>; FEW_SERIES]> = cells()
+                let foreign: SmallVec<[SeriesRef<'_>; FEW_SERIES]> = cells()
                     .filter(|cell| cell::role(cell) == Role::Foreign)
                     .filter_map(cell::kept)
                     .collect();
@@ -185,10 +185,10 @@ impl Shard {
                 let own = self.writer_of(key);
                 let writers = Writers {
                     own,
-                    void: &void,
-                    was_void: &void,
+                    tombstoned: &void,
+                    was_tombstoned: &void,
                 };
-                merge::own(&rule, held, at, &foreign, writers)
+                merge::local_series(&rule, held, at, &foreign, writers)
             }
             // Bans are never mixed.
             None => SeriesWords::from_slice(held.words),

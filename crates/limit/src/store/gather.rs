@@ -13,15 +13,11 @@ use super::{
     shard::{Found, Shard},
 };
 use crate::{
-    bucket,
-    counter::{
-        self, Held, HeldMut, Moment,
-        merge::{self, Kept, SEED},
-    },
-    entries,
+    algorithm::{bucket, log},
+    counter::{self, CounterMut, CounterRef, Moment, merge},
     key::KeyHash,
     rule::{MAX_LOG_LIMIT, Rule},
-    series::SeriesWords,
+    series::{SEED, SeriesRef, SeriesWords},
     units::Nanos,
 };
 
@@ -33,10 +29,10 @@ pub(super) const MAX_SERIES: usize = 24;
 /// since. Copies are never folded: who decides does that.
 pub(super) const MAX_COPIED: usize = 32;
 /// The longest ring of entries: what the largest limit needs.
-pub(super) const MOST_ENTRY_WORDS: usize = entries::words_for(MAX_LOG_ENTRIES);
+pub(super) const MOST_ENTRY_WORDS: usize = log::words_for(MAX_LOG_ENTRIES);
 const MAX_LOG_ENTRIES: usize = 10_000;
 const _: () = assert!(
-    FEW_SERIES <= bucket::merge::MOST_TOLD,
+    FEW_SERIES <= bucket::merge::MAX_OTHER_WRITERS,
     "a series of a store that decides tells of all that it holds"
 );
 const _: () = assert!(
@@ -59,7 +55,7 @@ impl Shard {
         &self,
         at: Moment,
         (key, rule): (KeyHash, &Rule),
-        look: impl FnOnce(Option<Held<'_>>) -> T,
+        look: impl FnOnce(Option<CounterRef<'_>>) -> T,
     ) -> T {
         let identity = Identity::of(&rule.algorithm, Part::Charges);
         match self.look_up(key, identity) {
@@ -72,7 +68,7 @@ impl Shard {
                     latest,
                     words,
                 } = total;
-                look(Some(Held {
+                look(Some(CounterRef {
                     seen,
                     latest,
                     words: &words,
@@ -103,29 +99,34 @@ impl Shard {
     }
 
     fn gathered(&self, at: Moment, name: (KeyHash, Identity), rule: &Rule) -> Gathered {
-        let kept: SmallVec<[Kept<'_>; FEW_SERIES]> = self.kept_of(name);
+        let kept: SmallVec<[SeriesRef<'_>; FEW_SERIES]> = self.kept_of(name);
         let words = if is_of_entries(rule) {
-            ring_words(merge::words_to_hold(rule, None, &kept))
+            ring_words(merge::words_needed(rule, None, &kept))
         } else {
-            counter::words(&rule.algorithm)
+            counter::word_count(&rule.algorithm)
         };
         let (mut latest, mut words) = (Nanos::ZERO, vec![0; words]);
-        let total = HeldMut {
-            seen: rule.noted(),
+        let total = CounterMut {
+            seen: rule.recorded_capacity(),
             latest: &mut latest,
             words: &mut words,
         };
-        merge::gather(rule, total, at, &kept, &self.void_of(name));
+        merge::combine(rule, total, at, &kept, &self.void_of(name));
         let seen = self.noted_last(at.now, name, &kept);
         Gathered {
-            seen: seen.unwrap_or_else(|| rule.noted()),
+            seen: seen.unwrap_or_else(|| rule.recorded_capacity()),
             latest,
             words,
         }
     }
 
     /// What a bucket noted of its rule at the last charge: how much a lower ceiling of now takes away.
-    fn noted_last(&self, now: Nanos, name: (KeyHash, Identity), kept: &[Kept<'_>]) -> Option<u64> {
+    fn noted_last(
+        &self,
+        now: Nanos,
+        name: (KeyHash, Identity),
+        kept: &[SeriesRef<'_>],
+    ) -> Option<u64> {
         let all = kept.iter().copied().filter(|_| name.1.is_bucket());
         let newest = bucket::merge::newest(all, now)?;
         self.cell(self.handle_of(name, newest.writer)?)
@@ -133,7 +134,10 @@ impl Shard {
     }
 
     /// What is held of others' series of a counter.
-    pub(super) fn kept_of(&self, name: (KeyHash, Identity)) -> SmallVec<[Kept<'_>; FEW_SERIES]> {
+    pub(super) fn kept_of(
+        &self,
+        name: (KeyHash, Identity),
+    ) -> SmallVec<[SeriesRef<'_>; FEW_SERIES]> {
         let handles = self.handles_of(name);
         let cells = handles.iter().filter_map(|handle| self.cell(*handle));
         cells
@@ -180,7 +184,7 @@ impl Shard {
         let (seen, latest) = (held.seen, held.latest);
         let words = SeriesWords::from_slice(held.words);
         if let Some(rule) = cell::rule_of(cell) {
-            cell::mix(cell, |held| merge::disown(&rule, held.words));
+            cell::mix(cell, |held| merge::clear_local_charges(&rule, held.words));
         }
         let seed = Foreign {
             writer: SEED,
@@ -222,7 +226,7 @@ impl Shard {
             return;
         }
         let mut copy = vec![0; words];
-        entries::move_to(held.words, &mut copy);
+        log::copy_to(held.words, &mut copy);
         let (seen, latest, before) = (held.seen, held.latest, held.words.len());
         let state = cell::state(cell);
         self.remove_one(name.0, name.1);
@@ -232,32 +236,32 @@ impl Shard {
         let cell = self.insert(at.now, name, (seen, latest), words);
         cell::set_state(cell, state);
         if let Some(own) = cell.get_mut(cell::HEADER_WORDS..) {
-            entries::move_to(&copy, own);
+            log::copy_to(&copy, own);
         }
     }
 }
 
 /// Words of a ring that holds as much as one of so many: few lengths, so that there are few arenas.
 pub(super) fn ring_words(words: usize) -> usize {
-    let mut longer = entries::FEWEST_WORDS;
+    let mut longer = log::MIN_WORDS;
     let mut entries = FEWEST_ENTRIES;
     while longer < words && longer < MOST_ENTRY_WORDS {
         entries = entries.saturating_mul(2);
-        longer = entries::words_for(entries).min(MOST_ENTRY_WORDS);
+        longer = log::words_for(entries).min(MOST_ENTRY_WORDS);
     }
     longer
 }
 
 const FEWEST_ENTRIES: usize = 3;
 const _: () = assert!(
-    entries::words_for(FEWEST_ENTRIES) == entries::FEWEST_WORDS,
+    log::words_for(FEWEST_ENTRIES) == log::MIN_WORDS,
     "the smallest ring has three entries"
 );
 
 /// Copies a counter's words into a cell that may have more.
 pub(super) fn copy_words(rule: &Rule, words: &[u64], own: &mut [u64]) {
     if is_of_entries(rule) {
-        entries::move_to(words, own);
+        log::copy_to(words, own);
     } else if let Some(own) = own.get_mut(..words.len()) {
         own.copy_from_slice(words);
     }

@@ -19,13 +19,10 @@ use super::{
     shard::Shard,
 };
 use crate::{
-    counter::{
-        Moment,
-        merge::{self, Kept, SEED, Writers},
-    },
+    counter::{Moment, merge},
     key::KeyHash,
     rule::Rule,
-    series::{Merged, Series, SeriesWords},
+    series::{Merged, SEED, Series, SeriesRef, SeriesWords, Writers},
     units::Nanos,
 };
 
@@ -53,8 +50,8 @@ impl Known {
         }
     }
 
-    fn kept(&self) -> Option<Kept<'_>> {
-        (self.role == Role::Foreign).then_some(Kept {
+    fn kept(&self) -> Option<SeriesRef<'_>> {
+        (self.role == Role::Foreign).then_some(SeriesRef {
             writer: self.writer,
             latest: self.latest,
             offset: self.offset,
@@ -119,7 +116,7 @@ impl Shard {
     }
 
     /// Puts what is new of a series into the total, if there is one, in place of what was held.
-    fn mix_in(&mut self, at: Moment, incoming: &Incoming<'_>, old: Option<Kept<'_>>) {
+    fn mix_in(&mut self, at: Moment, incoming: &Incoming<'_>, old: Option<SeriesRef<'_>>) {
         let (key, identity) = incoming.name;
         // Bans are never mixed: each says until when it holds.
         if identity.part() == Part::Ban {
@@ -133,7 +130,7 @@ impl Shard {
             return;
         };
         let others = self.others_of(incoming.name, incoming.foreign.writer);
-        let others: SmallVec<[Kept<'_>; 2]> = others.iter().filter_map(Known::kept).collect();
+        let others: SmallVec<[SeriesRef<'_>; 2]> = others.iter().filter_map(Known::kept).collect();
         if is_of_entries(&rule) {
             let words = words_for_mix(total, &rule, at, &others, (old, new));
             self.lengthen_to(at, incoming.name, words);
@@ -149,8 +146,8 @@ impl Shard {
         }
         let writers = Writers {
             own,
-            void: &void,
-            was_void: &was_void,
+            tombstoned: &void,
+            was_tombstoned: &was_void,
         };
         let Some(total) = self.find_mut(key, identity) else {
             return;
@@ -241,8 +238,8 @@ impl Shard {
 /// Of entries nothing is told of other writers.
 const NOBODY: Writers<'_> = Writers {
     own: SEED,
-    void: &[],
-    was_void: &[],
+    tombstoned: &[],
+    was_tombstoned: &[],
 };
 
 /// Words of a ring that holds what a total will be with a series in place of an older one: what is missing from
@@ -251,26 +248,26 @@ fn words_for_mix(
     total: &[u64],
     rule: &Rule,
     at: Moment,
-    others: &[Kept<'_>],
-    (old, new): (Option<Kept<'_>>, Option<Kept<'_>>),
+    others: &[SeriesRef<'_>],
+    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) -> usize {
     let Some(held) = cell::held(total) else {
         return 0;
     };
-    let mut series: SmallVec<[Kept<'_>; 4]> = others.iter().copied().chain(old).collect();
-    let all: SmallVec<[Kept<'_>; 4]> = series.iter().copied().chain(new).collect();
-    let most = merge::words_to_hold(rule, Some(held.words), &all);
+    let mut series: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(old).collect();
+    let all: SmallVec<[SeriesRef<'_>; 4]> = series.iter().copied().chain(new).collect();
+    let most = merge::words_needed(rule, Some(held.words), &all);
     if most <= held.words.len() {
         return most;
     }
-    let own = merge::own(rule, held, at, &series, NOBODY);
+    let own = merge::local_series(rule, held, at, &series, NOBODY);
     series.truncate(others.len());
     series.extend(new);
-    ring_words(merge::words_to_hold(rule, Some(&own), &series))
+    ring_words(merge::words_needed(rule, Some(&own), &series))
 }
 
 /// When a void may be forgotten: no copy of what it is of counts any more by then.
-pub(super) fn void_end(at: Moment, rule: Option<&Rule>, kept: Option<Kept<'_>>) -> Nanos {
+pub(super) fn void_end(at: Moment, rule: Option<&Rule>, kept: Option<SeriesRef<'_>>) -> Nanos {
     let Some(rule) = rule else {
         let end = at.now.saturating_add(VOID_OF_BAN);
         return kept.map_or(end, |kept| end.max(ban::ends_at(kept.words, kept.offset)));
@@ -279,7 +276,7 @@ pub(super) fn void_end(at: Moment, rule: Option<&Rule>, kept: Option<Kept<'_>>) 
     // A slice is at most a window.
     let longest = window.saturating_add(window).max(rule.algorithm.refill());
     let end = at.now.saturating_add(longest);
-    kept.map_or(end, |kept| end.max(merge::ends_at(rule, at, kept)))
+    kept.map_or(end, |kept| end.max(merge::expires_at(rule, at, kept)))
 }
 
 /// How long it is known that a ban was lifted.

@@ -12,6 +12,7 @@ use super::{
     shard_of,
 };
 use crate::{
+    counter::merge,
     series::{Merged, Series},
     slot_set::SlotSet,
     units::Nanos,
@@ -177,7 +178,7 @@ impl Store {
             shard.export(now, bits, (Which::All, Whose::Own), out);
             shard.forget(bits);
             drop(shard);
-            out.iter_mut().skip(known).for_each(Series::end);
+            out.iter_mut().skip(known).for_each(merge::finalize);
         }
     }
 }

@@ -13,11 +13,9 @@ use super::{
     shard::Shard,
 };
 use crate::{
-    counter::{
-        Moment,
-        merge::{Kept, SEED},
-    },
+    counter::Moment,
     key::KeyHash,
+    series::{SEED, SeriesRef},
     units::Nanos,
 };
 
@@ -55,7 +53,7 @@ impl Shard {
                 Role::Total => {
                     let version = cell::version(cell).saturating_add(1);
                     let held = cell::held(cell);
-                    let kept = held.map(|held| Kept::at_home(held.latest, held.words));
+                    let kept = held.map(|held| SeriesRef::from_total(held.latest, held.words));
                     (own, version, kept)
                 }
                 Role::Foreign => (cell::writer(cell), cell::version(cell), cell::kept(cell)),
@@ -64,7 +62,7 @@ impl Shard {
             ended.push(Ended {
                 writer,
                 version: version.min(cell::MOST_VERSION),
-                seen: rule.map_or(0, |rule| rule.noted()),
+                seen: rule.map_or(0, |rule| rule.recorded_capacity()),
                 end: void_end(at, rule.as_ref(), kept),
             });
         });

@@ -14,12 +14,12 @@
 
 use smallvec::SmallVec;
 
-use super::{GIVEN, Numbers, Reading, limit_of};
+use super::{BucketUsage, GIVEN, Numbers, limit_of};
 use crate::{
-    counter::merge::Kept,
+    algorithm::sliding_window,
     rule::{OldestSlice, SlidingWindow},
+    series::SeriesRef,
     units::{Cost, Nanos, Window},
-    window,
 };
 
 /// The word of the span; the next is that of the instant since which the slices have everything.
@@ -62,7 +62,7 @@ pub(super) enum Which {
 }
 
 /// Counts units at an instant. Returns their slice.
-pub(super) fn charge(words: &mut [u64], reading: &Reading, now: Nanos, units: u64) -> u64 {
+pub(super) fn charge(words: &mut [u64], reading: &BucketUsage, now: Nanos, units: u64) -> u64 {
     let numbers = &reading.numbers;
     let span = span_of(numbers);
     let mut units = units;
@@ -85,13 +85,13 @@ pub(super) fn note(
         begin(words, window.span().as_nanos(), now);
     }
     let (grid, slices) = parts_of(words);
-    window::charge(&grid, slices, &mut latest, now, units)
+    sliding_window::charge(&grid, slices, &mut latest, now, units)
 }
 
 /// Takes units of a charge out. Returns the floor of the level without them, in parts; `None` if it cannot be told.
 pub(super) fn take_out(
     words: &mut [u64],
-    reading: &Reading,
+    reading: &BucketUsage,
     now: Nanos,
     (which, cost): (Which, Cost),
 ) -> Option<u128> {
@@ -103,10 +103,10 @@ pub(super) fn take_out(
             if age.as_nanos() / SPANS_APART >= grid.window.span().as_nanos() {
                 return None;
             }
-            let newest = window::slice_at(&grid, reading.latest, now);
+            let newest = sliding_window::slice_at(&grid, reading.latest, now);
             let apart = newest.wrapping_sub(place.unbounded_shr(MARK_BITS));
             let slice = newest.checked_sub(apart & (u64::MAX >> MARK_BITS))?;
-            window::give_back(&grid, slices, reading.latest, now, (slice, cost));
+            sliding_window::refund_at(&grid, slices, reading.latest, now, (slice, cost));
             slice
         }
         Which::Age(age) => {
@@ -114,25 +114,25 @@ pub(super) fn take_out(
             if at.saturating_add(TOLD_OLDER) < begun {
                 return None;
             }
-            let slice = window::slice_at(&grid, Nanos::ZERO, at.max(begun));
-            let is_within = window::since(&grid, slices, instants, slice).is_some();
+            let slice = sliding_window::slice_at(&grid, Nanos::ZERO, at.max(begun));
+            let is_within = sliding_window::since(&grid, slices, instants, slice).is_some();
             if !is_within {
                 return None;
             }
             // It is there or later. From the oldest on, so that nothing is missing from where it was charged.
-            window::refund_since(&grid, slices, instants, (slice, cost));
+            sliding_window::refund_since(&grid, slices, instants, (slice, cost));
             slice
         }
     };
-    let since = window::since(&grid, slices, instants, slice)?;
+    let since = sliding_window::since(&grid, slices, instants, slice)?;
     Some(floor(&reading.numbers, since))
 }
 
 /// The highest that a level can be that was empty at some instant, of what was charged in each slice since, the newest
 /// first, and how long ago it ended.
-fn floor(numbers: &Numbers, since: impl Iterator<Item = window::Slice>) -> u128 {
+fn floor(numbers: &Numbers, since: impl Iterator<Item = sliding_window::Slice>) -> u128 {
     let (mut charged, mut highest) = (0_u128, 0_u128);
-    for window::Slice { units, ago } in since {
+    for sliding_window::Slice { units, ago } in since {
         charged = charged.saturating_add(numbers.parts_of(units));
         highest = highest.max(charged.saturating_sub(numbers.drained(ago)));
     }
@@ -140,19 +140,24 @@ fn floor(numbers: &Numbers, since: impl Iterator<Item = window::Slice>) -> u128 
 }
 
 /// Begins a new total with what a series tells of its slices, and units more that were charged now.
-pub(super) fn adopt(words: &mut [u64], window: Window, kept: Kept<'_>, (now, more): (Nanos, u64)) {
+pub(super) fn adopt(
+    words: &mut [u64],
+    window: Window,
+    kept: SeriesRef<'_>,
+    (now, more): (Nanos, u64),
+) {
     let mut told: SmallVec<[u64; END]> = kept.words.iter().copied().take(END).collect();
     let (grid, slices) = parts_of(&mut told);
     let begun = kept.words.get(SPAN.saturating_add(1)).copied().unwrap_or(0);
-    let begun = Nanos::new(kept.here(begun, now));
+    let begun = Nanos::new(kept.local_time(begun, now));
     begin(words, grid.window.span().as_nanos(), begun);
-    let last = window::slice_at(&grid, kept.latest, kept.latest);
+    let last = sliding_window::slice_at(&grid, kept.latest, kept.latest);
     let oldest = last.saturating_sub(u64::from(grid.slices));
-    let since = window::since(&grid, slices, (kept.latest, kept.latest), oldest);
+    let since = sliding_window::since(&grid, slices, (kept.latest, kept.latest), oldest);
     let mut newest_first: SmallVec<[_; SLICES]> = since.into_iter().flatten().collect();
     let mut latest = Nanos::ZERO;
     while let Some(slice) = newest_first.pop() {
-        let at = kept.latest_here(now).saturating_sub(slice.ago).max(latest);
+        let at = kept.local_latest(now).saturating_sub(slice.ago).max(latest);
         note(words, window, (latest, at), slice.units);
         latest = at;
     }

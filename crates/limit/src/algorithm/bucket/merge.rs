@@ -11,24 +11,23 @@
 //!
 //! Invariant: what is added lies on top of all charges before, so that a give-back takes nothing of it.
 
-mod known;
-mod views;
+mod estimate;
+mod progress;
 
 use smallvec::SmallVec;
 
 use self::{
-    known::{Known, Told},
-    views::{View, Views},
+    estimate::{View, Views},
+    progress::{Known, Told},
 };
-use super::{CHARGED, GIVEN, WORDS, raise_mark, recent};
+use super::{CHARGED, GIVEN, WORDS, history, raise_mark};
 use crate::{
-    counter::merge::{Kept, SEED, Writers},
-    series::SeriesWords,
+    series::{SEED, SeriesRef, SeriesWords, Writers},
     units::{MAX_UNITS, Nanos, Window},
 };
 
 /// Other writers that a series tells of at most: all whose series a store that decides may hold.
-pub(crate) const MOST_TOLD: usize = 8;
+pub(crate) const MAX_OTHER_WRITERS: usize = 8;
 /// The words of each: its number, since when it has charged, how much, and what it has given back.
 const TOLD_WORDS: usize = 4;
 
@@ -76,10 +75,10 @@ impl Bucket {
     }
 
     /// A series as it stands at an instant, drained by no more than that limit.
-    fn at(kept: Kept<'_>, now: Nanos, most: u64) -> Self {
+    fn at(kept: SeriesRef<'_>, now: Nanos, most: u64) -> Self {
         let bucket = Self::of(kept.words);
         let limit = bucket.limit.min(most);
-        Self { limit, ..bucket }.after(now.saturating_sub(kept.latest_here(now)))
+        Self { limit, ..bucket }.after(now.saturating_sub(kept.local_latest(now)))
     }
 
     const fn told_by(self, writer: u64) -> Told {
@@ -116,11 +115,11 @@ fn set_numbers(words: &mut [u64], from: Bucket) {
 }
 
 /// Makes a total of series, with the numbers of the latest that has any. Nothing of it was charged here.
-pub(crate) fn gather<'a>(
+pub(crate) fn combine<'a>(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    series: impl Iterator<Item = Kept<'a>> + Clone,
+    series: impl Iterator<Item = SeriesRef<'a>> + Clone,
     void: &[u64],
 ) {
     words.fill(0);
@@ -137,7 +136,7 @@ pub(crate) fn gather<'a>(
     set_level(words, level);
     set_numbers(words, Bucket::of(newest.words));
     // The slices of who knows the most, of all that has been charged.
-    let news_to = |kept: &Kept<'_>| {
+    let news_to = |kept: &SeriesRef<'_>| {
         let View { own, others, .. } = View::of(*kept, now, u64::MAX);
         views.news_to(Known::of(own, &others))
     };
@@ -145,26 +144,29 @@ pub(crate) fn gather<'a>(
     if let Some((news, base)) = all.min_by_key(|(news, kept)| (*news, kept.writer))
         && Bucket::of(base.words).limit == Bucket::of(newest.words).limit
     {
-        recent::adopt(words, window, base, (now, news));
+        history::adopt(words, window, base, (now, news));
     }
     *latest = now;
 }
 
 /// The series that was charged last. One that never was has no numbers, and with its limit nothing would drain.
-pub(crate) fn newest<'a>(series: impl Iterator<Item = Kept<'a>>, now: Nanos) -> Option<Kept<'a>> {
+pub(crate) fn newest<'a>(
+    series: impl Iterator<Item = SeriesRef<'a>>,
+    now: Nanos,
+) -> Option<SeriesRef<'a>> {
     series.max_by_key(|kept| {
         let has_numbers = Bucket::of(kept.words).has_numbers();
-        (has_numbers, kept.latest_here(now), kept.writer)
+        (has_numbers, kept.local_latest(now), kept.writer)
     })
 }
 
 /// What was charged after a series says by which limit that has drained since: the lowest one.
 fn lowest_limit_since<'a>(
-    series: impl Iterator<Item = Kept<'a>>,
-    kept: Kept<'_>,
+    series: impl Iterator<Item = SeriesRef<'a>>,
+    kept: SeriesRef<'_>,
     now: Nanos,
 ) -> u64 {
-    let since = series.filter(|it| it.latest_here(now) >= kept.latest_here(now));
+    let since = series.filter(|it| it.local_latest(now) >= kept.local_latest(now));
     let numbers = since.map(|it| Bucket::of(it.words));
     let limits = numbers.filter(|it| it.has_numbers()).map(|it| it.limit);
     limits.min().unwrap_or(u64::MAX)
@@ -172,10 +174,10 @@ fn lowest_limit_since<'a>(
 
 /// The level of all that was counted, what was charged here, and whose series are in it. Also of those of which
 /// nothing counts any more: who wrote one may still count on.
-pub(crate) fn own<'a>(
+pub(crate) fn local_series<'a>(
     (words, latest): (&[u64], Nanos),
     now: Nanos,
-    foreign: impl Iterator<Item = Kept<'a>> + Clone,
+    foreign: impl Iterator<Item = SeriesRef<'a>> + Clone,
     writers: Writers<'_>,
 ) -> SeriesWords {
     let mut own = SeriesWords::from_slice(words);
@@ -186,11 +188,11 @@ pub(crate) fn own<'a>(
         .filter(|kept| kept.writer != SEED)
         .map(|kept| View::of(kept, now, u64::MAX))
         .collect();
-    if held.len() > MOST_TOLD {
+    if held.len() > MAX_OTHER_WRITERS {
         held.sort_by_key(|view| std::cmp::Reverse(view.level));
     }
-    let known = known_of(&held, writers.own, writers.void);
-    let told = known.all().iter().take(MOST_TOLD);
+    let known = known_of(&held, writers.own, writers.tombstoned);
+    let told = known.all().iter().take(MAX_OTHER_WRITERS);
     own.extend(told.flat_map(|told| told.words()));
     own
 }
@@ -212,14 +214,14 @@ fn known_of(held: &[View], own: u64, void: &[u64]) -> Known {
 
 /// The level at the last charge of a bucket in which there is now just what lies on top of a seed: that drains
 /// first.
-fn without(seed: Kept<'_>, total: Bucket, latest: Nanos, now: Nanos) -> u128 {
+fn without(seed: SeriesRef<'_>, total: Bucket, latest: Nanos, now: Nanos) -> u128 {
     let total_now = total.after(now.saturating_sub(latest)).level;
     // Both have drained by the limit of who charged last.
     let seed = Bucket {
         limit: total.limit,
         ..Bucket::of(seed.words)
     }
-    .after(now.saturating_sub(seed.latest_here(now)));
+    .after(now.saturating_sub(seed.local_latest(now)));
     let on_top = total_now.saturating_sub(seed.level);
     if on_top == 0 {
         return 0;
@@ -234,8 +236,8 @@ pub(crate) fn replace<'a>(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    others: impl Iterator<Item = Kept<'a>> + Clone,
-    (old, new): (Option<Kept<'a>>, Option<Kept<'a>>),
+    others: impl Iterator<Item = SeriesRef<'a>> + Clone,
+    (old, new): (Option<SeriesRef<'a>>, Option<SeriesRef<'a>>),
     writers: Writers<'_>,
 ) -> bool {
     let now = now.max(*latest);
@@ -244,9 +246,9 @@ pub(crate) fn replace<'a>(
         .chain(old)
         .map(|kept| View::of(kept, now, u64::MAX))
         .collect();
-    let known = known_of(&before, writers.own, writers.was_void);
+    let known = known_of(&before, writers.own, writers.was_tombstoned);
     let total = Bucket::of(words);
-    let is_newer = |new: &Kept<'_>| new.latest_here(now) >= *latest || !total.has_numbers();
+    let is_newer = |new: &SeriesRef<'_>| new.local_latest(now) >= *latest || !total.has_numbers();
     let numbers = new.filter(is_newer).map(|new| Bucket::of(new.words));
     let numbers = numbers.filter(|new| new.has_numbers() && !new.has_those_of(total));
     // All that was there has drained by the lower limit since.
@@ -267,12 +269,12 @@ pub(crate) fn replace<'a>(
     let views = others.map(|kept| View::of(kept, now, lowest));
     let views = views.chain(new.map(|kept| View::of(kept, now, of_new)));
     let views = views.chain([home.clone()]).collect();
-    let views = Views::new(window, views, writers.void);
+    let views = Views::new(window, views, writers.tombstoned);
     let level = views.total();
     // What others have told of lies there already, and comes again with the series of its writer.
     let mut known = Known::of(home.own, &home.others);
     let others = before.iter().flat_map(|view| &view.others);
-    for told in others.filter(|told| !writers.was_void.contains(&told.writer)) {
+    for told in others.filter(|told| !writers.was_tombstoned.contains(&told.writer)) {
         known.learn(*told);
     }
     let news = views.news_to(known.clone());
@@ -281,7 +283,7 @@ pub(crate) fn replace<'a>(
     if more == 0 && level == home.level && news == 0 && numbers.is_none() {
         return false;
     }
-    recent::note(words, window, (*latest, now), news);
+    history::note(words, window, (*latest, now), news);
     if let Some(new) = numbers {
         set_numbers(words, new);
     }
@@ -295,19 +297,19 @@ pub(crate) fn replace<'a>(
 
 /// Two series made one, as it stands at the last charge of either: what both have charged and given back, and whose
 /// charges either had in it.
-pub(crate) fn fold(
+pub(crate) fn compact(
     window: Window,
     now: Nanos,
-    both: [Kept<'_>; 2],
+    both: [SeriesRef<'_>; 2],
     writers: Writers<'_>,
 ) -> (Nanos, SeriesWords) {
-    let last = both.map(|kept| kept.latest_here(now));
+    let last = both.map(|kept| kept.local_latest(now));
     let mut latest = last.into_iter().max().unwrap_or(now);
     let at = latest;
     let mut words = SeriesWords::from_elem(0, WORDS);
     let all = both.into_iter();
     // Whoever decides takes off what is void.
-    gather(window, (&mut words, &mut latest), at, all, &[]);
+    combine(window, (&mut words, &mut latest), at, all, &[]);
     let [one, other] = both.map(|kept| Bucket::of(kept.words));
     if let Some([charged, begun, given]) = words.get_mut(CHARGED..=GIVEN) {
         *charged = one.charged.wrapping_add(other.charged);
@@ -315,16 +317,16 @@ pub(crate) fn fold(
         *given = one.given.wrapping_add(other.given);
     }
     let views = both.map(|kept| View::of(kept, at, u64::MAX));
-    let known = known_of(&views, writers.own, writers.void);
+    let known = known_of(&views, writers.own, writers.tombstoned);
     let is_folded = |told: &&Told| both.iter().any(|kept| kept.writer == told.writer);
     let others = known.all().iter().filter(|told| !is_folded(told));
-    words.extend(others.take(MOST_TOLD).flat_map(|told| told.words()));
+    words.extend(others.take(MAX_OTHER_WRITERS).flat_map(|told| told.words()));
     (latest, words)
 }
 
 /// Says of a series that ends that just what is left after so long was charged, and nothing given back. One that
 /// knows of others stays: what is left of theirs is in it too.
-pub(crate) fn sum_up(window: Window, words: &mut [u64], passed: Nanos) {
+pub(crate) fn finalize(window: Window, words: &mut [u64], passed: Nanos) {
     if words.len() != WORDS {
         return;
     }
@@ -335,14 +337,14 @@ pub(crate) fn sum_up(window: Window, words: &mut [u64], passed: Nanos) {
 }
 
 /// Says of all in a bucket that it was not charged here.
-pub(crate) fn disown(words: &mut [u64]) {
+pub(crate) fn clear_local_charges(words: &mut [u64]) {
     if let Some(own) = words.get_mut(CHARGED..=GIVEN) {
         own.fill(0);
     }
 }
 
 /// When it is empty, and a window more: until then the growth of its running total says what is new.
-pub(crate) fn ends_at(window: Window, kept: Kept<'_>) -> Nanos {
+pub(crate) fn expires_at(window: Window, kept: SeriesRef<'_>) -> Nanos {
     let bucket = Bucket::of(kept.words);
     let drain = match bucket.level {
         0 => 0,
@@ -351,7 +353,7 @@ pub(crate) fn ends_at(window: Window, kept: Kept<'_>) -> Nanos {
             .and_then(|level| level.checked_div(u128::from(bucket.limit)))
             .map_or(u64::MAX, |nanos| u64::try_from(nanos).unwrap_or(u64::MAX)),
     };
-    kept.latest_here(Nanos::MAX)
+    kept.local_latest(Nanos::MAX)
         .saturating_add(Nanos::new(drain))
         .saturating_add(window.span())
 }
@@ -363,11 +365,11 @@ pub(crate) const fn words_in_use(cell: usize) -> usize {
 }
 
 /// Whether the words are as many as a series may have, with numbers that a rule may have.
-pub(crate) fn is_sound(words: &[u64]) -> bool {
+pub(crate) fn is_valid(words: &[u64]) -> bool {
     let bucket = Bucket::of(words);
     let told = words.len().checked_sub(WORDS);
     let fits = |told: usize| {
-        told.is_multiple_of(TOLD_WORDS) && told <= MOST_TOLD.saturating_mul(TOLD_WORDS)
+        told.is_multiple_of(TOLD_WORDS) && told <= MAX_OTHER_WRITERS.saturating_mul(TOLD_WORDS)
     };
     told.is_some_and(fits) && bucket.limit <= MAX_UNITS && bucket.capacity <= MAX_UNITS
 }

@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 
-use super::{Numbers, Reading, WORDS, charge, give_back, refund};
+use super::{BucketUsage, Numbers, WORDS, charge, refund, refund_at};
 use crate::{
-    judge::Reading as _,
+    algorithm::admission::Usage as _,
     units::{Cost, MAX_UNITS, Nanos, Window},
 };
 
@@ -41,9 +41,9 @@ impl Bucket {
         }
     }
 
-    fn read(&self, now: u64) -> Reading {
+    fn read(&self, now: u64) -> BucketUsage {
         let before = (self.seen, Nanos::new(self.latest));
-        Reading::at(self.numbers, &self.words, before, Nanos::new(now))
+        BucketUsage::at(self.numbers, &self.words, before, Nanos::new(now))
     }
 
     fn used(&self, now: u64) -> u64 {
@@ -64,10 +64,10 @@ impl Bucket {
     }
 
     /// Of a charge that may be as old as the bucket.
-    fn give_back(&mut self, now: u64, place: u64, units: u64) -> bool {
+    fn refund_at(&mut self, now: u64, place: u64, units: u64) -> bool {
         let age = Nanos::new(now);
         let reading = self.read(now);
-        let wrote = give_back(
+        let wrote = refund_at(
             &mut self.words,
             &reading,
             Nanos::new(now),
@@ -135,20 +135,20 @@ fn a_charge_goes_back_less_what_has_drained_since() {
     let mut bucket = Bucket::new(numbers(60, 60, 100));
     let instant = bucket.charge(5 * SECOND, 20);
     let mut late = bucket.clone();
-    assert!(bucket.give_back(5 * SECOND, instant, 20));
+    assert!(bucket.refund_at(5 * SECOND, instant, 20));
     assert_eq!(bucket.used(5 * SECOND), 0);
     assert!(
-        !bucket.give_back(5 * SECOND, instant, 20),
+        !bucket.refund_at(5 * SECOND, instant, 20),
         "there is nothing"
     );
     late.charge(10 * SECOND, 10);
     assert_eq!(late.used(10 * SECOND), 25);
     assert!(
-        late.give_back(10 * SECOND, instant, 20),
+        late.refund_at(10 * SECOND, instant, 20),
         "15 of it are left"
     );
     assert_eq!(late.used(10 * SECOND), 10);
-    assert!(!late.give_back(30 * SECOND, instant, 20), "all has drained");
+    assert!(!late.refund_at(30 * SECOND, instant, 20), "all has drained");
     let reading = late.read(10 * SECOND);
     assert!(refund(
         &mut late.words,
@@ -163,8 +163,8 @@ fn a_charge_goes_back_less_what_has_drained_since() {
 fn what_went_back_of_later_charges_lies_on_none() {
     let mut bucket = Bucket::new(numbers(6000, 60, 1000));
     let [first, second, _] = [(); 3].map(|()| bucket.charge(5 * SECOND, 100));
-    assert!(bucket.give_back(5 * SECOND, second, 100));
-    assert!(bucket.give_back(5 * SECOND, first, 100));
+    assert!(bucket.refund_at(5 * SECOND, second, 100));
+    assert!(bucket.refund_at(5 * SECOND, first, 100));
     assert_eq!(bucket.used(5 * SECOND), 100);
 }
 
@@ -178,7 +178,7 @@ fn what_drained_at_another_rate_says_nothing_of_a_charge() {
     bucket.numbers.limit = 6000;
     bucket.charge(18 * SECOND, 1);
     assert_eq!(bucket.used(18 * SECOND), 4);
-    assert!(!bucket.give_back(18 * SECOND, first, 10));
+    assert!(!bucket.refund_at(18 * SECOND, first, 10));
 }
 
 #[test]
@@ -282,7 +282,7 @@ proptest! {
         }
         let (instant, units) = given.expect("one of them");
         let before = with.used(now);
-        with.give_back(now, instant, units);
+        with.refund_at(now, instant, units);
         prop_assert!(with.used(now) >= without.used(now));
         prop_assert!(before - with.used(now) <= units);
     }

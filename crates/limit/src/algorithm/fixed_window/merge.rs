@@ -5,9 +5,8 @@
 
 use crate::{
     calendar::{CalendarUnit, epoch_window_at},
-    counter::merge::Kept,
     rule::{Alignment, FixedWindow},
-    series::SeriesWords,
+    series::{SeriesRef, SeriesWords},
     units::Nanos,
 };
 
@@ -15,7 +14,7 @@ use crate::{
 const CLOCK_CHANGE: Nanos = CalendarUnit::Day.nominal().span();
 
 /// The window of a series that stands: the latest, and all that is counted in it.
-fn sum<'a>(series: impl Iterator<Item = Kept<'a>>) -> (u64, u64, i64) {
+fn sum<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> (u64, u64, i64) {
     let (mut window, mut sum) = ((0, 0), 0_i64);
     for kept in series {
         let [start, end, used] = *kept.words else {
@@ -33,12 +32,12 @@ fn sum<'a>(series: impl Iterator<Item = Kept<'a>>) -> (u64, u64, i64) {
 }
 
 /// Makes a total of series.
-pub(crate) fn gather<'a>(
+pub(crate) fn combine<'a>(
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    series: impl Iterator<Item = Kept<'a>> + Clone,
+    series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    let last = series.clone().map(|kept| kept.latest_here(now)).max();
+    let last = series.clone().map(|kept| kept.local_latest(now)).max();
     *latest = last.unwrap_or(*latest);
     if let [start, end, used] = words {
         let counted;
@@ -48,7 +47,10 @@ pub(crate) fn gather<'a>(
 }
 
 /// What of a total is in none of the series.
-pub(crate) fn own<'a>(words: &[u64], foreign: impl Iterator<Item = Kept<'a>>) -> SeriesWords {
+pub(crate) fn local_series<'a>(
+    words: &[u64],
+    foreign: impl Iterator<Item = SeriesRef<'a>>,
+) -> SeriesWords {
     let [start, end, used] = *words else {
         return SeriesWords::from_slice(words);
     };
@@ -62,17 +64,17 @@ pub(crate) fn own<'a>(words: &[u64], foreign: impl Iterator<Item = Kept<'a>>) ->
 pub(crate) fn replace(
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    others: &[Kept<'_>],
-    (old, new): (Option<Kept<'_>>, Option<Kept<'_>>),
+    others: &[SeriesRef<'_>],
+    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) {
-    let home = own(words, others.iter().copied().chain(old));
-    let home = Kept::at_home(*latest, &home);
+    let home = local_series(words, others.iter().copied().chain(old));
+    let home = SeriesRef::from_total(*latest, &home);
     let after = others.iter().copied().chain(new).chain([home]);
-    gather((words, latest), now.max(home.latest), after);
+    combine((words, latest), now.max(home.latest), after);
 }
 
 /// The end of its window, by the clock here.
-pub(crate) fn ends_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
+pub(crate) fn expires_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
     match words.get(1) {
         Some(&u64::MAX) => Nanos::MAX,
         Some(end) => Nanos::new(*end).saturating_sub(unix_origin),
@@ -81,7 +83,7 @@ pub(crate) fn ends_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
 }
 
 /// Whether the words are of a window of the rule, or of none.
-pub(crate) fn is_sound(rule: &FixedWindow, words: &[u64]) -> bool {
+pub(crate) fn is_valid(rule: &FixedWindow, words: &[u64]) -> bool {
     let [start, end, _] = *words else {
         return false;
     };

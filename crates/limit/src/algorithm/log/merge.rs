@@ -15,11 +15,10 @@ use smallvec::SmallVec;
 
 use super::{ENTRY_WORDS, Entry, FEWEST_ENTRIES, HEAD_WORDS, Ring, RingMut, units_of, words_for};
 use crate::{
-    counter::merge::{Kept, shifted},
+    algorithm::sliding_window::to_u64,
     rule::MAX_LOG_LIMIT,
-    series::SeriesWords,
+    series::{SeriesRef, SeriesWords, shifted},
     units::{Nanos, Window},
-    window::to_u64,
 };
 
 /// How far from its place a negative entry still finds what it lowers: the times of two ways differ by less.
@@ -67,9 +66,9 @@ fn entries_of(words: &[u64]) -> impl Iterator<Item = Entry> {
 }
 
 /// The entries of a series by the clock here.
-fn moved(form: Form, kept: Kept<'_>, bound: Nanos) -> impl Iterator<Item = Mixed> {
+fn moved(form: Form, kept: SeriesRef<'_>, bound: Nanos) -> impl Iterator<Item = Mixed> {
     entries_of(kept.words).map(move |entry| Mixed {
-        instant: kept.here(entry.instant, bound),
+        instant: kept.local_time(entry.instant, bound),
         number: if form.is_log() { 0 } else { entry.number },
         cost: entry.cost.cast_signed(),
         near: if kept.offset == 0 { 0 } else { NEAR.as_nanos() },
@@ -128,7 +127,7 @@ fn settle(form: Form, mix: &mut Mix) {
 }
 
 /// All that series hold, by the clock here. What is over is not dropped: it may be lowered yet.
-fn sum<'a>(form: Form, bound: Nanos, series: impl Iterator<Item = Kept<'a>>) -> Mix {
+fn sum<'a>(form: Form, bound: Nanos, series: impl Iterator<Item = SeriesRef<'a>>) -> Mix {
     let mix = series.flat_map(|kept| moved(form, kept, bound)).collect();
     let mut mix = add_up(mix);
     settle(form, &mut mix);
@@ -145,10 +144,10 @@ fn fill<'a>(
     form: Form,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    series: impl Iterator<Item = Kept<'a>> + Clone,
+    series: impl Iterator<Item = SeriesRef<'a>> + Clone,
     home: Option<Mix>,
 ) {
-    let last = series.clone().map(|kept| kept.latest_here(now)).max();
+    let last = series.clone().map(|kept| kept.local_latest(now)).max();
     let before = home.as_ref().map_or(Nanos::ZERO, |_| *latest);
     *latest = last.map_or(*latest, |last| last.max(before));
     let is_exact = series.clone().all(|kept| kept.offset == 0);
@@ -182,11 +181,11 @@ fn fill<'a>(
 }
 
 /// Makes a total of series.
-pub(crate) fn gather<'a>(
+pub(crate) fn combine<'a>(
     form: Form,
     total: (&mut [u64], &mut Nanos),
     now: Nanos,
-    series: impl Iterator<Item = Kept<'a>> + Clone,
+    series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
     fill(form, total, now, series, None);
 }
@@ -196,11 +195,11 @@ fn difference<'a>(
     form: Form,
     (words, latest): (&[u64], Nanos),
     now: Nanos,
-    foreign: impl Iterator<Item = Kept<'a>>,
+    foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> Mix {
     let now = now.max(latest);
     let others = sum(form, now, foreign);
-    let home = Kept::at_home(latest, words);
+    let home = SeriesRef::from_total(latest, words);
     let mut mix: Mix = moved(form, home, now).collect();
     mix.extend(others.into_iter().map(|entry| Mixed {
         cost: entry.cost.saturating_neg(),
@@ -213,11 +212,11 @@ fn difference<'a>(
 }
 
 /// What of a total is in none of the series: a ring that begins at its first place, of just its entries.
-pub(crate) fn own<'a>(
+pub(crate) fn local_series<'a>(
     form: Form,
     total: (&[u64], Nanos),
     now: Nanos,
-    foreign: impl Iterator<Item = Kept<'a>>,
+    foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> SeriesWords {
     let mix = shortened(difference(form, total, now, foreign));
     let mut words = SeriesWords::with_capacity(words_for(mix.len()));
@@ -257,8 +256,8 @@ pub(crate) fn replace(
     form: Form,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    others: &[Kept<'_>],
-    (old, new): (Option<Kept<'_>>, Option<Kept<'_>>),
+    others: &[SeriesRef<'_>],
+    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) {
     let now = now.max(*latest);
     let before = others.iter().copied().chain(old);
@@ -271,7 +270,7 @@ pub(crate) fn replace(
 }
 
 /// What was taken back of entries goes where their newer content lies: else it would come back.
-fn follow(form: Form, home: &mut Mix, now: Nanos, (old, new): (Kept<'_>, Kept<'_>)) {
+fn follow(form: Form, home: &mut Mix, now: Nanos, (old, new): (SeriesRef<'_>, SeriesRef<'_>)) {
     if !form.is_log() || old.offset == new.offset {
         return;
     }
@@ -279,7 +278,7 @@ fn follow(form: Form, home: &mut Mix, now: Nanos, (old, new): (Kept<'_>, Kept<'_
     let mut after: SmallVec<[Entry; 4]> = entries_of(new.words).collect();
     after.sort_unstable_by_key(|entry| entry.instant);
     for entry in entries_of(old.words) {
-        let was_at = old.here(entry.instant, now);
+        let was_at = old.local_time(entry.instant, now);
         let in_home = |mixed: &Mixed| match mixed.instant.cmp(&was_at) {
             Ordering::Equal => mixed.number.cmp(&0),
             unequal @ (Ordering::Less | Ordering::Greater) => unequal,
@@ -297,7 +296,7 @@ fn follow(form: Form, home: &mut Mix, now: Nanos, (old, new): (Kept<'_>, Kept<'_
         let cost = both.min(missing.cost.saturating_neg()).max(0);
         missing.cost = missing.cost.saturating_add(cost);
         home.push(Mixed {
-            instant: new.here(newer.instant, now),
+            instant: new.local_time(newer.instant, now),
             number: 0,
             cost: cost.saturating_neg(),
             near: 0,
@@ -306,7 +305,7 @@ fn follow(form: Form, home: &mut Mix, now: Nanos, (old, new): (Kept<'_>, Kept<'_
 }
 
 /// Words of a ring that takes all of these entries, up to as many as a log may have.
-pub(crate) fn words_to_hold<'a>(rings: impl Iterator<Item = &'a [u64]>) -> usize {
+pub(crate) fn words_needed<'a>(rings: impl Iterator<Item = &'a [u64]>) -> usize {
     let entries = rings.fold(0_usize, |sum, words| {
         sum.saturating_add(entries_of(words).count())
     });
@@ -320,7 +319,7 @@ pub(crate) fn words_in_use(words: &[u64]) -> usize {
 }
 
 /// When the last entry is over, by the clock here.
-pub(crate) fn ends_at(window: Window, kept: Kept<'_>) -> Nanos {
+pub(crate) fn expires_at(window: Window, kept: SeriesRef<'_>) -> Nanos {
     let last = entries_of(kept.words).last();
     let last = last.map_or(kept.latest.as_nanos(), |entry| entry.instant);
     Nanos::new(shifted(last, kept.offset)).saturating_add(window.span())
@@ -328,7 +327,7 @@ pub(crate) fn ends_at(window: Window, kept: Kept<'_>) -> Nanos {
 
 /// Whether the words are a ring that begins at its first place, of entries in order of time that cost
 /// something, with their sum.
-pub(crate) fn is_sound(words: &[u64]) -> bool {
+pub(crate) fn is_valid(words: &[u64]) -> bool {
     let ring = Ring::of(words);
     let most = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
     let fits = words.len() >= HEAD_WORDS && ring.length() <= ring.room().min(most);

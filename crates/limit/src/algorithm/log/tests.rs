@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 
-use super::{FEWEST_WORDS, Reading, Which, charge, give_back, move_to, refund, words_for};
+use super::{LogUsage, MIN_WORDS, Which, charge, copy_to, refund, refund_at, words_for};
 use crate::{
-    judge::Reading as _,
+    algorithm::admission::Usage as _,
     units::{Cost, Nanos, Window},
 };
 
@@ -29,14 +29,14 @@ struct Log {
 impl Log {
     fn new(most_words: usize) -> Self {
         Self {
-            words: vec![0; FEWEST_WORDS],
+            words: vec![0; MIN_WORDS],
             latest: Nanos::ZERO,
             most_words,
         }
     }
 
-    fn read(&self, now: u64) -> Reading<'_> {
-        Reading::at(&self.words, window(), self.latest, Nanos::new(now))
+    fn read(&self, now: u64) -> LogUsage<'_> {
+        LogUsage::at(&self.words, window(), self.latest, Nanos::new(now))
     }
 
     fn used(&self, now: u64) -> u64 {
@@ -48,15 +48,15 @@ impl Log {
         let longer = words_for(reading.live() * 2);
         if reading.is_full() && longer <= self.most_words {
             let mut words = vec![7; longer];
-            move_to(&self.words, &mut words);
+            copy_to(&self.words, &mut words);
             self.words = words;
         }
         let at = (Nanos::new(now), units);
         charge(&mut self.words, window(), &mut self.latest, at, number).as_nanos()
     }
 
-    fn give_back(&mut self, which: Which, units: u64) -> bool {
-        give_back(&mut self.words, which, cost(units))
+    fn refund_at(&mut self, which: Which, units: u64) -> bool {
+        refund_at(&mut self.words, which, cost(units))
     }
 
     fn refund(&mut self, now: u64, units: u64) -> bool {
@@ -88,13 +88,13 @@ fn charges_of_one_instant_are_one_entry_unless_they_are_numbered() {
     for _ in 0..100 {
         log.charge(5, 1, 0);
     }
-    assert_eq!((log.words.len(), log.used(5)), (FEWEST_WORDS, 100));
+    assert_eq!((log.words.len(), log.used(5)), (MIN_WORDS, 100));
     log.charge(5, 1, 8);
     log.charge(5, 1, 9);
     assert_eq!(log.read(5).live(), 3);
-    assert!(log.give_back(Which::Number(8), 1));
-    assert!(!log.give_back(Which::Number(8), 1), "once");
-    assert!(!log.give_back(Which::Number(0), 1), "no number is no name");
+    assert!(log.refund_at(Which::Number(8), 1));
+    assert!(!log.refund_at(Which::Number(8), 1), "once");
+    assert!(!log.refund_at(Which::Number(0), 1), "no number is no name");
     assert_eq!(log.used(5), 101);
 }
 
@@ -104,10 +104,10 @@ fn what_was_given_back_takes_no_place() {
     log.charge(1, 1, 1);
     for number in 2..10_000 {
         log.charge(number, 1, number);
-        assert!(log.give_back(Which::Number(number), 1));
+        assert!(log.refund_at(Which::Number(number), 1));
         assert_eq!((log.used(number), log.read(number).live()), (1, 1));
     }
-    assert_eq!(log.words.len(), FEWEST_WORDS, "the ring never grew");
+    assert_eq!(log.words.len(), MIN_WORDS, "the ring never grew");
     let empty = log.read(10_000).wait_until_empty();
     assert_eq!(
         empty,
@@ -119,7 +119,7 @@ fn what_was_given_back_takes_no_place() {
 /// P7: towards refusing.
 #[test]
 fn a_ring_that_cannot_grow_joins_the_two_oldest() {
-    let mut log = Log::new(FEWEST_WORDS);
+    let mut log = Log::new(MIN_WORDS);
     for instant in 1..=5 {
         log.charge(instant, 1, instant);
     }
@@ -130,8 +130,8 @@ fn a_ring_that_cannot_grow_joins_the_two_oldest() {
         (5, 2),
         "later, never earlier"
     );
-    assert!(!log.give_back(Which::Number(2), 1), "its name is lost");
-    assert!(log.give_back(Which::Number(3), 1));
+    assert!(!log.refund_at(Which::Number(2), 1), "its name is lost");
+    assert!(log.refund_at(Which::Number(3), 1));
     assert_eq!(log.used(5), 4);
     assert!(log.refund(5, 3));
     assert_eq!(log.used(5), 1);
@@ -157,12 +157,12 @@ fn a_refund_takes_the_oldest_that_still_counts() {
 #[test]
 fn without_words_nothing_is_used() {
     let window = window();
-    let reading = Reading::at(&[], window, Nanos::ZERO, Nanos::new(5));
+    let reading = LogUsage::at(&[], window, Nanos::ZERO, Nanos::new(5));
     assert_eq!(
         (reading.used(), reading.wait_until_empty()),
         (0, Nanos::ZERO)
     );
-    assert!(!give_back(&mut [], Which::Number(1), Cost::ONE));
+    assert!(!refund_at(&mut [], Which::Number(1), Cost::ONE));
     let mut latest = Nanos::ZERO;
     charge(&mut [], window, &mut latest, (Nanos::new(5), 1), 1);
 }
@@ -245,10 +245,10 @@ proptest! {
                     // Without a number it is any of that instant: one of them is meant, in one place.
                     let is_alone = model.entries.iter().filter(|entry| entry.0 == instant).count() == 1;
                     if number > 0 {
-                        log.give_back(Which::Number(number), units);
+                        log.refund_at(Which::Number(number), units);
                         model.take(units, |entry| entry.2 == number);
                     } else if is_alone {
-                        log.give_back(Which::Instant(instant), units);
+                        log.refund_at(Which::Instant(instant), units);
                         model.take(units, |entry| entry.0 == instant);
                     }
                 }

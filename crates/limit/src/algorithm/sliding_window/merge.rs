@@ -11,11 +11,10 @@
 
 use smallvec::SmallVec;
 
-use super::place::{Place, index_of};
+use super::grid::{Place, index_of};
 use crate::{
-    counter::merge::{Kept, shifted},
     rule::SlidingWindow,
-    series::SeriesWords,
+    series::{SeriesRef, SeriesWords, shifted},
     units::Nanos,
 };
 
@@ -61,7 +60,7 @@ struct Part {
 }
 
 /// The parts of a series, the newest first.
-fn parts(rule: &SlidingWindow, frame: Frame, kept: Kept<'_>) -> impl Iterator<Item = Part> {
+fn parts(rule: &SlidingWindow, frame: Frame, kept: SeriesRef<'_>) -> impl Iterator<Item = Part> {
     let newest = frame.slice_of(kept.latest.as_nanos());
     let words = kept.words;
     (0..=u64::from(rule.slices)).filter_map(move |age| {
@@ -73,8 +72,8 @@ fn parts(rule: &SlidingWindow, frame: Frame, kept: Kept<'_>) -> impl Iterator<It
         let part = Part {
             slice,
             count: word.cast_signed(),
-            from: frame.slice_of(kept.here(first, frame.bound)),
-            to: frame.slice_of(kept.here(last, frame.bound)),
+            from: frame.slice_of(kept.local_time(first, frame.bound)),
+            to: frame.slice_of(kept.local_time(last, frame.bound)),
         };
         (part.count != 0).then_some(part)
     })
@@ -90,7 +89,11 @@ struct Sums {
 }
 
 impl Sums {
-    fn of<'a>(rule: &SlidingWindow, frame: Frame, series: impl Iterator<Item = Kept<'a>>) -> Self {
+    fn of<'a>(
+        rule: &SlidingWindow,
+        frame: Frame,
+        series: impl Iterator<Item = SeriesRef<'a>>,
+    ) -> Self {
         let mut sums = Self::default();
         for part in series.flat_map(|kept| parts(rule, frame, kept)) {
             if part.count < 0 {
@@ -170,13 +173,13 @@ fn change(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) {
 }
 
 /// Makes a total of series.
-pub(crate) fn gather<'a>(
+pub(crate) fn combine<'a>(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    series: impl Iterator<Item = Kept<'a>> + Clone,
+    series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    let last = series.clone().map(|kept| kept.latest_here(now)).max();
+    let last = series.clone().map(|kept| kept.local_latest(now)).max();
     *latest = last.unwrap_or(*latest);
     words.fill(0);
     let frame = Frame::ending_at(rule, *latest, now);
@@ -184,10 +187,10 @@ pub(crate) fn gather<'a>(
 }
 
 /// What of a total is in none of the series.
-pub(crate) fn own<'a>(
+pub(crate) fn local_series<'a>(
     rule: &SlidingWindow,
     (words, latest): (&[u64], Nanos),
-    foreign: impl Iterator<Item = Kept<'a>>,
+    foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> SeriesWords {
     let mut own = SeriesWords::from_slice(words);
     let mut foreign = foreign.peekable();
@@ -203,15 +206,15 @@ pub(crate) fn replace(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
-    others: &[Kept<'_>],
-    (old, new): (Option<Kept<'_>>, Option<Kept<'_>>),
+    others: &[SeriesRef<'_>],
+    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) {
     let bound = now.max(*latest);
     let before = Frame::ending_at(rule, *latest, bound);
     let held = others.iter().copied().chain(old);
     Sums::of(rule, before, held).take_from(words, before);
     let lacking: SmallVec<[i64; 12]> = words.iter().map(|word| word.cast_signed().min(0)).collect();
-    let until = new.map_or(*latest, |new| new.latest_here(bound));
+    let until = new.map_or(*latest, |new| new.local_latest(bound));
     Place::new(rule, *latest, until).charge(words, latest, 0);
     let after = Frame::ending_at(rule, *latest, bound);
     if let (Some(old), Some(new)) = (old, new)
@@ -230,8 +233,8 @@ pub(crate) fn replace(
 fn follow(
     rule: &SlidingWindow,
     (words, mut lacking): (&mut [u64], SmallVec<[i64; 12]>),
-    (before, old): (Frame, Kept<'_>),
-    (after, new): (Frame, Kept<'_>),
+    (before, old): (Frame, SeriesRef<'_>),
+    (after, new): (Frame, SeriesRef<'_>),
 ) {
     let length = words.len();
     for part in parts(rule, before, old).filter(|part| before.holds(part.to)) {
@@ -256,7 +259,7 @@ fn follow(
 }
 
 /// When the slice of the last charge has left the window, by the clock here.
-pub(crate) fn ends_at(rule: &SlidingWindow, kept: Kept<'_>) -> Nanos {
+pub(crate) fn expires_at(rule: &SlidingWindow, kept: SeriesRef<'_>) -> Nanos {
     let latest = Nanos::new(shifted(kept.latest.as_nanos(), kept.offset));
     let place = Place::new(rule, latest, latest);
     let slices = u64::from(rule.slices).saturating_add(1);

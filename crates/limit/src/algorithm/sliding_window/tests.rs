@@ -3,9 +3,9 @@
 
 mod properties;
 
-use super::{Reading, charge, decide, give_back};
+use super::{WindowUsage, charge, decide, refund_at};
 use crate::{
-    judge::{Reading as _, Terms},
+    algorithm::admission::{Admission, Usage as _},
     rule::{Algorithm, OldestSlice, Rule, SlidingWindow},
     units::{Cost, Nanos, Window},
     verdict::{Mode, Outcome, Reason, Verdict},
@@ -42,7 +42,7 @@ impl Counter {
     fn ask(&mut self, now: u64, cost: u64, mode: Mode) -> Verdict {
         let cost = Cost::new(cost).expect("a cost in its bounds");
         let now = Nanos::new(now);
-        let terms = Terms::of(&Rule::new(Algorithm::SlidingWindow(self.rule)));
+        let terms = Admission::of(&Rule::new(Algorithm::SlidingWindow(self.rule)));
         decide(
             (&self.rule, &terms),
             &mut self.words,
@@ -61,7 +61,7 @@ impl Counter {
     }
 
     fn used(&self, now: u64) -> u64 {
-        Reading::at(&self.rule, &self.words, self.latest, Nanos::new(now)).used()
+        WindowUsage::at(&self.rule, &self.words, self.latest, Nanos::new(now)).used()
     }
 
     /// How many single units are admitted now.
@@ -212,7 +212,7 @@ fn units_go_back_to_their_slice_and_no_further() {
             words,
             latest,
         } = counter;
-        give_back(rule, words, *latest, Nanos::new(now), (slice, cost))
+        refund_at(rule, words, *latest, Nanos::new(now), (slice, cost))
     };
     assert!(back(&mut counter, 3 * SECOND, 1, 2));
     assert_eq!(counter.used(3 * SECOND), 4);

@@ -7,16 +7,15 @@ mod rows;
 
 use std::collections::BTreeMap;
 
-use super::{Kept, Writers, gather, offset, own, replace, words_to_hold};
+use super::{SeriesRef, Writers, combine, local_series, replace, words_needed};
 use crate::{
-    counter::{Held, HeldMut, Moment, Reading, charge, give_back, words},
-    entries,
-    judge::Reading as _,
+    algorithm::{admission::Usage as _, log},
+    counter::{CounterMut, CounterRef, CounterUsage, Moment, charge, refund_at, word_count},
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
-    series::SeriesWords,
+    series::{SeriesWords, clock_offset},
     units::{Cost, Nanos, Window},
 };
 
@@ -107,8 +106,8 @@ struct Foreign {
 }
 
 impl Foreign {
-    fn kept(&self) -> Kept<'_> {
-        Kept {
+    fn kept(&self) -> SeriesRef<'_> {
+        SeriesRef {
             writer: self.writer as u64,
             latest: self.latest,
             offset: self.offset,
@@ -144,8 +143,8 @@ impl Node {
     fn writers(&self) -> Writers<'static> {
         Writers {
             own: self.number as u64,
-            void: &[],
-            was_void: &[],
+            tombstoned: &[],
+            was_tombstoned: &[],
         }
     }
 
@@ -157,22 +156,22 @@ impl Node {
     }
 
     /// Works on the total, which is gathered if there is none.
-    fn write<T>(&mut self, now: u64, change: impl FnOnce(HeldMut<'_>, Moment) -> T) -> T {
+    fn write<T>(&mut self, now: u64, change: impl FnOnce(CounterMut<'_>, Moment) -> T) -> T {
         let at = self.at(now);
         self.version += 1;
         let (mut latest, mut words) = self.gathered(now);
-        let held = Held {
-            seen: self.rule.noted(),
+        let held = CounterRef {
+            seen: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
-        if let Some(length) = Reading::at(&self.rule, held, at).longer_words() {
+        if let Some(length) = CounterUsage::at(&self.rule, held, at).words_to_grow() {
             let mut longer = vec![0; length];
-            entries::move_to(&words, &mut longer);
+            log::copy_to(&words, &mut longer);
             words = longer;
         }
-        let held = HeldMut {
-            seen: self.rule.noted(),
+        let held = CounterMut {
+            seen: self.rule.recorded_capacity(),
             latest: &mut latest,
             words: &mut words,
         };
@@ -186,14 +185,14 @@ impl Node {
         let at = self.at(now);
         self.total.clone().unwrap_or_else(|| {
             let series: Vec<_> = self.foreign.values().map(Foreign::kept).collect();
-            let mut words = vec![0; words_to_hold(&self.rule, None, &series)];
+            let mut words = vec![0; words_needed(&self.rule, None, &series)];
             let mut latest = at.now;
-            let total = HeldMut {
-                seen: self.rule.noted(),
+            let total = CounterMut {
+                seen: self.rule.recorded_capacity(),
                 latest: &mut latest,
                 words: &mut words,
             };
-            gather(&self.rule, total, at, &series, &[]);
+            combine(&self.rule, total, at, &series, &[]);
             (latest, words)
         })
     }
@@ -204,24 +203,24 @@ impl Node {
     }
 
     /// Gives units back; returns how many went.
-    fn give_back(&mut self, now: u64, place: u64, units: u64) -> i64 {
+    fn refund_at(&mut self, now: u64, place: u64, units: u64) -> i64 {
         let (rule, before) = (self.rule, self.own_sum(now));
         let cost = Cost::new(units).expect("a cost in its bounds");
         self.write(now, |held, at| {
-            give_back(&rule, held, at, (place, Nanos::MAX, cost))
+            refund_at(&rule, held, at, (place, Nanos::MAX, cost))
         });
         before - self.own_sum(now)
     }
 
     fn own(&self, now: u64) -> SeriesWords {
         let (latest, words) = self.gathered(now);
-        let held = Held {
-            seen: self.rule.noted(),
+        let held = CounterRef {
+            seen: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
         let foreign: Vec<_> = self.foreign.values().map(Foreign::kept).collect();
-        own(&self.rule, held, self.at(now), &foreign, self.writers())
+        local_series(&self.rule, held, self.at(now), &foreign, self.writers())
     }
 
     /// All that its own series says.
@@ -241,12 +240,12 @@ impl Node {
 
     fn used(&self, now: u64) -> u64 {
         let (latest, words) = self.gathered(now);
-        let held = Held {
-            seen: self.rule.noted(),
+        let held = CounterRef {
+            seen: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
-        Reading::at(&self.rule, held, self.at(now)).used()
+        CounterUsage::at(&self.rule, held, self.at(now)).used()
     }
 
     /// All that it holds: its own series and those of others.
@@ -277,12 +276,12 @@ impl Node {
 
     fn take(&mut self, now: u64, sent: &Sent) {
         let at = self.at(now);
-        let offset = offset(at.now, sent.clock, sent.latest);
+        let offset = clock_offset(at.now, sent.clock, sent.latest);
         self.take_with(now, sent, offset);
     }
 
     fn take_with(&mut self, now: u64, sent: &Sent, offset: u64) {
-        assert!(super::is_sound(&self.rule, &sent.words), "{sent:?}");
+        assert!(super::is_valid(&self.rule, &sent.words), "{sent:?}");
         let known = self.foreign.get(&sent.writer).map(|held| held.version);
         if sent.writer == self.number || known >= Some(sent.version) {
             return;
@@ -298,15 +297,15 @@ impl Node {
         let old = self.foreign.remove(&sent.writer);
         let writers = self.writers();
         if let Some((latest, words)) = &mut self.total {
-            let length = words_to_hold(&self.rule, Some(words), &[new.kept()]);
+            let length = words_needed(&self.rule, Some(words), &[new.kept()]);
             if length > words.len() {
                 let mut longer = vec![0; length];
-                entries::move_to(words, &mut longer);
+                log::copy_to(words, &mut longer);
                 *words = longer;
             }
             let others: Vec<_> = self.foreign.values().map(Foreign::kept).collect();
-            let total = HeldMut {
-                seen: self.rule.noted(),
+            let total = CounterMut {
+                seen: self.rule.recorded_capacity(),
                 latest,
                 words,
             };
@@ -319,5 +318,5 @@ impl Node {
 
 /// Words of a new counter of a rule.
 fn length(rule: &Rule) -> usize {
-    words(&rule.algorithm)
+    word_count(&rule.algorithm)
 }

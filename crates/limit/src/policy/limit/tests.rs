@@ -3,9 +3,11 @@
 use super::Limit;
 use crate::{
     key::KeyHash,
-    policy::tests::{HASH_KEY, attributes, spec},
-    question::CheckError,
-    spec::{AlgorithmSpec, LimitNumber, LimitSpec, TierNumber},
+    policy::{
+        CheckError,
+        spec::{AlgorithmSpec, LimitNumber, LimitSpec, TierNumber},
+        tests::{HASH_KEY, attributes, spec},
+    },
     units::{MAX_UNITS, Nanos},
 };
 

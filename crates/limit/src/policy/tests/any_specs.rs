@@ -5,10 +5,12 @@ use proptest::{prelude::*, test_runner::TestRunner};
 use super::{HASH_KEY, attributes};
 use crate::{
     calendar::CalendarUnit,
-    policy::Limit,
-    spec::{
-        AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
-        TierNumber,
+    policy::{
+        Limit,
+        spec::{
+            AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
+            TierNumber,
+        },
     },
     store::{Ask, Change, Store, StoreConfig},
     units::{Cost, MAX_UNITS, Nanos},

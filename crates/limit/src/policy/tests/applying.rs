@@ -4,11 +4,12 @@ use std::collections::HashSet;
 
 use super::{attributes, limit, spec};
 use crate::{
-    attributes::Attributes,
     key::KeyHash,
-    policy::{Application, Limit, Policies},
-    question::{Call, CheckError},
-    spec::{AlgorithmSpec, CostSource, LimitNumber, LimitSpec, SetAsideSpec, TierNumber},
+    policy::{
+        Application, Call, CheckError, Limit, Policies,
+        spec::{AlgorithmSpec, CostSource, LimitNumber, LimitSpec, SetAsideSpec, TierNumber},
+    },
+    request::Attributes,
     units::{Cost, MAX_UNITS, Nanos},
 };
 

@@ -3,12 +3,14 @@
 use super::{HASH_KEY, limit, spec};
 use crate::{
     calendar::CalendarUnit,
-    policy::Limit,
-    rule::Algorithm,
-    spec::{
-        AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
-        TierNumber,
+    policy::{
+        Limit,
+        spec::{
+            AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
+            TierNumber,
+        },
     },
+    rule::Algorithm,
     units::{MAX_UNITS, Nanos},
 };
 

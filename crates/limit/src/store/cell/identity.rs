@@ -8,7 +8,7 @@ use super::{
     SLIDING_WINDOW, role,
 };
 use crate::{
-    bucket,
+    algorithm::bucket,
     calendar::{CalendarUnit, Zone},
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,

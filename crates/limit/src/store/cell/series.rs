@@ -7,7 +7,11 @@ use super::{
     FOREIGN_FLAG, FULL_FLAG, HEADER_WORDS, Identity, MARK_FLAG, ROLE_MASK, VERSION_SHIFT,
     VOID_FLAG, words_in_use,
 };
-use crate::{counter::merge::Kept, key::KeyHash, series::LAST_VERSION, units::Nanos};
+use crate::{
+    key::KeyHash,
+    series::{LAST_VERSION, SeriesRef},
+    units::Nanos,
+};
 
 /// The highest version.
 pub(in crate::store) const MOST_VERSION: u64 = LAST_VERSION;
@@ -105,11 +109,11 @@ pub(in crate::store) fn writer(cell: &[u64]) -> u64 {
 }
 
 /// What a foreign cell holds.
-pub(in crate::store) fn kept(cell: &[u64]) -> Option<Kept<'_>> {
+pub(in crate::store) fn kept(cell: &[u64]) -> Option<SeriesRef<'_>> {
     let [_, _, meta, _, _, latest, writer, offset, words @ ..] = cell else {
         return None;
     };
-    Some(Kept {
+    Some(SeriesRef {
         writer: *writer,
         latest: Nanos::new(*latest),
         offset: *offset,

@@ -4,12 +4,10 @@
 
 use super::{Role, held, is_marked, kept, role, rule_of, unsent, void_end};
 use crate::{
-    counter::{
-        Held, Moment, Reading,
-        merge::{self, Kept},
-    },
-    judge::Reading as _,
+    algorithm::admission::Usage as _,
+    counter::{CounterRef, CounterUsage, Moment, merge},
     rule::{Algorithm, Rule},
+    series::SeriesRef,
     store::ban,
     units::Nanos,
 };
@@ -38,7 +36,7 @@ pub(in crate::store) fn standing(cell: &[u64], at: Moment) -> Standing {
         return ban::standing(held.words, at.now);
     };
     let (limit, latest) = (rule.capacity(), held.latest);
-    let reading = Reading::at(&rule, held, at);
+    let reading = CounterUsage::at(&rule, held, at);
     let used = reading.used();
     if used == 0 && !(is_awaited(cell) && at.now < end_of(&rule, at, held)) {
         return Standing::Empty;
@@ -58,7 +56,7 @@ pub(in crate::store) fn standing_of_foreign(cell: &[u64], at: Moment) -> Standin
     let Some(rule) = rule_of(cell) else {
         return ban::standing(kept.words, there);
     };
-    if merge::ends_at(&rule, at, kept) <= at.now {
+    if merge::expires_at(&rule, at, kept) <= at.now {
         return Standing::Empty;
     }
     let latest = Nanos::new(kept.latest.as_nanos().wrapping_add(kept.offset));
@@ -70,16 +68,16 @@ pub(in crate::store) fn standing_of_foreign(cell: &[u64], at: Moment) -> Standin
             latest,
         };
     }
-    let held = Held {
-        seen: rule.noted(),
+    let held = CounterRef {
+        seen: rule.recorded_capacity(),
         latest: kept.latest,
         words: kept.words,
     };
     match &rule.algorithm {
         // Its words are of Unix time.
         Algorithm::FixedWindow(_) => {
-            let held = Held { latest, ..held };
-            of_reading(&Reading::at(&rule, held, at), rule.capacity(), latest)
+            let held = CounterRef { latest, ..held };
+            of_reading(&CounterUsage::at(&rule, held, at), rule.capacity(), latest)
         }
         Algorithm::SlidingWindow(_)
         | Algorithm::SlidingLog(_)
@@ -87,7 +85,7 @@ pub(in crate::store) fn standing_of_foreign(cell: &[u64], at: Moment) -> Standin
         | Algorithm::LeakyBucket(_)
         | Algorithm::Concurrency(_) => {
             let at = Moment { now: there, ..at };
-            of_reading(&Reading::at(&rule, held, at), rule.capacity(), latest)
+            of_reading(&CounterUsage::at(&rule, held, at), rule.capacity(), latest)
         }
     }
 }
@@ -105,7 +103,7 @@ fn standing_of_void(cell: &[u64], at: Moment) -> Standing {
     }
 }
 
-fn of_reading(reading: &Reading<'_>, limit: u64, latest: Nanos) -> Standing {
+fn of_reading(reading: &CounterUsage<'_>, limit: u64, latest: Nanos) -> Standing {
     let used = reading.used();
     if used < limit {
         return Standing::Below {
@@ -126,14 +124,14 @@ fn is_awaited(cell: &[u64]) -> bool {
 }
 
 /// When nothing counts any more that a total has held.
-fn end_of(rule: &Rule, at: Moment, held: Held<'_>) -> Nanos {
-    let Held { latest, words, .. } = held;
-    let kept = Kept::at_home(latest, words);
-    merge::ends_at(rule, at, kept)
+fn end_of(rule: &Rule, at: Moment, held: CounterRef<'_>) -> Nanos {
+    let CounterRef { latest, words, .. } = held;
+    let kept = SeriesRef::from_total(latest, words);
+    merge::expires_at(rule, at, kept)
 }
 
 /// Whether a count is below zero.
-fn is_negative(rule: &Rule, kept: Kept<'_>) -> bool {
+fn is_negative(rule: &Rule, kept: SeriesRef<'_>) -> bool {
     let counts: &[u64] = match &rule.algorithm {
         Algorithm::SlidingWindow(_) => kept.words,
         Algorithm::FixedWindow(_) => kept.words.get(2..).unwrap_or_default(),

@@ -8,12 +8,9 @@
 
 use super::void_end;
 use crate::{
-    counter::{
-        Moment,
-        merge::{self, SEED, Writers},
-    },
+    counter::{Moment, merge},
     key::KeyHash,
-    series::SeriesWords,
+    series::{SEED, SeriesWords, Writers},
     store::{
         ban,
         cell::{self, Foreign, Identity, Role, Standing},
@@ -86,7 +83,7 @@ impl Shard {
             if cell::standing_of_foreign(cell, at) == Standing::Empty {
                 over.push(kept.writer);
             } else if kept.writer != SEED {
-                let latest = kept.latest_here(at.now);
+                let latest = kept.local_latest(at.now);
                 let is_recent = latest.saturating_add(SETTLED_AFTER) > at.now;
                 series.push(Found {
                     is_recent,
@@ -115,17 +112,17 @@ impl Shard {
             let void = self.void_of(name);
             let writers = Writers {
                 own: writer,
-                void: &void,
-                was_void: &void,
+                tombstoned: &void,
+                was_tombstoned: &void,
             };
-            merge::fold(rule, at, [first, second], writers)
+            merge::compact(rule, at, [first, second], writers)
         } else {
             let mut words = SeriesWords::from_elem(0, ban::WORDS);
             for kept in [first, second] {
                 ban::mix(&mut words, at.now, kept.words, kept.offset);
             }
             (
-                first.latest_here(at.now).max(second.latest_here(at.now)),
+                first.local_latest(at.now).max(second.local_latest(at.now)),
                 words,
             )
         };

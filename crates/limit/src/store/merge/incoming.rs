@@ -9,10 +9,10 @@ use super::super::{
     gather::{MOST_ENTRY_WORDS, ring_words},
 };
 use crate::{
-    counter::merge::{self, Kept, SEED},
+    counter::merge,
     key::KeyHash,
     rule::{Algorithm, MAX_SLICES, OldestSlice, Rule},
-    series::{Body, Counter, Series},
+    series::{Body, Counter, SEED, Series, SeriesRef, clock_offset},
     units::Nanos,
 };
 
@@ -63,7 +63,7 @@ impl<'a> Incoming<'a> {
         let is_sound = |words: &[u64]| {
             words.len() <= MOST_ENTRY_WORDS
                 && match &rule {
-                    Some(rule) => merge::is_sound(rule, words),
+                    Some(rule) => merge::is_valid(rule, words),
                     None => ban::is_sound(words),
                 }
         };
@@ -81,13 +81,13 @@ impl<'a> Incoming<'a> {
                 is_full: window.is_some_and(|window| window.oldest == OldestSlice::Full),
             },
             latest,
-            offset: merge::offset(now, series.clock, latest),
+            offset: clock_offset(now, series.clock, latest),
             words,
         })
     }
 
-    pub(super) fn kept(&self) -> Option<Kept<'a>> {
-        Some(Kept {
+    pub(super) fn kept(&self) -> Option<SeriesRef<'a>> {
+        Some(SeriesRef {
             writer: self.foreign.writer,
             latest: self.latest,
             offset: self.offset,

@@ -6,12 +6,14 @@ use proptest::prelude::*;
 
 use super::{MEBIBYTE, NOW, ask, key_in_shard, rule, store};
 use crate::{
-    judge::{Reading as _, Terms},
+    algorithm::{
+        admission::{Admission, Usage as _},
+        sliding_window::{self, WindowUsage},
+    },
     rule::{Algorithm, OldestSlice, Rule, SlidingWindow},
     store::{Ask, Change, SHARD_COUNT, Store},
     units::Nanos,
     verdict::{Mode, Verdict},
-    window::{self, Reading},
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -91,14 +93,14 @@ impl Model {
 
     fn used(&mut self, now: Nanos, number: u64, rule: &SlidingWindow) -> u64 {
         let (words, latest) = self.counter(number, rule);
-        Reading::at(rule, words, *latest, now).used()
+        WindowUsage::at(rule, words, *latest, now).used()
     }
 
     fn decide(&mut self, now: Nanos, number: u64, cost: u64, mode: Mode) -> Verdict {
         let ask = ask_of(number, cost);
         let (words, latest) = self.counter(number, sliding(&ask.rule));
-        let rule = (sliding(&ask.rule), &Terms::of(&ask.rule));
-        window::decide(rule, words, latest, now, (ask.cost, mode))
+        let rule = (sliding(&ask.rule), &Admission::of(&ask.rule));
+        sliding_window::decide(rule, words, latest, now, (ask.cost, mode))
     }
 }
 
@@ -148,7 +150,7 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
                 },
             );
             let (words, latest) = model.counter(key, sliding(&ask.rule));
-            window::give_back(sliding(&ask.rule), words, *latest, *now, (slice, ask.cost));
+            sliding_window::refund_at(sliding(&ask.rule), words, *latest, *now, (slice, ask.cost));
         }
         Call::Seed { key, used } => {
             let ask = ask_of(key, 1);
@@ -156,7 +158,7 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
                 store.remove(ask.key);
                 store.seed(*now, ask.key, &ask.rule, used);
                 let (words, latest) = model.counter(key, sliding(&ask.rule));
-                window::charge(sliding(&ask.rule), words, latest, *now, used);
+                sliding_window::charge(sliding(&ask.rule), words, latest, *now, used);
             }
         }
         Call::Remove { key } => {

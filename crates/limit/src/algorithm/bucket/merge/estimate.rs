@@ -5,13 +5,12 @@
 use smallvec::SmallVec;
 
 use super::{
-    Bucket, TOLD_WORDS,
-    known::{Known, News, Told},
-    parts,
+    Bucket, TOLD_WORDS, parts,
+    progress::{Known, News, Told},
 };
 use crate::{
-    bucket::{GIVEN_PARTS, WORDS},
-    counter::merge::Kept,
+    algorithm::bucket::{GIVEN_PARTS, WORDS},
+    series::SeriesRef,
     units::{Nanos, Window},
 };
 
@@ -25,7 +24,7 @@ pub(super) struct View {
 
 impl View {
     /// Drained by no more than that limit.
-    pub(super) fn of(kept: Kept<'_>, now: Nanos, most: u64) -> Self {
+    pub(super) fn of(kept: SeriesRef<'_>, now: Nanos, most: u64) -> Self {
         let bucket = Bucket::at(kept, now, most);
         let told = kept.words.get(WORDS..).unwrap_or_default();
         Self {

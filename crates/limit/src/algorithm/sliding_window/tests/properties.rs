@@ -4,10 +4,10 @@ use proptest::prelude::*;
 
 use super::{Counter, rule};
 use crate::{
+    algorithm::sliding_window::refund_at,
     rule::{OldestSlice, SlidingWindow},
     units::{Cost, MAX_UNITS, Nanos, Window},
     verdict::{Mode, Outcome},
-    window::give_back,
 };
 
 /// Every charge, and the definition taken word for word.
@@ -356,7 +356,7 @@ proptest! {
             counter.rule.limit = limit_later;
             let slice = verdict.charged_slice;
             let Counter { rule, words, latest } = &mut counter;
-            give_back(rule, words, *latest, Nanos::new(now), (slice, cost));
+            refund_at(rule, words, *latest, Nanos::new(now), (slice, cost));
         }
     }
 }

@@ -87,7 +87,7 @@ fn a_refund_is_not_undone_and_a_give_back_takes_nothing_of_others() {
     assert_eq!(owner.used(START), 13);
     let cost = Cost::new(10).expect("a cost in its bounds");
     owner.write(START, |held, at| {
-        crate::counter::give_back(&rule, held, at, (place, Nanos::MAX, cost))
+        crate::counter::refund_at(&rule, held, at, (place, Nanos::MAX, cost))
     });
     assert_eq!(owner.used(START), 5);
 }
@@ -128,11 +128,11 @@ fn two_series_that_are_folded_count_as_before() {
     let both = [1, 2].map(|number| owner.foreign.remove(&number).expect("it was taken"));
     let writers = merge::Writers {
         own: 7,
-        void: &[],
-        was_void: &[],
+        tombstoned: &[],
+        was_tombstoned: &[],
     };
     let at = owner.at(START);
-    let (latest, words) = merge::fold(&rule, at, both.each_ref().map(Foreign::kept), writers);
+    let (latest, words) = merge::compact(&rule, at, both.each_ref().map(Foreign::kept), writers);
     let folded = Foreign {
         writer: 7,
         version: 1,

@@ -4,7 +4,7 @@ use proptest::{prelude::*, sample::Index};
 
 use super::{Node, START, Sent, WINDOW, leaky_bucket, token_bucket, window};
 use crate::{
-    counter::{give_back, refund},
+    counter::{refund, refund_at},
     rule::{Algorithm, Rule, TokenBucket},
     units::{Cost, Nanos},
 };
@@ -66,7 +66,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Makes another node the owner, or none new of more than [`MOST_WRITERS`].
-fn move_to(
+fn copy_to(
     (nodes, owner): (&mut Vec<Node>, usize),
     now: u64,
     (to, is_new, order): (usize, bool, &[Index]),
@@ -86,7 +86,7 @@ fn move_to(
 fn give_back_at(node: &mut Node, now: u64, (place, units): (u64, u64)) {
     let rule = node.rule;
     node.write(now, |held, at| {
-        give_back(
+        refund_at(
             &rule,
             held,
             at,
@@ -120,7 +120,7 @@ fn check_one_owner_at_a_time(rule: Rule, steps: &[Step]) -> Result<(), TestCaseE
             }
             Step::Pass(nanos) => now += nanos,
             Step::Move(to, is_new, order) => {
-                owner = move_to((&mut nodes, owner), now, (*to, *is_new, order));
+                owner = copy_to((&mut nodes, owner), now, (*to, *is_new, order));
                 made.clear();
             }
         }
@@ -167,7 +167,7 @@ fn check_what_stands(rule: Rule, steps: &[Step]) -> Result<(), TestCaseError> {
             Step::Refund(_) | Step::GiveBackLast | Step::GiveBack(_) => {}
             Step::Pass(nanos) => now += nanos,
             Step::Move(to, is_new, order) => {
-                owner = move_to((&mut nodes, owner), now, (*to, *is_new, order));
+                owner = copy_to((&mut nodes, owner), now, (*to, *is_new, order));
                 made.iter_mut().for_each(|(_, place)| *place = None);
             }
         }

@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 
 use super::{
-    Foreign, Kept, Node, SLICE, START, Sent, UNIX_ORIGIN, WINDOW, leaky_bucket, log, sliding,
+    Foreign, Node, SLICE, START, Sent, SeriesRef, UNIX_ORIGIN, WINDOW, leaky_bucket, log, sliding,
     summed, token_bucket,
 };
 use crate::{
-    counter::{Held, HeldMut, Moment, merge},
-    judge::Reading as _,
+    algorithm::admission::Usage as _,
+    counter::{CounterMut, CounterRef, Moment, merge},
     rule::{Algorithm, OldestSlice, Rule},
     series::SeriesWords,
     units::Nanos,
@@ -91,9 +91,9 @@ proptest! {
                         let known = node.number == charge.writer || known >= Some(charge.version);
                         if known && !charge.given_back {
                             charge.given_back = true;
-                            let went = node.give_back(now, charge.place, charge.units);
+                            let went = node.refund_at(now, charge.place, charge.units);
                             let went = u64::try_from(went).expect("nothing is charged by it");
-                            truth.give_back(now, charge.place, went);
+                            truth.refund_at(now, charge.place, went);
                         }
                     }
                     Step::Send { node } => under_way.extend(nodes[*node].send(now)),
@@ -261,9 +261,9 @@ proptest! {
                     if small {
                         words.iter_mut().for_each(|word| *word %= 5);
                     }
-                    let _ = merge::is_sound(&rule, &words);
+                    let _ = merge::is_valid(&rule, &words);
                     words.resize(super::length(&rule), u64::MAX);
-                    let _ = merge::is_sound(&rule, &words);
+                    let _ = merge::is_valid(&rule, &words);
                     if matches!(rule.algorithm, Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)) {
                         // Of other writers, some of whose series are there.
                         words.extend([index as u64 + 1, *latest, *offset, now, 1, now, *offset, *latest]);
@@ -271,27 +271,27 @@ proptest! {
                     Foreign { writer: index, version: 0, latest: Nanos::new(*latest), offset: *offset, words }
                 })
                 .collect();
-            let series: Vec<Kept<'_>> = held.iter().map(Foreign::kept).collect();
-            let mut words = vec![0; merge::words_to_hold(&rule, None, &series)];
-            let (seen, mut latest) = (rule.noted(), at.now);
-            let held = HeldMut { seen, latest: &mut latest, words: &mut words };
-            let writers = merge::Writers { own: 1, void: &[2], was_void: &[2] };
-            merge::gather(&rule, held, at, &series, writers.void);
+            let series: Vec<SeriesRef<'_>> = held.iter().map(Foreign::kept).collect();
+            let mut words = vec![0; merge::words_needed(&rule, None, &series)];
+            let (seen, mut latest) = (rule.recorded_capacity(), at.now);
+            let held = CounterMut { seen, latest: &mut latest, words: &mut words };
+            let writers = merge::Writers { own: 1, tombstoned: &[2], was_tombstoned: &[2] };
+            merge::combine(&rule, held, at, &series, writers.tombstoned);
             for change in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
-                let held = HeldMut { seen, latest: &mut latest, words: &mut words };
+                let held = CounterMut { seen, latest: &mut latest, words: &mut words };
                 merge::replace(&rule, held, at, &series[1..], change, writers);
             }
             let two = [series[0], series[series.len() - 1]];
-            let (last, folded) = merge::fold(&rule, at, two, writers);
-            let are_sound = two.iter().all(|kept| merge::is_sound(&rule, kept.words));
+            let (last, folded) = merge::compact(&rule, at, two, writers);
+            let are_sound = two.iter().all(|kept| merge::is_valid(&rule, kept.words));
             prop_assert!(last <= at.now);
-            prop_assert!(!are_sound || merge::is_sound(&rule, &folded), "{:?}", folded);
-            let _ = merge::ends_at(&rule, at, series[0]);
+            prop_assert!(!are_sound || merge::is_valid(&rule, &folded), "{:?}", folded);
+            let _ = merge::expires_at(&rule, at, series[0]);
             let _ = merge::words_in_use(&rule, series[0].words);
             prop_assert!(latest <= at.now);
-            let held = Held { seen, latest, words: &words };
-            prop_assert!(merge::own(&rule, held, at, &series, writers).len() <= 2 + 3 * 10_000);
-            let _ = crate::counter::Reading::at(&rule, held, at).used();
+            let held = CounterRef { seen, latest, words: &words };
+            prop_assert!(merge::local_series(&rule, held, at, &series, writers).len() <= 2 + 3 * 10_000);
+            let _ = crate::counter::CounterUsage::at(&rule, held, at).used();
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Figures worked out by hand.
 
 use super::{
-    Foreign, Kept, Node, SLICE, START, UNIX_ORIGIN, WINDOW, fixed, length, log, permits, sliding,
-    summed, token_bucket, window,
+    Foreign, Node, SLICE, START, SeriesRef, UNIX_ORIGIN, WINDOW, fixed, length, log, permits,
+    sliding, summed, token_bucket, window,
 };
 use crate::{
     counter::{Moment, decide, merge, refund},
     rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice},
+    series::clock_offset,
     units::{Cost, Nanos},
     verdict::Mode,
 };
@@ -70,7 +71,7 @@ fn what_is_taken_back_before_its_charge_is_known_waits_for_it() {
         for sent in writer.send(START) {
             taker.take_with(START, &sent, 0);
         }
-        assert_eq!(taker.give_back(START, place, 5), 5);
+        assert_eq!(taker.refund_at(START, place, 5), 5);
         let back = taker.send(START);
         owner.take_with(START + SLICE, back.last().expect("its own is last"), 0);
         // A fixed window has one place for all: there it hides a charge so long.
@@ -119,8 +120,8 @@ fn a_permit_released_elsewhere_stays_released_and_ends_with_its_time() {
         writer.charge(START, 1, number);
     }
     take_all(&mut other, START, &writer);
-    assert_eq!(other.give_back(START, 2, 1), 1);
-    assert_eq!(other.give_back(START, 2, 1), 0, "it was released");
+    assert_eq!(other.refund_at(START, 2, 1), 1);
+    assert_eq!(other.refund_at(START, 2, 1), 0, "it was released");
     for number in 4..=9 {
         writer.charge(START + 1, 1, number);
         take_all(&mut other, START + 1, &writer);
@@ -169,7 +170,7 @@ fn nothing_counts_after_the_end_that_is_told() {
             let mut other = Node::new(rule, 1, 0);
             take_all(&mut other, START + SLICE, &writer);
             let at = other.at(START + SLICE);
-            let end = merge::ends_at(&rule, at, other.foreign[&0].kept()).as_nanos();
+            let end = merge::expires_at(&rule, at, other.foreign[&0].kept()).as_nanos();
             assert!(end > START + SLICE && end <= START + 3 * WINDOW, "{rule:?}");
             assert_eq!(other.used(end), 0, "{rule:?}");
         }
@@ -199,7 +200,7 @@ fn a_full_ring_errs_towards_refusing() {
     );
     assert_eq!(other.used(now + WINDOW), 0);
     let own = other.own(now);
-    assert!(merge::is_sound(&rule, &own) && own.len() <= 2 + 3 * most);
+    assert!(merge::is_valid(&rule, &own) && own.len() <= 2 + 3 * most);
 }
 
 #[test]
@@ -235,7 +236,7 @@ fn only_words_of_the_counter_are_sound() {
             false,
         ),
     ] {
-        assert_eq!(merge::is_sound(&rule, &words), sound, "{rule:?} {words:?}");
+        assert_eq!(merge::is_valid(&rule, &words), sound, "{rule:?} {words:?}");
     }
 }
 
@@ -247,36 +248,36 @@ fn a_cell_may_be_longer_than_its_series() {
     let words = cell.len();
     cell.resize(words + 3, 0);
     assert_eq!(merge::words_in_use(&log(), &cell), words);
-    assert!(merge::is_sound(&log(), &cell));
+    assert!(merge::is_valid(&log(), &cell));
 }
 
 #[test]
 fn what_a_wrong_clock_charged_later_is_charged_now() {
     let now = Nanos::new(START);
-    assert_eq!(merge::offset(now, START, Nanos::new(START - 5)), 0);
-    assert_eq!(merge::offset(now, 5, Nanos::ZERO), START - 5);
+    assert_eq!(clock_offset(now, START, Nanos::new(START - 5)), 0);
+    assert_eq!(clock_offset(now, 5, Nanos::ZERO), START - 5);
     // Its clock showed 5 when it had charged at 9.
-    let offset = merge::offset(now, 5, Nanos::new(9));
+    let offset = clock_offset(now, 5, Nanos::new(9));
     let words = [0, 0];
-    let kept = Kept {
+    let kept = SeriesRef {
         writer: 1,
         latest: Nanos::new(9),
         offset,
         words: &words,
     };
-    assert_eq!(kept.latest_here(Nanos::MAX), now);
+    assert_eq!(kept.local_latest(Nanos::MAX), now);
     // The writer has run for longer than this store.
     let kept = Foreign {
         writer: 1,
         version: 0,
         latest: Nanos::new(START),
-        offset: merge::offset(Nanos::new(3), START + 9, Nanos::new(START)),
+        offset: clock_offset(Nanos::new(3), START + 9, Nanos::new(START)),
         words: words.to_vec().into(),
     };
-    assert_eq!(kept.kept().latest_here(Nanos::MAX), Nanos::ZERO);
+    assert_eq!(kept.kept().local_latest(Nanos::MAX), Nanos::ZERO);
     let at = Moment {
         now: Nanos::new(3),
         unix_origin: Nanos::ZERO,
     };
-    assert_eq!(merge::ends_at(&log(), at, kept.kept()), window().span());
+    assert_eq!(merge::expires_at(&log(), at, kept.kept()), window().span());
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::{super::any_rules::algorithms, *};
 use crate::{
     SHARD_COUNT,
-    bucket::merge::MOST_TOLD,
+    algorithm::bucket::merge::MAX_OTHER_WRITERS,
     rule::{Algorithm, Ban, Rule},
     series::{Body, Counter},
     store::{gather::MAX_COPIED, void::MAX_VOIDS},
@@ -72,10 +72,10 @@ fn series(ask: &Ask, forged: &Forged) -> Series {
             3 => 3,
             _ if is_bucket(&algorithm) => {
                 // It tells of others too, of more than it may at times.
-                let told = forged.writer % (MOST_TOLD as u64 + 2);
-                crate::counter::words(&algorithm) + 3 * told as usize
+                let told = forged.writer % (MAX_OTHER_WRITERS as u64 + 2);
+                crate::counter::word_count(&algorithm) + 3 * told as usize
             }
-            _ => crate::counter::words(&algorithm),
+            _ => crate::counter::word_count(&algorithm),
         };
         words.resize(length, 0);
     }
