@@ -57,7 +57,7 @@ use crate::{
     gossip::{Control, ControlError, ControlStart, first_identity},
     hot::HotReport,
     owner::Owner,
-    peer_server::{Boots, PeerServer},
+    peer_server::{Callers, PeerServer},
     persistence::{Persistence, PersistenceReport, Persister},
     replication::Pump,
     routes::RouteTable,
@@ -258,7 +258,7 @@ impl Node {
             view: control.views(),
             routes: Arc::clone(&routes),
             switches: Arc::default(),
-            boots: Boots::new(config.timeouts.check_deadline.saturating_mul(2).into()),
+            callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
             spans: Arc::new(spans),
             main: Handle::current(),
         });

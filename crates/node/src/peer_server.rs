@@ -9,7 +9,6 @@
 //! while it was paused; a repeated request is answered, not decided (INV-DECIDED-ONCE); a stream whose
 //! first frame is not a right hello is closed.
 
-mod amend;
 mod dedup;
 mod deferred;
 mod outbox;
@@ -29,7 +28,7 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-pub(crate) use self::dedup::Boots;
+pub(crate) use self::dedup::Callers;
 use self::{
     dedup::Caller,
     stream::{Stream, StreamKind},
@@ -59,7 +58,7 @@ pub(crate) struct PeerServer {
     pub(crate) switches: Arc<SwitchBoard>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) introductions: Introductions,
-    pub(crate) boots: Boots,
+    pub(crate) callers: Callers,
     pub(crate) spans: Arc<Spans>,
     /// The single-threaded runtime, for work whose order matters across tasks.
     pub(crate) main: Handle,
@@ -185,7 +184,7 @@ fn read_hello(
             Ok(Some(Stream::new(
                 peer.clone(),
                 caller,
-                server.boots.of(caller),
+                server.callers.history(caller),
                 protocol,
             )))
         }

@@ -135,7 +135,7 @@ impl Maintenance {
         node.checker.pipeline.shares.sweep(now, shards);
         if now >= self.next_caches {
             self.next_caches = now.saturating_add(CACHES_INTERVAL);
-            node.server.boots.sweep(now);
+            node.server.callers.sweep(now);
             node.checker.pipeline.shares.sweep_answers(now);
             node.checker.pipeline.cache.denials.sweep(now);
         }

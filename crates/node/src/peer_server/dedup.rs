@@ -1,114 +1,299 @@
-//! What is remembered of each caller: what was decided for it, and how it has amended counters.
+//! Deduplicates the checks and adjustments of peers, so that each takes effect at most once.
 //!
-//! A caller is one link of one boot of a peer, since request ids and sequences are counted by link.
-//! Shared by the streams of a link. Verdicts are forgotten once nobody can ask for them again.
-//! Amendments are not: a link that was cut may repeat one after minutes. Bounded: above the most callers
-//! the one goes that has had no stream for longest, else any.
+//! A *caller* is one link of one boot of a peer, because each link numbers its own requests. All
+//! streams of a caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer
+//! retry them. The sequence numbers of adjustments are kept, because a broken link may resend one
+//! minutes later.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use tollgate_cluster::{AmendWindow, DecidedRing};
-use tollgate_limit::Nanos;
-use tollgate_wire::identity::BootId;
+use tollgate_cluster::{Acceptance, AmendWindow, Amendment, DecidedRing, Hold};
+use tollgate_limit::{Change, DecidedBy, Nanos, Verdict};
+use tollgate_wire::{
+    identity::BootId,
+    peer::{Reply, Said},
+};
 
-/// The most callers that are remembered.
+use super::PeerServer;
+use crate::{link::Group, owner::Owner};
+
+/// The most callers with a history. Beyond it one is evicted, preferably one without a stream.
 const MAX_CALLERS: usize = 1_024;
 
-/// A caller: its boot and the number of its link.
+/// A peer's boot and the number of its link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Caller {
     pub(super) boot: BootId,
     pub(super) link: u64,
 }
 
-/// All callers.
+/// One arrival of a check or an adjustment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival {
+    pub(super) now: Nanos,
+    /// The caller's number for the request, which its retries share.
+    pub(super) number: u64,
+    /// Whether the request waited through a pause of this process, so another node may have handled it.
+    pub(super) is_late: bool,
+}
+
+/// Why a check was not decided. Nothing was charged.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Undecided {
+    /// This arrival or an earlier one was late.
+    TooLate,
+    /// A handoff has just closed one of its slots.
+    SlotClosed,
+}
+
+/// The recent requests of one caller.
 #[derive(Debug)]
-pub(crate) struct Boots {
-    keep: Nanos,
-    callers: Mutex<Callers>,
+pub(super) struct CallerHistory {
+    checks: Mutex<DecidedRing>,
+    adjustments: Arc<Mutex<AmendWindow>>,
+}
+
+/// How a check's verdicts came about.
+struct Recorded {
+    is_duplicate: bool,
+    is_degraded: bool,
+}
+
+impl CallerHistory {
+    /// Decides a check in slots that this node holds, or repeats its earlier verdicts. Appends them to
+    /// the empty `verdicts`, and returns their attribution.
+    #[inline]
+    pub(super) fn decide_as_owner<V: Extend<Verdict> + AsRef<[Verdict]>>(
+        &self,
+        owner: &Owner,
+        arrival: Arrival,
+        group: Group<'_>,
+        verdicts: &mut V,
+    ) -> Result<Option<Said>, Undecided> {
+        let (now, asks) = (arrival.now, group.asks);
+        let Recorded {
+            is_duplicate,
+            is_degraded,
+        } = self.decide_once(owner, arrival, verdicts, |verdicts| {
+            // Read first: counts that arrive after the decision do not make it exact.
+            let is_degraded = owner.is_degraded(now, asks);
+            let is_decided = owner.try_decide(now, group, verdicts);
+            is_decided.then_some(is_degraded)
+        })?;
+        if is_duplicate {
+            owner.counters.repeated.raise();
+            return Ok(Some(owner.said_again(DecidedBy::Owner, is_degraded)));
+        }
+        owner.counters.decided_for_peers.raise();
+        Ok(owner.said_as_owner(now, is_degraded, asks, verdicts.as_ref()))
+    }
+
+    /// As [`decide_as_owner`](Self::decide_as_owner), but on this node's replica.
+    pub(super) fn decide_as_standby<V: Extend<Verdict> + AsRef<[Verdict]>>(
+        &self,
+        owner: &Owner,
+        arrival: Arrival,
+        group: Group<'_>,
+        is_degraded: bool,
+        verdicts: &mut V,
+    ) -> Result<Said, Undecided> {
+        let recorded = self.decide_once(owner, arrival, verdicts, |verdicts| {
+            owner.decide_on_replica(arrival.now, group.asks, group.mode, verdicts);
+            Some(is_degraded)
+        })?;
+        Ok(Said {
+            repeated: recorded.is_duplicate,
+            ..owner.said(DecidedBy::Standby, is_degraded)
+        })
+    }
+
+    /// Implements INV-DECIDED-ONCE: one lock covers the lookup, the decision and its record.
+    /// `decide` returns whether its decision is degraded, or `None` if a slot was closed.
+    #[inline]
+    fn decide_once<V: Extend<Verdict> + AsRef<[Verdict]>>(
+        &self,
+        owner: &Owner,
+        Arrival {
+            now,
+            number,
+            is_late,
+        }: Arrival,
+        verdicts: &mut V,
+        decide: impl FnOnce(&mut V) -> Option<bool>,
+    ) -> Result<Recorded, Undecided> {
+        let mut checks = self.checks.lock();
+        if let Some(is_degraded) = look_up(&checks, number, verdicts) {
+            return Ok(Recorded {
+                is_duplicate: true,
+                is_degraded,
+            });
+        }
+        if checks.is_too_late(now, number, is_late) {
+            owner.counters.too_late.raise();
+            return Err(Undecided::TooLate);
+        }
+        let is_degraded = decide(verdicts).ok_or(Undecided::SlotClosed)?;
+        checks.record(now, number, verdicts.as_ref());
+        if is_degraded {
+            checks.mark_degraded(number);
+        }
+        Ok(Recorded {
+            is_duplicate: false,
+            is_degraded,
+        })
+    }
+
+    /// Repeats the verdicts of a check that was decided here before its slots moved away, and returns
+    /// their attribution. A standby's repetition is always degraded.
+    pub(super) fn repeat(
+        &self,
+        owner: &Owner,
+        number: u64,
+        by: DecidedBy,
+        verdicts: &mut impl Extend<Verdict>,
+    ) -> Option<Said> {
+        let is_degraded = look_up(&self.checks.lock(), number, verdicts)?;
+        owner.counters.repeated.raise();
+        Some(owner.said_again(by, is_degraded || by == DecidedBy::Standby))
+    }
+
+    /// Records a check as too late, so that it is not charged if it arrives again by another route.
+    pub(super) fn reject(&self, owner: &Owner, now: Nanos, number: u64) {
+        self.checks.lock().is_too_late(now, number, true);
+        owner.counters.too_late.raise();
+    }
+
+    /// Applies an adjustment unless it is a duplicate. `Done` means that it has taken effect here,
+    /// now or earlier. After any other reply it never will, and the caller tries another node.
+    pub(super) fn adjust_once(
+        &self,
+        server: &PeerServer,
+        Arrival {
+            now,
+            number,
+            is_late,
+        }: Arrival,
+        amendment: &Amendment,
+    ) -> Reply {
+        let (owner, Amendment { ask, change }) = (&server.owner, amendment);
+        let hold = owner.hold(std::slice::from_ref(ask));
+        // An overdue slot lacks its final delta, so only this node's own charges can be adjusted.
+        let holds = hold == Hold::Yes || hold == Hold::Overdue && !amendment.outlives_owner();
+        let is_rollback = matches!(change, Change::GiveBack { .. });
+        // An incoming slot is no replica: the charge may only arrive with the final delta.
+        let is_for_replica = matches!(hold, Hold::No | Hold::Given(_))
+            && is_rollback
+            && owner.unreported.has_replica_charges(ask.key.slot());
+        // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
+        let mut adjustments = self.adjustments.lock();
+        if is_late || !(holds || is_for_replica) {
+            return match adjustments.refuse(number) {
+                Acceptance::Repeated | Acceptance::TooOld | Acceptance::Fresh => Reply::Done,
+                Acceptance::Refused if is_late => Reply::TooLate,
+                Acceptance::Refused => server.not_owner(),
+            };
+        }
+        match adjustments.accept(number) {
+            Acceptance::Fresh => {}
+            Acceptance::Repeated | Acceptance::TooOld => return Reply::Done,
+            Acceptance::Refused => return server.not_owner(),
+        }
+        if is_for_replica {
+            // Only this node can write its series. The owner learns of the change from a report.
+            owner.amend_replica(now, amendment);
+        } else if !owner.store.try_amend(now, ask, *change) {
+            // A handoff has just closed the slot.
+            adjustments.take_back(number);
+            return server.not_owner();
+        }
+        owner.activity.touch();
+        if is_rollback {
+            owner.counters.given_back.raise();
+        }
+        Reply::Done
+    }
+}
+
+/// Appends the recorded verdicts of a check, if there are any, and returns whether they were degraded.
+#[inline]
+fn look_up(checks: &DecidedRing, number: u64, out: &mut impl Extend<Verdict>) -> Option<bool> {
+    out.extend(checks.verdicts(number)?.iter().copied());
+    Some(checks.is_degraded(number))
+}
+
+/// The histories of all callers.
+#[derive(Debug)]
+pub(crate) struct Callers {
+    retention: Nanos,
+    table: Mutex<Table>,
 }
 
 #[derive(Debug, Default)]
-struct Callers {
-    known: BTreeMap<Caller, Known>,
-    /// Streams so far.
-    streams: u64,
+struct Table {
+    entries: BTreeMap<Caller, Entry>,
+    /// The number of lookups so far, as a logical clock.
+    lookups: u64,
 }
 
-#[derive(Debug)]
-struct Known {
-    /// `None` once all that was decided has expired.
-    boot: Option<Arc<Boot>>,
-    amended: Arc<Mutex<AmendWindow>>,
-    /// The number of its latest stream.
-    stream: u64,
+#[derive(Debug, Default)]
+struct Entry {
+    /// `None` once all of the caller's verdicts have expired.
+    history: Option<Arc<CallerHistory>>,
+    adjustments: Arc<Mutex<AmendWindow>>,
+    last_lookup: u64,
 }
 
-impl Known {
+impl Entry {
     fn has_stream(&self) -> bool {
-        let boot = self.boot.as_ref();
-        boot.is_some_and(|boot| Arc::strong_count(boot) > 1)
+        let history = self.history.as_ref();
+        history.is_some_and(|history| Arc::strong_count(history) > 1)
     }
 }
 
-/// What is remembered of one caller.
-#[derive(Debug)]
-pub(crate) struct Boot {
-    pub(crate) decided: Mutex<DecidedRing>,
-    pub(crate) amended: Arc<Mutex<AmendWindow>>,
-}
-
-impl Boots {
-    /// Verdicts are kept for `keep`: two check deadlines.
-    pub(crate) fn new(keep: Nanos) -> Self {
+impl Callers {
+    /// Verdicts are kept for `retention`, which should be two check deadlines.
+    pub(crate) fn new(retention: Nanos) -> Self {
         Self {
-            keep,
-            callers: Mutex::default(),
+            retention,
+            table: Mutex::default(),
         }
     }
 
-    /// What is remembered of this caller, for one more stream of it.
-    pub(super) fn of(&self, caller: Caller) -> Arc<Boot> {
-        let mut callers = self.callers.lock();
-        callers.streams += 1;
-        let Callers { known, streams } = &mut *callers;
-        if known.len() >= MAX_CALLERS && !known.contains_key(&caller) {
-            forget_one(known);
+    /// Finds or creates the history of a caller.
+    pub(super) fn history(&self, caller: Caller) -> Arc<CallerHistory> {
+        let Table { entries, lookups } = &mut *self.table.lock();
+        *lookups += 1;
+        if entries.len() >= MAX_CALLERS && !entries.contains_key(&caller) {
+            evict_one(entries);
         }
-        let known = known.entry(caller).or_insert_with(|| Known {
-            boot: None,
-            amended: Arc::default(),
-            stream: 0,
-        });
-        known.stream = *streams;
-        let amended = &known.amended;
-        let boot = known.boot.get_or_insert_with(|| {
-            Arc::new(Boot {
-                decided: Mutex::new(DecidedRing::new(self.keep)),
-                amended: Arc::clone(amended),
+        let entry = entries.entry(caller).or_default();
+        entry.last_lookup = *lookups;
+        let history = entry.history.get_or_insert_with(|| {
+            Arc::new(CallerHistory {
+                checks: Mutex::new(DecidedRing::new(self.retention)),
+                adjustments: Arc::clone(&entry.adjustments),
             })
         });
-        Arc::clone(boot)
+        Arc::clone(history)
     }
 
-    /// Forgets what was decided for callers that no stream speaks for any more, once it has expired.
+    /// Drops the expired verdicts of callers without a stream.
     pub(crate) fn sweep(&self, now: Nanos) {
-        for known in self.callers.lock().known.values_mut() {
-            let is_over = |boot: &Arc<Boot>| boot.decided.lock().is_idle(now);
-            if !known.has_stream() && known.boot.as_ref().is_some_and(is_over) {
-                known.boot = None;
+        for entry in self.table.lock().entries.values_mut() {
+            if !entry.has_stream() {
+                entry.history.take_if(|it| it.checks.lock().is_idle(now));
             }
         }
     }
 }
 
-fn forget_one(known: &mut BTreeMap<Caller, Known>) {
-    let oldest = known
+fn evict_one(entries: &mut BTreeMap<Caller, Entry>) {
+    let oldest = entries
         .iter()
-        .min_by_key(|(_caller, known)| (known.has_stream(), known.stream));
-    if let Some(caller) = oldest.map(|(caller, _known)| *caller) {
-        known.remove(&caller);
+        .min_by_key(|(_, entry)| (entry.has_stream(), entry.last_lookup));
+    if let Some(caller) = oldest.map(|(caller, _)| *caller) {
+        entries.remove(&caller);
     }
 }
 
@@ -118,9 +303,9 @@ mod tests {
     use tollgate_limit::Nanos;
     use tollgate_wire::identity::BootId;
 
-    use super::{Boots, Caller, MAX_CALLERS};
+    use super::{Caller, Callers, MAX_CALLERS};
 
-    const KEEP: Nanos = Nanos::from_millis(100);
+    const RETENTION: Nanos = Nanos::from_millis(100);
 
     fn on_link(link: u64) -> Caller {
         Caller {
@@ -129,42 +314,50 @@ mod tests {
         }
     }
 
-    fn accept(boots: &Boots, caller: u64, sequence: u64) -> Acceptance {
-        let boot = boots.of(on_link(caller));
-        let mut amended = boot.amended.lock();
-        amended.accept(sequence)
+    fn accept(callers: &Callers, caller: u64, sequence: u64) -> Acceptance {
+        let history = callers.history(on_link(caller));
+        let mut adjustments = history.adjustments.lock();
+        adjustments.accept(sequence)
     }
 
     #[test]
-    fn an_amendment_is_remembered_when_verdicts_are_not() {
-        let boots = Boots::new(KEEP);
-        let decided = |boots: &Boots| {
-            let boot = boots.of(on_link(7));
-            let mut decided = boot.decided.lock();
-            let known = decided.is_too_late(Nanos::ZERO, 1, false);
-            decided.is_too_late(Nanos::ZERO, 1, true);
+    fn adjustments_are_remembered_after_verdicts_expire() {
+        let callers = Callers::new(RETENTION);
+        let is_recorded = |callers: &Callers| {
+            let history = callers.history(on_link(7));
+            let mut checks = history.checks.lock();
+            let known = checks.is_too_late(Nanos::ZERO, 1, false);
+            checks.is_too_late(Nanos::ZERO, 1, true);
             known
         };
-        assert!(!decided(&boots));
-        assert_eq!(accept(&boots, 7, 0), Acceptance::Fresh);
-        boots.sweep(Nanos::ZERO);
-        assert!(decided(&boots));
-        boots.sweep(Nanos::from_millis(60_000));
-        assert!(!decided(&boots));
-        assert_eq!(accept(&boots, 7, 0), Acceptance::Repeated);
+        assert!(!is_recorded(&callers));
+        assert_eq!(accept(&callers, 7, 0), Acceptance::Fresh);
+        callers.sweep(Nanos::ZERO);
+        assert!(is_recorded(&callers));
+        callers.sweep(Nanos::from_millis(60_000));
+        assert!(!is_recorded(&callers));
+        assert_eq!(accept(&callers, 7, 0), Acceptance::Repeated);
     }
 
     #[test]
-    fn callers_are_bounded_and_the_one_without_a_stream_for_longest_goes() {
-        let boots = Boots::new(KEEP);
-        let speaking = boots.of(on_link(0));
+    fn callers_are_bounded_and_the_longest_idle_one_is_evicted() {
+        let callers = Callers::new(RETENTION);
+        let connected = callers.history(on_link(0));
         for caller in 1..=u64::try_from(MAX_CALLERS).unwrap() {
-            assert_eq!(accept(&boots, caller, 0), Acceptance::Fresh);
+            assert_eq!(accept(&callers, caller, 0), Acceptance::Fresh);
         }
-        assert_eq!(boots.callers.lock().known.len(), MAX_CALLERS);
-        assert_eq!(speaking.amended.lock().accept(0), Acceptance::Fresh);
-        assert_eq!(accept(&boots, 0, 0), Acceptance::Repeated, "it speaks");
-        assert_eq!(accept(&boots, 2, 0), Acceptance::Repeated);
-        assert_eq!(accept(&boots, 1, 0), Acceptance::Fresh, "the longest idle");
+        assert_eq!(callers.table.lock().entries.len(), MAX_CALLERS);
+        assert_eq!(connected.adjustments.lock().accept(0), Acceptance::Fresh);
+        assert_eq!(
+            accept(&callers, 0, 0),
+            Acceptance::Repeated,
+            "it has a stream"
+        );
+        assert_eq!(accept(&callers, 2, 0), Acceptance::Repeated);
+        assert_eq!(
+            accept(&callers, 1, 0),
+            Acceptance::Fresh,
+            "the longest idle"
+        );
     }
 }

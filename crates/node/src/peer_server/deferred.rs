@@ -17,7 +17,7 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
-    dedup::{Boot, Caller},
+    dedup::{Arrival, Caller, CallerHistory, Undecided},
 };
 use crate::{
     clock::Clock as _,
@@ -43,7 +43,7 @@ pub(super) struct Later {
     pub(super) is_provisional: bool,
     pub(super) way: Way,
     /// What is remembered of the caller that the check is named by.
-    pub(super) boot: Arc<Boot>,
+    pub(super) history: Arc<CallerHistory>,
     /// That caller, and the check's number with it.
     pub(super) caller: Caller,
     pub(super) number: u64,
@@ -144,37 +144,24 @@ impl Later {
 
     /// Decides in slots that this node holds; `None` if one was closed meanwhile.
     fn decide(&self, now: Nanos) -> Option<Answer> {
-        let number = self.number;
-        let mut decided = self.boot.decided.lock();
-        if let Some(verdicts) = decided.verdicts(number) {
-            self.server.owner.counters.repeated.raise();
-            let is_degraded = decided.is_degraded(number);
-            let said = self.server.owner.said_again(DecidedBy::Owner, is_degraded);
-            return Some(Answer::Verdicts(Some(said), verdicts.into()));
-        }
-        if decided.is_too_late(now, number, self.server.owner.pause.is_late(now)) {
-            self.server.owner.counters.too_late.raise();
-            return Some(Answer::Other(Reply::TooLate));
-        }
-        let is_degraded = self.server.owner.is_degraded(now, &self.asks);
-        let mut verdicts = Verdicts::new();
-        if !self
-            .server
-            .owner
-            .try_decide(now, self.group(), &mut verdicts)
+        let (owner, group) = (&self.server.owner, self.group());
+        let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
+        match self
+            .history
+            .decide_as_owner(owner, arrival, group, &mut verdicts)
         {
-            return None;
+            Ok(said) => Some(Answer::Verdicts(said, verdicts)),
+            Err(Undecided::TooLate) => Some(Answer::Other(Reply::TooLate)),
+            Err(Undecided::SlotClosed) => None,
         }
-        decided.record(now, number, &verdicts);
-        if is_degraded {
-            decided.mark_degraded(number);
+    }
+
+    fn arrival(&self, now: Nanos) -> Arrival {
+        Arrival {
+            now,
+            number: self.number,
+            is_late: self.server.owner.pause.is_late(now),
         }
-        self.server.owner.counters.decided_for_peers.raise();
-        let said = self
-            .server
-            .owner
-            .said_as_owner(now, is_degraded, &self.asks, &verdicts);
-        Some(Answer::Verdicts(said, verdicts))
     }
 
     fn group(&self) -> Group<'_> {
@@ -228,16 +215,13 @@ impl Later {
 
     /// What was said to this check when it came before.
     fn decided_before(&self) -> Option<Answer> {
-        let number = self.number;
-        let decided = self.boot.decided.lock();
-        let verdicts = decided.verdicts(number)?;
-        self.server.owner.counters.repeated.raise();
-        let (by, degraded) = match self.asked_as() {
-            AskedAs::Standby => (DecidedBy::Standby, true),
-            AskedAs::Owner | AskedAs::Relayed => (DecidedBy::Owner, decided.is_degraded(number)),
+        let by = match self.asked_as() {
+            AskedAs::Standby => DecidedBy::Standby,
+            AskedAs::Owner | AskedAs::Relayed => DecidedBy::Owner,
         };
-        let said = self.server.owner.said_again(by, degraded);
-        Some(Answer::Verdicts(Some(said), verdicts.into()))
+        let (owner, mut verdicts) = (&self.server.owner, Verdicts::new());
+        let said = self.history.repeat(owner, self.number, by, &mut verdicts)?;
+        Some(Answer::Verdicts(Some(said), verdicts))
     }
 
     fn after_relay(&self, failure: Failure) -> Option<Answer> {
@@ -303,33 +287,12 @@ impl Later {
         {
             return Some(answer);
         }
-        let number = self.number;
-        let mut decided = self.boot.decided.lock();
-        let known = decided.verdicts(number).map(Verdicts::from);
-        let repeated = known.is_some();
-        let verdicts = match known {
-            Some(verdicts) => verdicts,
-            None if decided.is_too_late(now, number, self.server.owner.pause.is_late(now)) => {
-                self.server.owner.counters.too_late.raise();
-                return Some(Answer::Other(Reply::TooLate));
-            }
-            None => {
-                let mut verdicts = Verdicts::new();
-                self.server
-                    .owner
-                    .decide_on_replica(now, &self.asks, self.mode, &mut verdicts);
-                decided.record(now, number, &verdicts);
-                if is_degraded {
-                    decided.mark_degraded(number);
-                }
-                verdicts
-            }
-        };
-        let said = Said {
-            repeated,
-            ..self.server.owner.said(DecidedBy::Standby, is_degraded)
-        };
-        Some(Answer::Verdicts(Some(said), verdicts))
+        let (owner, history, group) = (&self.server.owner, &self.history, self.group());
+        let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
+        let said = history.decide_as_standby(owner, arrival, group, is_degraded, &mut verdicts);
+        Some(said.map_or(Answer::Other(Reply::TooLate), |said| {
+            Answer::Verdicts(Some(said), verdicts)
+        }))
     }
 }
 

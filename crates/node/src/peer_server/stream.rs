@@ -19,7 +19,7 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
-    dedup::{Boot, Caller},
+    dedup::{Arrival, Caller, CallerHistory, Undecided},
     deferred::{Answer, Later},
     outbox::Outbox,
 };
@@ -34,9 +34,9 @@ use crate::{
 pub(super) struct Stream {
     peer: NodeId,
     caller: Caller,
-    boot: Arc<Boot>,
+    history: Arc<CallerHistory>,
     /// The caller whose check was relayed last, and what is remembered of it.
-    relayed: Option<(Caller, Arc<Boot>)>,
+    relayed: Option<(Caller, Arc<CallerHistory>)>,
     /// Made when the first answer must wait.
     outbox: Option<Arc<Outbox>>,
     protocol: Protocol,
@@ -78,13 +78,28 @@ struct Batch<'a> {
     is_late: bool,
 }
 
+impl Batch<'_> {
+    const fn arrival(self, number: u64) -> Arrival {
+        Arrival {
+            now: self.now,
+            number,
+            is_late: self.is_late,
+        }
+    }
+}
+
 impl Stream {
-    pub(super) fn new(peer: NodeId, caller: Caller, boot: Arc<Boot>, protocol: Protocol) -> Self {
+    pub(super) fn new(
+        peer: NodeId,
+        caller: Caller,
+        history: Arc<CallerHistory>,
+        protocol: Protocol,
+    ) -> Self {
         Self {
             peer,
             protocol,
             caller,
-            boot,
+            history,
             relayed: None,
             outbox: None,
             shapes: Vec::new(),
@@ -127,7 +142,7 @@ impl Stream {
                     if let Some(number) = shape_number(frame.body) {
                         self.learn(number, None)?;
                     }
-                    put(out, frame.id, &Reply::Fault(format!("unsupported {what}")))?;
+                    write_reply(out, frame.id, &Reply::Fault(format!("unsupported {what}")))?;
                 }
             }
         }
@@ -164,7 +179,7 @@ impl Stream {
             Request::Shape { number, rule } => self.learn(number, Some(rule))?,
             Request::Amend(amend) => {
                 let reply = self.amend(batch, &amend)?;
-                put(out, id, &reply)?;
+                write_reply(out, id, &reply)?;
             }
             Request::Read(ask) => {
                 let ask = self.resolve(&ask)?;
@@ -174,12 +189,12 @@ impl Stream {
                     }
                     Hold::Awaiting | Hold::Given(_) | Hold::No => batch.server.not_owner(),
                 };
-                put(out, id, &reply)?;
+                write_reply(out, id, &reply)?;
             }
             Request::Ping => {
                 let placement = batch.server.view.load().placement.fingerprint();
                 let policies = batch.server.policies_fingerprint.load(Ordering::Relaxed);
-                put(
+                write_reply(
                     out,
                     id,
                     &Reply::Pong {
@@ -196,7 +211,7 @@ impl Stream {
                         .load()
                         .announce_switches(&batch.server.switches);
                 }
-                put(out, id, &Reply::Done)?;
+                write_reply(out, id, &Reply::Done)?;
             }
             Request::Trace(trace) => self.traced = Some((id, trace)),
             Request::Follow => return Ok(StreamKind::Replication),
@@ -216,52 +231,42 @@ impl Stream {
     ) -> Result<(), StreamError> {
         let server = batch.server;
         let (caller, number) = self.origin(id, head.way);
-        let boot = match &mut self.relayed {
-            _ if caller == self.caller => &self.boot,
-            Some((known, boot)) if *known == caller => &*boot,
-            relayed => &relayed.insert((caller, server.boots.of(caller))).1,
+        let history = match &mut self.relayed {
+            _ if caller == self.caller => &self.history,
+            Some((last, history)) if *last == caller => &*history,
+            relayed => &relayed.insert((caller, server.callers.history(caller))).1,
         };
-        let hold = server.owner.hold(&self.asks);
-        let is_relayed = matches!(head.way, Way::Relayed { .. });
-        if matches!(hold, Hold::Yes | Hold::Overdue) || (hold == Hold::No && is_relayed) {
-            let mut decided = boot.decided.lock();
-            // What was decided here before the slot went away, too.
-            if let Some(verdicts) = decided.verdicts(number) {
-                server.owner.counters.repeated.raise();
-                let is_degraded = decided.is_degraded(number);
-                let said = server.owner.said_again(DecidedBy::Owner, is_degraded);
-                return put_all(out, id, Some(&said), verdicts);
-            }
-            if hold == Hold::No {
-                server.owner.counters.not_owner.raise();
-                return put(out, id, &server.not_owner());
-            }
-            if decided.is_too_late(batch.now, number, batch.is_late) {
-                server.owner.counters.too_late.raise();
-                return put(out, id, &Reply::TooLate);
-            }
-            self.verdicts.clear();
-            let verdicts = &mut self.verdicts;
-            let group = Group {
-                asks: &self.asks,
-                mode: head.mode,
-                is_provisional: head.is_provisional,
-            };
-            let is_degraded = server.owner.is_degraded(batch.now, &self.asks);
-            if server.owner.try_decide(batch.now, group, verdicts) {
-                server.owner.counters.decided_for_peers.raise();
-                decided.record(batch.now, number, verdicts);
-                if is_degraded {
-                    decided.mark_degraded(number);
+        let (owner, verdicts) = (&*server.owner, &mut self.verdicts);
+        verdicts.clear();
+        match owner.hold(&self.asks) {
+            Hold::Yes | Hold::Overdue => {
+                let group = Group {
+                    asks: &self.asks,
+                    mode: head.mode,
+                    is_provisional: head.is_provisional,
+                };
+                match history.decide_as_owner(owner, batch.arrival(number), group, verdicts) {
+                    Ok(said) => {
+                        if !said.as_ref().is_some_and(|said| said.repeated)
+                            && let Some(begun) = begin_span(&mut self.traced, server, id, batch.now)
+                        {
+                            server.spans.decided(begun, false, verdicts);
+                        }
+                        return write_verdicts(out, id, said.as_ref(), verdicts);
+                    }
+                    Err(Undecided::TooLate) => return write_reply(out, id, &Reply::TooLate),
+                    Err(Undecided::SlotClosed) => {}
                 }
-                if let Some(begun) = begin_span(&mut self.traced, server, id, batch.now) {
-                    server.spans.decided(begun, false, verdicts);
-                }
-                let said = server
-                    .owner
-                    .said_as_owner(batch.now, is_degraded, &self.asks, verdicts);
-                return put_all(out, id, said.as_ref(), verdicts);
             }
+            // A check is relayed only once.
+            Hold::No if matches!(head.way, Way::Relayed { .. }) => {
+                if let Some(said) = history.repeat(owner, number, DecidedBy::Owner, verdicts) {
+                    return write_verdicts(out, id, Some(&said), verdicts);
+                }
+                owner.counters.not_owner.raise();
+                return write_reply(out, id, &server.not_owner());
+            }
+            Hold::No | Hold::Awaiting | Hold::Given(_) => {}
         }
         let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
         let later = Later {
@@ -271,7 +276,7 @@ impl Stream {
             mode: head.mode,
             is_provisional: head.is_provisional,
             way: head.way,
-            boot: Arc::clone(boot),
+            history: Arc::clone(history),
             caller,
             number,
             deadline: batch.now.saturating_add(budget),
@@ -319,10 +324,8 @@ impl Stream {
     ) -> Result<(), StreamError> {
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
         let Some(place) = outbox.reserve() else {
-            let number = later.number;
-            later.boot.decided.lock().is_too_late(now, number, true);
-            later.server.owner.counters.too_late.raise();
-            return put(out, id, &Reply::TooLate);
+            later.history.reject(&later.server.owner, now, later.number);
+            return write_reply(out, id, &Reply::TooLate);
         };
         if later.way == Way::Owner && self.protocol.supports(PENDING_VERSION) {
             frame::put_versioned(out, PENDING_VERSION, id, |body| {
@@ -360,14 +363,8 @@ impl Stream {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
         };
-        let amended = &self.boot.amended;
-        Ok(batch.server.amend_for(
-            amended,
-            batch.now,
-            batch.is_late,
-            amend.sequence,
-            &amendment,
-        ))
+        let arrival = batch.arrival(amend.sequence);
+        Ok(self.history.adjust_once(batch.server, arrival, &amendment))
     }
 
     /// A number is the next free one, or one that is given again.
@@ -407,7 +404,7 @@ fn begin_span(
     (traced == id).then(|| server.spans.begin(trace, now))?
 }
 
-fn put_all(
+fn write_verdicts(
     out: &mut Vec<u8>,
     id: u64,
     said: Option<&Said>,
@@ -416,6 +413,6 @@ fn put_all(
     frame::put(out, id, |body| put_verdicts(body, said, verdicts)).map_err(StreamError::from)
 }
 
-fn put(out: &mut Vec<u8>, id: u64, reply: &Reply) -> Result<(), StreamError> {
+fn write_reply(out: &mut Vec<u8>, id: u64, reply: &Reply) -> Result<(), StreamError> {
     frame::put(out, id, |body| put_reply(body, reply)).map_err(StreamError::from)
 }
