@@ -5,6 +5,7 @@
 //! cannot reach the standby, the owner takes the rollback after [`HEARD_BY_OTHERS`].
 
 mod actions;
+mod claims;
 
 use std::sync::{Arc, Weak};
 

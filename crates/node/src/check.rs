@@ -4,7 +4,6 @@ mod forward;
 mod local;
 mod negative_cache;
 mod pipeline;
-mod state;
 #[cfg(test)]
 mod tests;
 
@@ -14,19 +13,20 @@ use std::sync::{
 };
 
 use arc_swap::ArcSwap;
-use tollgate_cluster::SwitchBoard;
+use smallvec::SmallVec;
+use tollgate_cluster::{Answer, Settlement, Step, SwitchBoard, sabotage::NodeMutant};
 use tollgate_limit::{
-    Application, Applied, AppliedLimits, Call, CheckError, CheckId, Cost, Decision, DirectCounter,
-    Enforcement, Mode, Nanos, Policies, Question, Subject,
+    Application, Applied, AppliedLimits, Ask, Call, CheckError, CheckId, Cost, Decision,
+    DirectCounter, Enforcement, Mode, Nanos, Policies, Question, Subject, TraceContext,
 };
 use tollgate_wire::identity::BootId;
 
 pub use self::pipeline::Checked;
-use self::state::Request;
-pub(crate) use self::{forward::Forwarder, pipeline::Pipeline, state::Purpose};
+pub(crate) use self::{forward::Forwarder, pipeline::Pipeline};
 use crate::{
     clock::{Clock as _, TokioClock},
     hot::{HotKeys, Sample},
+    link::Group,
     spans::{Begun, Spans},
 };
 
@@ -224,4 +224,82 @@ impl Checker {
             }
         }
     }
+}
+
+type Asks = SmallVec<[Ask; 2]>;
+
+/// Why a check is made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A client's request.
+    Client,
+    /// Marks a receipt as used. Never fails over, as a slow owner and its standby would each accept
+    /// one use. Never cached or sampled, as each key occurs once.
+    Claim,
+}
+
+/// The parameters that all limits of a check share.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    id: CheckId,
+    /// When the check arrived, or resumed after waiting.
+    now: Nanos,
+    deadline: Nanos,
+    mode: Mode,
+    purpose: Purpose,
+    /// Whether the check has used up its time to wait for a handoff.
+    is_handoff_overdue: bool,
+    /// Whether the check must be sent at once, because waiting for a probe would let later ones overtake it.
+    is_ordered: bool,
+    /// The parent of the spans that peers record.
+    trace: Option<TraceContext>,
+}
+
+impl Request {
+    /// Limits to decide in one step. If the group `is_partial`, a denial elsewhere may roll its
+    /// charge back, so the charge is provisional.
+    fn group<'a>(&self, asks: &'a [Ask], is_partial: bool) -> Group<'a> {
+        Group {
+            asks,
+            mode: self.mode,
+            is_provisional: is_partial
+                && self.mode == Mode::Consume
+                && !NodeMutant::PartialChargeIsFinal.is_active(),
+        }
+    }
+}
+
+/// A check in progress. The stages refer to its limits by their index in `applied`.
+#[derive(Clone)]
+struct Check {
+    request: Request,
+    applied: AppliedLimits,
+    settlement: Settlement,
+}
+
+impl Check {
+    fn asks(&self, limits: &[usize]) -> Asks {
+        let mut asks = Asks::new();
+        for limit in limits {
+            asks.push(self.applied[*limit].ask());
+        }
+        asks
+    }
+}
+
+/// The result for one group of limits.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the hot path, which must not allocate"
+)]
+enum Outcome {
+    /// One answer per limit; `step` says where the charges are.
+    Decided {
+        step: Step,
+        answers: SmallVec<[Answer; 2]>,
+    },
+    /// No node decided: the fallback applies.
+    Undecided,
+    /// The limits were retried separately: one outcome per limit.
+    Split(Vec<Self>),
 }

@@ -6,10 +6,9 @@
 //!
 //! Invariant: the log of the previous boot is kept until its owners have had time to save it.
 
-mod history;
+mod membership;
 mod recovery;
 mod replay;
-mod roster;
 mod writer;
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
@@ -22,9 +21,8 @@ use tollgate_wire::replica::saved::{Progress, Status};
 pub use self::replay::Replay;
 pub(crate) use self::writer::JOURNAL_LAG;
 use self::{
-    history::History,
+    membership::{History, Roster},
     recovery::Recovery,
-    roster::Roster,
     writer::{Writer, WriterState},
 };
 use crate::{

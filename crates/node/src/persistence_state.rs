@@ -1,17 +1,21 @@
-//! The state that replication shares with `persistence`.
+//! The part of persistence that replication and checks use: the journal, the restored counters that
+//! wait for their owners, and the recovery status of each member.
+//!
+//! `persistence` depends on `owner`, and `owner` feeds the journal, so this is a module of its own.
 
-mod exchange;
 mod journal;
-mod staging;
 
-use tollgate_limit::Nanos;
-use tollgate_wire::replica::saved::Record;
+use std::{cmp::Reverse, collections::BTreeMap};
 
-pub(crate) use self::{
-    exchange::{Exchange, PeerStatus},
-    journal::{Journal, Selection},
-    staging::Staging,
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tollgate_limit::{Nanos, NodeId, Series, SlotSet, Store};
+use tollgate_wire::{
+    identity::{BootId, Identity, Phase},
+    replica::saved::{Departure, MAX_DEPARTURES, MAX_LOST_WITH, Progress, Record, Status},
 };
+
+pub(crate) use self::journal::{Journal, Selection};
 
 /// Exists only on a node with persistence.
 #[derive(Debug)]
@@ -27,4 +31,160 @@ impl PersistenceState {
         self.journal
             .push(now, &Record::Departures(departures.into()));
     }
+}
+
+/// Counters that were read from disk and have not reached their owners. They stay apart from the live
+/// store because they may turn out to be stale.
+#[derive(Debug)]
+pub(crate) struct Staging {
+    /// Runs on log time.
+    store: Mutex<Option<Store>>,
+    /// Log time minus this boot's time.
+    offset: Nanos,
+    /// The slots that reports to owners include.
+    released: Mutex<SlotSet>,
+}
+
+impl Staging {
+    pub(crate) fn new(store: Store, offset: Nanos) -> Self {
+        Self {
+            store: Mutex::new(Some(store)),
+            offset,
+            released: Mutex::default(),
+        }
+    }
+
+    /// Exports those of the slots that are released.
+    pub(crate) fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
+        let slots = slots.common(&self.released.lock());
+        if let Some(store) = &*self.store.lock() {
+            store.export(now.saturating_add(self.offset), &slots, out);
+        }
+    }
+
+    pub(crate) fn release(&self, slots: &SlotSet) {
+        self.released.lock().extend(slots);
+    }
+
+    /// Drops the released slots that are no longer `owed`, and returns how many remain.
+    pub(crate) fn retain(&self, owed: &SlotSet) -> usize {
+        let mut released = self.released.lock();
+        if let Some(store) = &*self.store.lock() {
+            store.forget(&released.without(owed));
+        }
+        released.intersect(owed);
+        released.len()
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.store.lock() = None;
+    }
+}
+
+/// The recovery status of this node and its peers, and the departures that they exchange.
+#[derive(Debug)]
+pub(crate) struct Exchange {
+    pub(crate) own: watch::Sender<Status>,
+    /// The peers that have sent a frame on their current replication stream.
+    pub(crate) peers: Mutex<BTreeMap<NodeId, PeerStatus>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerStatus {
+    pub(crate) boot: BootId,
+    pub(crate) progress: Progress,
+    pub(crate) is_incomplete: bool,
+}
+
+impl Exchange {
+    pub(crate) fn new(status: Status) -> Self {
+        Self {
+            own: watch::Sender::new(status),
+            peers: Mutex::default(),
+        }
+    }
+
+    /// Returns whether it contained new departures. They are not announced again: the node that
+    /// recorded them has sent them to every member.
+    pub(crate) fn handle_status(&self, peer: &NodeId, status: Status) -> bool {
+        let Status {
+            boot,
+            progress,
+            is_incomplete,
+            departures,
+        } = status;
+        let mut is_new = false;
+        self.own.send_if_modified(|own| {
+            is_new = merge(&mut own.departures, departures);
+            false
+        });
+        self.peers.lock().insert(
+            peer.clone(),
+            PeerStatus {
+                boot,
+                progress,
+                is_incomplete,
+            },
+        );
+        is_new
+    }
+
+    pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
+        departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
+        self.own
+            .send_if_modified(|own| merge(&mut own.departures, departures));
+    }
+
+    pub(crate) fn announce(&self, progress: Progress, is_incomplete: bool) {
+        self.own.send_if_modified(|own| {
+            let is_new = (own.progress, own.is_incomplete) != (progress, is_incomplete);
+            (own.progress, own.is_incomplete) = (progress, is_incomplete);
+            is_new
+        });
+    }
+
+    /// Whether this node or a peer has saved counters that have not reached their owners.
+    pub(crate) fn is_any_restoring(&self) -> bool {
+        let own = self.own.borrow().progress;
+        let peers = self.peers.lock();
+        own == Progress::Restoring || peers.values().any(|it| it.progress == Progress::Restoring)
+    }
+
+    /// Whether this process of a member, or this node, has restored its saved counters.
+    pub(crate) fn has_restored(&self, member: &Identity) -> bool {
+        let own = self.own.borrow();
+        let (boot, progress) = (own.boot, own.progress);
+        drop(own);
+        let peer = self.peers.lock().get(&member.node).copied();
+        peer.map_or((boot, progress), |it| (it.boot, it.progress))
+            == (member.boot, Progress::Restored)
+    }
+
+    /// Whether one of these members is restoring, or is joining and has not sent its status yet.
+    pub(crate) fn may_be_restoring(&self, members: &[Identity]) -> bool {
+        let peers = self.peers.lock();
+        members.iter().any(|member| match peers.get(&member.node) {
+            Some(status) => status.progress == Progress::Restoring,
+            None => member.phase == Phase::Joining,
+        })
+    }
+
+    pub(crate) fn departure_of(&self, boot: BootId) -> Option<Departure> {
+        self.own
+            .borrow()
+            .departures
+            .iter()
+            .find(|it| it.boot == boot)
+            .cloned()
+    }
+}
+
+/// Keeps the latest departure of each boot, for the latest boots. Returns whether `known` changed.
+fn merge(known: &mut Vec<Departure>, more: Vec<Departure>) -> bool {
+    let mut all: Vec<_> = known.iter().cloned().chain(more).collect();
+    all.sort_by_key(|it| (it.boot, Reverse(it.saved_before_ms), it.lost_with.len()));
+    all.dedup_by_key(|it| it.boot);
+    all.sort_by_key(|it| Reverse(it.saved_before_ms));
+    all.truncate(MAX_DEPARTURES);
+    std::mem::replace(known, all) != *known
 }

@@ -15,10 +15,10 @@
 //!
 //! Invariant: an action is answered within the check deadline.
 
-mod claims;
-mod pending;
-
-use std::sync::Arc;
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use smallvec::SmallVec;
@@ -29,10 +29,9 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-use self::{
-    claims::{Claim, Claims},
-    pending::Pending,
-};
+use tracing::debug;
+
+use super::claims::{Claim, Claims};
 use crate::{
     adjustment_queue::{OF_A_SHARE, Reservation, rollback_of},
     adjustments::{Adjuster, CounterUnreachable},
@@ -40,6 +39,9 @@ use crate::{
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
+
+/// How long it waits until it asks again: by then what an owner counted too late has gone back.
+const CLAIM_AGAIN: Duration = Duration::from_secs(1);
 
 /// Turns actions on receipts and keys into adjustments of counters.
 #[derive(Debug)]
@@ -302,6 +304,60 @@ impl Actions {
         Timing {
             age: Nanos::from_millis(seconds.saturating_sub(1).saturating_mul(1000)),
             ..self.when(now)
+        }
+    }
+}
+
+/// What is to be done once the id is claimed.
+struct Pending {
+    /// When it was asked for, and how old the receipt was then at least.
+    asked: Timing,
+    receipt: Receipt,
+    updates: Updates,
+    room: Reservation,
+}
+
+impl Pending {
+    /// What the asker is told meanwhile.
+    fn limits(&self) -> Vec<AmendedLimit> {
+        let pending = |update: &Update| AmendedLimit {
+            limit: Arc::clone(&update.limit),
+            rule: update.ask.rule,
+            now: None,
+            node: None,
+        };
+        self.updates.iter().map(pending).collect()
+    }
+
+    /// Does it as soon as the id can be claimed.
+    async fn act(self, actions: Weak<Actions>) {
+        loop {
+            tokio::time::sleep(CLAIM_AGAIN).await;
+            let Some(actions) = actions.upgrade() else {
+                return;
+            };
+            let now = actions.clock.now();
+            let mut when = actions.when_made(now, &self.receipt);
+            // A receipt tells whole seconds: of a short window nothing is left by then, and what went back would be
+            // another's.
+            let waited = now.saturating_sub(self.asked.now);
+            when.age = when.age.max(self.asked.age.saturating_add(waited));
+            if when.age >= self.receipt.life() {
+                debug!("an id has expired before it could be claimed");
+                return;
+            }
+            match actions.claims.claim(now, &self.receipt).await {
+                Ok(Claim::First) => {
+                    drop(actions.apply_all(when, self.updates, self.room).await);
+                    return;
+                }
+                Ok(Claim::Undecided) => {}
+                Err(ActionError::Used) => {
+                    debug!("an id was used elsewhere while it was pending here");
+                    return;
+                }
+                Err(_never) => return,
+            }
         }
     }
 }

@@ -15,11 +15,7 @@ use tollgate_cluster::{
 use tollgate_limit::{DecidedBy, Mode, Nanos, NodeId};
 use tollgate_wire::{identity::BootId, peer::Way};
 
-use super::{
-    local,
-    negative_cache::NegativeCache,
-    state::{Asks, Outcome, Purpose, Request},
-};
+use super::{Asks, Outcome, Purpose, Request, local, negative_cache::NegativeCache};
 use crate::{
     clock::Clock as _,
     config::Timeouts,

@@ -4,7 +4,7 @@ use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
 
-use super::state::Outcome;
+use super::Outcome;
 use crate::{link::Group, owner::Owner, routes::Routes};
 
 /// Decides in slots that this node holds. Returns `None`, with nothing charged, if a handoff has

@@ -19,10 +19,10 @@ use tollgate_wire::{identity::BootId, peer::Way};
 use tracing::error;
 
 use super::{
+    Asks, Check, Outcome, Purpose, Request,
     forward::{Forward, Forwarder},
     local,
     negative_cache::{NegativeCache, Probe},
-    state::{Asks, Check, Outcome, Purpose, Request},
 };
 use crate::{
     adjustment_queue::{AdjustmentQueue, OF_A_SHARE, rollback_of},

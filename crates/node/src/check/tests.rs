@@ -7,10 +7,7 @@ use tollgate_cluster::Step;
 use tollgate_limit::{Applied, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
 use tollgate_wire::peer::Way;
 
-use super::{
-    forward::Forward,
-    state::{Asks, Outcome, Purpose, Request},
-};
+use super::{Asks, Outcome, Purpose, Request, forward::Forward};
 use crate::node::tests::cluster::{Cluster, key_of, limit};
 
 #[tokio::test]

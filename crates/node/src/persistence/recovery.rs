@@ -13,7 +13,10 @@ use tollgate_wire::{
 };
 use tracing::{info, warn};
 
-use super::{Replay, history::LOSS_WINDOW, roster::Roster};
+use super::{
+    Replay,
+    membership::{LOSS_WINDOW, Roster},
+};
 use crate::{
     clock::Clock as _,
     owner::Owner,

@@ -5,7 +5,7 @@
 use tollgate_limit::{Nanos, SHARD_COUNT, SlotSet, Store, StoreConfig};
 use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
 
-use super::roster::RosterReader;
+use super::membership::RosterReader;
 
 /// The state in a log, built from its blocks in order.
 #[derive(Debug)]

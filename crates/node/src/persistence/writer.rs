@@ -11,7 +11,7 @@ use tokio::{sync::watch, time::timeout_at};
 use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store};
 use tracing::{error, info};
 
-use super::{Storage, roster::Roster};
+use super::{Storage, membership::Roster};
 use crate::{
     clock::{Clock as _, TokioClock},
     config::ControlHost,
