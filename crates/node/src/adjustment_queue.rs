@@ -16,39 +16,40 @@ use tollgate_limit::{Ask, Change, Charge, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::warn;
 
-/// The most changes that wait, those included that room is reserved for and those on links that have room.
+/// The capacity, including reservations and the adjustments that hold one while on a link.
 pub(crate) const MAX_WAITING: usize = 4_096;
-/// No boot's: whoever owns the key has the charge from a report.
-pub(crate) const OF_A_SHARE: BootId = BootId(0);
-/// How often what nobody takes is offered again.
-pub(crate) const RETRY: Nanos = Nanos::from_millis(100);
+/// Stands for the boot that made a fallback charge. It matches no process, so the adjustment goes to
+/// the key's owner, which has received the charge in a report.
+pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
+/// How often undelivered adjustments are retried.
+pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 
-/// All that waits.
+/// The undelivered adjustments of a node.
 #[derive(Debug)]
 pub(crate) struct AdjustmentQueue {
     waiting: Mutex<VecDeque<Adjustment>>,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     arrived: Notify,
 }
 
-/// Room for one change or more, free again when it is dropped.
+/// Capacity for one or more adjustments, released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation(OwnedSemaphorePermit);
 
 impl Reservation {
-    /// Takes room for one out of it.
+    /// Splits off the capacity for one adjustment.
     pub(crate) fn split(&mut self) -> Option<Self> {
         self.0.split(1).map(Self)
     }
 }
 
-/// One change that waits.
+/// A queued adjustment.
 #[derive(Debug)]
 pub(crate) struct Adjustment {
     pub(crate) returned: Returned,
-    pub(crate) since: Nanos,
-    pub(crate) refused: Option<Rejection>,
-    pub(crate) room: Reservation,
+    pub(crate) queued_at: Nanos,
+    pub(crate) rejection: Option<Rejection>,
+    pub(crate) reservation: Reservation,
 }
 
 /// The peer that rejected an adjustment, and when it may be tried again.
@@ -62,34 +63,34 @@ impl Default for AdjustmentQueue {
     fn default() -> Self {
         Self {
             waiting: Mutex::default(),
-            room: Arc::new(Semaphore::new(MAX_WAITING)),
+            capacity: Arc::new(Semaphore::new(MAX_WAITING)),
             arrived: Notify::new(),
         }
     }
 }
 
 impl AdjustmentQueue {
-    /// Reserves room for so many changes; `None` if there is not as much.
-    pub(crate) fn reserve(&self, changes: usize) -> Option<Reservation> {
-        let changes = u32::try_from(changes).ok()?;
-        let permits = Arc::clone(&self.room).try_acquire_many_owned(changes);
+    /// Reserves capacity for that many adjustments, or for none of them.
+    pub(crate) fn reserve(&self, count: usize) -> Option<Reservation> {
+        let count = u32::try_from(count).ok()?;
+        let permits = Arc::clone(&self.capacity).try_acquire_many_owned(count);
         permits.ok().map(Reservation)
     }
 
-    /// A change that nobody can be given now.
-    pub(crate) fn put(&self, now: Nanos, room: Reservation, returned: Returned) {
+    /// Queues an adjustment that cannot be delivered now.
+    pub(crate) fn put(&self, now: Nanos, reservation: Reservation, returned: Returned) {
         self.add([Adjustment {
             returned,
-            since: now,
-            refused: None,
-            room,
+            queued_at: now,
+            rejection: None,
+            reservation,
         }]);
     }
 
-    /// Gives a charge that is so old at most back to whoever owns its key; `boot` has charged it. Without room it
-    /// stays: the error is to refuse.
+    /// Queues the rollback of a charge that `boot` made at most `age` ago. If the queue is full, the
+    /// charge remains, which over-counts and so errs towards refusing.
     pub(crate) fn give_back(&self, now: Nanos, age: Nanos, amendment: Amendment, boot: BootId) {
-        let Some(room) = self.reserve(1) else {
+        let Some(reservation) = self.reserve(1) else {
             warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
             return;
         };
@@ -98,35 +99,35 @@ impl AdjustmentQueue {
             expires: now.saturating_add(amendment.life_left(age)),
             boot: Some(boot),
         };
-        self.put(now, room, returned);
+        self.put(now, reservation, returned);
     }
 
-    /// Changes that a peer did not take.
+    /// Queues adjustments that a peer has not applied.
     pub(crate) fn hand_back(
         &self,
         now: Nanos,
         peer: &NodeId,
         returned: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
     ) {
-        let not_before = now.saturating_add(RETRY);
-        self.add(returned.into_iter().filter_map(|(returned, room)| {
-            let Some(room) = room.or_else(|| self.reserve(1)) else {
+        let not_before = now.saturating_add(RETRY_INTERVAL);
+        self.add(returned.into_iter().filter_map(|(returned, reservation)| {
+            let Some(reservation) = reservation.or_else(|| self.reserve(1)) else {
                 warn!(%peer, "a change of a counter is lost: {MAX_WAITING} wait for an owner");
                 return None;
             };
             Some(Adjustment {
                 returned,
-                since: now,
-                refused: Some(Rejection {
+                queued_at: now,
+                rejection: Some(Rejection {
                     peer: peer.clone(),
                     not_before,
                 }),
-                room,
+                reservation,
             })
         }));
     }
 
-    /// How many wait.
+    /// The number of queued adjustments.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.lock().len()
     }
@@ -153,7 +154,7 @@ impl AdjustmentQueue {
     }
 }
 
-/// The amendment that takes a charge back which is so old at most.
+/// The rollback of a charge that is at most `age` old.
 pub(crate) const fn rollback_of(charge: &Charge, age: Nanos) -> Amendment {
     Amendment {
         ask: Ask {

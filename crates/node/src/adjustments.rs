@@ -1,8 +1,12 @@
-//! Applies adjustments to counters and reads counters, on whichever node holds them.
+//! Adjustments: later changes to a charge, such as rollbacks, refunds and releases.
 //!
-//! Queued adjustments are retried at each change of the routes and every [`RETRY`]. A standby's
-//! charge is rolled back on that standby while it is a member and has the charge. If only this node
-//! cannot reach the standby, the owner takes the rollback after [`HEARD_BY_OTHERS`].
+//! `actions` turns a client's request into adjustments, after `claims` has marked its receipt as used.
+//! The [`Adjuster`] delivers them to the node that holds the counter, and reads counters there.
+//! Undelivered ones wait in the [`AdjustmentQueue`], and are retried at each change of the routes and
+//! every [`RETRY_INTERVAL`].
+//!
+//! A standby's charge is rolled back on that standby while it is a member and has the charge. If only
+//! this node cannot reach the standby, the owner takes the rollback after [`STANDBY_TIMEOUT`].
 
 mod actions;
 mod claims;
@@ -17,7 +21,7 @@ use tracing::debug;
 
 pub(crate) use self::actions::Actions;
 use crate::{
-    adjustment_queue::{Adjustment, AdjustmentQueue, RETRY, Rejection, Reservation},
+    adjustment_queue::{Adjustment, AdjustmentQueue, RETRY_INTERVAL, Rejection, Reservation},
     clock::Clock as _,
     gossip::Control,
     link::{NotTaken, Response},
@@ -25,24 +29,25 @@ use crate::{
     routes::{RouteTable, Routes, Target},
 };
 
-/// Who is out of this node's reach and still a member by then is heard by others, and has told the owner what it charged.
-const HEARD_BY_OTHERS: Nanos = Nanos::from_millis(8_000);
+/// A standby that is unreachable for this long and still a member must be reachable by other nodes, so
+/// it has reported its charges to the owner.
+const STANDBY_TIMEOUT: Nanos = Nanos::from_millis(8_000);
 
-/// How often the idle task looks whether its node still exists.
+/// How often the idle task checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 
 /// The state of one counter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CounterReading {
-    /// What a peek for one unit says.
+    /// The result of a peek for one unit.
     pub verdict: Verdict,
-    /// The key's owner, which told it.
+    /// The node that provided the reading: the key's owner.
     pub owner: NodeId,
     /// The key's standby; `None` if there is no second active member.
     pub standby: Option<NodeId>,
 }
 
-/// The counter's owner did not tell. Nobody's fault: ask again.
+/// The counter's owner did not respond. The operation can be retried.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the counter's owner did not answer in time")]
 pub struct CounterUnreachable;
@@ -66,7 +71,7 @@ impl Adjuster {
             queue.drain(|adjustment| adjuster.deliver(now, &routes.load(), adjustment));
             drop(adjuster);
             let wait = if queue.waiting() > 0 {
-                RETRY
+                RETRY_INTERVAL
             } else {
                 IDLE_WAIT
             };
@@ -79,25 +84,25 @@ impl Adjuster {
         }
     }
 
-    /// A permit that a standby gave stands in its counts, and would come back with them: it hears of the release
-    /// beside the owner. If it is gone, so are they.
-    pub(crate) fn release_at_standby(&self, now: Nanos, giver: BootId, release: Amendment) {
-        match self.charger(&self.routes.load(), release.ask.key.slot(), giver) {
+    /// Sends a release to the standby that granted the permit, in addition to the owner. Otherwise the
+    /// standby's next report would restore the permit. If the standby is gone, so is its series.
+    pub(crate) fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Amendment) {
+        match self.charging_standby(&self.routes.load(), release.ask.key.slot(), granted_by) {
             Some(Target::Local) => self.owner.amend_replica(now, &release),
             Some(Target::Peer(link)) => link.give_back(now, Nanos::ZERO, release, None),
             Some(Target::Nobody) | None => {}
         }
     }
 
-    /// Tells the owner of a counter, and waits for the state behind the change. What the owner cannot be
-    /// told waits in `room`; without room it is not done.
+    /// Sends an adjustment to the counter's owner and returns the state after it. An undeliverable
+    /// adjustment is queued if it has a reservation, and dropped otherwise.
     pub(crate) async fn apply(
         &self,
         now: Nanos,
         deadline: Nanos,
         ask: Ask,
         change: Option<Returned>,
-        room: Option<Reservation>,
+        reservation: Option<Reservation>,
     ) -> Result<CounterReading, CounterUnreachable> {
         if self.owner.hold(&[ask]) == Hold::Awaiting {
             self.owner.await_handoff(&[ask], deadline).await;
@@ -112,25 +117,25 @@ impl Adjuster {
         let mut sent = None;
         if let Some(change) = change.filter(|it| !is_stale(it)) {
             let taken = match self.owner.target(&routes, ask.key.slot()) {
-                Target::Local if self.amend_here(now, change) => Ok(None),
-                Target::Local | Target::Nobody => Err(NotTaken(room)),
+                Target::Local if self.apply_locally(now, change) => Ok(None),
+                Target::Local | Target::Nobody => Err(NotTaken(reservation)),
                 Target::Peer(link) => link
-                    .amend_until(now, change, room)
+                    .amend_until(now, change, reservation)
                     .map(|sequence| Some((link, sequence))),
             };
             match taken {
-                Ok(on_its_way) => sent = on_its_way,
-                Err(NotTaken(room)) => {
-                    if let Some(room) = room {
-                        self.queue.put(now, room, change);
+                Ok(in_flight) => sent = in_flight,
+                Err(NotTaken(reservation)) => {
+                    if let Some(reservation) = reservation {
+                        self.queue.put(now, reservation, change);
                     }
                     return Err(CounterUnreachable);
                 }
             }
         }
-        // On the stream that the change went by: what is read is behind it.
+        // The read follows the adjustment on the same stream, so it sees the result.
         let reading = self.read_counter(&routes, deadline, ask).await?;
-        // Unless the stream was made anew between the two.
+        // If the stream was reopened in between, the read may have overtaken the adjustment.
         if sent.is_some_and(|(link, sequence)| !link.has_amended(sequence)) {
             return Err(CounterUnreachable);
         }
@@ -144,7 +149,7 @@ impl Adjuster {
         deadline: Nanos,
         Ask { key, rule, .. }: Ask,
     ) -> Result<CounterReading, CounterUnreachable> {
-        // A reading says whether one more unit fits the limit, whatever may be overdrawn.
+        // A reading shows whether one more unit fits the limit, ignoring any overdraft.
         let rule = match rule.has_overdraft() {
             true => Rule::new(rule.algorithm),
             false => rule,
@@ -161,8 +166,8 @@ impl Adjuster {
             Target::Local => (&self.owner.node, self.owner.store.read(now, key, &rule)),
             Target::Nobody => return Err(CounterUnreachable),
             Target::Peer(link) => {
-                let asked = link.read(now, deadline, &ask).ok_or(CounterUnreachable)?;
-                match asked.response.await {
+                let request = link.read(now, deadline, &ask).ok_or(CounterUnreachable)?;
+                match request.response.await {
                     Ok(Response::Counter(counter)) => (link.peer(), counter),
                     Ok(Response::Verdicts(..) | Response::Failed(_)) | Err(_) => {
                         return Err(CounterUnreachable);
@@ -171,7 +176,7 @@ impl Adjuster {
             }
         };
         Ok(CounterReading {
-            verdict: counter.unwrap_or_else(|| untouched(&rule)),
+            verdict: counter.unwrap_or_else(|| empty_verdict(&rule)),
             owner: owner.clone(),
             standby: standby
                 .and_then(|standby| placement.member(standby))
@@ -179,9 +184,10 @@ impl Adjuster {
         })
     }
 
-    /// Changes a counter that this node keeps, or what it has counted for another; false if its slot was closed this
-    /// instant, or its counts have not come: what goes back need not be there yet.
-    fn amend_here(&self, now: Nanos, change: Returned) -> bool {
+    /// Applies an adjustment to a counter that this node holds, or to its own charge on a replica.
+    /// Returns false if a handoff has just closed the slot, or if the charge may be in a final delta
+    /// that has not arrived.
+    fn apply_locally(&self, now: Nanos, change: Returned) -> bool {
         let Returned {
             amendment, boot, ..
         } = change.for_owner(now, self.owner.boot);
@@ -200,9 +206,14 @@ impl Adjuster {
         is_own
     }
 
-    /// Who has charged as this boot, if it is there and does not own the slot: what it has counted in the owner's stead
-    /// only it can change.
-    fn charger<'a>(&self, routes: &'a Routes, slot: SlotId, boot: BootId) -> Option<Target<'a>> {
+    /// The process `boot`, if it is a member that does not own the slot. Only that process can adjust
+    /// the charges that it made as a standby.
+    fn charging_standby<'a>(
+        &self,
+        routes: &'a Routes,
+        slot: SlotId,
+        boot: BootId,
+    ) -> Option<Target<'a>> {
         if boot == self.owner.boot {
             let owner = &self.owner;
             let has_stood_in =
@@ -218,81 +229,85 @@ impl Adjuster {
         routes.link_to(&member.node).map(Target::Peer)
     }
 
-    /// Whether what goes back was charged in the owner's stead by one that is there.
-    pub(crate) fn has_charger(&self, change: &Returned) -> bool {
+    /// Whether the charge was made by a standby that is still a member.
+    pub(crate) fn has_standby_charge(&self, change: &Returned) -> bool {
         let slot = change.amendment.ask.key.slot();
-        let charger = |boot| self.charger(&self.routes.load(), slot, boot).is_some();
-        change.boot.is_some_and(charger)
+        let is_standby = |boot| {
+            self.charging_standby(&self.routes.load(), slot, boot)
+                .is_some()
+        };
+        change.boot.is_some_and(is_standby)
     }
 
-    /// Who is to make a change: who has charged what goes back, unless it has refused that.
+    /// The node that should apply an adjustment: the standby that made the charge, unless it has
+    /// rejected the adjustment or stays unreachable, and otherwise the owner.
     fn recipient<'a>(&self, now: Nanos, routes: &'a Routes, adjustment: &Adjustment) -> Target<'a> {
         let slot = adjustment.returned.amendment.ask.key.slot();
         let boot = adjustment.returned.boot;
-        let charger = boot.and_then(|boot| self.charger(routes, slot, boot));
+        let standby = boot.and_then(|boot| self.charging_standby(routes, slot, boot));
         let owner = self.owner.target(routes, slot);
-        match (charger, &adjustment.refused) {
+        match (standby, &adjustment.rejection) {
             (Some(Target::Peer(link)), Some(Rejection { peer, .. })) if link.peer() == peer => {
                 owner
             }
             (Some(Target::Peer(link)), _) if !link.is_heard(now) => {
-                let has_waited = now >= adjustment.since.saturating_add(HEARD_BY_OTHERS);
-                // Who leaves has no time to wait.
+                let has_waited = now >= adjustment.queued_at.saturating_add(STANDBY_TIMEOUT);
+                // A leaving node has no time to wait.
                 let is_due = has_waited || routes.view.phase() == Phase::Leaving;
                 match owner {
                     Target::Peer(_) if is_due => owner,
-                    // It may not have told this node.
+                    // If this node is the owner, it may not have received the standby's report.
                     Target::Local | Target::Peer(_) | Target::Nobody => Target::Nobody,
                 }
             }
-            (Some(charger), _) => charger,
+            (Some(standby), _) => standby,
             (None, _) => owner,
         }
     }
 
-    /// Hands it on; it comes back if it must wait on.
+    /// Applies or sends an adjustment. Returns it if it must stay queued.
     fn deliver(&self, now: Nanos, routes: &Routes, adjustment: Adjustment) -> Option<Adjustment> {
         let change = adjustment.returned;
         if change.expires <= now {
-            debug!("a change of a counter has expired before its owner was reached");
+            debug!("an adjustment expired before its owner was reached");
             return None;
         }
         let link = match self.recipient(now, routes, &adjustment) {
             Target::Local => {
-                let is_done = self.amend_here(now, change);
+                let is_done = self.apply_locally(now, change);
                 return (!is_done).then_some(adjustment);
             }
             Target::Peer(link) => link,
             Target::Nobody => return Some(adjustment),
         };
-        if let Some(Rejection { peer, not_before }) = &adjustment.refused
+        if let Some(Rejection { peer, not_before }) = &adjustment.rejection
             && peer == link.peer()
             && now < *not_before
         {
-            // It goes by other members than this node.
+            // The peer's membership differs from this node's.
             self.control.pull(peer);
             return Some(adjustment);
         }
         let Adjustment {
             returned,
-            since,
-            refused,
-            room,
+            queued_at,
+            rejection,
+            reservation,
         } = adjustment;
-        match link.amend_until(now, returned, Some(room)) {
+        match link.amend_until(now, returned, Some(reservation)) {
             Ok(_) => None,
-            Err(NotTaken(room)) => room.map(|room| Adjustment {
+            Err(NotTaken(reservation)) => reservation.map(|reservation| Adjustment {
                 returned,
-                since,
-                refused,
-                room,
+                queued_at,
+                rejection,
+                reservation,
             }),
         }
     }
 }
 
-/// What a counter says that nothing was counted in.
-pub(crate) const fn untouched(rule: &Rule) -> Verdict {
+/// The verdict of a counter that has no charges.
+pub(crate) const fn empty_verdict(rule: &Rule) -> Verdict {
     let (outcome, retry_after) = match rule.open_capacity() {
         0 => (Outcome::Refuse(Reason::LimitIsZero), None),
         _ => (Outcome::Allow, Some(Nanos::ZERO)),

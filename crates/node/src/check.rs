@@ -181,7 +181,7 @@ impl Checker {
         decision
     }
 
-    /// The limits that apply to a question of that cost.
+    /// The limits that apply to a check of that cost.
     pub(crate) fn applied(
         &self,
         question: &Question<'_>,
@@ -196,7 +196,7 @@ impl Checker {
         Ok(applied)
     }
 
-    /// The same as if no switch were on.
+    /// As [`applied`](Self::applied), ignoring the shadow switch.
     fn enforced(&self, question: &Question<'_>, cost: Cost) -> Result<AppliedLimits, CheckError> {
         match &question.subject {
             Subject::Policy { name, attributes } => {

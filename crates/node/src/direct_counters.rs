@@ -19,7 +19,7 @@ use tollgate_limit::{
 };
 
 use crate::{
-    adjustments::{Adjuster, untouched},
+    adjustments::{Adjuster, empty_verdict},
     check::{Checked, Checker, DirectCheck},
     clock::Clock as _,
     config::NodeConfig,
@@ -170,7 +170,7 @@ impl DirectCounters {
             self.checker.pipeline.cache.denials.forget_inexact(&ask);
         }
         let decision = match self.checker.check_direct(now, deadline, check) {
-            Checked::Now(decision) => return Some((index, self.decided(now, &ask, &decision))),
+            Checked::Now(decision) => return Some((index, self.state_of(now, &ask, &decision))),
             Checked::Later(decision) => decision,
         };
         let this = Arc::clone(self);
@@ -178,13 +178,14 @@ impl DirectCounters {
             let decision = decision.await;
             // An earlier operation's refusal may have been cached since this one was sent.
             this.checker.pipeline.cache.denials.forget_inexact(&ask);
-            (index, this.decided(this.now(), &ask, &decision))
+            (index, this.state_of(this.now(), &ask, &decision))
         }));
         // A local check that is not decided yet waits for a handoff.
         queue.is_blocked = !is_remote;
         None
     }
 
+    /// Runs the rest of a key's operations in order.
     async fn finish(
         self: &Arc<Self>,
         deadline: Nanos,
@@ -201,6 +202,8 @@ impl DirectCounters {
         states
     }
 
+    /// Refunds, and returns the counter's state. Without the owner's confirmation, the state comes from
+    /// a separate read and is degraded.
     async fn refund(&self, deadline: Nanos, mut check: DirectCheck) -> CounterState {
         let ask = check.applied.ask();
         let has_effect = ask.cost > Cost::ZERO && !self.checker.switches.is_killed();
@@ -220,7 +223,7 @@ impl DirectCounters {
             check.applied.cost = Cost::ZERO;
             let read = self.checker.check_direct(now, deadline, check);
             let decision = read.decision().await;
-            let mut state = self.decided(self.now(), &ask, &decision);
+            let mut state = self.state_of(self.now(), &ask, &decision);
             state.degraded |= has_effect;
             state
         };
@@ -255,18 +258,20 @@ impl DirectCounters {
             expires: now.saturating_add(life.unwrap_or_else(|| amendment.life())),
             boot: None,
         };
-        let room = queue.reserve(1);
+        let reservation = queue.reserve(1);
         if now >= deadline {
-            queue.put(now, room?, refund);
+            queue.put(now, reservation?, refund);
             return None;
         }
-        let reading = self.adjuster.apply(now, deadline, ask, Some(refund), room);
+        let reading = self
+            .adjuster
+            .apply(now, deadline, ask, Some(refund), reservation);
         reading.await.ok().map(|reading| reading.verdict)
     }
 
-    fn decided(&self, now: Nanos, ask: &Ask, decision: &Decision) -> CounterState {
+    fn state_of(&self, now: Nanos, ask: &Ask, decision: &Decision) -> CounterState {
         let Some(limit) = decision.limits.first() else {
-            return CounterState::new(ask, &untouched(&ask.rule), self.unix(now));
+            return CounterState::new(ask, &empty_verdict(&ask.rule), self.unix(now));
         };
         let mut state = CounterState::new(ask, &limit.verdict, self.unix(now));
         (state.decided_by, state.degraded) = (limit.decided_by, limit.degraded);

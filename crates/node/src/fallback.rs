@@ -1,7 +1,8 @@
-//! Deciding without the owner: the limit's fallback.
+//! Fallback: decisions on the entry node when neither a key's owner nor its standby responds.
 //!
-//! Local shares count in a store of their own, apart from what this node owns, so that they can never
-//! be taken for the owner's counts. It has a fixed budget; above it the least used go (P7).
+//! A *share* is a local counter that stands in for the owner's. Shares have a store of their own, so
+//! that they are never mistaken for an owner's counts. It has a fixed budget, above which the least
+//! used are evicted (P7).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,24 +13,25 @@ use tollgate_limit::{
     StoreConfig, Verdict,
 };
 
-/// The memory of local shares, in bytes.
+/// The memory budget of the shares.
 const SHARES_BYTES: u64 = 16 * 1024 * 1024;
 
-/// What this node admitted without the owners, and the last answers that it had from them.
+/// The fallback counters, and the owners' last responses, from which new ones start.
 #[derive(Debug)]
 pub(crate) struct LocalShares {
     counters: Store,
     last_answers: LastAnswers,
+    /// Set by the first fallback, so that a healthy node never scans the store.
     in_use: AtomicBool,
 }
 
 impl LocalShares {
-    /// No share yet; `config` but for the memory is that of the node's own store.
+    /// `config` is that of the node's main store.
     pub(crate) fn new(config: StoreConfig) -> Self {
         Self {
             counters: Store::new(&StoreConfig {
                 max_bytes: SHARES_BYTES,
-                // Far from those of the node's own store.
+                // Keeps the writer ids apart from those of the main store.
                 writer: config.writer.wrapping_add(u64::MAX / 2),
                 ..config
             }),
@@ -38,42 +40,41 @@ impl LocalShares {
         }
     }
 
-    /// The owner answered: a share that starts later starts from this. One that there is stays until it is
-    /// reported.
+    /// Records an owner's response as the starting value of a future share. An existing share keeps its
+    /// count until it is reported.
     pub(crate) fn handle_answer(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
-        // What the share has counted stays until it is reported: then it starts from this.
         self.last_answers.record(now, key, used, rule.window());
     }
 
-    /// Forgets a share, and the last answer.
+    /// Removes a key's share and its last response.
     pub(crate) fn reset(&self, key: KeyHash) {
         self.last_answers.forget(key);
         self.counters.remove(key);
     }
 
-    /// Changes a counter of a share. Returns false if nothing was there to be given back: it was reported.
+    /// Adjusts a share. Returns false if it has nothing to roll back, because it has been reported.
     pub(crate) fn amend(&self, now: Nanos, amendment: &Amendment) -> bool {
         let Amendment { ask, change } = amendment;
-        // A charge that was counted though the share was full has no place to be found at: any units do.
-        let gives_back = matches!(change, Change::GiveBack { .. });
+        // A charge that was forced into a full share has no slice, so it is refunded by cost.
+        let is_rollback = matches!(change, Change::GiveBack { .. });
         self.counters.amend(now, ask, *change)
-            || gives_back && self.counters.amend(now, ask, Change::Refund)
+            || is_rollback && self.counters.amend(now, ask, Change::Refund)
     }
 
-    /// Takes out what was counted in these slots, a shard at a time, until there are that many series; the slots
-    /// that were not come to are told.
+    /// Moves the counts of these slots to `out`, a shard at a time, until it has gained `limit` series.
+    /// Returns the slots that were skipped.
     pub(crate) fn withdraw(
         &self,
         now: Nanos,
         slots: &SlotSet,
-        most: usize,
+        limit: usize,
         out: &mut Vec<Series>,
     ) -> SlotSet {
-        let mut left = SlotSet::new();
+        let mut skipped = SlotSet::new();
         if !self.in_use.load(Ordering::Relaxed) || NodeMutant::FallbackNotReported.is_active() {
-            return left;
+            return skipped;
         }
-        let end = out.len().saturating_add(most);
+        let end = out.len().saturating_add(limit);
         for shard in slots.shards() {
             let mut part = SlotSet::new();
             part.set_shard(shard, slots.of_shard(shard));
@@ -86,13 +87,13 @@ impl LocalShares {
                         || NodeMutant::FailuresReportedTwice.is_active()
                 }));
             } else {
-                left.extend(&part);
+                skipped.extend(&part);
             }
         }
-        left
+        skipped
     }
 
-    /// Forgets what has expired in the next `shards` shards.
+    /// Removes expired counters from the next `shards` shards.
     pub(crate) fn sweep(&self, now: Nanos, shards: usize) {
         if self.in_use.load(Ordering::Relaxed) {
             self.counters.sweep(now, shards);
@@ -104,18 +105,18 @@ impl LocalShares {
         self.counters.set_unix_origin(now, origin);
     }
 
-    /// Forgets the answers that are older than their window.
+    /// Removes the responses that are older than their window.
     pub(crate) fn sweep_answers(&self, now: Nanos) {
         self.last_answers.sweep(now);
     }
 
-    /// Keys whose last answer is known.
+    /// The number of keys with a recorded response.
     #[cfg(test)]
     pub(crate) fn last_answers(&self) -> usize {
         self.last_answers.len()
     }
 
-    /// Counters of local shares.
+    /// The number of shares.
     pub(crate) fn keys(&self) -> u64 {
         if self.in_use.load(Ordering::Relaxed) {
             self.counters.stats().keys
@@ -138,8 +139,8 @@ impl LocalShares {
         }
     }
 
-    /// A full share starts from the last answer that this node had from the owner, unless that was about an
-    /// earlier fixed window.
+    /// A full share starts from the owner's last response, unless that was about an earlier fixed
+    /// window.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
         let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
             let unix = self.counters.unix_origin().saturating_add(at);
@@ -158,8 +159,8 @@ impl LocalShares {
         self.counters.decide_all(now, asks, mode, verdicts);
     }
 
-    /// Counts what is admitted in any case; what the counter itself says.
-    fn count(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
+    /// Charges the cost even if it does not fit, and returns the counter's own verdict.
+    fn force_charge(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
         self.in_use.store(true, Ordering::Relaxed);
         let verdict = self.counters.decide(now, ask, mode);
         if mode == Mode::Consume && !verdict.is_allowed() {
@@ -168,7 +169,7 @@ impl LocalShares {
         verdict
     }
 
-    /// Decides `limits` by their fallbacks in one step, in a cluster of `members` active nodes.
+    /// Decides `limits` atomically by their fallbacks, in a cluster of `members` active nodes.
     pub(crate) fn fall_back(
         &self,
         now: Nanos,
@@ -180,14 +181,14 @@ impl LocalShares {
             .iter()
             .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
             .collect();
-        let places = || limits.iter().zip(&substitutes);
-        // A refusal consumes nothing, also where it is the fallback that refuses.
+        let substituted = || limits.iter().zip(&substitutes);
+        // A refused check charges nothing, even if it is a fallback that refuses.
         let mode = match substitutes.iter().any(denies) {
             true => Mode::Peek,
             false => mode,
         };
         let mut asks = SmallVec::<[Ask; 2]>::new();
-        for (applied, substitute) in places() {
+        for (applied, substitute) in substituted() {
             let Substitute::Decide(rule) = substitute else {
                 continue;
             };
@@ -211,7 +212,7 @@ impl LocalShares {
             false => mode,
         };
         let mut decided = decided.into_iter();
-        let verdicts: SmallVec<[Verdict; 2]> = places()
+        let verdicts: SmallVec<[Verdict; 2]> = substituted()
             .filter_map(|(applied, substitute)| {
                 let decided = match substitute {
                     Substitute::Decide(_) => decided.next(),
@@ -220,7 +221,7 @@ impl LocalShares {
                             rule: *rule,
                             ..applied.ask()
                         };
-                        Some(self.count(now, &ask, mode))
+                        Some(self.force_charge(now, &ask, mode))
                     }
                     Substitute::Say(_) => None,
                 };

@@ -18,9 +18,10 @@ use crate::view::View;
 
 /// The longest that a loss marks its slots.
 const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
-/// A member that is still in the view this long after a peer lost it is not down.
+/// If a member is still in this node's view this long after a peer lost it, the loss is cancelled.
 const DETECTION_SKEW: Nanos = Nanos::from_millis(10_000);
 
+/// The losses that this node has detected or received from its peers.
 #[derive(Debug, Default)]
 pub(crate) struct LostSlots {
     /// No loss applies after this instant, so a healthy node takes no lock.
@@ -33,7 +34,7 @@ pub(crate) struct LostSlots {
 #[derive(Debug)]
 struct Entry {
     loss: Loss,
-    /// When the loss had the age that it states.
+    /// The local time at which `loss.age` was correct.
     recorded_at: Nanos,
     /// False while this node's view still has the member.
     applies: bool,
@@ -152,7 +153,7 @@ impl LostSlots {
             };
             let mut lost: SlotSet = owned
                 .iter()
-                .filter(|slot| is_heir(last, view, *slot))
+                .filter(|slot| should_have_replica(last, view, *slot))
                 .collect();
             let awaited = awaited_from(&member.node);
             lost.extend(&awaited);
@@ -184,9 +185,9 @@ fn is_running(view: &View, member: &Identity) -> bool {
         .is_some_and(|it| it.boot == member.boot)
 }
 
-/// Whether this node has the best claim to the counters of a slot whose owner was lost: it is the
+/// Whether this node is responsible for detecting the loss of a slot whose owner is gone: it is the
 /// standby, or the standby was lost too and this node is the new owner.
-fn is_heir(last: &View, view: &View, slot: SlotId) -> bool {
+fn should_have_replica(last: &View, view: &View, slot: SlotId) -> bool {
     let standby = last.placement.standby(slot);
     if standby.is_some() && standby == last.own {
         return true;

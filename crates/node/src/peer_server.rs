@@ -1,13 +1,15 @@
-//! The owner's side: answers what peers ask on their streams.
+//! Serves the requests of peers: checks, adjustments, reads, pings and status updates.
 //!
-//! One task for each stream: it reads what is there, takes one clock reading for the batch, decides each
-//! frame inline and answers in one write. No task, no channel, no allocation for a check. Only what must
-//! wait for slots on their way or for another node has a task of its own, and is written when it is known.
-//! A stream that says so becomes a replica stream (see `replica`).
+//! Each stream has one task. It reads the frames that have arrived, reads the clock once, handles them
+//! inline and responds in one write, so a check needs no task, channel or allocation. Only a check that
+//! waits for a handoff or a relay is `deferred` to a task of its own. A `Follow` request turns the
+//! stream into a replication stream.
 //!
-//! Invariants: nothing is decided as owner for a slot that this node does not hold (INV-ONE-OWNER), nor
-//! while it was paused; a repeated request is answered, not decided (INV-DECIDED-ONCE); a stream whose
-//! first frame is not a right hello is closed.
+//! Invariants:
+//! - INV-ONE-OWNER: this node decides as owner only in slots that it holds.
+//! - INV-LATE-COUNTS-NOTHING: a request that waited through a pause of this process is rejected.
+//! - INV-DECIDED-ONCE: a duplicate request gets the original verdicts.
+//! - A stream whose first frame is not a valid hello is closed.
 
 mod dedup;
 mod deferred;
@@ -89,7 +91,7 @@ impl PeerServer {
         Ok(())
     }
 
-    /// That this node does not decide.
+    /// The response to a request for a slot that this node does not hold.
     fn not_owner(&self) -> Reply {
         Reply::NotOwner {
             placement: self.view.load().placement.fingerprint(),
@@ -105,8 +107,8 @@ pub(crate) async fn serve_peer(server: Arc<PeerServer>, connection: Connection, 
     while let Ok((send, receive)) = connection.accept_bi().await {
         let (server, connection, peer) = (Arc::clone(&server), connection.clone(), peer.clone());
         tokio::spawn(async move {
-            if let Err(problem) = serve_stream(&server, send, receive, &peer, protocol).await {
-                problem.close(&connection, &peer);
+            if let Err(error) = serve_stream(&server, send, receive, &peer, protocol).await {
+                error.close(&connection, &peer);
             }
         });
     }
@@ -144,7 +146,7 @@ async fn serve_stream(
         }
         let Some(stream) = &mut stream else { continue };
         out.clear();
-        let kind = stream.answer(server, now, &mut frames, &mut out)?;
+        let kind = stream.handle_batch(server, now, &mut frames, &mut out)?;
         if !out.is_empty() {
             send.write_all(&out)
                 .await
@@ -155,7 +157,7 @@ async fn serve_stream(
             StreamKind::Replication => {
                 let (owner, peer, boot) =
                     (Arc::clone(&server.owner), peer.clone(), stream.boot_id());
-                // A final delta must not be sealed while the pump holds changes of its slots.
+                // Replication runs on one thread, so that its events are ordered with the pump's.
                 let serving = server.main.spawn(async move {
                     replication::serve_follower(&owner, send, frames, &peer, boot, protocol).await
                 });

@@ -1,10 +1,11 @@
 //! Saves counters to a [`Storage`] and restores them after a restart.
 //!
-//! `replay` reads the log before the node starts. `recovery` discards what the cluster has outlived
-//! and reports the rest to its owners. `writer` appends the journal and takes snapshots. `history`
-//! records the membership, which the next recovery needs.
+//! `replay` reads the log before the node starts. `recovery` discards the saved counters that are stale
+//! and reports the rest to their owners. `writer` appends the journal and takes snapshots. `membership`
+//! records which processes hold the counters, which the next recovery needs.
 //!
-//! Invariant: the log of the previous boot is kept until its owners have had time to save it.
+//! Invariant: the log of the previous boot is kept until the current owners have had time to save its
+//! counters.
 
 mod membership;
 mod recovery;
@@ -60,9 +61,9 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Persistence {
-    /// Where it saves them.
+    /// Where the counters are saved.
     pub storage: Box<dyn Storage>,
-    /// What the storage held at the start.
+    /// The contents of the storage at the start.
     pub replay: Replay,
     /// The longest that a change waits for its write to start; at least 300 ms.
     pub interval: Duration,
@@ -110,7 +111,7 @@ pub struct PersistenceReport {
 #[derive(Debug)]
 pub(crate) struct Persister {
     owner: Arc<Owner>,
-    saved: Arc<PersistenceState>,
+    shared: Arc<PersistenceState>,
     writer: Arc<Mutex<WriterState>>,
     /// Closed when the writer has stopped.
     running: watch::Receiver<()>,
@@ -142,7 +143,7 @@ impl Persister {
             receipts: receipts.map(|rule| rule.algorithm).collect(),
         };
         let recovery = Recovery::new(now, &replay, interval.into());
-        let saved = Arc::new(PersistenceState {
+        let shared = Arc::new(PersistenceState {
             journal: Journal::new(selection, owner.clock.clone(), offset),
             staging: Staging::new(replay.store, offset),
             exchange: Exchange::new(Status {
@@ -155,14 +156,14 @@ impl Persister {
         owner
             .replicator
             .persistence
-            .get_or_init(|| Arc::clone(&saved));
-        owner.degradation.saved.get_or_init(|| Arc::clone(&saved));
-        let writer = Writer::new(storage, owner, Arc::clone(&saved), interval.into());
+            .get_or_init(|| Arc::clone(&shared));
+        owner.degradation.saved.get_or_init(|| Arc::clone(&shared));
+        let writer = Writer::new(storage, owner, Arc::clone(&shared), interval.into());
         let is_new = Mutex::new(replay.roster.latest.is_none());
         writer.state.lock().roster = replay.roster.latest;
         Ok(Self {
             owner: Arc::clone(owner),
-            saved,
+            shared,
             writer: Arc::clone(&writer.state),
             running: writer.spawn(host)?,
             recovery: Mutex::new(Some(recovery)),
@@ -172,39 +173,40 @@ impl Persister {
         })
     }
 
-    /// Does the periodic work. Returns whether it needs another turn soon.
+    /// Advances recovery, saves membership changes, and updates whether responses are degraded. Returns
+    /// whether it needs another turn soon.
     pub(crate) fn turn(&self, now: Nanos, view: &Arc<View>) -> bool {
-        let (owner, saved) = (&*self.owner, &*self.saved);
+        let (owner, shared) = (&*self.owner, &*self.shared);
         let mut writer = self.writer.lock();
         writer.detect_stall(now);
         let mut history = self.history.lock();
-        history.record_departures(now, view, owner, saved);
+        history.record_departures(now, view, owner, shared);
         let (mut is_busy, mut is_incomplete) = (false, false);
         let mut recovery = self.recovery.lock();
         if let Some(recovery) = &mut *recovery {
-            is_busy = recovery.turn(now, view, owner, saved);
+            is_busy = recovery.turn(now, view, owner, shared);
             is_incomplete = !recovery.is_complete();
             if recovery.may_trim(now) && !std::mem::replace(&mut writer.may_trim, true) {
-                saved.journal.wake.notify_one();
+                shared.journal.wake.notify_one();
             }
         }
         if writer.has_trimmed
             && !is_incomplete
             && let Some(manifest) = history.poll_manifest(now, view, owner)
         {
-            writer.set_manifest(now, manifest, saved);
+            writer.set_manifest(now, manifest, shared);
             if let Some(recovery) = recovery.take() {
-                recovery.finish(now, owner, saved);
+                recovery.finish(now, owner, shared);
             }
         }
         let mut is_new = self.is_new.lock();
         if *is_new {
             // Peers announce missing state only once they are active, and this node can be active first.
             is_incomplete |= view.own.is_none() && view.members.is_empty()
-                || saved.exchange.may_be_restoring(&view.members);
+                || shared.exchange.may_be_restoring(&view.members);
             *is_new = is_incomplete || view.own.is_none();
         }
-        let peers = saved.exchange.peers.lock();
+        let peers = shared.exchange.peers.lock();
         owner
             .degradation
             .set_restoring(is_incomplete || peers.values().any(|it| it.is_incomplete));
@@ -212,11 +214,11 @@ impl Persister {
     }
 
     pub(crate) fn is_restored(&self) -> bool {
-        self.saved.exchange.own.borrow().progress != Progress::Restoring
+        self.shared.exchange.own.borrow().progress != Progress::Restoring
     }
 
     pub(crate) async fn restored(&self) {
-        let mut status = self.saved.exchange.own.subscribe();
+        let mut status = self.shared.exchange.own.subscribe();
         drop(
             status
                 .wait_for(|it| it.progress != Progress::Restoring)
@@ -238,7 +240,7 @@ impl Persister {
             && self.owner.handoff.is_drained_for(view)
         {
             let now = self.owner.clock.now();
-            writer.set_manifest(now, Roster::new(now, view, &self.owner), &self.saved);
+            writer.set_manifest(now, Roster::new(now, view, &self.owner), &self.shared);
         }
     }
 
@@ -250,13 +252,13 @@ impl Persister {
         store.seal(now, &all, false, &mut series);
         shares.withdraw(now, &all, usize::MAX, &mut series);
         self.writer.lock().last_changes = Some((now, series));
-        self.saved.journal.wake.notify_one();
+        self.shared.journal.wake.notify_one();
         let _stopped = self.running.clone().changed().await;
     }
 
     /// Saves a record with the corrected wall time, from which the next start measures its downtime.
     pub(crate) fn handle_clock_change(&self, now: Nanos) {
-        self.saved.save_departures(now);
+        self.shared.save_departures(now);
     }
 
     pub(crate) fn report(&self) -> PersistenceReport {

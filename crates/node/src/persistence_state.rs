@@ -37,7 +37,7 @@ impl PersistenceState {
 /// store because they may turn out to be stale.
 #[derive(Debug)]
 pub(crate) struct Staging {
-    /// Runs on log time.
+    /// Uses log time, which continues across restarts. `None` once recovery has reported everything.
     store: Mutex<Option<Store>>,
     /// Log time minus this boot's time.
     offset: Nanos,
@@ -54,7 +54,7 @@ impl Staging {
         }
     }
 
-    /// Exports those of the slots that are released.
+    /// Exports the released slots among `slots`.
     pub(crate) fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         let slots = slots.common(&self.released.lock());
         if let Some(store) = &*self.store.lock() {
@@ -62,17 +62,18 @@ impl Staging {
         }
     }
 
+    /// Allows these slots to be reported.
     pub(crate) fn release(&self, slots: &SlotSet) {
         self.released.lock().extend(slots);
     }
 
-    /// Drops the released slots that are no longer `owed`, and returns how many remain.
-    pub(crate) fn retain(&self, owed: &SlotSet) -> usize {
+    /// Drops the released slots that are no longer `due`, and returns how many remain.
+    pub(crate) fn retain(&self, due: &SlotSet) -> usize {
         let mut released = self.released.lock();
         if let Some(store) = &*self.store.lock() {
-            store.forget(&released.without(owed));
+            store.forget(&released.without(due));
         }
-        released.intersect(owed);
+        released.intersect(due);
         released.len()
     }
 
@@ -84,6 +85,7 @@ impl Staging {
 /// The recovery status of this node and its peers, and the departures that they exchange.
 #[derive(Debug)]
 pub(crate) struct Exchange {
+    /// This node's status. Each follower's stream watches it.
     pub(crate) own: watch::Sender<Status>,
     /// The peers that have sent a frame on their current replication stream.
     pub(crate) peers: Mutex<BTreeMap<NodeId, PeerStatus>>,
@@ -104,8 +106,8 @@ impl Exchange {
         }
     }
 
-    /// Returns whether it contained new departures. They are not announced again: the node that
-    /// recorded them has sent them to every member.
+    /// Records a peer's status, and returns whether it contained new departures. They are not announced
+    /// again: the node that recorded them has sent them to every member.
     pub(crate) fn handle_status(&self, peer: &NodeId, status: Status) -> bool {
         let Status {
             boot,
@@ -135,6 +137,7 @@ impl Exchange {
             .send_if_modified(|own| merge(&mut own.departures, departures));
     }
 
+    /// Sends this node's status to its followers, if it has changed.
     pub(crate) fn announce(&self, progress: Progress, is_incomplete: bool) {
         self.own.send_if_modified(|own| {
             let is_new = (own.progress, own.is_incomplete) != (progress, is_incomplete);

@@ -93,13 +93,13 @@ impl PartialEq for Target<'_> {
     }
 }
 
-/// One picture: who owns what, and how each owner is reached.
+/// A view, with the link to each other member.
 #[derive(Debug)]
 pub(crate) struct Routes {
     pub(crate) view: Arc<View>,
-    /// By place in the placement; `None` is this node itself.
+    /// Indexed like the placement's members; `None` for this node.
     links: Vec<Option<Arc<Link>>>,
-    /// By name, whatever the member's phase.
+    /// All other members, in any phase.
     by_node: BTreeMap<NodeId, Arc<Link>>,
 }
 
@@ -120,7 +120,6 @@ impl Routes {
         }
     }
 
-    /// Who owns a slot.
     pub(crate) fn owner(&self, slot: SlotId) -> Option<MemberIndex> {
         self.view.placement.owner(slot)
     }
@@ -131,8 +130,8 @@ impl Routes {
         self.view.own.is_some() && self.owner(slot) == self.view.own
     }
 
-    /// The link to who decides in a slot that this node gave to a member: that member, unless these routes name
-    /// another owner by now.
+    /// The link for a slot that this node has handed off to `to`. If the placement has since moved the
+    /// slot to another peer, that peer is used instead.
     pub(crate) fn link_given(&self, slot: SlotId, to: &NodeId) -> Option<&Arc<Link>> {
         match self.owner(slot) {
             Some(owner) if self.view.own != Some(owner) => self.link(owner),
@@ -140,7 +139,7 @@ impl Routes {
         }
     }
 
-    /// The link to a member that owns something; `None` for this node.
+    /// The link to an active member; `None` for this node.
     pub(crate) fn link(&self, owner: MemberIndex) -> Option<&Arc<Link>> {
         self.links.get(owner.index())?.as_ref()
     }
@@ -191,22 +190,22 @@ impl Routes {
         }
     }
 
-    /// The links to all members that own something, but for this node.
+    /// The links to all other active members.
     pub(crate) fn owners(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.links.iter().flatten()
     }
 
-    /// The link to a member of this name.
+    /// The link to a member in any phase.
     pub(crate) fn link_to(&self, node: &NodeId) -> Option<&Arc<Link>> {
         self.by_node.get(node)
     }
 
-    /// All links, by name.
+    /// All links, sorted by node id.
     pub(crate) fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.by_node.values()
     }
 
-    /// All other members with their links, by name.
+    /// All other members with their links, sorted by node id.
     pub(crate) fn peers(&self) -> impl Iterator<Item = (&Identity, &Arc<Link>)> {
         self.view.members.iter().zip(self.links())
     }

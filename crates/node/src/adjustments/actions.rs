@@ -1,19 +1,22 @@
-//! What is done with a check after it was answered: refund, settle, report, release; and resets.
+//! Client actions on earlier charges: refund, settle, report, release and reset.
 //!
-//! A receipt tells all that is needed, so any node can do it. That it is done once is decided where all
-//! else is decided once: by a limit of one for the receipt's id, at that key's owner. Then the counters'
-//! owners are told, and asked for the state behind the change on the same stream, so that what is told
-//! is in force when this is answered.
+//! A receipt is self-contained, so any node can act on it:
 //!
-//! Before an id is claimed, room is reserved for all that its owners will have to be told (see
-//! `adjustments`): where there is none the action is refused as unreachable, its id is good still. So after
-//! the claim nothing is lost but with this node: what an owner could not be told in time keeps its room and
-//! is sent again, to whoever owns the slot by then, until it is acknowledged or its window has passed.
-//! Give-backs name a slice of the boot that charged, which the receipt names; to another that has its counts
-//! by now they are refunds of as much. Permits are given back by number everywhere. Charges, failures and
-//! refunds by question go to whoever owns the key now.
+//! 1. Reserve capacity in the adjustment queue for every affected counter. If there is none, the action
+//!    fails as unreachable and the receipt stays valid.
+//! 2. Claim the receipt, so that it is used only once. If the claim's owner does not respond, the action
+//!    is reported as pending and retried in the background.
+//! 3. Send each adjustment to its counter's owner, and read the counter on the same stream, so that the
+//!    response reflects the adjustment.
 //!
-//! Invariant: an action is answered within the check deadline.
+//! After the claim, an adjustment is lost only if this node is. It keeps its reservation and is resent to
+//! the slot's current owner until it is acknowledged or its window has passed.
+//!
+//! A rollback names a slice of the boot that made the charge; any other owner applies it as a refund of
+//! the same cost. Permits are released by number on any owner. Charges, failures and refunds without a
+//! receipt go to the current owner.
+//!
+//! Invariant: an action gets its response within the check deadline.
 
 use std::{
     sync::{Arc, Weak},
@@ -31,17 +34,19 @@ use tollgate_wire::identity::BootId;
 
 use tracing::debug;
 
-use super::claims::{Claim, Claims};
+use super::{
+    Adjuster, CounterUnreachable,
+    claims::{Claim, Claims},
+};
 use crate::{
-    adjustment_queue::{OF_A_SHARE, Reservation, rollback_of},
-    adjustments::{Adjuster, CounterUnreachable},
+    adjustment_queue::{FALLBACK_BOOT, Reservation, rollback_of},
     check::Checker,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
 
-/// How long it waits until it asks again: by then what an owner counted too late has gone back.
-const CLAIM_AGAIN: Duration = Duration::from_secs(1);
+/// The interval between claims of a pending action. It allows a late claim to be rolled back first.
+const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Turns actions on receipts and keys into adjustments of counters.
 #[derive(Debug)]
@@ -53,29 +58,29 @@ pub(crate) struct Actions {
     longest_wait: Nanos,
 }
 
-/// When an action was asked for, and when it must be answered.
+/// When an action was requested, and when its response is due.
 #[derive(Clone, Copy, Debug)]
 struct Timing {
     now: Nanos,
     deadline: Nanos,
-    /// How old the charge is at least that is given back.
+    /// A lower bound on the age of the charge.
     age: Nanos,
 }
 
-/// What one counter is told.
+/// The updates of one action, one for each counter.
 type Updates = SmallVec<[Update; 2]>;
 
-/// A change of one counter, and the name of its limit.
+/// The adjustment of one counter. Without an `amendment`, the counter is only read.
 #[derive(Clone, Debug)]
 struct Update {
     limit: Arc<str>,
     at: ChargedAt,
     amendment: Option<Amendment>,
     ask: Ask,
-    /// The boot that charged: what is given back means nothing to another.
+    /// For a rollback: the boot that made the charge, since only that boot knows its slice.
     boot: Option<BootId>,
-    /// The boot that gave the permit which is released.
-    given_by: Option<BootId>,
+    /// For a release: the boot that granted the permit.
+    granted_by: Option<BootId>,
 }
 
 impl Update {
@@ -107,44 +112,44 @@ impl Actions {
         receipt: Receipt,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
-        // Nothing was counted, or is to be.
+        // The kill switch disables all counting.
         if self.checker.switches.is_killed() {
             return Ok(Vec::new());
         }
-        let mut updates = changes_of(&receipt, &action)?;
+        let mut updates = updates_for(&receipt, &action)?;
         if updates.is_empty() {
             return Ok(Vec::new());
         }
         if receipt.id.boot != self.adjuster.owner.boot.0 {
-            leave_out_its_shares(&mut updates)?;
+            reject_foreign_shares(&mut updates)?;
         }
-        let room = self.adjuster.queue.reserve(updates.len());
-        let room = room.ok_or(ActionError::Unreachable)?;
-        let when = self.when_made(now, &receipt);
-        // A permit is gone when it is released: there is nothing to do twice.
+        let reservation = self.adjuster.queue.reserve(updates.len());
+        let reservation = reservation.ok_or(ActionError::Unreachable)?;
+        let timing = self.receipt_timing(now, &receipt);
+        // Releasing is idempotent, so it needs no claim.
         if action == Action::Release {
-            return Ok(self.apply_all(when, updates, room).await);
+            return Ok(self.apply_all(timing, updates, reservation).await);
         }
-        if when.age > receipt.life() {
+        if timing.age > receipt.life() {
             return Err(ActionError::Unknown);
         }
         let actions = Arc::clone(self);
-        // Between the claim and the telling nothing may be lost.
+        // In a task, so that a client that disconnects after the claim cannot cancel the adjustments.
         let acting = tokio::spawn(async move {
             if actions.claims.claim(now, &receipt).await? == Claim::First {
-                return Ok(actions.apply_all(when, updates, room).await);
+                return Ok(actions.apply_all(timing, updates, reservation).await);
             }
-            let pending = Pending {
-                asked: when,
+            let pending = PendingAction {
+                requested: timing,
                 receipt,
                 updates,
-                room,
+                reservation,
             };
             let limits = pending.limits();
-            tokio::spawn(pending.act(Arc::downgrade(&actions)));
+            tokio::spawn(pending.retry(Arc::downgrade(&actions)));
             Ok(limits)
         });
-        // It ends without an answer only when the runtime does.
+        // The task fails only when the runtime shuts down.
         acting.await.unwrap_or(Err(ActionError::Unreachable))
     }
 
@@ -170,14 +175,14 @@ impl Actions {
                     amendment: (ask.cost > Cost::ZERO).then_some(Amendment { ask, change }),
                     ask,
                     boot: None,
-                    given_by: None,
+                    granted_by: None,
                 }
             })
             .collect();
         Ok(async move {
-            let room = self.adjuster.queue.reserve(updates.len());
-            let room = room.ok_or(ActionError::Unreachable)?;
-            Ok(self.apply_all(self.when(now), updates, room).await)
+            let reservation = self.adjuster.queue.reserve(updates.len());
+            let reservation = reservation.ok_or(ActionError::Unreachable)?;
+            Ok(self.apply_all(self.timing(now), updates, reservation).await)
         })
     }
 
@@ -194,41 +199,41 @@ impl Actions {
         };
         self.checker.pipeline.shares.reset(key);
         self.checker.pipeline.cache.forget(key);
-        let when = self.when(self.clock.now());
+        let timing = self.timing(self.clock.now());
         let change = Some(Returned {
             amendment,
-            expires: when.deadline,
+            expires: timing.deadline,
             boot: None,
         });
         let reset = self
             .adjuster
-            .apply(when.now, when.deadline, ask, change, None)
+            .apply(timing.now, timing.deadline, ask, change, None)
             .await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.pipeline.cache.forget(key);
         reset.map(drop)
     }
 
-    /// Tells all owners at once. `room` has place for all of it.
+    /// Sends all updates concurrently. `reservation` must cover all of them.
     async fn apply_all(
         &self,
-        when: Timing,
+        timing: Timing,
         updates: Updates,
-        mut room: Reservation,
+        mut reservation: Reservation,
     ) -> Vec<AmendedLimit> {
         let applying = updates
             .into_iter()
-            .map(|update| self.apply_one(when, update, room.split()));
+            .map(|update| self.apply_one(timing, update, reservation.split()));
         join_all(applying.collect::<Vec<_>>()).await
     }
 
     async fn apply_one(
         &self,
-        when: Timing,
+        timing: Timing,
         update: Update,
-        room: Option<Reservation>,
+        reservation: Option<Reservation>,
     ) -> AmendedLimit {
-        // A failure counts wherever the check was decided: the owner bans.
+        // The owner imposes bans, so it gets every failure, even of a check decided by fallback.
         let mut is_for_owner = update.at != ChargedAt::Local || update.is_failure();
         let Update {
             limit,
@@ -236,45 +241,46 @@ impl Actions {
             amendment,
             ask,
             mut boot,
-            given_by,
+            granted_by,
         } = update;
         if amendment.is_some() {
             self.checker.pipeline.cache.forget(ask.key);
         }
         if at == ChargedAt::Local
             && let Some(amendment) = &amendment
-            && amendment.life_left(when.age) > Nanos::ZERO
-            && !self.checker.pipeline.shares.amend(when.now, amendment)
+            && amendment.life_left(timing.age) > Nanos::ZERO
+            && !self.checker.pipeline.shares.amend(timing.now, amendment)
         {
-            // It was reported to the owner since.
-            (is_for_owner, boot) = (true, Some(OF_A_SHARE));
+            // The share has been reported, so the charge is now at the owner.
+            (is_for_owner, boot) = (true, Some(FALLBACK_BOOT));
         }
-        if let (true, Some(given_by), Some(release)) = (at != ChargedAt::Local, given_by, amendment)
+        if let (true, Some(granted_by), Some(release)) =
+            (at != ChargedAt::Local, granted_by, amendment)
         {
             self.adjuster
-                .release_at_standby(when.now, given_by, release);
+                .release_at_standby(timing.now, granted_by, release);
         }
         let reading = if is_for_owner {
             let change = amendment.map(|amendment| Returned {
                 amendment,
                 // By then the charge has left the window: a later rollback would remove another one.
-                expires: when.now.saturating_add(amendment.life_left(when.age)),
+                expires: timing.now.saturating_add(amendment.life_left(timing.age)),
                 boot,
             });
-            let is_permit = given_by.is_some();
-            match (change, room) {
-                // The standby tells the owner, later.
-                (Some(change), Some(room))
+            let is_permit = granted_by.is_some();
+            match (change, reservation) {
+                // The standby applies it, and reports the result to the owner later.
+                (Some(change), Some(reservation))
                     if at == ChargedAt::Standby
                         && !is_permit
-                        && self.adjuster.has_charger(&change) =>
+                        && self.adjuster.has_standby_charge(&change) =>
                 {
-                    self.adjuster.queue.put(when.now, room, change);
+                    self.adjuster.queue.put(timing.now, reservation, change);
                     None
                 }
-                (_, room) => self
+                (_, reservation) => self
                     .adjuster
-                    .apply(when.now, when.deadline, ask, change, room)
+                    .apply(timing.now, timing.deadline, ask, change, reservation)
                     .await
                     .ok(),
             }
@@ -289,7 +295,7 @@ impl Actions {
         }
     }
 
-    fn when(&self, now: Nanos) -> Timing {
+    fn timing(&self, now: Nanos) -> Timing {
         let deadline = now.saturating_add(self.longest_wait);
         Timing {
             now,
@@ -298,27 +304,32 @@ impl Actions {
         }
     }
 
-    /// The same for what a receipt was made for. It is so old at least: it tells whole seconds only.
-    fn when_made(&self, now: Nanos, receipt: &Receipt) -> Timing {
+    /// As [`timing`](Self::timing), with the receipt's age. Receipts record whole seconds, so the age
+    /// is rounded down by one.
+    fn receipt_timing(&self, now: Nanos, receipt: &Receipt) -> Timing {
         let seconds = self.clock.unix_seconds(now).saturating_sub(receipt.made);
         Timing {
             age: Nanos::from_millis(seconds.saturating_sub(1).saturating_mul(1000)),
-            ..self.when(now)
+            ..self.timing(now)
         }
     }
 }
 
-/// What is to be done once the id is claimed.
-struct Pending {
-    /// When it was asked for, and how old the receipt was then at least.
-    asked: Timing,
+/// An action whose receipt could not be claimed yet. The claim is retried until it is decided; if the
+/// receipt turns out to be used, the action is dropped.
+///
+/// It keeps its reservation, which bounds the number of pending actions, and outlives neither the
+/// receipt nor the node.
+struct PendingAction {
+    /// The timing of the original request.
+    requested: Timing,
     receipt: Receipt,
     updates: Updates,
-    room: Reservation,
+    reservation: Reservation,
 }
 
-impl Pending {
-    /// What the asker is told meanwhile.
+impl PendingAction {
+    /// The response to the client while the action is pending.
     fn limits(&self) -> Vec<AmendedLimit> {
         let pending = |update: &Update| AmendedLimit {
             limit: Arc::clone(&update.limit),
@@ -329,31 +340,35 @@ impl Pending {
         self.updates.iter().map(pending).collect()
     }
 
-    /// Does it as soon as the id can be claimed.
-    async fn act(self, actions: Weak<Actions>) {
+    /// Applies the action as soon as the receipt can be claimed.
+    async fn retry(self, actions: Weak<Actions>) {
         loop {
-            tokio::time::sleep(CLAIM_AGAIN).await;
+            tokio::time::sleep(CLAIM_RETRY_INTERVAL).await;
             let Some(actions) = actions.upgrade() else {
                 return;
             };
             let now = actions.clock.now();
-            let mut when = actions.when_made(now, &self.receipt);
-            // A receipt tells whole seconds: of a short window nothing is left by then, and what went back would be
-            // another's.
-            let waited = now.saturating_sub(self.asked.now);
-            when.age = when.age.max(self.asked.age.saturating_add(waited));
-            if when.age >= self.receipt.life() {
-                debug!("an id has expired before it could be claimed");
+            let mut timing = actions.receipt_timing(now, &self.receipt);
+            // The receipt's whole seconds understate its age. The charge may have left a short window
+            // during the wait, and a rollback would then remove another request's.
+            let waited = now.saturating_sub(self.requested.now);
+            timing.age = timing.age.max(self.requested.age.saturating_add(waited));
+            if timing.age >= self.receipt.life() {
+                debug!("a receipt expired before it could be claimed");
                 return;
             }
             match actions.claims.claim(now, &self.receipt).await {
                 Ok(Claim::First) => {
-                    drop(actions.apply_all(when, self.updates, self.room).await);
+                    drop(
+                        actions
+                            .apply_all(timing, self.updates, self.reservation)
+                            .await,
+                    );
                     return;
                 }
                 Ok(Claim::Undecided) => {}
                 Err(ActionError::Used) => {
-                    debug!("an id was used elsewhere while it was pending here");
+                    debug!("a pending receipt was used on another node");
                     return;
                 }
                 Err(_never) => return,
@@ -362,9 +377,9 @@ impl Pending {
     }
 }
 
-/// The receipt is another node's, or of another boot: what was charged to the local shares there can be
-/// changed there only. But failures are for the owner, too.
-fn leave_out_its_shares(updates: &mut Updates) -> Result<(), ActionError> {
+/// Prepares the updates of a receipt from another process. Only that process can adjust its fallback
+/// charges, so they are an error, except for failures, which go to the owner.
+fn reject_foreign_shares(updates: &mut Updates) -> Result<(), ActionError> {
     for update in updates
         .iter_mut()
         .filter(|update| update.at == ChargedAt::Local)
@@ -377,8 +392,8 @@ fn leave_out_its_shares(updates: &mut Updates) -> Result<(), ActionError> {
     Ok(())
 }
 
-/// What the counters are told.
-fn changes_of(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
+/// The updates that an action on a receipt requires.
+fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
     let mut updates = Updates::new();
     for item in &receipt.items {
         let change = match action {
@@ -387,7 +402,7 @@ fn changes_of(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError
             Action::Release if item.is_permit() => Some(rollback_of(&item.charge, Nanos::MAX)),
             Action::Release => continue,
             Action::Settle(_) if item.is_permit() => continue,
-            Action::Settle(settling) => match settled(item, settling) {
+            Action::Settle(settling) => match actual_cost(item, settling) {
                 None => continue,
                 Some(cost) => difference(item, cost),
             },
@@ -406,25 +421,25 @@ fn changes_of(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError
             boot: change
                 .filter(|change| matches!(change.change, Change::GiveBack { .. }))
                 .map(|_| BootId(item.charge.boot)),
-            given_by: item.is_permit().then_some(BootId(item.charge.boot)),
+            granted_by: item.is_permit().then_some(BootId(item.charge.boot)),
         });
     }
     let name = match action {
-        // A check that was refused has nothing to give back, which is no fault.
+        // A refused check has nothing to refund, which is not an error.
         Action::Refund => return Ok(updates),
         Action::Settle(_) => "settle",
         Action::Report(_) => "report on",
         Action::Release => "release",
     };
-    // A check that met no limit has nothing either, and whoever settles it need not know.
+    // Nor is it an error to act on a check that matched no limit: the client cannot know that.
     if updates.is_empty() && !receipt.items.is_empty() {
         return Err(ActionError::Nothing { action: name });
     }
     Ok(updates)
 }
 
-/// The real cost of a charge; `None` if it is not told.
-fn settled(item: &ReceiptItem, settling: &Settling) -> Option<Cost> {
+/// The actual cost of a charge; `None` if the client did not state it.
+fn actual_cost(item: &ReceiptItem, settling: &Settling) -> Option<Cost> {
     match &item.cost_source {
         tollgate_limit::CostSource::Request => settling.cost,
         tollgate_limit::CostSource::Attribute(name) => {
@@ -436,21 +451,21 @@ fn settled(item: &ReceiptItem, settling: &Settling) -> Option<Cost> {
     }
 }
 
-/// What makes the real cost of the charged one: more is charged now, less goes back to where it was.
-fn difference(item: &ReceiptItem, real: Cost) -> Option<Amendment> {
+/// The adjustment from the charged to the actual cost: a new charge, or a partial rollback.
+fn difference(item: &ReceiptItem, actual: Cost) -> Option<Amendment> {
     let charged = item.charge.cost;
     let between = |more: Cost, less: Cost| {
         let units = more.units().saturating_sub(less.units());
         Cost::new(units).unwrap_or(Cost::ZERO)
     };
-    match real.cmp(&charged) {
+    match actual.cmp(&charged) {
         std::cmp::Ordering::Equal => None,
         std::cmp::Ordering::Greater => Some(Amendment {
-            ask: ask_of(item, between(real, charged)),
+            ask: ask_of(item, between(actual, charged)),
             change: Change::Charge,
         }),
         std::cmp::Ordering::Less => Some(Amendment {
-            ask: ask_of(item, between(charged, real)),
+            ask: ask_of(item, between(charged, actual)),
             change: Change::GiveBack {
                 slice: item.charge.slice,
                 age: Nanos::MAX,

@@ -1,12 +1,13 @@
-//! That a receipt is used once: a limit of one for its id, decided as any other.
+//! Ensures that a receipt is used once. A *claim* is a check against a limit of one, keyed by the
+//! receipt's id, so the first use wins on whichever node it is made.
 //!
-//! So the first use wins wherever it is asked for, and the memory of it is a counter like all others:
-//! bounded, owned by one node, forgotten one to two windows of [`LIVES`] and [`SKEW`] after the use, so
-//! never before the id's life is over, and at most about two hours and two minutes after the use. Such a
-//! counter is at its limit and so among the last to go when memory is short: some millions of used ids
-//! in that time push out counters that are below their limit, as so many keys at their limit would (P7).
-//! Nobody decides in the owner's stead, or an owner that is just slow and its standby would take one id each:
-//! without the owner it is not known yet.
+//! The record of a use is an ordinary counter. It expires one to two windows after the use: never
+//! before the receipt does, and after about two hours and two minutes at most. Being at its limit, it
+//! is among the last to be evicted, so millions of used receipts can displace counters that are below
+//! theirs (P7).
+//!
+//! A claim never fails over, because a slow owner and its standby would each accept one use. Without
+//! the owner it stays undecided.
 
 use std::sync::Arc;
 
@@ -18,38 +19,38 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
+use super::Adjuster;
 use crate::{
     adjustment_queue::rollback_of,
-    adjustments::Adjuster,
     check::{Checker, Purpose},
 };
 
-/// Lives of ids, rounded up so that there are few counters of one id's: one.
-const LIVES: [Nanos; 3] = [
+/// A receipt's lifetime is rounded up to one of these, so that three limits cover all receipts.
+const LIFETIMES: [Nanos; 3] = [
     Nanos::from_millis(60_000),
     Nanos::from_millis(600_000),
     Nanos::from_millis(3_600_000),
 ];
-/// How much longer a use is remembered: as far as the clocks of two nodes may differ.
-const SKEW: Nanos = Nanos::from_millis(60_000);
+/// Added to each window, to allow for clock skew between nodes.
+const CLOCK_SKEW: Nanos = Nanos::from_millis(60_000);
 /// The attribute that holds the id.
 const ID: &str = "id";
 
-/// What became of a claim that was not refused.
+/// The result of a claim that was not refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claim {
-    /// It is the first.
+    /// This is the receipt's first use.
     First,
-    /// Nobody who could know has answered, and nothing is counted.
+    /// No node with complete counts has responded, and no use was recorded.
     Undecided,
 }
 
-/// The limits that say whether an id is used, one for each of [`LIVES`].
+/// The limits that record used receipts, one for each of [`LIFETIMES`].
 #[derive(Debug)]
 pub(super) struct Claims {
     checker: Arc<Checker>,
     adjuster: Arc<Adjuster>,
-    limits: [Arc<Limit>; LIVES.len()],
+    limits: [Arc<Limit>; LIFETIMES.len()],
 }
 
 impl Claims {
@@ -58,7 +59,7 @@ impl Claims {
         adjuster: Arc<Adjuster>,
         hash_key: &HashKey,
     ) -> Result<Self, SpecError> {
-        let [short, middle, long] = LIVES;
+        let [short, middle, long] = LIFETIMES;
         let limits = [
             limit(short, hash_key)?,
             limit(middle, hash_key)?,
@@ -79,10 +80,10 @@ impl Claims {
         })
     }
 
-    /// The limit for the ids of that life.
-    fn of(&self, life: Nanos) -> &Arc<Limit> {
+    /// The limit for receipts with this lifetime.
+    fn limit_for(&self, life: Nanos) -> &Arc<Limit> {
         let [short, middle, long] = &self.limits;
-        let [short_life, middle_life, _] = LIVES;
+        let [short_life, middle_life, _] = LIFETIMES;
         if life <= short_life {
             short
         } else if life <= middle_life {
@@ -92,14 +93,14 @@ impl Claims {
         }
     }
 
-    /// Uses the id of a receipt up.
+    /// Marks a receipt as used.
     pub(super) async fn claim(&self, now: Nanos, receipt: &Receipt) -> Result<Claim, ActionError> {
         let mut key = Attributes::new();
         key.insert(ID, receipt.id.to_string())
             .map_err(|_never| ActionError::Unknown)?;
         let question = Question {
             subject: Subject::Inline {
-                limit: Arc::clone(self.of(receipt.life())),
+                limit: Arc::clone(self.limit_for(receipt.life())),
                 key,
             },
             cost: Cost::ONE,
@@ -112,22 +113,23 @@ impl Claims {
             .check(now, &question, Purpose::Claim)
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.decision().await;
-        let by_nobody = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;
-        if decision.limits.iter().any(by_nobody) {
+        let is_fallback = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;
+        if decision.limits.iter().any(is_fallback) {
             Ok(Claim::Undecided)
         } else if !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active() {
             Err(ActionError::Used)
         } else if decision.is_degraded() {
-            // Its owner does not have all counts yet. What it counted for this goes back, until it has.
-            self.unclaim(now, &decision);
+            // The owner may have missed an earlier use. Roll this one back, so that a retry can
+            // succeed.
+            self.roll_back(now, &decision);
             Ok(Claim::Undecided)
         } else {
             Ok(Claim::First)
         }
     }
 
-    /// Takes back what was counted for a claim.
-    fn unclaim(&self, now: Nanos, decision: &Decision) {
+    /// Rolls back the charge of a claim.
+    fn roll_back(&self, now: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, 0);
         for (item, limit) in receipt.items.iter().zip(&decision.limits) {
             let amendment = rollback_of(&item.charge, Nanos::ZERO);
@@ -146,7 +148,7 @@ impl Claims {
 
 fn limit(life: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
     let algorithm = AlgorithmSpec::SlidingWindow {
-        window: life.saturating_add(SKEW),
+        window: life.saturating_add(CLOCK_SKEW),
         slices: 1,
         hard: false,
     };
@@ -155,6 +157,6 @@ fn limit(life: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
         fallback: Fallback::Deny,
         ..LimitSpec::new("ids", LimitNumber::One(1), algorithm)
     };
-    // No policy and no check can name this limit: the space is not legal in either.
+    // Names in policies and checks cannot contain a space, so they cannot collide with this one.
     Limit::internal("used once", spec, hash_key).map(Arc::new)
 }

@@ -258,7 +258,7 @@ impl<'a> Retry<'a> {
                 self.attempts.pulled = true;
                 let changed = table.changed();
                 control.pull(self.forward.link.peer());
-                // A timeout means that the peer knows of no other owner either.
+                // A timeout means that the peer has no newer owner either.
                 drop(timeout(wait, changed).await);
                 None
             }

@@ -25,7 +25,7 @@ use super::{
     negative_cache::{NegativeCache, Probe},
 };
 use crate::{
-    adjustment_queue::{AdjustmentQueue, OF_A_SHARE, rollback_of},
+    adjustment_queue::{AdjustmentQueue, FALLBACK_BOOT, rollback_of},
     clock::Clock as _,
     fallback::LocalShares,
     link::{Link, SentRequest},
@@ -33,11 +33,11 @@ use crate::{
     routes::{RouteTable, Routes, Target},
 };
 
-/// What became of a question.
+/// The result of starting a check.
 pub enum Checked {
-    /// It is decided.
+    /// The check was decided at once.
     Now(Decision),
-    /// A peer must be asked. The future ends within the check's deadline.
+    /// The check waits for a peer or a handoff. The future completes within the check's deadline.
     Later(Pin<Box<dyn Future<Output = Decision> + Send>>),
 }
 
@@ -51,7 +51,7 @@ impl fmt::Debug for Checked {
 }
 
 impl Checked {
-    /// The decision, whenever it comes.
+    /// Waits for the decision, if necessary.
     pub async fn decision(self) -> Decision {
         match self {
             Self::Now(decision) => decision,
@@ -396,7 +396,7 @@ impl Pipeline {
         let pipeline = Arc::clone(self);
         Checked::Later(Box::pin(async move {
             task.await.unwrap_or_else(|error| {
-                error!(%error, "a check was not settled");
+                error!(%error, "the task of a forwarded check failed");
                 let now = pipeline.owner.clock.now();
                 pipeline.fall_back(now, &mut check, &forwarded);
                 pipeline.combine(now, check)
@@ -544,7 +544,8 @@ impl Pipeline {
                 let amendment = rollback_of(charge, age);
                 // Once a share has been reported, its counts are at the owner.
                 if !self.shares.amend(now, &amendment) {
-                    self.adjustments.give_back(now, age, amendment, OF_A_SHARE);
+                    self.adjustments
+                        .give_back(now, age, amendment, FALLBACK_BOOT);
                 }
             }
             GiveBackTo::Peer(node, charge) => {

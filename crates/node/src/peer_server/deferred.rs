@@ -1,9 +1,10 @@
-//! Checks of peers that cannot be answered in their batch: their slots are on their way, or another node
-//! decides.
+//! Checks of peers that cannot be decided in their batch, because they wait for a handoff or must be
+//! relayed to another node.
 //!
-//! Each has a task of its own and a place in its stream's outbox. Invariants: it ends within the caller's
-//! budget; a check is decided here at most once, whichever way it comes (INV-DECIDED-ONCE); what is relayed
-//! is never relayed on; nothing is said where it is not known whether another node has counted.
+//! Each has its own task and a permit for its stream's outbox. Invariants: a check is not charged here
+//! after the caller's deadline; it is decided here at most once, by whichever route it arrives
+//! (INV-DECIDED-ONCE); a relayed check is not relayed again; the caller is never told that nothing was
+//! charged when another node may have charged it.
 
 use std::sync::Arc;
 
@@ -31,40 +32,40 @@ const TIMER_MARGIN: Nanos = Nanos::from_millis(3);
 /// The verdicts of one check.
 pub(super) type Verdicts = SmallVec<[Verdict; 1]>;
 
-/// One check that is answered later.
+/// A check whose response is written after its batch.
 #[derive(Debug)]
-pub(super) struct Later {
+pub(super) struct DeferredCheck {
     pub(super) server: Arc<PeerServer>,
     /// The node that sent the check.
     pub(super) peer: NodeId,
     pub(super) asks: SmallVec<[Ask; 2]>,
     pub(super) mode: Mode,
-    /// Whether the caller asks others for the rest of the check.
+    /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
     pub(super) is_provisional: bool,
     pub(super) way: Way,
-    /// What is remembered of the caller that the check is named by.
+    /// The history of `caller`.
     pub(super) history: Arc<CallerHistory>,
-    /// That caller, and the check's number with it.
+    /// The node that first sent the check. With `number`, it forms the deduplication key.
     pub(super) caller: Caller,
     pub(super) number: u64,
-    /// When nobody waits for an answer any more.
+    /// When the sender stops waiting.
     pub(super) deadline: Nanos,
-    /// If it is part of a recorded trace.
+    /// Set if the check is traced.
     pub(super) span: Option<Begun>,
 }
 
-/// What is said in the end.
+/// The response to a deferred check.
 #[derive(Debug)]
 pub(super) enum Answer {
     Verdicts(Option<Said>, Verdicts),
     Other(Reply),
 }
 
-impl Later {
-    /// The answer; `None` if there is none, or nobody waits for it any more. `say_none` tells the caller that it may
-    /// come late, if at all.
-    pub(super) async fn answer(self, say_none: impl Fn() -> Option<()>) -> Option<Answer> {
-        let answer = self.find_answer(say_none).await;
+impl DeferredCheck {
+    /// Decides or relays the check. Returns `None` if the deadline has passed or a relay got no
+    /// response. `send_no_answer` warns the caller that a response will be late, if one comes at all.
+    pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
+        let answer = self.resolve(send_no_answer).await;
         if let (Some(begun), Some(Answer::Verdicts(said, verdicts))) = (self.span, &answer) {
             let is_own = |said: &Said| said.boot == self.server.owner.boot;
             let is_relayed = !said.as_ref().is_none_or(is_own);
@@ -73,24 +74,24 @@ impl Later {
         answer
     }
 
-    async fn find_answer(&self, say_none: impl Fn() -> Option<()>) -> Option<Answer> {
+    async fn resolve(&self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         loop {
             let now = self.server.owner.clock.now();
             if now >= self.deadline {
                 return None;
             }
             match self.course(now) {
-                Course::Decide { .. } => match self.decide(now) {
+                Course::Decide { .. } => match self.decide_as_owner(now) {
                     Some(answer) => return Some(answer),
-                    // A slot was closed this instant.
+                    // A handoff has just closed a slot.
                     None if !self.await_handoff().await => return Some(self.not_owner()),
                     None => {}
                 },
                 Course::Hold => drop(self.await_handoff().await),
                 Course::Relay(to, until) => {
-                    return self.relay(now, until, &to, say_none).await;
+                    return self.relay(now, until, &to, send_no_answer).await;
                 }
-                Course::DecideOnCopy { degraded } => return self.decide_on_replica(degraded),
+                Course::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
                 Course::NotOwner => return Some(self.not_owner()),
             }
         }
@@ -109,12 +110,12 @@ impl Later {
 
     fn course(&self, now: Nanos) -> Course {
         let hold = self.server.owner.hold(&self.asks);
-        let behind = self.behind();
+        let remote_owner = self.remote_owner();
         Course::of(
             self.asked_as(),
             &hold,
             (now, self.deadline),
-            behind.as_ref(),
+            remote_owner.as_ref(),
         )
     }
 
@@ -126,8 +127,8 @@ impl Later {
         }
     }
 
-    /// The owner of all keys, if it is another.
-    fn behind(&self) -> Option<Behind> {
+    /// The peer that owns all of the keys, if there is one.
+    fn remote_owner(&self) -> Option<Behind> {
         let routes = self.server.routes.load();
         let link = routes.common_owner(&self.asks)?;
         Some(Behind {
@@ -142,8 +143,8 @@ impl Later {
         Answer::Other(self.server.not_owner())
     }
 
-    /// Decides in slots that this node holds; `None` if one was closed meanwhile.
-    fn decide(&self, now: Nanos) -> Option<Answer> {
+    /// Decides in slots that this node holds. Returns `None` if a handoff has just closed one.
+    fn decide_as_owner(&self, now: Nanos) -> Option<Answer> {
         let (owner, group) = (&self.server.owner, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
         match self
@@ -172,49 +173,51 @@ impl Later {
         }
     }
 
-    /// Another node decides. What becomes of it is said, or nothing where it is not known.
+    /// Forwards the check to the node that decides it, and passes that node's response on.
     async fn relay(
         &self,
         now: Nanos,
         until: Nanos,
         to: &NodeId,
-        say_none: impl Fn() -> Option<()>,
+        send_no_answer: impl Fn() -> Option<()>,
     ) -> Option<Answer> {
-        if let Some(answer) = self.decided_before() {
+        if let Some(answer) = self.earlier_answer() {
             return Some(answer);
         }
         let routes = self.server.routes.load_full();
         let link = routes.link_to(to);
-        let asked = link.and_then(|link| Some((link, self.ask(now, until, link)?)));
-        let Some((link, asked)) = asked else {
-            // Nobody was asked, so nobody counts.
-            return self.after_relay(Failure::BreakerOpen);
+        let sent = link.and_then(|link| Some((link, self.send(now, until, link)?)));
+        let Some((link, sent)) = sent else {
+            // The check was not sent, so no node has charged it.
+            return self.handle_relay_failure(Failure::BreakerOpen);
         };
-        let (boot, asked_as) = (asked.boot, asked.number);
-        match self.hear(link, asked).await {
+        let (boot, number) = (sent.boot, sent.number);
+        match self.receive(link, sent).await {
             Ok(answer) => Some(answer),
             Err(Failure::Timeout) if self.mode == Mode::Consume => match self.asked_as() {
-                // The caller may yet be answered by that charge, asking another for it: it must hear of it.
+                // Only the caller knows whether it used this charge through another route, so it must
+                // receive even a late response.
                 AskedAs::Owner => {
-                    // This node lives, and decides for its other keys.
-                    say_none();
-                    let (said, verdicts) = link.hear_late(asked_as).await?;
-                    Some(passed_on(link, boot, said, verdicts))
+                    // Keeps the caller from treating this node as unresponsive for its other keys.
+                    send_no_answer();
+                    let (said, verdicts) = link.hear_late(number).await?;
+                    Some(relayed_answer(link, boot, said, verdicts))
                 }
                 AskedAs::Standby | AskedAs::Relayed => {
-                    let answer = self.after_relay(Failure::Timeout);
-                    let name = link.request_id(asked_as);
+                    // The relayed attempt is abandoned, so its charge is rolled back if it responds late.
+                    let answer = self.handle_relay_failure(Failure::Timeout);
+                    let id = link.request_id(number);
                     let charges = Charges::new(self.asks.clone(), None);
-                    link.handle_unused(asked_as, name, Arc::new(charges));
+                    link.handle_unused(number, id, Arc::new(charges));
                     answer
                 }
             },
-            Err(failure) => self.after_relay(failure),
+            Err(failure) => self.handle_relay_failure(failure),
         }
     }
 
-    /// What was said to this check when it came before.
-    fn decided_before(&self) -> Option<Answer> {
+    /// The earlier response, if this node has already decided the check.
+    fn earlier_answer(&self) -> Option<Answer> {
         let by = match self.asked_as() {
             AskedAs::Standby => DecidedBy::Standby,
             AskedAs::Owner | AskedAs::Relayed => DecidedBy::Owner,
@@ -224,17 +227,18 @@ impl Later {
         Some(Answer::Verdicts(Some(said), verdicts))
     }
 
-    fn after_relay(&self, failure: Failure) -> Option<Answer> {
-        match Course::after_relay(self.asked_as(), self.behind().as_ref()) {
-            // If who was asked does not decide, somebody else does.
+    /// Decides on the replica after a failed relay, or else reports the failure.
+    fn handle_relay_failure(&self, failure: Failure) -> Option<Answer> {
+        match Course::after_relay(self.asked_as(), self.remote_owner().as_ref()) {
+            // If the presumed owner does not hold the slots, another node is counting in them.
             Course::DecideOnCopy { degraded } => {
-                self.decide_on_replica(degraded || failure == Failure::NotOwner)
+                self.decide_as_standby(degraded || failure == Failure::NotOwner)
             }
             Course::Decide { .. } | Course::Hold | Course::Relay(..) | Course::NotOwner => {
                 match failure {
                     Failure::NotOwner => Some(self.not_owner()),
                     Failure::TooLate | Failure::BreakerOpen => Some(Answer::Other(Reply::TooLate)),
-                    // It may have been counted.
+                    // The other node may have charged it.
                     Failure::Timeout | Failure::ConnectionLost => {
                         Some(Answer::Other(Reply::NoAnswer))
                     }
@@ -243,7 +247,7 @@ impl Later {
         }
     }
 
-    fn ask(&self, now: Nanos, until: Nanos, link: &Link) -> Option<SentRequest> {
+    fn send(&self, now: Nanos, until: Nanos, link: &Link) -> Option<SentRequest> {
         let way = Way::Relayed {
             boot: self.caller.boot,
             link: self.caller.link,
@@ -264,26 +268,26 @@ impl Later {
         )
     }
 
-    async fn hear(&self, link: &Link, asked: SentRequest) -> Result<Answer, Failure> {
-        match asked.response.await {
+    async fn receive(&self, link: &Link, sent: SentRequest) -> Result<Answer, Failure> {
+        match sent.response.await {
             Ok(Response::Verdicts(_, said, verdicts)) if verdicts.len() == self.asks.len() => {
-                Ok(passed_on(link, asked.boot, said, verdicts))
+                Ok(relayed_answer(link, sent.boot, said, verdicts))
             }
-            // An answer to another question: the peer is broken.
+            // The response does not match the request: the peer is faulty.
             Ok(Response::Verdicts(..) | Response::Counter(_)) => Err(Failure::Timeout),
             Ok(Response::Failed(failure)) => Err(failure),
             Err(_link_is_gone) => Err(Failure::ConnectionLost),
         }
     }
 
-    fn decide_on_replica(&self, is_degraded: bool) -> Option<Answer> {
+    fn decide_as_standby(&self, is_degraded: bool) -> Option<Answer> {
         let now = self.server.owner.clock.now();
         if now >= self.deadline {
             return None;
         }
-        // Meanwhile it may have become the holder.
+        // This node may have become the holder meanwhile.
         if self.server.owner.hold(&self.asks) == Hold::Yes
-            && let Some(answer) = self.decide(now)
+            && let Some(answer) = self.decide_as_owner(now)
         {
             return Some(answer);
         }
@@ -296,8 +300,8 @@ impl Later {
     }
 }
 
-/// What this boot of a peer has said, for who asked here.
-fn passed_on(link: &Link, boot: BootId, said: Option<Said>, verdicts: Verdicts) -> Answer {
+/// A relayed response. Unless it names a node, it is attributed to the peer that sent it.
+fn relayed_answer(link: &Link, boot: BootId, said: Option<Said>, verdicts: Verdicts) -> Answer {
     let said = said.unwrap_or_else(|| Said {
         node: link.peer().as_str().to_owned(),
         boot,

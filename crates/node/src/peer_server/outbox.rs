@@ -1,7 +1,8 @@
-//! Answers of one stream that come later than the batch they were asked in.
+//! The responses to one stream's deferred checks. The checks' tasks add them, and the stream's task
+//! writes them.
 //!
-//! Tasks put them here, the stream's task writes them. Bounded: at most [`MAX_LATER`] checks of a stream
-//! are under way or wait to be written; what comes above is told that it is too late, nothing is counted.
+//! A check holds a permit until its response is taken for writing. Without a permit, it is rejected as
+//! too late and not charged.
 
 use std::sync::Arc;
 
@@ -9,72 +10,74 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tollgate_wire::CodecError;
 
-/// The most checks of one stream that are answered later.
-pub(super) const MAX_LATER: usize = 4_096;
+/// The most deferred checks of one stream.
+pub(super) const MAX_DEFERRED: usize = 4_096;
 
-/// What waits to be written.
+/// Encoded responses that wait for the stream's task.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    waiting: Mutex<Waiting>,
+    unwritten: Mutex<Unwritten>,
     ready: Notify,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct Unwritten {
     bytes: Vec<u8>,
-    /// The room that the answers take until they are written.
-    taken: Option<Place>,
+    /// The permits of those responses, merged into one.
+    permits: Option<Permit>,
 }
 
-/// A place for one answer.
+/// Capacity for one response.
 #[derive(Debug)]
-pub(super) struct Place(OwnedSemaphorePermit);
+pub(super) struct Permit(OwnedSemaphorePermit);
 
 impl Outbox {
     pub(super) fn new() -> Self {
         Self {
-            waiting: Mutex::default(),
+            unwritten: Mutex::default(),
             ready: Notify::new(),
-            room: Arc::new(Semaphore::new(MAX_LATER)),
+            capacity: Arc::new(Semaphore::new(MAX_DEFERRED)),
         }
     }
 
-    /// A place for an answer; `None` if there is none left.
-    pub(super) fn reserve(&self) -> Option<Place> {
-        let permit = Arc::clone(&self.room).try_acquire_owned();
-        permit.ok().map(Place)
+    /// Returns `None` if no permit is left.
+    pub(super) fn reserve(&self) -> Option<Permit> {
+        Arc::clone(&self.capacity)
+            .try_acquire_owned()
+            .ok()
+            .map(Permit)
     }
 
-    /// Adds an answer and wakes the stream's task.
+    /// Adds a response and wakes the stream's task.
     pub(super) fn put(
         &self,
-        place: Place,
+        permit: Permit,
         write: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
     ) -> Result<(), CodecError> {
-        let mut waiting = self.waiting.lock();
-        let Waiting { bytes, taken } = &mut *waiting;
+        let mut unwritten = self.unwritten.lock();
+        let Unwritten { bytes, permits } = &mut *unwritten;
         write(bytes)?;
-        match taken {
-            Some(taken) => taken.0.merge(place.0),
-            None => *taken = Some(place),
+        match permits {
+            Some(permits) => permits.0.merge(permit.0),
+            None => *permits = Some(permit),
         }
-        drop(waiting);
+        drop(unwritten);
         self.ready.notify_one();
         Ok(())
     }
 
-    /// Waits for answers and moves them into `out`. Cancel safe.
+    /// Waits for responses and moves them into `out`. Cancel safe.
     pub(super) async fn take(&self, out: &mut Vec<u8>) {
         loop {
             self.ready.notified().await;
-            let mut waiting = self.waiting.lock();
-            if waiting.bytes.is_empty() {
+            let mut unwritten = self.unwritten.lock();
+            if unwritten.bytes.is_empty() {
                 continue;
             }
             out.clear();
-            std::mem::swap(&mut waiting.bytes, out);
-            waiting.taken = None;
+            std::mem::swap(&mut unwritten.bytes, out);
+            unwritten.permits = None;
             return;
         }
     }
@@ -82,16 +85,16 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_LATER, Outbox};
+    use super::{MAX_DEFERRED, Outbox};
 
     #[tokio::test]
-    async fn places_are_bounded_and_free_again_when_answers_are_written() {
+    async fn permits_are_bounded_and_released_when_responses_are_written() {
         let outbox = Outbox::new();
-        let places: Vec<_> = (0..MAX_LATER).filter_map(|_| outbox.reserve()).collect();
-        assert_eq!(places.len(), MAX_LATER);
+        let permits: Vec<_> = (0..MAX_DEFERRED).filter_map(|_| outbox.reserve()).collect();
+        assert_eq!(permits.len(), MAX_DEFERRED);
         assert!(outbox.reserve().is_none());
-        for place in places {
-            let put = outbox.put(place, |bytes| {
+        for permit in permits {
+            let put = outbox.put(permit, |bytes| {
                 bytes.push(7);
                 Ok(())
             });
@@ -100,7 +103,7 @@ mod tests {
         assert!(outbox.reserve().is_none(), "nothing is written yet");
         let mut out = Vec::new();
         outbox.take(&mut out).await;
-        assert_eq!(out, vec![7; MAX_LATER]);
+        assert_eq!(out, vec![7; MAX_DEFERRED]);
         assert!(outbox.reserve().is_some());
     }
 }

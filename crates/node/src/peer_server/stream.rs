@@ -1,4 +1,5 @@
-//! One batch of a stream: what was read at once is decided by one clock reading and answered together.
+//! One peer's request stream. Frames that arrive together are handled as a batch, with one clock
+//! reading and one write.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -20,7 +21,7 @@ use tollgate_wire::{
 use super::{
     PeerServer,
     dedup::{Arrival, Caller, CallerHistory, Undecided},
-    deferred::{Answer, Later},
+    deferred::{Answer, DeferredCheck},
     outbox::Outbox,
 };
 use crate::{
@@ -29,31 +30,30 @@ use crate::{
     spans::Begun,
 };
 
-/// What is known of one stream.
+/// The state of one stream.
 #[derive(Debug)]
 pub(super) struct Stream {
     peer: NodeId,
     caller: Caller,
     history: Arc<CallerHistory>,
-    /// The caller whose check was relayed last, and what is remembered of it.
+    /// The original caller of the last relayed or failed-over check, cached to avoid a lookup.
     relayed: Option<(Caller, Arc<CallerHistory>)>,
-    /// Made when the first answer must wait.
+    /// Created when the first check is deferred.
     outbox: Option<Arc<Outbox>>,
     protocol: Protocol,
     /// Interned rules by number; `None` for an unsupported one.
-    shapes: Vec<Option<Rule>>,
-    /// The trace that the next check is part of, and that one's id.
+    rules: Vec<Option<Rule>>,
+    /// The frame id and trace context of the next check, if it is traced.
     traced: Option<(u64, TraceContext)>,
+    /// The limits of the current check. This buffer and the next are reused.
     asks: Vec<Ask>,
     verdicts: SmallVec<[Verdict; 4]>,
 }
 
-/// What a stream is from here on.
+/// What the rest of a stream carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamKind {
-    /// One of checks.
     Requests,
-    /// A replica stream.
     Replication,
 }
 
@@ -70,11 +70,12 @@ impl<E: Into<StreamError>> From<E> for RequestError {
     }
 }
 
-/// The circumstances of one batch.
+/// The context that all frames of a batch share.
 #[derive(Clone, Copy)]
 struct Batch<'a> {
     server: &'a Arc<PeerServer>,
     now: Nanos,
+    /// Whether the batch may have waited through a pause of this process.
     is_late: bool,
 }
 
@@ -102,7 +103,7 @@ impl Stream {
             history,
             relayed: None,
             outbox: None,
-            shapes: Vec::new(),
+            rules: Vec::new(),
             traced: None,
             asks: Vec::new(),
             verdicts: SmallVec::new(),
@@ -114,13 +115,13 @@ impl Stream {
         self.caller.boot
     }
 
-    /// Where answers that had to wait are; `None` if none had to.
+    /// The responses to deferred checks; `None` if no check has been deferred.
     pub(super) fn outbox(&self) -> Option<Arc<Outbox>> {
         self.outbox.clone()
     }
 
-    /// Answers all whole frames that were read, into `out`.
-    pub(super) fn answer(
+    /// Handles all complete frames that were read, and appends the responses to `out`.
+    pub(super) fn handle_batch(
         &mut self,
         server: &Arc<PeerServer>,
         now: Nanos,
@@ -133,14 +134,14 @@ impl Stream {
             is_late: server.owner.pause.is_late(now),
         };
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
-            match self.answer_frame(batch, frame, out) {
+            match self.handle_frame(batch, frame, out) {
                 Ok(StreamKind::Requests) => {}
                 Ok(StreamKind::Replication) => return Ok(StreamKind::Replication),
                 Err(RequestError::Fatal(error)) => return Err(error),
                 Err(RequestError::Unsupported(what)) => {
-                    // Later requests must not be decided by the rule that had this number before.
+                    // DeferredCheck requests must not be decided by the rule that had this number before.
                     if let Some(number) = shape_number(frame.body) {
-                        self.learn(number, None)?;
+                        self.intern_rule(number, None)?;
                     }
                     write_reply(out, frame.id, &Reply::Fault(format!("unsupported {what}")))?;
                 }
@@ -149,20 +150,20 @@ impl Stream {
         Ok(StreamKind::Requests)
     }
 
-    fn answer_frame(
+    fn handle_frame(
         &mut self,
         batch: Batch<'_>,
         frame: Frame<'_>,
         out: &mut Vec<u8>,
     ) -> Result<StreamKind, RequestError> {
-        let Frame { id, mut body, .. } = frame;
+        let (Frame { id, mut body, .. }, server) = (frame, batch.server);
         if !self.protocol.supports(frame.version) {
             return Err(RequestError::Unsupported("version"));
         }
         if frame.version == MemberStatus::VERSION
             && let Some(status) = MemberStatus::read(body)?
         {
-            batch.server.handle_status(batch.now, &self.peer, status)?;
+            server.handle_status(batch.now, &self.peer, status)?;
             return Ok(StreamKind::Requests);
         }
         let request = match read_request(&mut body) {
@@ -174,26 +175,26 @@ impl Stream {
         match request {
             Request::Check(head) => {
                 self.read_asks(head.asks, body)?;
-                self.check(batch, id, head, out)?;
+                self.handle_check(batch, id, head, out)?;
             }
-            Request::Shape { number, rule } => self.learn(number, Some(rule))?,
+            Request::Shape { number, rule } => self.intern_rule(number, Some(rule))?,
             Request::Amend(amend) => {
-                let reply = self.amend(batch, &amend)?;
+                let reply = self.handle_adjustment(batch, &amend)?;
                 write_reply(out, id, &reply)?;
             }
             Request::Read(ask) => {
-                let ask = self.resolve(&ask)?;
-                let reply = match batch.server.owner.hold(&[ask]) {
+                let (ask, owner) = (self.resolve(&ask)?, &server.owner);
+                let reply = match owner.hold(&[ask]) {
                     Hold::Yes | Hold::Overdue => {
-                        Reply::Counter(batch.server.owner.store.read(batch.now, ask.key, &ask.rule))
+                        Reply::Counter(owner.store.read(batch.now, ask.key, &ask.rule))
                     }
-                    Hold::Awaiting | Hold::Given(_) | Hold::No => batch.server.not_owner(),
+                    Hold::Awaiting | Hold::Given(_) | Hold::No => server.not_owner(),
                 };
                 write_reply(out, id, &reply)?;
             }
             Request::Ping => {
-                let placement = batch.server.view.load().placement.fingerprint();
-                let policies = batch.server.policies_fingerprint.load(Ordering::Relaxed);
+                let placement = server.view.load().placement.fingerprint();
+                let policies = server.policies_fingerprint.load(Ordering::Relaxed);
                 write_reply(
                     out,
                     id,
@@ -204,12 +205,8 @@ impl Stream {
                 )?;
             }
             Request::Switches(switches) => {
-                if batch.server.switches.merge(&switches) {
-                    batch
-                        .server
-                        .routes
-                        .load()
-                        .announce_switches(&batch.server.switches);
+                if server.switches.merge(&switches) {
+                    server.routes.load().announce_switches(&server.switches);
                 }
                 write_reply(out, id, &Reply::Done)?;
             }
@@ -222,7 +219,7 @@ impl Stream {
         Ok(StreamKind::Requests)
     }
 
-    fn check(
+    fn handle_check(
         &mut self,
         batch: Batch<'_>,
         id: u64,
@@ -230,7 +227,7 @@ impl Stream {
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
         let server = batch.server;
-        let (caller, number) = self.origin(id, head.way);
+        let (caller, number) = self.dedup_key(id, head.way);
         let history = match &mut self.relayed {
             _ if caller == self.caller => &self.history,
             Some((last, history)) if *last == caller => &*history,
@@ -269,7 +266,7 @@ impl Stream {
             Hold::No | Hold::Awaiting | Hold::Given(_) => {}
         }
         let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
-        let later = Later {
+        let check = DeferredCheck {
             server: Arc::clone(server),
             peer: self.peer.clone(),
             asks: self.asks.as_slice().into(),
@@ -282,11 +279,11 @@ impl Stream {
             deadline: batch.now.saturating_add(budget),
             span: begin_span(&mut self.traced, server, id, batch.now),
         };
-        self.answer_later(id, batch.now, later, out)
+        self.defer(id, batch.now, check, out)
     }
 
     /// The caller and number under which a check was first sent: its deduplication key.
-    const fn origin(&self, id: u64, way: Way) -> (Caller, u64) {
+    const fn dedup_key(&self, id: u64, way: Way) -> (Caller, u64) {
         match way {
             Way::Owner | Way::Standby { number: 0, .. } => (self.caller, id),
             // The first recipient may already have relayed it to this node.
@@ -315,19 +312,20 @@ impl Stream {
         }
     }
 
-    fn answer_later(
+    /// Hands a check to a task of its own, or rejects it if the outbox is full.
+    fn defer(
         &mut self,
         id: u64,
         now: Nanos,
-        later: Later,
+        check: DeferredCheck,
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
-        let Some(place) = outbox.reserve() else {
-            later.history.reject(&later.server.owner, now, later.number);
+        let Some(permit) = outbox.reserve() else {
+            check.history.reject(&check.server.owner, now, check.number);
             return write_reply(out, id, &Reply::TooLate);
         };
-        if later.way == Way::Owner && self.protocol.supports(PENDING_VERSION) {
+        if check.way == Way::Owner && self.protocol.supports(PENDING_VERSION) {
             frame::put_versioned(out, PENDING_VERSION, id, |body| {
                 put_pending(body);
                 Ok::<(), CodecError>(())
@@ -335,30 +333,30 @@ impl Stream {
         }
         let outbox = Arc::clone(outbox);
         // On one thread, tasks start in the order of their checks.
-        later.server.main.clone().spawn(async move {
-            let say_none = || {
-                // Without a place its time ends for the caller as if nothing had been said.
-                let place = outbox.reserve()?;
+        check.server.main.clone().spawn(async move {
+            let send_no_answer = || {
+                // If the outbox is full, the caller times out instead.
+                let permit = outbox.reserve()?;
                 let put = |body: &mut Vec<u8>| put_reply(body, &Reply::NoAnswer);
-                outbox.put(place, |out| frame::put(out, id, put)).ok()
+                outbox.put(permit, |out| frame::put(out, id, put)).ok()
             };
-            let Some(answer) = later.answer(say_none).await else {
+            let Some(answer) = check.respond(send_no_answer).await else {
                 return;
             };
-            let written = outbox.put(place, |out| {
+            let written = outbox.put(permit, |out| {
                 frame::put(out, id, |body| match &answer {
                     Answer::Verdicts(said, verdicts) => put_verdicts(body, said.as_ref(), verdicts),
                     Answer::Other(reply) => put_reply(body, reply),
                 })
             });
             if let Err(error) = written {
-                tracing::debug!(%error, "a late answer was not written");
+                tracing::debug!(%error, "cannot encode a deferred response");
             }
         });
         Ok(())
     }
 
-    fn amend(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
+    fn handle_adjustment(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
         let amendment = Amendment {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
@@ -367,14 +365,14 @@ impl Stream {
         Ok(self.history.adjust_once(batch.server, arrival, &amendment))
     }
 
-    /// A number is the next free one, or one that is given again.
-    fn learn(&mut self, number: u16, rule: Option<Rule>) -> Result<(), StreamError> {
-        let place = usize::from(number);
-        if place == self.shapes.len() && number < MAX_SHAPES {
-            self.shapes.push(rule);
+    /// Defines the rule with this number, which must be the next unused one or replace an earlier rule.
+    fn intern_rule(&mut self, number: u16, rule: Option<Rule>) -> Result<(), StreamError> {
+        let index = usize::from(number);
+        if index == self.rules.len() && number < MAX_SHAPES {
+            self.rules.push(rule);
             return Ok(());
         }
-        match self.shapes.get_mut(place) {
+        match self.rules.get_mut(index) {
             Some(known) => *known = rule,
             None => return Err(StreamError::Malformed(format!("shape number {number}"))),
         }
@@ -382,7 +380,7 @@ impl Stream {
     }
 
     fn resolve(&self, ask: &PeerAsk) -> Result<Ask, RequestError> {
-        let rule = self.shapes.get(usize::from(ask.shape));
+        let rule = self.rules.get(usize::from(ask.shape));
         let rule =
             *rule.ok_or_else(|| StreamError::Malformed(format!("no shape {}", ask.shape)))?;
         Ok(Ask {

@@ -1,5 +1,4 @@
-//! What a peer with a right certificate may send by mistake or by malice: it is told or cut off, and the
-//! owner serves on.
+//! The peer server over real streams: its handling of invalid input, and its invariants.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,46 +23,46 @@ use crate::{
     transport::close::CloseCode,
 };
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a stream is answered with: the bodies of replies, or the end of the connection.
+/// The bodies of the replies on a stream, or the end of the connection.
 #[derive(Debug, PartialEq)]
-enum Got {
+enum Received {
     Replies(Vec<Vec<u8>>),
     Closed(CloseCode),
 }
 
-/// Sends frames on a new connection and waits for so many replies.
-async fn say(cluster: &Cluster, bytes: &[u8], replies: usize) -> Got {
+/// Sends frames on a new connection and waits for that many replies.
+async fn send(cluster: &Cluster, bytes: &[u8], replies: usize) -> Received {
     let [caller, owner] = &*cluster.nodes else {
         panic!("two nodes")
     };
     let peer = owner.view().identity.clone();
     let connection = caller.transport.connect_peer(&peer).await.unwrap();
-    let said = tokio::time::timeout(PATIENCE, converse(&connection, bytes, replies)).await;
-    let got = said.expect("an answer in time");
+    let received = tokio::time::timeout(TIMEOUT, send_and_read(&connection, bytes, replies)).await;
+    let received = received.expect("a response in time");
     connection.close(0_u32.into(), b"");
-    got
+    received
 }
 
-async fn converse(connection: &Connection, bytes: &[u8], replies: usize) -> Got {
-    let (mut send, mut receive) = connection.open_bi().await.unwrap();
-    send.write_all(bytes).await.unwrap();
-    let (mut unread, mut got) = (Vec::new(), Vec::new());
-    while got.len() < replies {
+async fn send_and_read(connection: &Connection, bytes: &[u8], replies: usize) -> Received {
+    let (mut stream, mut receive) = connection.open_bi().await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    let (mut unread, mut received) = (Vec::new(), Vec::new());
+    while received.len() < replies {
         let Ok(Some(chunk)) = receive.read_chunk(usize::MAX, true).await else {
             let error = connection.closed().await;
-            return Got::Closed(CloseCode::of(&error).expect("a close code"));
+            return Received::Closed(CloseCode::of(&error).expect("a close code"));
         };
         unread.extend_from_slice(&chunk.bytes);
         while let Some((frame, length)) = split(&unread, MAX_PEER_FRAME).unwrap() {
             if !tollgate_wire::peer::is_pending(frame.body) {
-                got.push(frame.body.to_vec());
+                received.push(frame.body.to_vec());
             }
             unread.drain(..length);
         }
     }
-    Got::Replies(got)
+    Received::Replies(received)
 }
 
 fn hello(cluster: &Cluster) -> Hello {
@@ -115,37 +114,37 @@ fn check(asks: u8, shape: u16, given: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_speak_the_protocol_is_cut_off() {
+async fn a_peer_that_sends_malformed_frames_is_disconnected() {
     let cluster = Cluster::start(2, vec![limit("user", 5, Fallback::LocalFull)]).await;
     let hello_frame = request(&Request::Hello(hello(&cluster)));
     let malformed: [(&str, Vec<u8>); 9] = [
         ("no hello", request(&Request::Ping)),
         ("a length of 2^32-1", u32::MAX.to_le_bytes().to_vec()),
         ("a length below the header", 1_u32.to_le_bytes().to_vec()),
-        ("a body of nothing", raw(&[])),
+        ("an empty body", raw(&[])),
         ("a body of noise", raw(&[0xff; 1000])),
         ("no asks", check(0, 0, 0)),
         ("too many asks", check(65, 0, 65)),
         ("an unknown shape", check(1, 3, 1)),
-        ("fewer asks than told", check(2, 0, 1)),
+        ("fewer asks than announced", check(2, 0, 1)),
     ];
     for (what, bytes) in malformed {
         let first = match what {
             "no hello" => bytes,
             _ => [hello_frame.clone(), bytes].concat(),
         };
-        let got = say(&cluster, &first, 1).await;
-        assert_eq!(got, Got::Closed(CloseCode::Malformed), "{what}");
+        let received = send(&cluster, &first, 1).await;
+        assert_eq!(received, Received::Closed(CloseCode::Malformed), "{what}");
     }
     let twice = [hello_frame.clone(), hello_frame.clone()].concat();
     assert_eq!(
-        say(&cluster, &twice, 1).await,
-        Got::Closed(CloseCode::Malformed)
+        send(&cluster, &twice, 1).await,
+        Received::Closed(CloseCode::Malformed)
     );
-    // The owner serves on, on this connection and on the others.
+    // The owner keeps serving, on a new connection and on the existing ones.
     let ping = [hello_frame, request(&Request::Ping)].concat();
-    let Got::Replies(replies) = say(&cluster, &ping, 1).await else {
-        panic!("cut off")
+    let Received::Replies(replies) = send(&cluster, &ping, 1).await else {
+        panic!("the connection was closed")
     };
     assert!(matches!(reply(&replies[0]), Reply::Pong { .. }));
     let key = cluster.owned_by(1, "user", 0);
@@ -155,52 +154,52 @@ async fn a_peer_that_does_not_speak_the_protocol_is_cut_off() {
 #[tokio::test]
 async fn a_peer_of_another_cluster_or_name_is_refused() {
     let cluster = Cluster::start(2, Vec::new()).await;
-    let right = hello(&cluster);
+    let valid = hello(&cluster);
     let wrong = [
         Hello {
             cluster: "other".to_owned(),
-            ..right.clone()
+            ..valid.clone()
         },
         Hello {
             node: "n9".to_owned(),
-            ..right.clone()
+            ..valid.clone()
         },
         Hello {
-            cluster_fingerprint: right.cluster_fingerprint ^ 1,
-            ..right
+            cluster_fingerprint: valid.cluster_fingerprint ^ 1,
+            ..valid
         },
     ];
     for hello in wrong {
-        let got = say(&cluster, &request(&Request::Hello(hello.clone())), 1).await;
-        assert_eq!(got, Got::Closed(CloseCode::Refused), "{hello:?}");
+        let received = send(&cluster, &request(&Request::Hello(hello.clone())), 1).await;
+        assert_eq!(received, Received::Closed(CloseCode::Refused), "{hello:?}");
     }
 }
 
 #[tokio::test]
-async fn an_unknown_version_and_a_key_of_another_are_told() {
+async fn an_unknown_version_and_a_foreign_key_get_error_replies() {
     let cluster = Cluster::start(2, Vec::new()).await;
     let owner = &cluster.nodes[1];
-    let mut strange = request(&Request::Ping);
-    strange[HEADER_LENGTH - 9] = 99;
+    let mut unknown_version = request(&Request::Ping);
+    unknown_version[HEADER_LENGTH - 9] = 99;
     let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
         limit: 5,
         window: Window::new(Nanos::from_millis(1000)).unwrap(),
         slices: 1,
         oldest: OldestSlice::Weighted,
     }));
-    let not_its = (0_u64..)
+    let foreign_key = (0_u64..)
         .map(|high| KeyHash::from_halves(high << 48, 1))
         .find(|key| !owner.routes.load().is_own(key.slot()))
         .unwrap();
-    let ask = PeerAsk::new(0, not_its, Cost::ONE);
+    let ask = PeerAsk::new(0, foreign_key, Cost::ONE);
     let bytes = [
         request(&Request::Hello(hello(&cluster))),
-        strange,
+        unknown_version,
         request(&Request::Shape { number: 0, rule }),
         request(&Request::Read(ask)),
     ];
-    let Got::Replies(replies) = say(&cluster, &bytes.concat(), 2).await else {
-        panic!("cut off")
+    let Received::Replies(replies) = send(&cluster, &bytes.concat(), 2).await else {
+        panic!("the connection was closed")
     };
     let placement = owner.view().placement.fingerprint();
     assert!(matches!(reply(&replies[0]), Reply::Fault(_)));
@@ -232,7 +231,7 @@ async fn requests_of_a_newer_peer_are_unsupported_and_the_stream_continues() {
         (request(&Request::Ping), None),
     ];
     let (frames, faults): (Vec<_>, Vec<_>) = exchange.into_iter().unzip();
-    let Got::Replies(replies) = say(&cluster, &frames.concat(), 7).await else {
+    let Received::Replies(replies) = send(&cluster, &frames.concat(), 7).await else {
         panic!("the connection was closed")
     };
     for (body, what) in replies.iter().zip(faults.into_iter().flatten()) {
@@ -259,10 +258,10 @@ fn key(node: &Node, owned: bool) -> KeyHash {
 }
 
 fn numbered_check(number: u64, key: KeyHash) -> Vec<u8> {
-    check_by(Way::Owner, number, key)
+    routed_check(Way::Owner, number, key)
 }
 
-fn check_by(way: Way, number: u64, key: KeyHash) -> Vec<u8> {
+fn routed_check(way: Way, number: u64, key: KeyHash) -> Vec<u8> {
     let head = CheckHead {
         budget_micros: 5_000_000,
         mode: Mode::Consume,
@@ -276,7 +275,7 @@ fn check_by(way: Way, number: u64, key: KeyHash) -> Vec<u8> {
     bytes
 }
 
-fn give_back(sequence: u64, key: KeyHash, slice: u64) -> Vec<u8> {
+fn rollback(sequence: u64, key: KeyHash, slice: u64) -> Vec<u8> {
     let ask = PeerAsk::new(0, key, Cost::ONE);
     request(&Request::Amend(Amend {
         sequence,
@@ -300,20 +299,25 @@ fn used(node: &Arc<Node>, key: KeyHash) -> u64 {
     verdict.map_or(0, |verdict| verdict.used)
 }
 
-/// Says frames behind a hello of this link and returns the bodies of the replies.
-async fn ask(cluster: &Cluster, link: u64, frames: &[Vec<u8>], replies: usize) -> Vec<Vec<u8>> {
+/// Sends frames after a hello for this link, and returns the bodies of the replies.
+async fn send_on_link(
+    cluster: &Cluster,
+    link: u64,
+    frames: &[Vec<u8>],
+    replies: usize,
+) -> Vec<Vec<u8>> {
     let hello = Hello {
         link,
         ..hello(cluster)
     };
     let bytes = [request(&Request::Hello(hello)), shape(), frames.concat()].concat();
-    match say(cluster, &bytes, replies).await {
-        Got::Replies(bodies) => bodies,
-        Got::Closed(code) => panic!("closed: {code:?}"),
+    match send(cluster, &bytes, replies).await {
+        Received::Replies(bodies) => bodies,
+        Received::Closed(code) => panic!("closed: {code:?}"),
     }
 }
 
-/// What a check's only limit says it has used.
+/// The `used` value in the response to a check of one limit.
 fn verdict_used(body: &[u8]) -> u64 {
     let body = &mut &*body;
     assert!(matches!(read_reply(body).unwrap(), Reply::Verdicts(_)));
@@ -321,29 +325,29 @@ fn verdict_used(body: &[u8]) -> u64 {
 }
 
 #[tokio::test]
-async fn inv_one_owner_a_key_of_another_is_not_decided() {
+async fn inv_one_owner_a_foreign_key_is_not_decided() {
     let cluster = Cluster::start(2, Vec::new()).await;
-    let [other, asked] = &*cluster.nodes else {
+    let [other, entry] = &*cluster.nodes else {
         panic!("two nodes")
     };
-    let key = key(asked, false);
-    // What was passed on once is not passed on again.
+    let key = key(entry, false);
+    // A relayed check is not relayed again.
     let way = Way::Relayed {
         boot: other.owner.boot,
         link: 7,
         number: 7,
     };
-    let replies = ask(&cluster, 99, &[check_by(way, 1, key)], 1).await;
-    let placement = asked.view().placement.fingerprint();
+    let replies = send_on_link(&cluster, 99, &[routed_check(way, 1, key)], 1).await;
+    let placement = entry.view().placement.fingerprint();
     assert_eq!(reply(&replies[0]), Reply::NotOwner { placement });
     assert_eq!(used(other, key), 0);
-    // A check that went astray is decided by who holds the slot, once, and it is told who that is.
+    // A misrouted check is decided once, by the holder, and the response names the holder.
     let frames = [
         numbered_check(1, key),
         numbered_check(1, key),
         numbered_check(2, key),
     ];
-    let replies = ask(&cluster, 99, &frames, 3).await;
+    let replies = send_on_link(&cluster, 99, &frames, 3).await;
     for body in &replies {
         let Reply::Verdicts(Verdicts {
             said: Some(said), ..
@@ -358,7 +362,7 @@ async fn inv_one_owner_a_key_of_another_is_not_decided() {
         );
     }
     assert_eq!(used(other, key), 2);
-    assert_eq!(asked.report().decided_for_peers, 0);
+    assert_eq!(entry.report().decided_for_peers, 0);
 }
 
 #[tokio::test]
@@ -366,7 +370,7 @@ async fn inv_decided_once_a_number_of_one_link_is_decided_once() {
     let cluster = Cluster::start(2, Vec::new()).await;
     let owner = &cluster.nodes[1];
     let key = key(owner, true);
-    let replies = ask(
+    let replies = send_on_link(
         &cluster,
         99,
         &[
@@ -377,18 +381,18 @@ async fn inv_decided_once_a_number_of_one_link_is_decided_once() {
         3,
     )
     .await;
-    let said: Vec<_> = replies.iter().map(|body| verdict_used(body)).collect();
-    assert_eq!(said, [1, 1, 2]);
+    let counts: Vec<_> = replies.iter().map(|body| verdict_used(body)).collect();
+    assert_eq!(counts, [1, 1, 2]);
     // Also on another connection of the same link.
-    let again = ask(&cluster, 99, &[numbered_check(2, key)], 1).await;
+    let again = send_on_link(&cluster, 99, &[numbered_check(2, key)], 1).await;
     assert_eq!((verdict_used(&again[0]), used(owner, key)), (2, 2));
-    // A new link of the same boot counts its asks from the start: they are other checks.
-    let fresh = ask(&cluster, 100, &[numbered_check(1, key)], 1).await;
+    // A new link of the same boot restarts its numbering, so this is a different check.
+    let fresh = send_on_link(&cluster, 100, &[numbered_check(1, key)], 1).await;
     assert_eq!((verdict_used(&fresh[0]), used(owner, key)), (3, 3));
 }
 
 #[tokio::test]
-async fn inv_given_back_once_a_sequence_of_one_link_is_given_back_once() {
+async fn inv_given_back_once_a_duplicate_rollback_is_applied_once() {
     let cluster = Cluster::start(2, Vec::new()).await;
     let owner = &cluster.nodes[1];
     let key = key(owner, true);
@@ -405,19 +409,19 @@ async fn inv_given_back_once_a_sequence_of_one_link_is_given_back_once() {
             .decide(owner.now(), &charge, Mode::Consume);
         slice = verdict.charged_slice;
     }
-    let twice = [give_back(0, key, slice), give_back(0, key, slice)];
-    let replies = ask(&cluster, 99, &twice, 2).await;
+    let twice = [rollback(0, key, slice), rollback(0, key, slice)];
+    let replies = send_on_link(&cluster, 99, &twice, 2).await;
     assert!(replies.iter().all(|body| reply(body) == Reply::Done));
     assert_eq!(used(owner, key), 3);
-    ask(&cluster, 100, &[give_back(0, key, slice)], 1).await;
+    send_on_link(&cluster, 100, &[rollback(0, key, slice)], 1).await;
     assert_eq!(used(owner, key), 2, "another link's first");
 }
 
 #[tokio::test]
-async fn inv_one_owner_an_amendment_for_the_key_of_another_is_refused_each_time() {
+async fn inv_one_owner_an_adjustment_of_a_foreign_key_is_rejected_each_time() {
     let cluster = Cluster::start(2, Vec::new()).await;
     let owner = &cluster.nodes[1];
-    let theirs = key(owner, false);
+    let foreign_key = key(owner, false);
     let charge = |sequence, key| {
         request(&Request::Amend(Amend {
             sequence,
@@ -427,21 +431,21 @@ async fn inv_one_owner_an_amendment_for_the_key_of_another_is_refused_each_time(
     };
     let placement = owner.view().placement.fingerprint();
     let refused = Reply::NotOwner { placement };
-    let twice = [charge(0, theirs), charge(0, theirs)];
-    let replies = ask(&cluster, 99, &twice, 2).await;
+    let twice = [charge(0, foreign_key), charge(0, foreign_key)];
+    let replies = send_on_link(&cluster, 99, &twice, 2).await;
     assert!(replies.iter().all(|body| reply(body) == refused));
-    // What was refused is never done later, as if it were this node's by then.
+    // A rejected sequence number is never applied later, even for a key that this node owns.
     let own = key(owner, true);
-    let replies = ask(&cluster, 99, &[charge(0, own), charge(1, own)], 2).await;
+    let replies = send_on_link(&cluster, 99, &[charge(0, own), charge(1, own)], 2).await;
     assert_eq!(
         [reply(&replies[0]), reply(&replies[1])],
         [refused, Reply::Done]
     );
-    assert_eq!((used(owner, theirs), used(owner, own)), (0, 1));
+    assert_eq!((used(owner, foreign_key), used(owner, own)), (0, 1));
 }
 
 #[tokio::test]
-async fn inv_late_counts_nothing_what_waited_through_a_pause_is_too_late() {
+async fn inv_late_counts_nothing_requests_that_waited_through_a_pause_are_rejected() {
     let cluster = Cluster::start(2, vec![limit("user", 5, Fallback::LocalFull)]).await;
     let owner = &cluster.nodes[1];
     let key = key(owner, true);
@@ -456,7 +460,7 @@ async fn inv_late_counts_nothing_what_waited_through_a_pause_is_too_late() {
         ask: PeerAsk::new(0, key, Cost::ONE),
         change: Change::Charge,
     }));
-    let replies = ask(&cluster, 99, &[numbered_check(1, key), charge], 2).await;
+    let replies = send_on_link(&cluster, 99, &[numbered_check(1, key), charge], 2).await;
     assert_eq!(reply(&replies[0]), Reply::TooLate);
     assert_eq!(reply(&replies[1]), Reply::TooLate);
     assert_eq!(used(owner, key), 0);

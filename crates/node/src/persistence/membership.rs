@@ -22,14 +22,16 @@ pub(super) const LOSS_WINDOW: Nanos = Nanos::from_millis(10_000);
 /// How long a view must last before its standbys are assumed to have subscribed.
 const STABLE_AFTER: Nanos = Nanos::from_millis(1_000);
 
+/// Follows the view to determine when to save a manifest or a departure.
 #[derive(Debug, Default)]
 pub(super) struct History {
     view: Option<Arc<View>>,
-    /// When the view changed, unless it is in the manifest.
+    /// When the view last changed; `None` once a manifest describes it.
     unsaved_since: Option<Nanos>,
     losses: Vec<Loss>,
 }
 
+/// A process that has recently disappeared from the view.
 #[derive(Debug)]
 struct Loss {
     boot: BootId,
@@ -45,7 +47,7 @@ impl History {
         now: Nanos,
         view: &Arc<View>,
         owner: &Owner,
-        saved: &PersistenceState,
+        shared: &PersistenceState,
     ) {
         if !self
             .view
@@ -53,7 +55,7 @@ impl History {
             .is_some_and(|last| Arc::ptr_eq(last, view))
         {
             self.handle_view(now, view);
-            saved
+            shared
                 .exchange
                 .peers
                 .lock()
@@ -67,7 +69,7 @@ impl History {
         {
             loss.is_recorded = true;
             let (boot, lost_at_ms) = (loss.boot, owner.clock.unix_millis(loss.at));
-            let is_known = saved
+            let is_known = shared
                 .exchange
                 .departure_of(boot)
                 .is_some_and(|it| it.saved_before_ms > lost_at_ms);
@@ -78,13 +80,13 @@ impl History {
                 .losses
                 .iter()
                 .filter(|it| !it.was_graceful && it.boot != boot);
-            saved.exchange.announce_departures(vec![Departure {
+            shared.exchange.announce_departures(vec![Departure {
                 boot,
                 saved_before_ms: owner.clock.unix_millis(now),
                 effective_at_ms: 0,
                 lost_with: crashed.map(|it| it.boot).collect(),
             }]);
-            saved.save_departures(now);
+            shared.save_departures(now);
         }
         self.losses
             .retain(|it| age(it) < LOSS_WINDOW.saturating_add(LOSS_WINDOW));
@@ -105,7 +107,8 @@ impl History {
         self.unsaved_since = Some(now);
     }
 
-    /// A new manifest, once the counters are where the view places them.
+    /// Returns a new manifest once the view is stable, its handoffs are complete and its replicas are
+    /// copied.
     pub(super) fn poll_manifest(
         &mut self,
         now: Nanos,

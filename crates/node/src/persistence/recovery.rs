@@ -25,16 +25,17 @@ use crate::{
 };
 
 /// How long a node waits for its peers' status before it assumes that its saved state is needed.
-const PATIENCE: Nanos = Nanos::from_millis(5_000);
+const STATUS_TIMEOUT: Nanos = Nanos::from_millis(5_000);
 /// How long the cluster waits for the saved state of nodes that have not restarted.
 const MISSING_TIMEOUT: Nanos = MINORITY_TIMEOUT;
-/// The same for the last node, which alone has only what it had not replicated.
+/// The same when only one node is missing. Only its unreplicated counts exist nowhere else.
 const LAST_NODE_TIMEOUT: Nanos = Nanos::from_millis(15_000);
 /// About this many series are reported at once, so that checks are served in between.
 const SERIES_IN_FLIGHT: usize = 4_096;
 /// The time allowed for an owner's write, on top of the interval.
 const WRITE_TIME: Nanos = Nanos::from_millis(2_000);
 
+/// The restoration of one boot's saved counters.
 #[derive(Debug)]
 pub(super) struct Recovery {
     stage: Stage,
@@ -45,6 +46,7 @@ pub(super) struct Recovery {
     is_damaged: bool,
     /// Saved slots that are neither discarded nor released.
     waiting: SlotSet,
+    /// The most slots that are released and not yet acknowledged.
     slots_in_flight: usize,
     discarded: usize,
     /// Members of the manifest that outlived its writer.
@@ -52,18 +54,20 @@ pub(super) struct Recovery {
     /// Members of the manifest whose saved state the cluster has.
     restored: BTreeSet<NodeId>,
     interval: Nanos,
+    /// When the previous boot's log may be deleted.
     trim_at: Nanos,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// Waiting for the status of peers.
-    Asking {
+    AwaitingStatus {
         active_since: Option<Nanos>,
     },
+    /// Sending the saved counters to their owners.
     Reporting,
     /// Waiting for the saved state of other nodes.
-    Awaiting,
+    AwaitingPeers,
     Complete,
 }
 
@@ -73,7 +77,7 @@ impl Recovery {
         let series = usize::try_from(stats.foreign + stats.voids).unwrap_or(usize::MAX);
         let roster = replay.roster.latest.as_ref();
         Self {
-            stage: Stage::Asking { active_since: None },
+            stage: Stage::AwaitingStatus { active_since: None },
             started: now,
             manifest: roster.map(|it| it.manifest.clone()),
             placement: roster
@@ -111,29 +115,30 @@ impl Recovery {
         now: Nanos,
         view: &View,
         owner: &Owner,
-        saved: &PersistenceState,
+        shared: &PersistenceState,
     ) -> bool {
-        let peers = saved.exchange.peers.lock().clone();
-        self.account(owner.clock.unix_millis(now), view, &peers, saved);
+        let peers = shared.exchange.peers.lock().clone();
+        self.review_members(owner.clock.unix_millis(now), view, &peers, shared);
         let is_active = view.phase() == Phase::Active;
-        if let Stage::Asking { active_since } = self.stage {
+        if let Stage::AwaitingStatus { active_since } = self.stage {
             let active_since = is_active.then_some(active_since.unwrap_or(now));
-            self.stage = Stage::Asking { active_since };
+            self.stage = Stage::AwaitingStatus { active_since };
             if self.waiting.is_empty() {
-                self.end_reporting(now, owner, saved);
-            } else if active_since.is_some_and(|since| self.has_asked(now, since, view, &peers)) {
+                self.end_reporting(now, owner, shared);
+            } else if active_since.is_some_and(|since| self.has_statuses(now, since, view, &peers))
+            {
                 self.stage = Stage::Reporting;
             }
         }
-        if self.stage == Stage::Reporting && self.report(owner, saved) {
+        if self.stage == Stage::Reporting && self.release_slots(owner, shared) {
             self.end_reporting(
                 now.saturating_add(self.interval).saturating_add(WRITE_TIME),
                 owner,
-                saved,
+                shared,
             );
         }
-        if self.stage == Stage::Awaiting {
-            if self.has_enough(now, &peers) {
+        if self.stage == Stage::AwaitingPeers {
+            if self.has_enough_state(now, &peers) {
                 self.stage = Stage::Complete;
             } else if now.saturating_sub(self.started) >= MISSING_TIMEOUT {
                 let nodes: Vec<_> = self.missing().map(|it| it.node.as_str()).collect();
@@ -142,30 +147,30 @@ impl Recovery {
             }
         }
         let progress = match self.stage {
-            Stage::Asking { .. } | Stage::Reporting => Progress::Restoring,
-            Stage::Awaiting | Stage::Complete if self.restored.contains(&owner.node) => {
+            Stage::AwaitingStatus { .. } | Stage::Reporting => Progress::Restoring,
+            Stage::AwaitingPeers | Stage::Complete if self.restored.contains(&owner.node) => {
                 Progress::Restored
             }
-            Stage::Awaiting | Stage::Complete => Progress::Unavailable,
+            Stage::AwaitingPeers | Stage::Complete => Progress::Unavailable,
         };
-        saved
+        shared
             .exchange
             .announce(progress, is_active && !self.is_complete());
         self.stage == Stage::Reporting
     }
 
     /// Updates the survivors and the restored members, and discards the slots of survivors.
-    fn account(
+    fn review_members(
         &mut self,
         unix_ms: u64,
         view: &View,
         peers: &BTreeMap<NodeId, PeerStatus>,
-        saved: &PersistenceState,
+        shared: &PersistenceState,
     ) {
         let Some(manifest) = &self.manifest else {
             return;
         };
-        let departure = saved.exchange.departure_of(manifest.boot);
+        let departure = shared.exchange.departure_of(manifest.boot);
         let departure = departure.filter(|it| {
             manifest.saved_at_ms < it.saved_before_ms && it.effective_at_ms <= unix_ms
         });
@@ -212,7 +217,8 @@ impl Recovery {
         }
     }
 
-    fn has_asked(
+    /// Whether every member has sent its status, or the wait for them has timed out.
+    fn has_statuses(
         &self,
         now: Nanos,
         active_since: Nanos,
@@ -225,30 +231,30 @@ impl Recovery {
                 .members()
                 .iter()
                 .all(|it| it.node == view.identity.node);
-            return was_alone || now.saturating_sub(self.started) >= PATIENCE;
+            return was_alone || now.saturating_sub(self.started) >= STATUS_TIMEOUT;
         }
         view.members.iter().all(|it| peers.contains_key(&it.node))
-            || now.saturating_sub(active_since) >= PATIENCE
+            || now.saturating_sub(active_since) >= STATUS_TIMEOUT
     }
 
     /// Releases more slots for reporting. Returns whether owners have acknowledged all of them.
-    fn report(&mut self, owner: &Owner, saved: &PersistenceState) -> bool {
-        let owed = owner.unreported.reports().owed_slots();
-        let in_flight = saved.staging.retain(&owed);
+    fn release_slots(&mut self, owner: &Owner, shared: &PersistenceState) -> bool {
+        let due = owner.unreported.reports().owed_slots();
+        let in_flight = shared.staging.retain(&due);
         let next: SlotSet = self
             .waiting
             .iter()
             .take(self.slots_in_flight.saturating_sub(in_flight))
             .collect();
         self.waiting.subtract(&next);
-        saved.staging.release(&next);
+        shared.staging.release(&next);
         owner.unreported.mark_due(&next);
         in_flight == 0 && next.is_empty()
     }
 
-    fn end_reporting(&mut self, trim_at: Nanos, owner: &Owner, saved: &PersistenceState) {
-        saved.staging.clear();
-        (self.stage, self.trim_at) = (Stage::Awaiting, trim_at);
+    fn end_reporting(&mut self, trim_at: Nanos, owner: &Owner, shared: &PersistenceState) {
+        shared.staging.clear();
+        (self.stage, self.trim_at) = (Stage::AwaitingPeers, trim_at);
         if self.stopped_at_ms > 0 {
             info!(stale_slots = self.discarded, "restored saved counters");
             if !self.is_damaged {
@@ -258,7 +264,7 @@ impl Recovery {
     }
 
     /// Every counter was saved twice, so one member may be missing unless it is about to report.
-    fn has_enough(&self, now: Nanos, peers: &BTreeMap<NodeId, PeerStatus>) -> bool {
+    fn has_enough_state(&self, now: Nanos, peers: &BTreeMap<NodeId, PeerStatus>) -> bool {
         if self.manifest.is_none() {
             return !self.is_damaged || !peers.is_empty();
         }
@@ -280,7 +286,7 @@ impl Recovery {
 
     /// Announces that the logs of the manifest's members are superseded: this node's at once, and
     /// those of missing members unless they restart soon.
-    pub(super) fn finish(self, now: Nanos, owner: &Owner, saved: &PersistenceState) {
+    pub(super) fn finish(self, now: Nanos, owner: &Owner, shared: &PersistenceState) {
         let Some(manifest) = &self.manifest else {
             return;
         };
@@ -293,16 +299,17 @@ impl Recovery {
         };
         let later = owner.clock.unix_millis(now.saturating_add(MISSING_TIMEOUT));
         let others = missing.iter().map(|boot| departure(*boot, later));
-        saved
+        shared
             .exchange
             .announce_departures(others.chain([departure(manifest.boot, 0)]).collect());
-        saved.save_departures(now);
+        shared.save_departures(now);
     }
 
     fn members(&self) -> &[SavedMember] {
         self.manifest.as_ref().map_or(&[], |it| &it.members)
     }
 
+    /// The members of the manifest that have neither survived nor restored their saved state.
     fn missing(&self) -> impl Iterator<Item = &SavedMember> {
         self.members()
             .iter()

@@ -38,7 +38,7 @@ pub(super) struct Writer {
     pub(super) state: Arc<Mutex<WriterState>>,
     storage: Box<dyn Storage>,
     owner: Weak<Owner>,
-    saved: Arc<PersistenceState>,
+    shared: Arc<PersistenceState>,
     clock: TokioClock,
     /// How long a record may wait in the journal.
     delay: Nanos,
@@ -71,10 +71,11 @@ pub(super) struct WriterState {
 }
 
 impl WriterState {
-    pub(super) fn set_manifest(&mut self, now: Nanos, roster: Roster, saved: &PersistenceState) {
-        self.roster.insert(roster).save(now, &saved.journal);
+    pub(super) fn set_manifest(&mut self, now: Nanos, roster: Roster, shared: &PersistenceState) {
+        self.roster.insert(roster).save(now, &shared.journal);
     }
 
+    /// Counts a write that has made no progress for [`STALLED_AFTER`] as a failure.
     pub(super) fn detect_stall(&mut self, now: Nanos) {
         if self
             .busy_since
@@ -98,14 +99,14 @@ impl Writer {
     pub(super) fn new(
         storage: Box<dyn Storage>,
         owner: &Arc<Owner>,
-        saved: Arc<PersistenceState>,
+        shared: Arc<PersistenceState>,
         interval: Nanos,
     ) -> Self {
         Self {
             state: Arc::default(),
             storage,
             owner: Arc::downgrade(owner),
-            saved,
+            shared,
             clock: owner.clock.clone(),
             delay: interval.saturating_sub(JOURNAL_LAG),
             has_gap: false,
@@ -146,13 +147,13 @@ impl Writer {
             };
             if self.has_gap && self.needs_snapshot() {
                 // The backlog may be far larger than the snapshot that replaces it.
-                self.saved.journal.take();
+                self.shared.journal.take();
             }
             let last_changes = self.state.lock().last_changes.take();
             if let Some((now, series)) = &last_changes {
-                self.saved.journal.push_series(*now, series);
+                self.shared.journal.push_series(*now, series);
                 // Dates the shutdown, even if nothing has changed.
-                self.saved.save_departures(*now);
+                self.shared.save_departures(*now);
             }
             self.state.lock().busy_since = Some(self.clock.now());
             let result = self.write(&owner.store, last_changes.is_some()).await;
@@ -163,18 +164,19 @@ impl Writer {
         }
     }
 
+    /// Waits until a write is due or the node is stopping.
     async fn wait(&self) {
         let idle_until = self.clock.now().saturating_add(IDLE_CHECK);
         while self.state.lock().last_changes.is_none() {
             let due = match self.needs_snapshot() {
                 true => Nanos::ZERO,
-                false => self.saved.journal.due(self.delay).unwrap_or(idle_until),
+                false => self.shared.journal.due(self.delay).unwrap_or(idle_until),
             };
             let due = due.max(self.retry_at);
             if due <= self.clock.now() {
                 return;
             }
-            drop(timeout_at(self.clock.instant(due), self.saved.journal.wake.notified()).await);
+            drop(timeout_at(self.clock.instant(due), self.shared.journal.wake.notified()).await);
         }
     }
 
@@ -194,6 +196,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Whether the log has grown, or the store has shrunk, by more than [`GROWTH`].
     fn is_bloated(&mut self, store: &Store) -> bool {
         if self.log_bytes < MIN_LOG_BYTES || !self.state.lock().may_trim {
             return false;
@@ -208,20 +211,20 @@ impl Writer {
     /// The snapshot goes through the journal, so changes keep being saved while it is written.
     async fn snapshot(&mut self, store: &Store) -> io::Result<()> {
         self.storage.rotate();
-        let (saved, now) = (Arc::clone(&self.saved), self.clock.now());
+        let (shared, now) = (Arc::clone(&self.shared), self.clock.now());
         (self.has_gap, self.log_bytes) = (false, 0);
         if let Some(roster) = &self.state.lock().roster {
-            roster.save(now, &saved.journal);
+            roster.save(now, &shared.journal);
         }
-        saved.save_departures(now);
+        shared.save_departures(now);
         let mut series = Vec::new();
         for shard in 0..SHARD_COUNT {
             let (now, mut slots) = (self.clock.now(), SlotSet::new());
             slots.set_shard(shard, u64::MAX);
             series.clear();
             store.export(now, &slots, &mut series);
-            saved.journal.push_series(now, &series);
-            if saved.journal.due(self.delay).is_some_and(|due| due <= now) {
+            shared.journal.push_series(now, &series);
+            if shared.journal.due(self.delay).is_some_and(|due| due <= now) {
                 self.flush().await?;
             }
         }
@@ -234,7 +237,7 @@ impl Writer {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        let pending = self.saved.journal.take();
+        let pending = self.shared.journal.take();
         self.has_gap |= pending.has_overflowed;
         if !pending.blocks.is_empty() {
             self.storage.append(pending.blocks).await?;

@@ -21,13 +21,14 @@ const BATCH_BYTES: usize = 2 << 20;
 /// Beyond this, changes are dropped, and a snapshot replaces them.
 const MAX_BYTES: usize = 32 << 20;
 
+/// A buffer of records, filled by replication and drained by the writer.
 #[derive(Debug)]
 pub(crate) struct Journal {
     pub(crate) selection: Selection,
     /// Wakes the writer.
     pub(crate) wake: Notify,
     clock: TokioClock,
-    /// Log time minus this boot's time.
+    /// Log time, which continues across restarts, minus this boot's time.
     offset: Nanos,
     pending: Mutex<Pending>,
 }
@@ -44,7 +45,9 @@ pub(crate) struct Selection {
 pub(crate) struct Pending {
     pub(crate) blocks: Vec<Vec<u8>>,
     pub(crate) bytes: usize,
+    /// When the oldest record was added.
     pub(crate) since: Option<Nanos>,
+    /// Whether changes were dropped, so that the log needs a snapshot.
     pub(crate) has_overflowed: bool,
 }
 
