@@ -8,7 +8,6 @@
 //! INV-ONE-SELF: of a node there is one identity, the newest; of an address there is one node. The
 //! placement in force is that of the members in phase active, this node included.
 
-mod change;
 pub(crate) mod joining;
 pub(crate) mod quorum;
 
@@ -20,7 +19,6 @@ use std::{
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
-pub use self::change::{Change, Gone};
 use crate::placement::{MAX_MEMBERS, Member, Placement, ZONES_VERSION};
 
 /// How long a member that gossip calls down keeps its slots at least.
@@ -45,6 +43,52 @@ pub struct MemberView<'a> {
     pub identity: &'a Identity,
     /// Whether it is there.
     pub state: MemberState,
+}
+
+/// A change of state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// A member that was not known.
+    MemberUp(Identity),
+    /// A known member has another identity: a new boot, phase, weight or address. Ends a doubt.
+    MemberChanged {
+        /// What it was.
+        was: Identity,
+        /// What it is.
+        is: Identity,
+    },
+    /// Gossip says down, and the member was not leaving; it keeps its slots for the grace.
+    MemberDoubted(NodeId),
+    /// The grace is over, but datagrams come from the member, which was not leaving: it keeps its slots.
+    MemberVetoed(NodeId),
+    /// A doubted or vetoed member is up again, as it was.
+    MemberBack(NodeId),
+    /// A member is forgotten.
+    MemberGone {
+        /// What it was.
+        was: Identity,
+        /// Why.
+        why: Gone,
+    },
+    /// A member could not be taken in, since there are [`MAX_MEMBERS`]. Told once
+    /// until there is a free place.
+    MembersFull(NodeId),
+    /// Another set of active members, or another weight: a new placement is in force.
+    PlacementChanged {
+        /// Its fingerprint.
+        fingerprint: u64,
+    },
+}
+
+/// Why a member is gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gone {
+    /// Gossip says that it is down, and nothing was heard of it.
+    Down,
+    /// It was leaving when gossip said down: a planned end.
+    Left,
+    /// Another node, newer or there, has its address.
+    AddressTaken,
 }
 
 /// The members of the cluster as one node sees them.

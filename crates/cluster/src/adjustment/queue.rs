@@ -12,117 +12,16 @@
 use std::collections::VecDeque;
 
 use thiserror::Error;
-use tollgate_limit::{Algorithm, Ask, Change, Nanos};
+use tollgate_limit::Nanos;
 use tollgate_wire::identity::BootId;
 
-use super::AMEND_WINDOW;
-
-/// What an age may lack when the owner hears of it: a receipt tells whole seconds, which errs by two, and the way takes a
-/// while. Of a bucket so much more may have flowed out, which must not go back.
-const MAY_BE_OLDER: Nanos = Nanos::from_millis(2_100);
+use super::{AMEND_WINDOW, Amendment, Returned};
 
 /// The oldest outstanding amendment is [`AMEND_WINDOW`] numbers back: the owner could not tell it
 /// from a repetition any more. Nothing was stored, and what was to be held comes back.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("more than {AMEND_WINDOW} amendments are outstanding")]
 pub struct QueueFull<H = ()>(pub H);
-
-/// A change of a counter that must reach its owner, once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Amendment {
-    /// The counter, its rule and the units.
-    pub ask: Ask,
-    /// What is to be done.
-    pub change: Change,
-}
-
-impl Amendment {
-    /// Whether it means the same to another owner than the one that it was for: a slice is one of its
-    /// clock, but a permit's number is nobody else's, and a fixed window starts at one instant of Unix time.
-    #[must_use]
-    pub const fn outlives_owner(&self) -> bool {
-        match self.change {
-            Change::GiveBack { .. } => matches!(
-                self.ask.rule.algorithm,
-                Algorithm::Concurrency(_) | Algorithm::FixedWindow(_)
-            ),
-            Change::Refund
-            | Change::RefundOf { .. }
-            | Change::Charge
-            | Change::Failure
-            | Change::Reset => true,
-        }
-    }
-
-    /// What says as much to another owner than the one that it was for, of a charge that is so old.
-    #[must_use]
-    pub fn for_another_owner(self, age: Nanos) -> Self {
-        if self.outlives_owner() {
-            return self;
-        }
-        Self {
-            change: Change::RefundOf { age },
-            ..self
-        }
-    }
-
-    /// As it is at an instant: a charge that is given back grows older while it waits.
-    fn at(self, now: Nanos, expires: Nanos) -> Self {
-        match self.change {
-            Change::RefundOf { .. } => Self {
-                change: Change::RefundOf {
-                    age: self.age(now, expires),
-                },
-                ..self
-            },
-            Change::GiveBack { slice, .. } => Self {
-                change: Change::GiveBack {
-                    slice,
-                    age: self.age(now, expires),
-                },
-                ..self
-            },
-            Change::Refund | Change::Charge | Change::Failure | Change::Reset => self,
-        }
-    }
-
-    /// How old what it takes back is at most when its owner hears of it: it expires when what was charged then has
-    /// left the counter.
-    fn age(&self, now: Nanos, expires: Nanos) -> Nanos {
-        let age = self.life().saturating_sub(expires.saturating_sub(now));
-        age.saturating_add(MAY_BE_OLDER)
-    }
-}
-
-/// An amendment and what bounds it; out of a queue, one that its owner did not take, for the next owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Returned {
-    /// What is to be done.
-    pub amendment: Amendment,
-    /// When it is of no use any more.
-    pub expires: Nanos,
-    /// The boot of the only owner that it means just this to; `None` if it is any that owns the key.
-    pub boot: Option<BootId>,
-}
-
-impl Returned {
-    /// The same for whoever owns the key now, which is this boot, as it is now.
-    #[must_use]
-    pub fn for_owner(self, now: Nanos, owner: BootId) -> Self {
-        if self.boot.is_none_or(|boot| boot == owner) {
-            return Self {
-                amendment: self.amendment.at(now, self.expires),
-                ..self
-            };
-        }
-        let age = self.amendment.age(now, self.expires);
-        Self {
-            amendment: self.amendment.for_another_owner(age),
-            expires: self.expires,
-            boot: None,
-        }
-    }
-}
 
 /// The outstanding amendments towards one owner, each with something that is held as long.
 ///

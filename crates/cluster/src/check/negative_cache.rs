@@ -12,11 +12,9 @@
 //! given back all the time, and never one in shadow. Knows nothing of peers and tasks: who waits is
 //! woken by the caller when it ends a probe. Shared by all threads.
 
-mod told;
-
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollgate_limit::{Algorithm, Ask, Cost, KeyHash, Nanos, Rule, Verdict};
+use tollgate_limit::{Algorithm, Ask, Cost, KeyHash, Nanos, Outcome, Reason, Rule, Verdict};
 
 use super::key_map::KeyMap;
 use crate::sabotage::{self, Sabotage};
@@ -275,6 +273,24 @@ impl Denial {
         }
     }
 
+    /// TOLD
+    fn told(&self, now: Nanos, cost: Cost) -> Verdict {
+        let passed = now.saturating_sub(self.heard_at);
+        let mut verdict = self.verdict;
+        if cost > self.cost {
+            let extra = cost.units().saturating_sub(self.cost.units());
+            widen(&mut verdict, &self.rule, (cost, extra));
+        }
+        verdict.retry_after = verdict.retry_after.map(|wait| wait.saturating_sub(passed));
+        verdict.reset_after = verdict.reset_after.saturating_sub(passed);
+        // When what was told has become free, the next that is known to is what was asked for.
+        verdict.more_after = match verdict.more_after.saturating_sub(passed) {
+            Nanos::ZERO => verdict.retry_after.unwrap_or(verdict.reset_after),
+            more_after => more_after,
+        };
+        verdict
+    }
+
     fn probe(&mut self, now: Nanos, probe: Probe, ask: &Ask) -> Known {
         match self.says(now, ask) {
             Says::Nothing => Known::Nothing,
@@ -316,6 +332,42 @@ impl Denial {
     fn is_forgotten(&self, now: Nanos) -> bool {
         !self.is_probed(now) && now >= self.expires.saturating_add(KEPT_AT_MOST)
     }
+}
+
+/// Makes a refusal one of `extra` more units, which are `cost` then.
+fn widen(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64)) {
+    if cost.units() > rule.capacity() && rule.capacity() > 0 {
+        let is_banned = verdict.outcome == Outcome::Refuse(Reason::Banned);
+        if !is_banned {
+            verdict.outcome = Outcome::Refuse(Reason::CostExceedsLimit);
+        }
+    }
+    if cost.units() > rule.open_capacity() {
+        verdict.retry_after = None;
+        return;
+    }
+    let Some(wait) = verdict.retry_after else {
+        return;
+    };
+    let longer = match rule.algorithm {
+        // The window ends for all costs at once.
+        Algorithm::FixedWindow(_) => wait,
+        Algorithm::TokenBucket(bucket) => later(wait, extra, (bucket.limit, bucket.window.span())),
+        Algorithm::LeakyBucket(bucket) => later(wait, extra, (bucket.limit, bucket.window.span())),
+        // When nothing is used it fits for sure; what becomes free before is not known.
+        Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
+            wait.max(verdict.reset_after)
+        }
+    };
+    verdict.retry_after = Some(longer);
+}
+
+/// A wait and the time in which `extra` units flow out.
+fn later(wait: Nanos, extra: u64, (limit, window): (u64, Nanos)) -> Nanos {
+    let product = u128::from(window.as_nanos()).saturating_mul(u128::from(extra));
+    let limit = u128::from(limit.max(1));
+    let nanos = product.div_ceil(limit);
+    wait.saturating_add(Nanos::new(u64::try_from(nanos).unwrap_or(u64::MAX)))
 }
 
 fn kept_at_most() -> Nanos {

@@ -11,14 +11,11 @@
 //! stream, and it is never dropped; the queue has at most [`MAX_QUEUED`] series and, but for the last, at most
 //! [`MAX_QUEUED_BYTES`].
 
-mod batches;
-
 use std::collections::VecDeque;
 
 use tollgate_limit::{Body, Nanos, Series, SlotSet, Store};
-use tollgate_wire::replica::Delivery;
+use tollgate_wire::replica::{self, BATCH_BYTES, Delivery, MAX_BATCH};
 
-use self::batches::Batches;
 use crate::sabotage::{self, Sabotage};
 
 /// The most series that wait for one follower; above it their slots are copied again later.
@@ -317,6 +314,56 @@ impl Source {
             self.ready.push(series);
         }
         self.ready.flush();
+    }
+}
+
+/// Deliveries in order.
+#[derive(Debug, Default)]
+struct Batches {
+    ready: VecDeque<Delivery>,
+    open: Vec<Series>,
+    open_bytes: usize,
+}
+
+impl Batches {
+    /// Adds a series; whether its batch is full with it.
+    fn push(&mut self, series: Series) -> bool {
+        self.open_bytes = self.open_bytes.saturating_add(replica::size_of(&series));
+        self.open.push(series);
+        let is_full = self.open.len() >= MAX_BATCH || self.open_bytes >= BATCH_BYTES;
+        if is_full {
+            self.flush();
+        }
+        is_full
+    }
+
+    fn extend(&mut self, series: Vec<Series>) {
+        for series in series {
+            self.push(series);
+        }
+    }
+
+    /// Adds what must come behind the series so far.
+    fn close(&mut self, delivery: Delivery) {
+        self.flush();
+        self.ready.push_back(delivery);
+    }
+
+    /// Ends the batch.
+    fn flush(&mut self) {
+        self.open_bytes = 0;
+        if !self.open.is_empty() {
+            let series = std::mem::take(&mut self.open);
+            self.ready.push_back(Delivery::Batch(series));
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.ready.is_empty()
+    }
+
+    fn pop(&mut self) -> Option<Delivery> {
+        self.ready.pop_front()
     }
 }
 

@@ -11,8 +11,11 @@ use tollgate_limit::{
     Algorithm, Alignment, Body, Counter, KeyHash, MAX_LOG_LIMIT, Nanos, Series, SeriesWords, Writer,
 };
 
-use super::{MAX_BATCH, counter::RawCounter};
-use crate::codec::{self, CodecError};
+use super::MAX_BATCH;
+use crate::{
+    codec::{self, CodecError},
+    rule::RawAlgorithm,
+};
 
 /// The most words of one series: two rings of the largest limit, with three for each entry, because a series
 /// tells beside its own entries which ones of others it gave back.
@@ -91,6 +94,44 @@ pub(super) fn read_batch(body: &mut &[u8]) -> Result<Vec<Series>, CodecError> {
         batch.push(read_series(body, *counter)?);
     }
     Ok(batch)
+}
+
+/// The bytes of a [`Counter`]; grows at the end only.
+#[derive(Serialize, Deserialize)]
+enum RawCounter<'a> {
+    Charges(#[serde(borrow)] RawAlgorithm<'a>),
+    Failures(#[serde(borrow)] RawAlgorithm<'a>),
+    Ban,
+}
+
+impl From<&Counter> for RawCounter<'static> {
+    fn from(counter: &Counter) -> Self {
+        match counter {
+            Counter::Charges(algorithm) => Self::Charges(RawAlgorithm::of(algorithm, None)),
+            Counter::Failures(algorithm) => Self::Failures(RawAlgorithm::of(algorithm, None)),
+            Counter::Ban => Self::Ban,
+        }
+    }
+}
+
+impl TryFrom<RawCounter<'_>> for Counter {
+    type Error = CodecError;
+
+    fn try_from(raw: RawCounter<'_>) -> Result<Self, CodecError> {
+        Ok(match raw {
+            RawCounter::Charges(raw) => Self::Charges(algorithm(raw)?),
+            RawCounter::Failures(raw) => Self::Failures(algorithm(raw)?),
+            RawCounter::Ban => Self::Ban,
+        })
+    }
+}
+
+/// A counter has no ceiling of its own: the series notes it.
+fn algorithm(raw: RawAlgorithm<'_>) -> Result<Algorithm, CodecError> {
+    if raw.ceiling().is_some() {
+        return Err(CodecError::Malformed);
+    }
+    raw.try_into()
 }
 
 /// The bytes of a [`Series`] behind its counter; the words of counts follow.

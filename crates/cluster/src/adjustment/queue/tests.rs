@@ -6,8 +6,8 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-use super::{AMEND_WINDOW, AmendQueue, Amendment, MAY_BE_OLDER, QueueFull, Returned};
-use crate::adjustment::{Acceptance, AmendWindow};
+use super::{AMEND_WINDOW, AmendQueue, Amendment, QueueFull, Returned};
+use crate::adjustment::{Acceptance, AmendWindow, MAY_BE_OLDER};
 
 const RETRY: Nanos = at(100);
 
