@@ -1,6 +1,6 @@
-//! Placement: the look-up that every check makes, a build, and single changes.
+//! Benchmarks of placement: the lookup that every check makes, a full build, and incremental changes.
 //!
-//! The look-up must cost the same at 3, 10 and 100 nodes; a change must cost far less than a build.
+//! A lookup must cost the same at 3, 10 and 100 nodes, and a change must cost far less than a build.
 
 use std::{hint::black_box, time::Duration};
 
@@ -8,7 +8,7 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use tollgate_cluster::{MemberIndex, Placement};
 use tollgate_limit::{NodeId, SlotId};
 
-/// Look-ups of one measurement, spread over all slots in no order that a processor could guess.
+/// Lookups per measurement, spread over all slots in an order that the CPU cannot predict.
 const LOOK_UPS: u32 = 10_000;
 
 fn members(count: u32) -> Vec<(NodeId, u8)> {

@@ -1,9 +1,9 @@
-//! Amendments: changes of counters that reach their owners once each, such as the charge of a refused
-//! check that goes back.
+//! Adjustments: later changes to a counter, such as a rollback, refund or reset, that its owner must
+//! apply once.
 //!
-//! The entry node repeats an amendment until it is acknowledged or until what it would change has
-//! left the counter anyway; the owner tells repetitions by number. Where a give-back fails the error is
-//! towards refusing.
+//! The entry node resends an adjustment until the owner acknowledges it or the charge has expired from
+//! the counter (`queue`). The owner deduplicates by sequence number (`dedup`). A lost rollback
+//! over-counts, so failures err towards refusing.
 
 mod dedup;
 mod queue;
@@ -16,27 +16,27 @@ pub use self::{
     queue::{AmendQueue, QueueFull},
 };
 
-/// What an age may lack when the owner hears of it: a receipt tells whole seconds, which errs by two, and the way takes a
-/// while. Of a bucket so much more may have flowed out, which must not go back.
-const MAY_BE_OLDER: Nanos = Nanos::from_millis(2_100);
+/// Added to a charge's age when it is sent: a receipt's whole seconds can understate the age by two,
+/// and delivery takes time. Too low an age would refund units that have already drained from a bucket.
+const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
-/// A change of a counter that must reach its owner, once.
+/// A change to a counter that its owner must apply once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Amendment {
     /// The counter, its rule and the units.
     pub ask: Ask,
-    /// What is to be done.
+    /// The operation.
     pub change: Change,
 }
 
 impl Amendment {
-    /// How long it is of use: as long as what is charged now stays in the counter, which of a bucket is
-    /// the time that a full one takes to drain; of a reset the longest ban too.
+    /// How long the adjustment stays relevant: as long as a new charge stays in the counter. That is
+    /// the window, or a full bucket's drain time if longer. A reset also lasts as long as the longest ban.
     #[must_use]
     pub fn life(&self) -> Nanos {
         let rule = &self.ask.rule;
         let window = rule.window().span();
-        let charge = rule.algorithm.refill().max(window);
+        let charge_lifetime = rule.algorithm.refill().max(window);
         let ban = match self.change {
             Change::Reset => rule.ban.map_or(Nanos::ZERO, |ban| ban.longest),
             Change::GiveBack { .. }
@@ -45,11 +45,11 @@ impl Amendment {
             | Change::Charge
             | Change::Failure => Nanos::ZERO,
         };
-        charge.max(ban)
+        charge_lifetime.max(ban)
     }
 
-    /// How long it is of use still, of a charge that was made so long ago. What is charged now, and a
-    /// failure, are new.
+    /// The remaining lifetime if the original charge is `age` old. Only rollbacks and refunds refer to
+    /// an earlier charge; other changes get the full lifetime.
     #[must_use]
     pub fn life_left(&self, age: Nanos) -> Nanos {
         match self.change {
@@ -60,8 +60,10 @@ impl Amendment {
         }
     }
 
-    /// Whether it means the same to another owner than the one that it was for: a slice is one of its
-    /// clock, but a permit's number is nobody else's, and a fixed window starts at one instant of Unix time.
+    /// Whether a different owner can apply this adjustment unchanged.
+    ///
+    /// A rollback names a slice of the charging owner's clock, which means nothing elsewhere. The
+    /// exceptions are permits, whose numbers are unique, and fixed windows, which follow Unix time.
     #[must_use]
     pub const fn outlives_owner(&self) -> bool {
         match self.change {
@@ -77,7 +79,8 @@ impl Amendment {
         }
     }
 
-    /// What says as much to another owner than the one that it was for, of a charge that is so old.
+    /// The equivalent for a different owner. A rollback that is tied to the old owner's clock becomes a
+    /// refund of a charge that is `age` old.
     #[must_use]
     pub fn for_another_owner(self, age: Nanos) -> Self {
         if self.outlives_owner() {
@@ -89,8 +92,8 @@ impl Amendment {
         }
     }
 
-    /// As it is at an instant: a charge that is given back grows older while it waits.
-    fn at(self, now: Nanos, expires: Nanos) -> Self {
+    /// Updates the age in a rollback or refund, which grows while the adjustment is queued.
+    fn aged_to(self, now: Nanos, expires: Nanos) -> Self {
         match self.change {
             Change::RefundOf { .. } => Self {
                 change: Change::RefundOf {
@@ -109,32 +112,31 @@ impl Amendment {
         }
     }
 
-    /// How old what it takes back is at most when its owner hears of it: it expires when what was charged then has
-    /// left the counter.
+    /// An upper bound on the charge's age at delivery. `expires` is one lifetime after the charge.
     fn age(&self, now: Nanos, expires: Nanos) -> Nanos {
         let age = self.life().saturating_sub(expires.saturating_sub(now));
-        age.saturating_add(MAY_BE_OLDER)
+        age.saturating_add(AGE_MARGIN)
     }
 }
 
-/// An amendment and what bounds it; out of a queue, one that its owner did not take, for the next owner.
+/// An undelivered adjustment, as a queue returns it for rerouting to the next owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Returned {
-    /// What is to be done.
+    /// The adjustment.
     pub amendment: Amendment,
-    /// When it is of no use any more.
+    /// When the adjustment becomes irrelevant.
     pub expires: Nanos,
-    /// The boot of the only owner that it means just this to; `None` if it is any that owns the key.
+    /// The only boot that can apply it unchanged; `None` if any owner of the key can.
     pub boot: Option<BootId>,
 }
 
 impl Returned {
-    /// The same for whoever owns the key now, which is this boot, as it is now.
+    /// Adapts the adjustment to the key's current owner and updates its age.
     #[must_use]
     pub fn for_owner(self, now: Nanos, owner: BootId) -> Self {
         if self.boot.is_none_or(|boot| boot == owner) {
             return Self {
-                amendment: self.amendment.at(now, self.expires),
+                amendment: self.amendment.aged_to(now, self.expires),
                 ..self
             };
         }
@@ -185,7 +187,7 @@ mod tests {
 
     /// A charge stays in a bucket until it has drained, which may take many windows.
     #[test]
-    fn it_lives_as_long_as_what_it_changes() {
+    fn an_adjustment_lives_as_long_as_the_charge_it_changes() {
         let (limit, window) = (10, window());
         let bucket = |limit, burst| {
             Algorithm::TokenBucket(TokenBucket {
@@ -235,9 +237,9 @@ mod tests {
         }
     }
 
-    /// A give-back that comes when its charge has left would take what another has charged.
+    /// A rollback that arrived after its charge expired would remove another request's charge.
     #[test]
-    fn of_a_charge_that_was_made_before_less_is_left() {
+    fn only_rollbacks_and_refunds_lose_lifetime_with_age() {
         let left = |change, age| amendment(sliding_window(), change).life_left(at(age));
         for change in [
             Change::GiveBack {
@@ -255,7 +257,7 @@ mod tests {
         }
     }
 
-    /// A ban outlives the window: so must what lifts it, and a charge need not.
+    /// A ban outlasts the window, so the reset that lifts it must too. A refund need not.
     #[test]
     fn a_reset_lives_as_long_as_a_ban() {
         let with_ban = |change| {

@@ -1,10 +1,11 @@
-//! Who decides: identity, placement, membership rules, routing, retry, breaker and fallback.
+//! The cluster's decision logic: placement, membership, failover, replication and handoff.
 //!
-//! Pure state machines: events go in by `handle_*`, actions come out by return values and `poll_*`.
-//! `now` is an instant of one monotonic clock, handed in. This crate must not know of sockets, tasks,
-//! timers, clocks or randomness, nor of the gossip library and the bytes of messages.
+//! Everything here is a pure state machine. Events go in through `handle_*`, and actions come out as
+//! return values or through `poll_*`. The caller passes `now` from one monotonic clock. The crate has
+//! no sockets, tasks, timers, clocks or randomness, and depends on neither the gossip library nor the
+//! encoding of messages.
 //!
-//! Invariants, by name: INV-SAME-PLACEMENT ([`Placement`]), INV-ONE-SELF ([`Membership`]),
+//! Named invariants: INV-SAME-PLACEMENT ([`Placement`]), INV-ONE-SELF ([`Membership`]),
 //! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DecidedRing`]), INV-GIVEN-BACK-ONCE
 //! ([`AmendWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Settlement`]), INV-DENIAL-SOUND ([`Denials`]),
 //! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-OWED-UNTIL-ACKNOWLEDGED ([`Reports`]).

@@ -1,12 +1,12 @@
-//! Membership: who is in the cluster, and who of them owns slots.
+//! Membership: which nodes are in the cluster, and which of them own slots.
 //!
-//! Fed by gossip's news, by the evidence of our own connections and by time. Gossip alone never moves
-//! slots: a member that is said to be down keeps them for [`GRACE`], since one that was accused wrongly
-//! is back within a round trip, and as long as datagrams come from it ([`VETO`]), since one node with a
-//! broken receive path can declare everybody down. Knows nothing of the gossip library and of clocks.
+//! The inputs are gossip notifications, packets received directly from peers, and time. Gossip alone
+//! never moves slots. A member reported down keeps them for [`GRACE`], because a false report is
+//! refuted within a round trip. It also keeps them while packets still arrive from it ([`VETO`]),
+//! because one node that cannot receive would report every other node down.
 //!
-//! INV-ONE-SELF: of a node there is one identity, the newest; of an address there is one node. The
-//! placement in force is that of the members in phase active, this node included.
+//! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The
+//! placement is computed from the active members, including this node.
 
 pub(crate) mod joining;
 pub(crate) mod quorum;
@@ -21,73 +21,73 @@ use tollgate_wire::identity::{BootId, Identity, Phase};
 
 use crate::placement::{MAX_MEMBERS, Member, Placement, ZONES_VERSION};
 
-/// How long a member that gossip calls down keeps its slots at least.
+/// The least time that a member keeps its slots after gossip reports it down.
 pub const GRACE: Nanos = Nanos::from_millis(300);
 
-/// A member of which something was heard so lately keeps its slots, whatever gossip says.
+/// A member keeps its slots for this long after its last packet, even if gossip reports it down.
 pub const VETO: Nanos = Nanos::from_millis(1_000);
 
-/// Whether a member is there.
+/// A member's liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// It is there.
+    /// It is considered alive.
     Up,
-    /// Gossip says down; grace or veto is not over.
+    /// Gossip reports it down, but the grace period or the veto has not ended.
     DownPending,
 }
 
-/// A member as it is known.
+/// A member and its liveness.
 #[derive(Clone, Copy, Debug)]
 pub struct MemberView<'a> {
-    /// Who it is.
+    /// Its identity.
     pub identity: &'a Identity,
-    /// Whether it is there.
+    /// Its liveness.
     pub state: MemberState,
 }
 
-/// A change of state.
+/// A membership event, which the caller logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A member that was not known.
+    /// A new member was added.
     MemberUp(Identity),
-    /// A known member has another identity: a new boot, phase, weight or address. Ends a doubt.
+    /// A member has a new boot, phase, weight or address. This cancels a pending removal.
     MemberChanged {
-        /// What it was.
+        /// Its previous identity.
         was: Identity,
-        /// What it is.
+        /// Its new identity.
         is: Identity,
     },
-    /// Gossip says down, and the member was not leaving; it keeps its slots for the grace.
+    /// Gossip reports a member down that was not leaving. It keeps its slots for the grace period.
     MemberDoubted(NodeId),
-    /// The grace is over, but datagrams come from the member, which was not leaving: it keeps its slots.
+    /// The grace period has ended, but packets still arrive from the member, so it keeps its slots. Not
+    /// emitted for a leaving member.
     MemberVetoed(NodeId),
-    /// A doubted or vetoed member is up again, as it was.
+    /// A member that was reported down is up again with the same identity.
     MemberBack(NodeId),
-    /// A member is forgotten.
+    /// A member was removed.
     MemberGone {
-        /// What it was.
+        /// Its previous identity.
         was: Identity,
-        /// Why.
+        /// The reason.
         why: Gone,
     },
-    /// A member could not be taken in, since there are [`MAX_MEMBERS`]. Told once
-    /// until there is a free place.
+    /// A member was ignored because there are already [`MAX_MEMBERS`]. Emitted once until there is room again.
     MembersFull(NodeId),
-    /// Another set of active members, or another weight: a new placement is in force.
+    /// The active members, their weights or their zones changed, so there is a new placement.
     PlacementChanged {
         /// Its fingerprint.
         fingerprint: u64,
     },
 }
 
-/// Why a member is gone.
+/// Why a member was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
-    /// Gossip says that it is down, and nothing was heard of it.
+    /// Gossip reported it down, and no packets arrived from it.
     Down,
-    /// It was leaving when gossip said down: a planned end.
+    /// It was leaving when gossip reported it down: a planned shutdown.
     Left,
-    /// Another node, newer or there, has its address.
+    /// Another node took its address, and was newer or the only one of the two that was up.
     AddressTaken,
 }
 
@@ -103,10 +103,10 @@ pub struct Membership {
     own: Identity,
     peers: BTreeMap<NodeId, Peer>,
     placement: Arc<Placement>,
-    /// Whether the placement may be another since it was built.
-    stale: bool,
-    /// Whether [`Change::MembersFull`] was told.
-    full_told: bool,
+    /// Whether the members have changed since the placement was built.
+    is_placement_stale: bool,
+    /// Whether [`Change::MembersFull`] was emitted.
+    full_reported: bool,
     changes: VecDeque<Change>,
 }
 
@@ -114,104 +114,108 @@ pub struct Membership {
 struct Peer {
     identity: Identity,
     last_heard: Option<Nanos>,
-    doubt: Option<Doubt>,
+    pending_down: Option<PendingDown>,
 }
 
-/// Gossip says down.
+/// A report from gossip that a peer is down, which has not been acted on yet.
 #[derive(Clone, Copy, Debug)]
-struct Doubt {
-    /// When to look whether it is over.
+struct PendingDown {
+    /// When to remove the peer, unless it is vetoed.
     decide_at: Nanos,
-    /// Whether [`Change::MemberVetoed`] was told.
+    /// Whether the removal has been vetoed before; only the first veto is reported.
     vetoed: bool,
 }
 
 impl Membership {
-    /// This node alone. Its placement is in force at once.
+    /// A membership of only this node, with its placement already built.
     #[must_use]
     pub fn new(own: Identity) -> Self {
         let mut membership = Self {
             own,
             peers: BTreeMap::new(),
             placement: Arc::new(Placement::new(&[])),
-            stale: true,
-            full_told: false,
+            is_placement_stale: true,
+            full_reported: false,
             changes: VecDeque::new(),
         };
         membership.rebuild();
         membership
     }
 
-    /// Gossip says that a member is there, maybe as another identity than before: the newer one, by
-    /// generation, boot and phase, stays. Only gossip's word may come here; a copied member list goes
-    /// through gossip first, which remembers who is down.
+    /// Gossip reports a member up. Of two identities of a node, the newer by generation, boot and phase wins.
+    ///
+    /// Only gossip may call this. A member list copied from a peer goes through gossip first, which
+    /// remembers the members that are down.
     pub fn handle_up(&mut self, _now: Nanos, identity: Identity) {
         if identity.node == self.own.node || identity.peer == self.own.peer {
             return;
         }
         if let Some(known) = self.peers.get(&identity.node)
-            && age(&identity) < age(&known.identity)
+            && recency(&identity) < recency(&known.identity)
         {
             return;
         }
-        if !self.win_address(&identity) {
+        if !self.claim_address(&identity) {
             return;
         }
         match self.peers.get_mut(&identity.node) {
-            Some(known) if age(&identity) == age(&known.identity) => {
-                if known.doubt.take().is_some() {
-                    self.tell(Change::MemberBack(identity.node));
+            Some(known) if recency(&identity) == recency(&known.identity) => {
+                if known.pending_down.take().is_some() {
+                    self.emit(Change::MemberBack(identity.node));
                 }
             }
             Some(known) => {
                 let was = std::mem::replace(&mut known.identity, identity.clone());
-                known.doubt = None;
-                self.stale = true;
-                self.tell(Change::MemberChanged { was, is: identity });
+                known.pending_down = None;
+                self.is_placement_stale = true;
+                self.emit(Change::MemberChanged { was, is: identity });
             }
             None => self.add(identity),
         }
     }
 
-    /// Gossip says that this identity is down. What it says of an older one than is known, or of this
-    /// node, means nothing here.
+    /// Gossip reports an identity down. Reports about this node or an older boot are ignored.
     pub fn handle_down(&mut self, now: Nanos, identity: &Identity) {
         let Some(peer) = self.peers.get_mut(&identity.node) else {
             return;
         };
-        if age(identity) < age_in_any_phase(&peer.identity) || peer.doubt.is_some() {
+        if recency(identity) < recency_of_boot(&peer.identity) || peer.pending_down.is_some() {
             return;
         }
-        peer.doubt = Some(Doubt {
+        peer.pending_down = Some(PendingDown {
             decide_at: now.saturating_add(GRACE),
             vetoed: false,
         });
         if peer.identity.phase == Phase::Leaving {
             return;
         }
-        self.tell(Change::MemberDoubted(identity.node.clone()));
+        self.emit(Change::MemberDoubted(identity.node.clone()));
     }
 
-    /// A datagram came from a peer: evidence of our own that it lives.
+    /// Records a packet from a peer, which is direct evidence that it is alive.
     pub fn handle_heard(&mut self, now: Nanos, node: &NodeId) {
         if let Some(peer) = self.peers.get_mut(node) {
             peer.last_heard = peer.last_heard.max(Some(now));
         }
     }
 
-    /// This node has another identity: another phase or generation.
+    /// Updates this node's identity after a change of phase or generation.
     pub fn handle_own(&mut self, own: Identity) {
         debug_assert_eq!(own.node, self.own.node, "a node keeps its name");
         self.own = own;
-        self.stale = true;
+        self.is_placement_stale = true;
     }
 
-    /// Time has passed: decides on the doubts that are due.
+    /// Removes the peers whose grace period has ended, unless a recent packet vetoes that.
     pub fn handle_timeout(&mut self, now: Nanos) {
         let mut gone = Vec::new();
         let mut vetoed = Vec::new();
         for (node, peer) in &mut self.peers {
-            let Some(doubt) = peer.doubt.as_mut().filter(|doubt| doubt.decide_at <= now) else {
+            let Some(pending_down) = peer
+                .pending_down
+                .as_mut()
+                .filter(|pending_down| pending_down.decide_at <= now)
+            else {
                 continue;
             };
             let veto_ends = peer.last_heard.map(|heard| heard.saturating_add(VETO));
@@ -221,16 +225,16 @@ impl Membership {
                 }
                 None => gone.push((node.clone(), Gone::Down)),
                 Some(veto_ends) => {
-                    doubt.decide_at = veto_ends;
-                    let told = std::mem::replace(&mut doubt.vetoed, true);
-                    if !told && peer.identity.phase != Phase::Leaving {
+                    pending_down.decide_at = veto_ends;
+                    let was_reported = std::mem::replace(&mut pending_down.vetoed, true);
+                    if !was_reported && peer.identity.phase != Phase::Leaving {
                         vetoed.push(node.clone());
                     }
                 }
             }
         }
         for node in vetoed {
-            self.tell(Change::MemberVetoed(node));
+            self.emit(Change::MemberVetoed(node));
         }
         for (node, why) in gone {
             self.remove(&node, why);
@@ -240,17 +244,16 @@ impl Membership {
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Nanos> {
-        let doubts = self.peers.values().filter_map(|peer| peer.doubt);
-        doubts.map(|doubt| doubt.decide_at).min()
+        let pending = self.peers.values().filter_map(|peer| peer.pending_down);
+        pending.map(|pending_down| pending_down.decide_at).min()
     }
 
-    /// The next change of state. The placement is rebuilt here, once for all events before, when the
-    /// changes of members have been told.
+    /// The next event. After the last member event, it rebuilds the placement once for all of them.
     pub fn poll_change(&mut self) -> Option<Change> {
         if let Some(change) = self.changes.pop_front() {
             return Some(change);
         }
-        if !self.stale {
+        if !self.is_placement_stale {
             return None;
         }
         let before = self.placement.fingerprint();
@@ -259,8 +262,7 @@ impl Membership {
         (fingerprint != before).then_some(Change::PlacementChanged { fingerprint })
     }
 
-    /// The placement in force: as of the last [`poll_change`](Self::poll_change) that gave `None` or a
-    /// changed placement.
+    /// The current placement. It changes only when [`poll_change`](Self::poll_change) rebuilds it.
     #[must_use]
     pub fn placement(&self) -> Arc<Placement> {
         Arc::clone(&self.placement)
@@ -294,39 +296,40 @@ impl Membership {
 
     fn add(&mut self, identity: Identity) {
         if self.peers.len() >= MAX_PEERS {
-            if !std::mem::replace(&mut self.full_told, true) {
-                self.tell(Change::MembersFull(identity.node));
+            if !std::mem::replace(&mut self.full_reported, true) {
+                self.emit(Change::MembersFull(identity.node));
             }
             return;
         }
         let peer = Peer {
             identity: identity.clone(),
             last_heard: None,
-            doubt: None,
+            pending_down: None,
         };
         self.peers.insert(identity.node.clone(), peer);
-        self.stale = true;
-        self.tell(Change::MemberUp(identity));
+        self.is_placement_stale = true;
+        self.emit(Change::MemberUp(identity));
     }
 
     fn remove(&mut self, node: &NodeId, why: Gone) {
         if let Some(peer) = self.peers.remove(node) {
             let was = peer.identity;
-            self.stale = true;
-            self.full_told = false;
-            self.tell(Change::MemberGone { was, why });
+            self.is_placement_stale = true;
+            self.full_reported = false;
+            self.emit(Change::MemberGone { was, why });
         }
     }
 
-    /// Whether a newcomer may have its address. Another node there goes if it is down or older.
-    fn win_address(&mut self, newcomer: &Identity) -> bool {
+    /// Whether a newcomer may use its address. Removes another node at that address if it is older or
+    /// reported down.
+    fn claim_address(&mut self, newcomer: &Identity) -> bool {
         let holder = self.peers.values().find(|peer| {
             peer.identity.peer == newcomer.peer && peer.identity.node != newcomer.node
         });
         let Some(holder) = holder else { return true };
         let known = &holder.identity;
         let newer = (known.generation, &known.node) < (newcomer.generation, &newcomer.node);
-        if !newer && holder.doubt.is_none() {
+        if !newer && holder.pending_down.is_none() {
             return false;
         }
         let node = known.node.clone();
@@ -334,16 +337,16 @@ impl Membership {
         true
     }
 
-    fn tell(&mut self, change: Change) {
+    fn emit(&mut self, change: Change) {
         if self.changes.len() >= MAX_CHANGES {
             self.changes.pop_front();
         }
         self.changes.push_back(change);
     }
 
-    /// Brings the placement up to the set of active members.
+    /// Rebuilds the placement from the active members.
     fn rebuild(&mut self) {
-        self.stale = false;
+        self.is_placement_stale = false;
         let active = self.members().map(|member| member.identity);
         let active: BTreeMap<NodeId, u8> = active
             .filter(|identity| identity.phase == Phase::Active)
@@ -372,7 +375,7 @@ impl Peer {
     const fn view(&self) -> MemberView<'_> {
         MemberView {
             identity: &self.identity,
-            state: match self.doubt {
+            state: match self.pending_down {
                 None => MemberState::Up,
                 Some(_) => MemberState::DownPending,
             },
@@ -384,20 +387,20 @@ fn pair(member: &Member) -> (NodeId, u8) {
     (member.node.clone(), member.weight)
 }
 
-/// Of two identities of one node the greater is the newer.
-const fn age(identity: &Identity) -> (u64, BootId, Phase) {
+/// Orders the identities of one node: the greater is the newer.
+const fn recency(identity: &Identity) -> (u64, BootId, Phase) {
     (identity.generation, identity.boot, identity.phase)
 }
 
-/// Down is said of a boot, in whatever phase gossip knew it.
-const fn age_in_any_phase(identity: &Identity) -> (u64, BootId, Phase) {
+/// Like [`recency`] with the lowest phase, because a down report applies to a boot in any phase.
+const fn recency_of_boot(identity: &Identity) -> (u64, BootId, Phase) {
     (identity.generation, identity.boot, Phase::Joining)
 }
 
-/// This node takes one place.
+/// This node is one of the members.
 const MAX_PEERS: usize = MAX_MEMBERS - 1;
 
-/// The most changes that wait to be polled; beyond, the oldest are not told.
+/// The most events that wait to be polled. Beyond that, the oldest are dropped.
 const MAX_CHANGES: usize = 4 * MAX_MEMBERS;
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
-//! Placement: which member owns a slot, and which stands by.
+//! Placement: the owner and standby of each slot.
 //!
-//! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id). A member of
-//! weight k gets the best of k draws. Rank 0 is the owner, and rank 1 is the successor, which owns
-//! the slot if the owner leaves. A change therefore moves only the slots of the member that changed.
-//! The standby is the best-ranked member outside the owner's zone, or else the successor.
+//! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id). A member of weight
+//! k gets the best of k draws. Rank 0 is the owner, and rank 1 is the successor, which owns the slot if
+//! the owner leaves. A change therefore moves only the slots of the member that changed. The standby is
+//! the best-ranked member outside the owner's zone, or else the successor.
 //!
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every
-//! platform and after any order of events. Hence the fixed keys, the integers, and ties by node id.
+//! platform and after any order of events. Hence it uses fixed hash keys and integer arithmetic, and
+//! breaks ties by node id.
 
 mod score;
 mod zone;
@@ -23,26 +24,26 @@ pub use self::zone::Zone;
 /// The most members of a placement.
 pub const MAX_MEMBERS: usize = 1_000;
 
-/// A member's place in a placement, in the order of node ids. Means nothing in another placement.
+/// A member's index in one placement, in the order of node ids. It is not valid in any other placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberIndex(u16);
 
 impl MemberIndex {
-    /// Stands for nobody in the table.
-    const NOBODY: Self = Self(u16::MAX);
+    /// Marks an empty rank in the table.
+    const NONE: Self = Self(u16::MAX);
 
-    /// The place in a list of all members of the placement.
+    /// The index into [`Placement::members`].
     #[must_use]
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
 
     fn at(index: usize) -> Self {
-        u16::try_from(index).map_or(Self::NOBODY, Self)
+        u16::try_from(index).map_or(Self::NONE, Self)
     }
 
-    fn known(self) -> Option<Self> {
-        (self != Self::NOBODY).then_some(self)
+    fn to_option(self) -> Option<Self> {
+        (self != Self::NONE).then_some(self)
     }
 }
 
@@ -64,14 +65,14 @@ struct Ranks {
 
 impl Ranks {
     const EMPTY: Self = Self {
-        owner: MemberIndex::NOBODY,
-        successor: MemberIndex::NOBODY,
+        owner: MemberIndex::NONE,
+        successor: MemberIndex::NONE,
     };
 }
 
-/// Who owns what: the immutable table slot -> (owner, standby), 256 KiB.
+/// An immutable table from slot to owner and standby, 256 KiB.
 ///
-/// A look-up is one read of the table, whatever the number of members. A full build hashes every slot
+/// A lookup is one read of the table, whatever the number of members. A full build hashes every slot
 /// for every member; [`with_members`](Self::with_members) does so only for the members that join.
 #[derive(Clone, Debug)]
 pub struct Placement {
@@ -87,11 +88,13 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// The placement of these members, in any order; of one node that is named twice the first counts,
-    /// a weight of 0 is 1, and of more than [`MAX_MEMBERS`] the first by node id count.
+    /// Builds the placement of these members, given in any order.
+    ///
+    /// The first of duplicate nodes counts, a weight of 0 counts as 1, and only the first
+    /// [`MAX_MEMBERS`] by node id are placed.
     #[must_use]
     pub fn new(members: &[(NodeId, u8)]) -> Self {
-        Self::of(Vec::new(), vec![Ranks::EMPTY; SLOT_COUNT].into()).with_members(members)
+        Self::from_ranks(Vec::new(), vec![Ranks::EMPTY; SLOT_COUNT].into()).with_members(members)
     }
 
     /// The same result as [`new`](Self::new), computed from this placement in one pass for any number of changes.
@@ -101,11 +104,11 @@ impl Placement {
     pub fn with_members(&self, members: &[(NodeId, u8)]) -> Self {
         let members = normalized(members);
         if members == self.members {
-            return Self::of(members, self.ranks.clone());
+            return Self::from_ranks(members, self.ranks.clone());
         }
         let weighted: Vec<Weighted> = members.iter().map(Weighted::from).collect();
         // A member whose weight changes leaves and joins again.
-        let mut new_index = vec![MemberIndex::NOBODY; self.members.len()];
+        let mut new_index = vec![MemberIndex::NONE; self.members.len()];
         let mut joiners = Vec::new();
         for (index, member) in (0..).map(MemberIndex).zip(&members) {
             let old = self.find(&member.node).ok();
@@ -115,18 +118,18 @@ impl Placement {
                 None => joiners.push(index),
             }
         }
-        let survivor = |old: MemberIndex| new_index.get(old.index())?.known();
+        let survivor = |old: MemberIndex| new_index.get(old.index())?.to_option();
         let mut table = self.ranks.clone();
         for (ranks, slot) in table.iter_mut().zip(0..=u16::MAX) {
             *ranks = match (survivor(ranks.owner), survivor(ranks.successor)) {
                 (Some(owner), Some(successor)) if joiners.is_empty() => Ranks { owner, successor },
                 (Some(owner), Some(successor)) => {
-                    insert(&weighted, slot, Ranks { owner, successor }, &joiners)
+                    rank_joiners(&weighted, slot, Ranks { owner, successor }, &joiners)
                 }
-                (None, _) | (_, None) => first_two(&weighted, slot),
+                (None, _) | (_, None) => rank_all(&weighted, slot),
             };
         }
-        Self::of(members, table)
+        Self::from_ranks(members, table)
     }
 
     /// The same owners, with each standby outside its owner's zone if a member is. A member without
@@ -194,14 +197,14 @@ impl Placement {
     /// Rank 0 of a slot; `None` without members.
     #[must_use]
     pub fn owner(&self, slot: SlotId) -> Option<MemberIndex> {
-        self.ranks.get(slot.index())?.owner.known()
+        self.ranks.get(slot.index())?.owner.to_option()
     }
 
     /// The member that decides a slot while its owner is unreachable; `None` with fewer than two members.
     #[must_use]
     pub fn standby(&self, slot: SlotId) -> Option<MemberIndex> {
         match self.standbys.get(slot.index()) {
-            Some(standby) => standby.known(),
+            Some(standby) => standby.to_option(),
             None => self.successor(slot),
         }
     }
@@ -209,7 +212,7 @@ impl Placement {
     /// Rank 1 of a slot, which is also the standby unless it shares the owner's zone.
     #[must_use]
     pub fn successor(&self, slot: SlotId) -> Option<MemberIndex> {
-        self.ranks.get(slot.index())?.successor.known()
+        self.ranks.get(slot.index())?.successor.to_option()
     }
 
     /// Whether a member keeps a replica of a slot. The successor does, so that it can take over at once.
@@ -218,19 +221,19 @@ impl Placement {
         self.standby(slot) == Some(member) || self.successor(slot) == Some(member)
     }
 
-    /// The node at an index of this placement; `None` only if the index is of another one.
+    /// The node at an index. `None` only for an index from another placement.
     #[must_use]
     pub fn member(&self, index: MemberIndex) -> Option<&NodeId> {
         Some(&self.members.get(index.index())?.node)
     }
 
-    /// The members, in the order of node ids, that is of [`MemberIndex`].
+    /// The members, sorted by node id and indexed by [`MemberIndex`].
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// Where a node stands; `None` if it is no member.
+    /// A node's index; `None` if it is not a member.
     #[must_use]
     pub fn index_of(&self, node: &NodeId) -> Option<MemberIndex> {
         self.find(node).ok().map(MemberIndex::at)
@@ -260,7 +263,7 @@ impl Placement {
             .collect()
     }
 
-    fn of(members: Vec<Member>, ranks: Box<[Ranks]>) -> Self {
+    fn from_ranks(members: Vec<Member>, ranks: Box<[Ranks]>) -> Self {
         debug_assert_eq!(ranks.len(), SLOT_COUNT, "every slot has its ranks");
         let mut slots_owned = vec![0_usize; members.len()];
         for rank in &ranks {
@@ -289,7 +292,7 @@ fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
             weight: (*weight).max(1),
         })
         .collect();
-    // Stable, so that the first of equals stays.
+    // A stable sort, so that the first duplicate is kept.
     members.sort_by(|one, other| one.node.cmp(&other.node));
     members.dedup_by(|later, first| later.node == first.node);
     members.truncate(MAX_MEMBERS);
@@ -297,17 +300,17 @@ fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
 }
 
 /// The first two ranks of a slot among all members.
-fn first_two(members: &[Weighted], slot: u16) -> Ranks {
+fn rank_all(members: &[Weighted], slot: u16) -> Ranks {
     let draws = Draws::of(slot);
     let mut ranks = Ranks::EMPTY;
     let (mut owner, mut successor) = (0, 0);
     for (index, member) in (0..).map(MemberIndex).zip(members) {
         let score = member.score(&draws);
-        // Strictly: of equal scores the smaller node id, which came before, stays.
-        if ranks.owner == MemberIndex::NOBODY || score > owner {
+        // A strict comparison, so that the smaller node id wins a tie.
+        if ranks.owner == MemberIndex::NONE || score > owner {
             (ranks.successor, successor) = (ranks.owner, owner);
             (ranks.owner, owner) = (index, score);
-        } else if ranks.successor == MemberIndex::NOBODY || score > successor {
+        } else if ranks.successor == MemberIndex::NONE || score > successor {
             (ranks.successor, successor) = (index, score);
         }
     }
@@ -322,22 +325,27 @@ fn standby_of(
     ranks: Ranks,
 ) -> MemberIndex {
     let zone = |member: MemberIndex| zones.get(member.index()).copied().flatten();
-    let home = zone(ranks.owner);
-    if home.is_none() || zone(ranks.successor) != home {
+    let owner_zone = zone(ranks.owner);
+    if owner_zone.is_none() || zone(ranks.successor) != owner_zone {
         return ranks.successor;
     }
     let draws = Draws::of(slot);
     let outside = (0..)
         .map(MemberIndex)
         .zip(members)
-        .filter(|(index, _)| zone(*index) != home);
+        .filter(|(index, _)| zone(*index) != owner_zone);
     outside
         .max_by_key(|(index, member)| (member.score(&draws), Reverse(*index)))
         .map_or(ranks.successor, |(index, _)| index)
 }
 
 /// The first two ranks of a slot, given those without the joiners.
-fn insert(members: &[Weighted], slot: u16, mut ranks: Ranks, joiners: &[MemberIndex]) -> Ranks {
+fn rank_joiners(
+    members: &[Weighted],
+    slot: u16,
+    mut ranks: Ranks,
+    joiners: &[MemberIndex],
+) -> Ranks {
     let draws = Draws::of(slot);
     let priority = |index: MemberIndex| {
         let member = members.get(index.index());

@@ -6,32 +6,32 @@
 /// A mutant in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Sabotage {
-    /// A source forgets what it handed over without waiting for the acknowledgement.
+    /// The old owner deletes handed-off counters before the new owner acknowledges them.
     DeleteBeforeAck,
-    /// Nothing is replicated: a standby never gets a copy.
+    /// Owners send no replicas to their standbys.
     NoReplication,
-    /// A series that comes twice counts twice.
+    /// A series that is received twice is counted twice.
     MergeTwice,
-    /// A series that is newer by what was given back counts as before.
+    /// A merge ignores refunds, so refunded units count again.
     MergeUndoesRefund,
-    /// A standby decides on its copy though it could reach the owner.
+    /// A standby decides from its replica although it could relay to the owner.
     StandbyNeverRelays,
-    /// A check that comes twice is decided twice.
+    /// A retried check is decided again instead of being deduplicated.
     RepeatDecidedTwice,
-    /// A node that was paused counts what waited.
+    /// A node counts checks that waited in its buffers during a pause.
     PausedNodeCounts,
-    /// Known denials outlive a refund by seconds.
+    /// Negative cache entries survive a refund by seconds.
     DenialsKeptAfterRefund,
-    /// A refusal for a charge that may go back is remembered as any other.
+    /// A refusal caused by a provisional charge is cached as long as any other.
     ProvisionalIsFinal,
-    /// A joining node decides in the slots to come before it has their counts.
+    /// A joining node decides its future slots before it has their counters.
     JoiningNodeOwns,
-    /// The last word on a slot is said after checks were sent on to its new owner.
+    /// The old owner sends the final delta only after it has begun relaying checks.
     FinalAfterRedirect,
 }
 
 impl Sabotage {
-    /// All of them.
+    /// Every mutant of this crate.
     pub const ALL: [Self; 11] = [
         Self::DeleteBeforeAck,
         Self::NoReplication,
@@ -81,7 +81,7 @@ mod switch {
     use super::{NodeMutant, Sabotage};
 
     thread_local! {
-        static BROKEN: Cell<Option<Sabotage>> = const { Cell::new(None) };
+        static CLUSTER_MUTANT: Cell<Option<Sabotage>> = const { Cell::new(None) };
         static NODE_MUTANT: Cell<Option<NodeMutant>> = const { Cell::new(None) };
     }
 
@@ -94,15 +94,15 @@ mod switch {
         NODE_MUTANT.get()
     }
 
-    /// Breaks one rule, or none, on this thread from here on.
-    pub fn set(broken: Option<Sabotage>) {
-        BROKEN.set(broken);
+    /// Switches one mutant of this crate, or none, on in this thread.
+    pub fn set(mutant: Option<Sabotage>) {
+        CLUSTER_MUTANT.set(mutant);
     }
 
-    /// Whether this rule is broken on this thread.
+    /// Whether this mutant is switched on in this thread.
     #[must_use]
-    pub fn is(rule: Sabotage) -> bool {
-        BROKEN.get() == Some(rule)
+    pub fn is(mutant: Sabotage) -> bool {
+        CLUSTER_MUTANT.get() == Some(mutant)
     }
 }
 
@@ -115,10 +115,10 @@ mod switch {
         None
     }
 
-    /// Whether this rule is broken: it is not.
+    /// Always false without the `sabotage` feature.
     #[must_use]
-    pub const fn is(rule: Sabotage) -> bool {
-        let _ = rule;
+    pub const fn is(mutant: Sabotage) -> bool {
+        let _ = mutant;
         false
     }
 }

@@ -1,15 +1,15 @@
-//! The switches of the cluster: kill (admit everything, count nothing) and shadow (no refusal holds).
+//! The cluster-wide switches: kill (admit everything, count nothing) and shadow (enforce no refusal).
 //!
-//! Each is a register: who sets it raises its counter, and of two registers the higher counter holds, of
-//! equal counters the greater name. So all nodes agree once each has heard of all, in any order and any
-//! number of times; two that set one at once are not told which held. Knows nothing of who tells whom.
+//! Each switch is a last-writer-wins register. The higher counter wins, and ties go to the greater node
+//! name. Nodes therefore converge however updates are reordered or duplicated. Concurrent writers are
+//! not told which of them won.
 //!
-//! A counter is at least the time at which it is raised (a hybrid logical clock, Kulkarni and others, 2014): what
-//! is set at a node that has just started, or was cut off, holds against all that was set before, as far as the
-//! nodes' clocks agree.
+//! The counter is a hybrid logical clock (Kulkarni and others, 2014): it is at least the Unix time of
+//! the write. A write on a newly started or partitioned node thus overrides earlier writes, as far as
+//! the nodes' clocks agree.
 //!
-//! INV-SWITCHES-CONVERGE: a register never goes back to a lower one. Every check asks how the switches
-//! stand, so asking is one atomic read.
+//! INV-SWITCHES-CONVERGE: a register never decreases. Every check reads the switches, so a read is one
+//! atomic load.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -29,7 +29,7 @@ pub enum Switch {
 }
 
 impl Switch {
-    /// Both.
+    /// Both switches.
     pub const ALL: [Self; 2] = [Self::Kill, Self::Shadow];
 
     const fn bit(self) -> u8 {
@@ -63,7 +63,7 @@ pub struct SwitchBoard {
 }
 
 impl SwitchBoard {
-    /// All are off and nobody has set any.
+    /// Both switches are off and have never been set.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -85,8 +85,9 @@ impl SwitchBoard {
         self.on.load(Ordering::Relaxed) & switch.bit() != 0
     }
 
-    /// This node sets a switch, at a Unix time in milliseconds; what is to be told to all peers. Only a counter
-    /// that cannot be raised any more, which takes a faulty peer, may leave it as it was.
+    /// Sets a switch at a Unix time in milliseconds, and returns the registers to send to all peers.
+    ///
+    /// The write can lose only to a counter at `u64::MAX`, which takes a faulty peer.
     pub fn set(&self, (node, unix_millis): (&NodeId, u64), switch: Switch, on: bool) -> Switches {
         let mut registers = self.lock();
         let register = switch.register_mut(&mut registers);
@@ -95,36 +96,39 @@ impl SwitchBoard {
             node: node.as_str().to_owned(),
             on,
         };
-        raise(register, &newer);
+        merge_register(register, &newer);
         self.publish(&registers);
         registers.clone()
     }
 
-    /// A peer has told how it knows them; whether that is new here, and so is to be told to the others.
-    pub fn merge(&self, told: &Switches) -> bool {
+    /// Merges a peer's registers. Returns whether anything changed and must be passed on.
+    pub fn merge(&self, received: &Switches) -> bool {
         let mut registers = self.lock();
         let mut is_new = false;
         for switch in Switch::ALL {
-            is_new |= raise(switch.register_mut(&mut registers), switch.register(told));
+            is_new |= merge_register(
+                switch.register_mut(&mut registers),
+                switch.register(received),
+            );
         }
         self.publish(&registers);
         is_new
     }
 
-    /// What a new peer is told, and an operator.
+    /// The current registers, for a new peer or an operator.
     #[must_use]
     pub fn registers(&self) -> Switches {
         self.lock().clone()
     }
 
-    /// Under the lock, so that the bits are never those of older registers.
+    /// Call this under the lock, so that `on` never reflects older registers.
     fn publish(&self, registers: &Switches) {
         let on = Switch::ALL.iter().filter(|one| one.register(registers).on);
         let bits = on.fold(0, |bits, switch| bits | switch.bit());
         self.on.store(bits, Ordering::Relaxed);
     }
 
-    /// Nothing panics under the lock, and a register is written whole.
+    /// Poisoning is harmless: nothing panics under the lock, and registers are written whole.
     fn lock(&self) -> MutexGuard<'_, Switches> {
         self.registers
             .lock()
@@ -132,9 +136,8 @@ impl SwitchBoard {
     }
 }
 
-/// Takes a register over if it is higher. A node that has restarted may set one under a counter that it
-/// has used: then *on* is the higher.
-fn raise(held: &mut Register, other: &Register) -> bool {
+/// Replaces `held` if `other` is higher. A restarted node may reuse a counter, so *on* wins a full tie.
+fn merge_register(held: &mut Register, other: &Register) -> bool {
     let is_higher = (other.counter, &other.node, other.on) > (held.counter, &held.node, held.on);
     if is_higher {
         held.clone_from(other);
@@ -162,22 +165,22 @@ mod tests {
         }
     }
 
-    fn told(kill: Register) -> Switches {
+    fn with_kill(kill: Register) -> Switches {
         Switches {
             kill,
             shadow: Register::default(),
         }
     }
 
-    fn stand(board: &SwitchBoard) -> (bool, bool) {
+    fn state(board: &SwitchBoard) -> (bool, bool) {
         (board.is_killed(), board.is_shadow())
     }
 
     #[test]
-    fn what_is_set_stands_here_and_where_it_is_told() {
+    fn a_write_applies_locally_and_after_a_merge() {
         let (one, other) = (SwitchBoard::new(), SwitchBoard::new());
-        assert_eq!(stand(&one), (false, false));
-        assert!(!other.merge(&one.registers()), "nobody has set any");
+        assert_eq!(state(&one), (false, false));
+        assert!(!other.merge(&one.registers()), "no switch was set");
         for (switch, on, expected) in [
             (Switch::Kill, true, (true, false)),
             (Switch::Shadow, true, (true, true)),
@@ -185,17 +188,17 @@ mod tests {
             (Switch::Kill, false, (false, true)),
             (Switch::Shadow, false, (false, false)),
         ] {
-            let told = one.set((&node("a"), 0), switch, on);
-            assert_eq!(stand(&one), expected);
-            assert!(other.merge(&told));
-            assert!(!other.merge(&told), "it is known");
-            assert_eq!(stand(&other), expected);
+            let sent = one.set((&node("a"), 0), switch, on);
+            assert_eq!(state(&one), expected);
+            assert!(other.merge(&sent));
+            assert!(!other.merge(&sent), "a duplicate changes nothing");
+            assert_eq!(state(&other), expected);
         }
         assert_eq!(one.registers().kill, register(3, "a", false));
     }
 
     #[test]
-    fn the_higher_counter_holds_then_the_greater_name_then_on() {
+    fn the_higher_counter_wins_then_the_greater_name_then_on() {
         let rising = [
             register(0, "", false),
             register(1, "a", false),
@@ -207,8 +210,8 @@ mod tests {
         for (lower, one) in rising.iter().enumerate() {
             for (higher, other) in rising.iter().enumerate() {
                 let board = SwitchBoard::new();
-                board.merge(&told(one.clone()));
-                assert_eq!(board.merge(&told(other.clone())), higher > lower);
+                board.merge(&with_kill(one.clone()));
+                assert_eq!(board.merge(&with_kill(other.clone())), higher > lower);
                 assert_eq!(board.registers().kill, rising[lower.max(higher)]);
                 assert_eq!(board.is_killed(), rising[lower.max(higher)].on);
             }
@@ -216,21 +219,21 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_sets_that_knows_nothing_holds_against_what_was_set_before() {
+    fn a_write_on_a_new_node_overrides_earlier_writes() {
         let (known, started) = (SwitchBoard::new(), SwitchBoard::new());
         for on in [true, false, true, false] {
             known.set((&node("a"), 1_000), Switch::Kill, on);
         }
-        let told = started.set((&node("c"), 1_004), Switch::Kill, true);
-        assert!(known.merge(&told));
+        let sent = started.set((&node("c"), 1_004), Switch::Kill, true);
+        assert!(known.merge(&sent));
         assert!(!started.merge(&known.registers()));
         assert!(known.is_killed() && started.is_killed());
     }
 
     #[test]
-    fn a_counter_at_its_end_breaks_nothing() {
+    fn a_saturated_counter_falls_back_to_the_node_name() {
         let board = SwitchBoard::new();
-        board.merge(&told(register(u64::MAX, "m", true)));
+        board.merge(&with_kill(register(u64::MAX, "m", true)));
         board.set((&node("a"), 0), Switch::Kill, false);
         assert!(board.is_killed());
         board.set((&node("z"), 0), Switch::Kill, false);
@@ -239,9 +242,9 @@ mod tests {
 
     #[derive(Clone, Copy, Debug)]
     enum Step {
-        /// Where, which, how, and by which clock.
+        /// The node, the switch, its new value and the node's clock.
         Set(usize, Switch, bool, u64),
-        Tell(usize, usize),
+        Send(usize, usize),
     }
 
     const NODES: usize = 4;
@@ -251,14 +254,14 @@ mod tests {
         let set = (0..NODES, switch, any::<bool>(), 0_u64..9);
         prop_oneof![
             set.prop_map(|(node, switch, on, millis)| Step::Set(node, switch, on, millis)),
-            (0..NODES, 0..NODES).prop_map(|(from, to)| Step::Tell(from, to)),
+            (0..NODES, 0..NODES).prop_map(|(from, to)| Step::Send(from, to)),
         ]
     }
 
     proptest! {
         /// INV-SWITCHES-CONVERGE.
         #[test]
-        fn all_agree_once_all_have_heard_of_all(
+        fn nodes_converge_after_exchanging_their_registers(
             steps in prop::collection::vec(step(), 0..60),
             order in Just((0..NODES * NODES).collect::<Vec<_>>()).prop_shuffle(),
         ) {
@@ -267,9 +270,9 @@ mod tests {
             for step in steps {
                 match step {
                     Step::Set(at, switch, on, millis) => {
-                        let told = boards[at].set((&node(&format!("n{at}")), millis), switch, on);
-                        let register = switch.register(&told);
-                        prop_assert_eq!(register.on, on, "what is set stands at once");
+                        let sent = boards[at].set((&node(&format!("n{at}")), millis), switch, on);
+                        let register = switch.register(&sent);
+                        prop_assert_eq!(register.on, on, "a write applies at once");
                         let latest = switch.register_mut(&mut latest);
                         let rank = |one: &Register| (one.counter, one.node.clone());
                         prop_assert!(rank(register) != rank(latest), "no register is used twice");
@@ -277,21 +280,21 @@ mod tests {
                             *latest = register.clone();
                         }
                     }
-                    Step::Tell(from, to) => {
+                    Step::Send(from, to) => {
                         let before = boards[to].registers();
                         let is_new = boards[to].merge(&boards[from].registers());
                         prop_assert_eq!(is_new, boards[to].registers() != before);
                     }
                 }
             }
-            // Each tells each what it knew at the end, in any order.
-            let said: Vec<_> = boards.iter().map(SwitchBoard::registers).collect();
+            // Every node sends its final state to every other, in any order.
+            let snapshots: Vec<_> = boards.iter().map(SwitchBoard::registers).collect();
             for pair in order {
-                boards[pair % NODES].merge(&said[pair / NODES]);
+                boards[pair % NODES].merge(&snapshots[pair / NODES]);
             }
             for board in &boards {
                 prop_assert_eq!(&board.registers(), &latest);
-                prop_assert_eq!(stand(board), (latest.kill.on, latest.shadow.on));
+                prop_assert_eq!(state(board), (latest.kill.on, latest.shadow.on));
             }
         }
     }

@@ -1,39 +1,38 @@
-//! The owner's side: tells an amendment from its repetition, and says the same of both.
+//! The owner's deduplication of adjustments: a duplicate gets the same response as the original.
 
-/// How many sequence numbers back an amendment is still told from its repetition.
+/// How many recent sequence numbers the owner can deduplicate.
 pub const AMEND_WINDOW: usize = 1_024;
 
-/// What to do with an amendment. All but the refused are acknowledged, so that the sender stops.
+/// What the owner does with an adjustment. All but `Refused` are acknowledged, so the sender stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acceptance {
-    /// It is new: do it.
+    /// Not seen before: apply it.
     Fresh,
-    /// It was done before: change nothing.
+    /// Already applied: change nothing.
     Repeated,
-    /// It was refused, now or before: change nothing and say so again. What was refused is never done
-    /// later, since its sender gives it to another owner by then.
+    /// Rejected now or earlier: change nothing and reject it again. It must never be applied later,
+    /// because the sender reroutes a rejected adjustment.
     Refused,
-    /// It is out of the window and may have been done before: change nothing.
+    /// Older than the window, so possibly applied: change nothing.
     TooOld,
 }
 
-/// The amendments of one link, as a window of bits that slides with the highest number, as
-/// security protocols have one against replays.
+/// The sequence numbers seen on one link, as a sliding bitmap like the anti-replay window of DTLS.
 ///
-/// INV-GIVEN-BACK-ONCE: a sequence number is `Fresh` at most once, whatever the order, and never once it
-/// was `Refused`.
+/// INV-GIVEN-BACK-ONCE: in any order of arrival, a sequence number is `Fresh` at most once, and never
+/// after it was `Refused`.
 #[derive(Clone, Debug)]
 pub struct AmendWindow {
     /// One above the highest number seen.
     next: u64,
-    /// Bit n modulo the window says whether n was seen, for the numbers of the window below `next`.
+    /// Bit `n % WINDOW` is set if `n` was seen, for the `WINDOW` numbers below `next`.
     seen: [u64; WORDS],
-    /// Of those seen the ones that were refused.
+    /// The subset of `seen` that was rejected.
     refused: [u64; WORDS],
 }
 
 impl AmendWindow {
-    /// No amendment yet.
+    /// An empty window.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -43,38 +42,38 @@ impl AmendWindow {
         }
     }
 
-    /// An amendment has come that can be done here.
+    /// Records an adjustment that this node can apply.
     pub fn accept(&mut self, sequence: u64) -> Acceptance {
-        self.enter(sequence, Acceptance::Fresh)
+        self.record(sequence, Acceptance::Fresh)
     }
 
-    /// One has come for a slot that is not this node's.
+    /// Records an adjustment that this node cannot apply, such as one for a slot that it does not hold.
     pub fn refuse(&mut self, sequence: u64) -> Acceptance {
-        self.enter(sequence, Acceptance::Refused)
+        self.record(sequence, Acceptance::Refused)
     }
 
-    /// One that was accepted could not be done after all: it is as if it had been refused.
+    /// Marks an accepted adjustment as rejected, because applying it failed.
     pub fn take_back(&mut self, sequence: u64) {
-        if let Some((seen, refused, bit)) = self.place(sequence) {
+        if let Some((seen, refused, bit)) = self.bit_of(sequence) {
             *seen |= bit;
             *refused |= bit;
         }
     }
 
-    fn enter(&mut self, sequence: u64, as_new: Acceptance) -> Acceptance {
+    fn record(&mut self, sequence: u64, if_new: Acceptance) -> Acceptance {
         if sequence < self.next.saturating_sub(WINDOW) || sequence == u64::MAX {
             return Acceptance::TooOld;
         }
-        self.slide_over(sequence);
-        let Some((seen, refused, bit)) = self.place(sequence) else {
+        self.advance_to(sequence);
+        let Some((seen, refused, bit)) = self.bit_of(sequence) else {
             return Acceptance::TooOld;
         };
         if *seen & bit == 0 {
             *seen |= bit;
-            if as_new == Acceptance::Refused {
+            if if_new == Acceptance::Refused {
                 *refused |= bit;
             }
-            return as_new;
+            return if_new;
         }
         if *refused & bit == 0 {
             Acceptance::Repeated
@@ -83,14 +82,14 @@ impl AmendWindow {
         }
     }
 
-    /// Makes a number part of the window; the numbers that come in with it are not seen.
-    fn slide_over(&mut self, sequence: u64) {
+    /// Slides the window forward to include `sequence`, clearing the bits that it reuses.
+    fn advance_to(&mut self, sequence: u64) {
         if sequence < self.next {
             return;
         }
         let first_new = self.next.max(sequence.saturating_sub(WINDOW));
         for new in first_new..=sequence {
-            if let Some((seen, refused, bit)) = self.place(new) {
+            if let Some((seen, refused, bit)) = self.bit_of(new) {
                 *seen &= !bit;
                 *refused &= !bit;
             }
@@ -98,12 +97,12 @@ impl AmendWindow {
         self.next = sequence.saturating_add(1);
     }
 
-    /// The words of a number among those seen and refused, and its bit in them.
-    fn place(&mut self, sequence: u64) -> Option<(&mut u64, &mut u64, u64)> {
-        let within = usize::try_from(sequence % WINDOW).ok()?;
-        let seen = self.seen.get_mut(within / BITS)?;
-        let refused = self.refused.get_mut(within / BITS)?;
-        let bit = 1_u64.rotate_left(u32::try_from(within % BITS).ok()?);
+    /// The `seen` word, the `refused` word and the bit mask for a sequence number.
+    fn bit_of(&mut self, sequence: u64) -> Option<(&mut u64, &mut u64, u64)> {
+        let offset = usize::try_from(sequence % WINDOW).ok()?;
+        let seen = self.seen.get_mut(offset / BITS)?;
+        let refused = self.refused.get_mut(offset / BITS)?;
+        let bit = 1_u64.rotate_left(u32::try_from(offset % BITS).ok()?);
         Some((seen, refused, bit))
     }
 }
@@ -137,18 +136,18 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_is_never_done() {
+    fn a_rejected_number_is_never_accepted() {
         let mut window = AmendWindow::new();
         assert_eq!(window.refuse(3), Acceptance::Refused);
         assert_eq!(window.accept(3), Acceptance::Refused);
         assert_eq!(window.accept(4), Acceptance::Fresh);
-        assert_eq!(window.refuse(4), Acceptance::Repeated, "it was done");
+        assert_eq!(window.refuse(4), Acceptance::Repeated, "it was applied");
         assert_eq!(window.accept(3 + WINDOW), Acceptance::Fresh);
         assert_eq!(window.refuse(3), Acceptance::TooOld);
     }
 
     #[test]
-    fn what_is_out_of_the_window_is_too_old() {
+    fn numbers_below_the_window_are_too_old() {
         let mut window = AmendWindow::new();
         assert_eq!(window.accept(5_000), Acceptance::Fresh);
         assert_eq!(window.accept(5_001 - WINDOW), Acceptance::Fresh);
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_forgets_all_that_it_passes() {
+    fn a_jump_clears_the_bits_that_it_passes() {
         for jump in [1, 1_000, WINDOW, WINDOW + 1, 5 * WINDOW] {
             let mut window = AmendWindow::new();
             assert!((0..WINDOW).all(|sequence| window.accept(sequence) == Acceptance::Fresh));
@@ -178,7 +177,7 @@ mod tests {
     }
 
     proptest! {
-        /// INV-GIVEN-BACK-ONCE, and nothing in the window is refused.
+        /// INV-GIVEN-BACK-ONCE, and no number within the window is reported as too old.
         #[test]
         fn it_behaves_as_a_set(steps in prop::collection::vec((0_u64..1_500, 0_u64..1_200), 1..400)) {
             let mut window = AmendWindow::new();

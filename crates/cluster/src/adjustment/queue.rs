@@ -1,13 +1,11 @@
-//! The entry node's side: repeats amendments until they are acknowledged.
+//! The entry node's queue of adjustments for one owner, resent until they are acknowledged.
 //!
-//! What its owner cannot take any more comes out again, so that it can be sent to the next one. A give-back
-//! names a slice of the clock of the boot that charged, which means nothing to another: it comes out as
-//! a refund of as much, since the charge has come to the next owner with the other counts. But a permit's
-//! number is the same everywhere.
+//! Adjustments that the owner can no longer apply are returned for rerouting. The original charge
+//! reaches the next owner with the slot's other counts, so it can be refunded there.
 //!
-//! Of what was on its way to an owner that is gone nobody knows whether it was done. It comes out too: a crash
-//! loses what it did, or it was never there. Only an owner that was cut off one way, and so did it unheard, has
-//! then done what another does again. So nothing is sent to an owner that has not answered lately.
+//! An adjustment in flight to a failed owner may or may not have been applied. It is rerouted anyway,
+//! because a crash loses its effect. It is applied twice only if a one-way partition let the request
+//! through and dropped the response. Callers therefore send only to owners that responded recently.
 
 use std::collections::VecDeque;
 
@@ -17,34 +15,35 @@ use tollgate_wire::identity::BootId;
 
 use super::{AMEND_WINDOW, Amendment, Returned};
 
-/// The oldest outstanding amendment is [`AMEND_WINDOW`] numbers back: the owner could not tell it
-/// from a repetition any more. Nothing was stored, and what was to be held comes back.
+/// The oldest outstanding adjustment is [`AMEND_WINDOW`] sequence numbers back, so after one more the
+/// owner could no longer deduplicate it. Nothing was queued, and the attached value is returned.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("more than {AMEND_WINDOW} amendments are outstanding")]
+#[error("more than {AMEND_WINDOW} adjustments are outstanding")]
 pub struct QueueFull<H = ()>(pub H);
 
-/// The outstanding amendments towards one owner, each with something that is held as long.
+/// The unacknowledged adjustments for one owner. Each carries a value `H`, such as a guard, that lives
+/// as long as its entry.
 ///
-/// Invariants: sequence numbers are dense from 0 and never used twice, whatever the owner's boot, so that
-/// none is taken for a repetition of another; all outstanding ones lie in one [`AMEND_WINDOW`].
+/// Sequence numbers count up from 0 without gaps and are never reused, even if the owner restarts, so a
+/// new adjustment is never mistaken for a duplicate. All outstanding numbers fit in one [`AMEND_WINDOW`].
 #[derive(Debug)]
 pub struct AmendQueue<H = ()> {
     owner: BootId,
-    /// The number of the first place, which is taken unless there is none.
-    first: u64,
-    places: VecDeque<Option<Outstanding<H>>>,
+    /// The sequence number of the front entry, which is never `None`.
+    first_sequence: u64,
+    entries: VecDeque<Option<Entry<H>>>,
     outstanding: usize,
 }
 
 #[derive(Debug)]
-struct Outstanding<H> {
+struct Entry<H> {
     amendment: Amendment,
     sent_at: Option<Nanos>,
     expires: Nanos,
     held: H,
 }
 
-impl<H> Outstanding<H> {
+impl<H> Entry<H> {
     fn returned(self, owner: BootId) -> (Returned, H) {
         let returned = Returned {
             amendment: self.amendment,
@@ -56,19 +55,18 @@ impl<H> Outstanding<H> {
 }
 
 impl<H> AmendQueue<H> {
-    /// Nothing is outstanding towards this boot of the owner.
+    /// An empty queue for this boot of the owner.
     #[must_use]
     pub const fn new(owner: BootId) -> Self {
         Self {
             owner,
-            first: 0,
-            places: VecDeque::new(),
+            first_sequence: 0,
+            entries: VecDeque::new(),
             outstanding: 0,
         }
     }
 
-    /// The owner speaks as this boot. If it is a new one, what was for the old one comes out, for whoever
-    /// has its counts.
+    /// Records the owner's current boot. If it has restarted, returns every adjustment for rerouting.
     pub fn handle_owner(&mut self, owner: BootId) -> Vec<(Returned, H)> {
         if owner == self.owner {
             return Vec::new();
@@ -78,61 +76,64 @@ impl<H> AmendQueue<H> {
         returned
     }
 
-    /// The owner is gone: all come out, for the next.
+    /// Returns every adjustment for rerouting, because the owner is gone.
     pub fn drain(&mut self) -> Vec<(Returned, H)> {
-        let taken = u64::try_from(self.places.len()).unwrap_or(u64::MAX);
-        self.first = self.first.saturating_add(taken);
+        let taken = u64::try_from(self.entries.len()).unwrap_or(u64::MAX);
+        self.first_sequence = self.first_sequence.saturating_add(taken);
         self.outstanding = 0;
-        let places = self.places.drain(..).flatten();
-        places.map(|place| place.returned(self.owner)).collect()
+        let entries = self.entries.drain(..).flatten();
+        entries.map(|entry| entry.returned(self.owner)).collect()
     }
 
-    /// The owner does not own the slot (any more): it is not sent again, and comes out for the next.
+    /// Returns one adjustment for rerouting, because the owner does not hold its slot.
     pub fn take_back(&mut self, sequence: u64) -> Option<(Returned, H)> {
         let taken = self.take(sequence)?;
         Some(taken.returned(self.owner))
     }
 
-    /// The owner was paused: it has not done it, nor will under this number. It is due under another, an interval from
-    /// now: where a charge was made it can be taken back, and before that one has told of it, nowhere else. What
-    /// finds no room comes out.
+    /// Requeues an adjustment that the owner rejected as too late after a pause. Returns it if the
+    /// queue is full.
+    ///
+    /// The owner never applies a rejected number, so the adjustment gets a new one and is due after one
+    /// retry interval. It stays with this owner, because no other can undo a charge that has not been
+    /// replicated yet.
     pub fn renew(&mut self, now: Nanos, sequence: u64) -> Option<(Returned, H)> {
         let (returned, held) = self.take_back(sequence)?;
         match self.push_until(returned.expires, returned.amendment, held) {
-            Ok(again) => {
-                self.mark_sent(now, again);
+            Ok(renewed) => {
+                self.mark_sent(now, renewed);
                 None
             }
             Err(QueueFull(held)) => Some((returned, held)),
         }
     }
 
-    /// The boot of the owner that the amendments are for.
+    /// The boot that the queued adjustments are for.
     #[must_use]
     pub const fn owner(&self) -> BootId {
         self.owner
     }
 
-    /// A counter must be changed; that is due at once, and until an instant: as a rule for
-    /// [`Amendment::life`] from now, when what it is about has left the counter anyway. Gives its sequence
-    /// number. `held` is dropped when the owner has it or it has expired.
+    /// Queues an adjustment, due at once, and returns its sequence number.
+    ///
+    /// `expires` is normally [`Amendment::life`] from now. `held` is dropped on acknowledgement or expiry.
     ///
     /// # Errors
-    /// [`QueueFull`].
+    /// [`QueueFull`] if the outstanding numbers already span the owner's window.
     pub fn push_until(
         &mut self,
         expires: Nanos,
         amendment: Amendment,
         held: H,
     ) -> Result<u64, QueueFull<H>> {
-        if self.places.len() >= AMEND_WINDOW {
+        if self.entries.len() >= AMEND_WINDOW {
             return Err(QueueFull(held));
         }
-        let Ok(behind) = u64::try_from(self.places.len()) else {
+        let Ok(offset) = u64::try_from(self.entries.len()) else {
             return Err(QueueFull(held));
         };
-        let sequence = self.first.saturating_add(behind);
-        self.places.push_back(Some(Outstanding {
+        let sequence = self.first_sequence.saturating_add(offset);
+        self.entries.push_back(Some(Entry {
             amendment,
             sent_at: None,
             expires,
@@ -142,65 +143,65 @@ impl<H> AmendQueue<H> {
         Ok(sequence)
     }
 
-    /// It is being sent.
+    /// Records that the caller has sent this adjustment itself.
     pub fn mark_sent(&mut self, now: Nanos, sequence: u64) {
-        let place = self.index_of(sequence);
-        let place = place.and_then(|at| self.places.get_mut(at)?.as_mut());
-        if let Some(outstanding) = place {
+        let entry = self.index_of(sequence);
+        let entry = entry.and_then(|at| self.entries.get_mut(at)?.as_mut());
+        if let Some(outstanding) = entry {
             outstanding.sent_at = Some(now);
         }
     }
 
-    /// The owner has it.
+    /// Removes an adjustment that the owner has acknowledged.
     pub fn acknowledge(&mut self, sequence: u64) {
         self.take(sequence);
     }
 
-    /// Whether the owner has not said yet that it has it.
+    /// Whether the adjustment is still queued.
     #[must_use]
     pub fn is_outstanding(&self, sequence: u64) -> bool {
-        let place = self.index_of(sequence).and_then(|at| self.places.get(at));
-        place.is_some_and(Option::is_some)
+        let entry = self.index_of(sequence).and_then(|at| self.entries.get(at));
+        entry.is_some_and(Option::is_some)
     }
 
-    /// Those to send now: never sent, or sent `retry_interval` ago at least. Each counts as sent when
-    /// the iterator has passed it.
+    /// The adjustments that were never sent, or last sent at least `retry_interval` ago. Each is marked
+    /// as sent when the iterator yields it.
     pub fn due(
         &mut self,
         now: Nanos,
         retry_interval: Nanos,
     ) -> impl Iterator<Item = (u64, Amendment)> + use<'_, H> {
-        let sequences = self.first..;
+        let sequences = self.first_sequence..;
         sequences
-            .zip(&mut self.places)
-            .filter_map(move |(sequence, place)| {
-                let outstanding = place.as_mut()?;
-                let waits = outstanding
+            .zip(&mut self.entries)
+            .filter_map(move |(sequence, entry)| {
+                let outstanding = entry.as_mut()?;
+                let is_recent = outstanding
                     .sent_at
                     .is_some_and(|sent_at| now < sent_at.saturating_add(retry_interval));
-                if waits {
+                if is_recent {
                     return None;
                 }
                 outstanding.sent_at = Some(now);
-                let amendment = outstanding.amendment.at(now, outstanding.expires);
+                let amendment = outstanding.amendment.aged_to(now, outstanding.expires);
                 Some((sequence, amendment))
             })
     }
 
-    /// Drops those whose window has passed.
+    /// Drops expired adjustments.
     pub fn expire(&mut self, now: Nanos) {
-        for place in &mut self.places {
-            if place
+        for entry in &mut self.entries {
+            if entry
                 .take_if(|outstanding| outstanding.expires <= now)
                 .is_some()
             {
                 self.outstanding = self.outstanding.saturating_sub(1);
             }
         }
-        self.settle();
+        self.trim_front();
     }
 
-    /// How many are outstanding.
+    /// The number of outstanding adjustments.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.outstanding
@@ -213,31 +214,31 @@ impl<H> AmendQueue<H> {
     }
 
     fn index_of(&self, sequence: u64) -> Option<usize> {
-        let index = sequence.checked_sub(self.first)?;
+        let index = sequence.checked_sub(self.first_sequence)?;
         usize::try_from(index).ok()
     }
 
-    fn take(&mut self, sequence: u64) -> Option<Outstanding<H>> {
+    fn take(&mut self, sequence: u64) -> Option<Entry<H>> {
         let at = self.index_of(sequence)?;
-        let taken = self.places.get_mut(at)?.take()?;
+        let taken = self.entries.get_mut(at)?.take()?;
         self.outstanding = self.outstanding.saturating_sub(1);
-        self.settle();
+        self.trim_front();
         Some(taken)
     }
 
-    fn settle(&mut self) {
-        while let Some(None) = self.places.front() {
-            self.places.pop_front();
-            self.first = self.first.saturating_add(1);
+    fn trim_front(&mut self) {
+        while let Some(None) = self.entries.front() {
+            self.entries.pop_front();
+            self.first_sequence = self.first_sequence.saturating_add(1);
         }
     }
 }
 
 impl AmendQueue {
-    /// The same for [`Amendment::life`] from now, holding nothing.
+    /// Queues an adjustment for its full [`Amendment::life`], with no attached value.
     ///
     /// # Errors
-    /// [`QueueFull`].
+    /// [`QueueFull`] if the outstanding numbers already span the owner's window.
     pub fn push(&mut self, now: Nanos, amendment: Amendment) -> Result<u64, QueueFull> {
         let expires = now.saturating_add(amendment.life());
         self.push_until(expires, amendment, ())

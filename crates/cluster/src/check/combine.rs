@@ -1,27 +1,28 @@
-//! The settlement of one check: from what each limit said to the answer, and what must go back.
+//! Combines the verdicts of a check's limits into one result, and lists the charges to roll back.
 //!
-//! INV-REFUSAL-KEEPS-NOTHING (P4): when a limit refuses, every charge that another step made
-//! for the same check is listed to be given back, and no other. A step decides its limits together,
-//! so a step with a refusal charged nothing. A limit in shadow refuses for itself alone: it charged
-//! nothing, and the others go on. Independent of stores and messages.
+//! A *step* is a group of limits that one node decides atomically, so a step with a refusal charges
+//! nothing. A shadow limit's refusal affects only that limit: it is not charged, and the others are.
+//!
+//! INV-REFUSAL-KEEPS-NOTHING (P4): if an enforced limit refuses, exactly the charges that the check's
+//! other steps made are listed for rollback.
 
 use smallvec::SmallVec;
 use tollgate_limit::{
     AppliedLimits, Charge, Cost, DecidedBy, LimitDecision, Mode, NodeId, Verdict,
 };
 
-/// What one limit said, and who decided it.
+/// One limit's verdict, and the node that decided it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
-    /// What it said.
+    /// The verdict.
     pub verdict: Verdict,
-    /// Who decided.
+    /// The role in which the node decided.
     pub decided_by: DecidedBy,
     /// The node that decided.
     pub node: NodeId,
     /// The boot of that node.
     pub boot: u64,
-    /// Whether the answer may miss counts that the cluster has.
+    /// Whether counts may have been missing from the decision.
     pub degraded: bool,
 }
 
@@ -34,64 +35,63 @@ pub enum Step {
     Fallback,
     /// In the counters of the peer that the answers name.
     Peer,
-    /// In no counter: admitted or refused by word, or from memory.
+    /// In no counter: the verdict is fixed or comes from the negative cache.
     Nowhere,
 }
 
-/// A charge that must go back, and where.
+/// A charge to roll back, and where it was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GiveBackTo {
-    /// Into this node's counters.
+    /// In this node's store.
     Owner(Charge),
-    /// Into this node's local shares.
+    /// In this node's local shares.
     Fallback(Charge),
-    /// To this peer.
+    /// On this peer.
     Peer(NodeId, Charge),
 }
 
-/// A settled check.
+/// The combined result of a check.
 #[derive(Debug)]
 pub struct Settled {
-    /// What each limit that was asked said, in the order of the limits.
+    /// The decision of each limit that was evaluated, in the order of the limits.
     pub limits: Vec<LimitDecision>,
-    /// What must go back; empty unless a limit refused.
+    /// The charges to roll back; empty unless a limit refused.
     pub give_back: SmallVec<[GiveBackTo; 1]>,
 }
 
-/// Gathers the answers of one check. No allocation for up to two limits but the list of decisions.
+/// Collects the verdicts of one check. For up to two limits, only the final list allocates.
 #[derive(Clone, Debug)]
 pub struct Settlement {
-    answers: SmallVec<[Place; 2]>,
+    answers: SmallVec<[LimitState; 2]>,
     refused: bool,
 }
 
-/// What is known of one limit.
 #[derive(Clone, Debug)]
-struct Place {
+struct LimitState {
     enforced: bool,
     answer: Option<Answer>,
     step: Step,
-    /// Whether its step admitted, it too, and so charged.
+    /// Whether both this limit and its step admitted the check.
     charged: bool,
 }
 
 impl Settlement {
-    /// Nothing is said yet by any of these limits.
+    /// Starts with no verdict for any limit.
     #[must_use]
     pub fn new(applied: &AppliedLimits) -> Self {
-        let places = applied.iter().map(|applied| Place {
+        let states = applied.iter().map(|applied| LimitState {
             enforced: applied.rule.is_enforced(),
             answer: None,
             step: Step::Nowhere,
             charged: false,
         });
         Self {
-            answers: places.collect(),
+            answers: states.collect(),
             refused: false,
         }
     }
 
-    /// One step has decided these limits together; answers are in the order of `limits`.
+    /// Records the verdicts of one step. `answers` are in the order of `limits`.
     pub fn record(
         &mut self,
         step: Step,
@@ -101,41 +101,41 @@ impl Settlement {
         let mut admitted = true;
         for (limit, answer) in limits.iter().zip(answers) {
             let allowed = answer.verdict.is_allowed();
-            let Some(place) = self.answers.get_mut(*limit) else {
+            let Some(state) = self.answers.get_mut(*limit) else {
                 continue;
             };
-            debug_assert!(place.answer.is_none(), "a limit is decided once");
-            admitted &= allowed || !place.enforced;
-            place.charged = allowed;
-            place.step = step;
-            place.answer = Some(answer);
+            debug_assert!(state.answer.is_none(), "a limit is decided once");
+            admitted &= allowed || !state.enforced;
+            state.charged = allowed;
+            state.step = step;
+            state.answer = Some(answer);
         }
         if !admitted {
             self.refused = true;
             for limit in limits {
-                if let Some(place) = self.answers.get_mut(*limit) {
-                    place.charged = false;
+                if let Some(state) = self.answers.get_mut(*limit) {
+                    state.charged = false;
                 }
             }
         }
     }
 
-    /// Whether a limit has refused: then the limits that are not asked yet must not be.
+    /// Whether an enforced limit has refused. If so, the remaining limits must not be evaluated.
     #[must_use]
     pub const fn is_refused(&self) -> bool {
         self.refused
     }
 
-    /// The answer, and what must go back. `applied` and `mode` are the check's.
+    /// Returns the decisions and the rollbacks. `mode` and `applied` are those of the check.
     #[must_use]
     pub fn finish(self, mode: Mode, applied: &AppliedLimits) -> Settled {
         let mut settled = Settled {
             limits: Vec::with_capacity(self.answers.len()),
             give_back: SmallVec::new(),
         };
-        for (applied, place) in applied.iter().zip(self.answers) {
-            let Some(answer) = place.answer else { continue };
-            let consumed = place.charged && mode == Mode::Consume && applied.cost > Cost::ZERO;
+        for (applied, state) in applied.iter().zip(self.answers) {
+            let Some(answer) = state.answer else { continue };
+            let consumed = state.charged && mode == Mode::Consume && applied.cost > Cost::ZERO;
             if consumed && self.refused {
                 let charge = Charge {
                     key: applied.key,
@@ -144,7 +144,7 @@ impl Settlement {
                     slice: answer.verdict.charged_slice,
                     boot: answer.boot,
                 };
-                match place.step {
+                match state.step {
                     Step::Owner => settled.give_back.push(GiveBackTo::Owner(charge)),
                     Step::Fallback => settled.give_back.push(GiveBackTo::Fallback(charge)),
                     Step::Peer => {
@@ -154,12 +154,12 @@ impl Settlement {
                     Step::Nowhere => {}
                 }
             }
-            let stands = consumed && !self.refused && place.step != Step::Nowhere;
+            let is_kept = consumed && !self.refused && state.step != Step::Nowhere;
             settled.limits.push(LimitDecision {
                 limit: applied.limit.clone(),
                 key: applied.key,
                 rule: applied.rule,
-                charged: if stands { applied.cost } else { Cost::ZERO },
+                charged: if is_kept { applied.cost } else { Cost::ZERO },
                 verdict: applied.rule.for_caller(applied.cost, answer.verdict),
                 decided_by: answer.decided_by,
                 node: answer.node,

@@ -10,62 +10,65 @@ use tollgate_limit::{Nanos, Verdict};
 
 use crate::sabotage::{self, Sabotage};
 
-/// The places of a new ring.
+/// The initial number of entries in a ring.
 pub const MIN_RING: usize = 256;
 
-/// The most places of a ring, about 8 MiB.
+/// The most entries in a ring, about 8 MiB.
 pub const MAX_RING: usize = 65_536;
 
-/// The latest verdicts for one caller. Number n lies at n modulo the ring's size, a power of two;
-/// the ring doubles when an entry younger than `keep` would be overwritten. It allocates when it
-/// grows, and for checks with more than one limit until each place had one.
+/// The recent verdicts for one caller, indexed by request number modulo a power of two.
+///
+/// The ring doubles instead of overwriting an entry younger than `keep`. It allocates only to grow, and
+/// the first time that an entry holds several verdicts.
 #[derive(Debug)]
 pub struct DecidedRing {
     keep: Nanos,
-    places: Vec<Place>,
+    entries: Vec<Entry>,
     last_used: Nanos,
     overwritten: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Place {
-    /// `None` while it was never used.
+struct Entry {
+    /// The request number; `None` if the entry is unused.
     number: Option<u64>,
     at: Nanos,
-    /// Of a check that was refused, none.
+    /// Empty if the check was rejected as too late.
     verdicts: SmallVec<[Verdict; 1]>,
     degraded: bool,
 }
 
 impl DecidedRing {
-    /// An empty ring; verdicts are kept for `keep`: two check deadlines.
+    /// An empty ring that keeps verdicts for `keep`, normally two check deadlines.
     #[must_use]
     pub fn new(keep: Nanos) -> Self {
         Self {
             keep,
-            places: vec![Place::default(); MIN_RING],
+            entries: vec![Entry::default(); MIN_RING],
             last_used: Nanos::ZERO,
             overwritten: 0,
         }
     }
 
-    /// What was decided under this number, if it is still known.
+    /// The verdicts recorded for this request, if they are still kept.
     #[must_use]
     pub fn verdicts(&self, number: u64) -> Option<&[Verdict]> {
         if sabotage::is(Sabotage::RepeatDecidedTwice) {
             return None;
         }
-        let place = self.places.get(self.index_of(number)?)?;
-        let is_decided = place.number == Some(number) && !place.verdicts.is_empty();
-        is_decided.then_some(&place.verdicts)
+        let entry = self.entries.get(self.index_of(number)?)?;
+        let is_decided = entry.number == Some(number) && !entry.verdicts.is_empty();
+        is_decided.then_some(&entry.verdicts)
     }
 
-    /// Whether a check is not to be decided, since it comes too late or came too late before. Its caller was told
-    /// so then: that it is counted when it comes by another way nobody would hear.
+    /// Whether to reject a request as too late: it `is_late` now, or it was rejected before.
+    ///
+    /// The rejection is recorded. The caller was told that nothing was counted, so it would never roll
+    /// back a charge made by a copy of the request that arrives by another route.
     pub fn is_too_late(&mut self, now: Nanos, number: u64, is_late: bool) -> bool {
         let index = self.index_of(number);
-        let place = index.and_then(|index| self.places.get(index));
-        match place.filter(|place| place.number == Some(number)) {
+        let entry = index.and_then(|index| self.entries.get(index));
+        match entry.filter(|entry| entry.number == Some(number)) {
             Some(known) => is_late || known.verdicts.is_empty(),
             None => {
                 if is_late {
@@ -76,41 +79,41 @@ impl DecidedRing {
         }
     }
 
-    /// What was decided under this number may lack counts: whoever is told it again is told that too.
+    /// Marks a recorded decision as degraded, so that a retry is reported as degraded too.
     pub fn mark_degraded(&mut self, number: u64) {
-        let place = self.index_of(number);
-        let place = place.and_then(|index| self.places.get_mut(index));
-        if let Some(place) = place.filter(|place| place.number == Some(number)) {
-            place.degraded = true;
+        let entry = self.index_of(number);
+        let entry = entry.and_then(|index| self.entries.get_mut(index));
+        if let Some(entry) = entry.filter(|entry| entry.number == Some(number)) {
+            entry.degraded = true;
         }
     }
 
-    /// Whether it may.
+    /// Whether the recorded decision was marked as degraded.
     #[must_use]
     pub fn is_degraded(&self, number: u64) -> bool {
-        let place = self.index_of(number);
-        let place = place.and_then(|index| self.places.get(index));
-        place.is_some_and(|place| place.number == Some(number) && place.degraded)
+        let entry = self.index_of(number);
+        let entry = entry.and_then(|index| self.entries.get(index));
+        entry.is_some_and(|entry| entry.number == Some(number) && entry.degraded)
     }
 
-    /// Keeps what was decided, at least one verdict. A number that is known must not be decided again.
+    /// Records a decision of at least one verdict. The number must not have been decided before.
     pub fn record(&mut self, now: Nanos, number: u64, verdicts: &[Verdict]) {
         debug_assert!(self.verdicts(number).is_none(), "INV-DECIDED-ONCE");
         self.last_used = self.last_used.max(now);
-        while self.is_young(now, number) {
-            if self.places.len() >= MAX_RING {
+        while self.would_evict_live_entry(now, number) {
+            if self.entries.len() >= MAX_RING {
                 self.overwritten = self.overwritten.saturating_add(1);
                 break;
             }
             self.grow();
         }
         let index = self.index_of(number);
-        if let Some(place) = index.and_then(|index| self.places.get_mut(index)) {
-            place.number = Some(number);
-            place.at = now;
-            place.degraded = false;
-            place.verdicts.clear();
-            place.verdicts.extend_from_slice(verdicts);
+        if let Some(entry) = index.and_then(|index| self.entries.get_mut(index)) {
+            entry.number = Some(number);
+            entry.at = now;
+            entry.degraded = false;
+            entry.verdicts.clear();
+            entry.verdicts.extend_from_slice(verdicts);
         }
     }
 
@@ -120,43 +123,43 @@ impl DecidedRing {
         now.saturating_sub(self.last_used) > self.keep
     }
 
-    /// How many verdicts were lost before their time, since the ring was at its largest.
+    /// How many entries were overwritten early because the ring could not grow.
     #[must_use]
     pub const fn overwritten(&self) -> u64 {
         self.overwritten
     }
 
-    /// How many places it has.
+    /// The number of entries.
     #[must_use]
     pub const fn capacity(&self) -> usize {
-        self.places.len()
+        self.entries.len()
     }
 
-    /// Whether the place of a number holds another that must still be kept.
-    fn is_young(&self, now: Nanos, number: u64) -> bool {
+    /// Whether recording `number` would overwrite another request that must still be kept.
+    fn would_evict_live_entry(&self, now: Nanos, number: u64) -> bool {
         let index = self.index_of(number);
         index
-            .and_then(|index| self.places.get(index))
-            .is_some_and(|place| {
-                place.number.is_some_and(|known| known != number)
-                    && now.saturating_sub(place.at) <= self.keep
+            .and_then(|index| self.entries.get(index))
+            .is_some_and(|entry| {
+                entry.number.is_some_and(|known| known != number)
+                    && now.saturating_sub(entry.at) <= self.keep
             })
     }
 
-    /// Doubles the ring. Two numbers that had different places keep different ones.
+    /// Doubles the ring. Entries with different indices cannot collide afterwards.
     fn grow(&mut self) {
-        let size = self.places.len().saturating_mul(2);
-        let old = std::mem::replace(&mut self.places, vec![Place::default(); size]);
-        for place in old {
-            let index = place.number.and_then(|number| self.index_of(number));
-            if let Some(free) = index.and_then(|index| self.places.get_mut(index)) {
-                *free = place;
+        let size = self.entries.len().saturating_mul(2);
+        let old = std::mem::replace(&mut self.entries, vec![Entry::default(); size]);
+        for entry in old {
+            let index = entry.number.and_then(|number| self.index_of(number));
+            if let Some(free) = index.and_then(|index| self.entries.get_mut(index)) {
+                *free = entry;
             }
         }
     }
 
     fn index_of(&self, number: u64) -> Option<usize> {
-        let mask = u64::try_from(self.places.len().checked_sub(1)?).ok()?;
+        let mask = u64::try_from(self.entries.len().checked_sub(1)?).ok()?;
         usize::try_from(number & mask).ok()
     }
 }
@@ -202,16 +205,16 @@ mod tests {
         assert_eq!(
             ring.verdicts(number(MIN_RING)),
             None,
-            "same place, other number"
+            "same index, other number"
         );
     }
 
     #[test]
-    fn what_came_too_late_once_is_never_decided() {
+    fn a_request_rejected_as_late_is_never_decided() {
         let mut ring = DecidedRing::new(KEEP);
         assert!(!ring.is_too_late(at(0), 1, false));
         assert!(ring.is_too_late(at(0), 1, true));
-        assert!(ring.is_too_late(at(1), 1, false), "by another way");
+        assert!(ring.is_too_late(at(1), 1, false), "by another route");
         assert_eq!(ring.verdicts(1), None);
         assert!(!ring.is_too_late(at(1), 2, false));
         ring.record(at(1), 2, &[verdict(1)]);
@@ -219,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn it_grows_rather_than_forget_the_young() {
+    fn the_ring_grows_instead_of_evicting_live_entries() {
         let mut ring = DecidedRing::new(KEEP);
         for decided in 0..5_000 {
             ring.record(at(decided / 100), decided, &[verdict(decided)]);
@@ -232,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_grow_for_the_old() {
+    fn the_ring_overwrites_expired_entries() {
         let mut ring = DecidedRing::new(KEEP);
         for decided in 0..10_000 {
             ring.record(at(decided), decided, &[verdict(decided)]);
@@ -241,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn at_its_largest_it_loses_and_says_so() {
+    fn a_full_size_ring_counts_overwritten_entries() {
         let mut ring = DecidedRing::new(KEEP);
         for decided in 0..=number(MAX_RING) {
             ring.record(at(0), decided, &[verdict(decided)]);
@@ -253,9 +256,9 @@ mod tests {
     }
 
     proptest! {
-        /// INV-DECIDED-ONCE: nothing that is younger than `keep` is ever forgotten or mixed up.
+        /// INV-DECIDED-ONCE: no entry younger than `keep` is lost or confused with another.
         #[test]
-        fn the_young_are_always_known(
+        fn live_entries_are_always_found(
             steps in prop::collection::vec((0_u64..12, 0_u64..40), 1..600),
         ) {
             let mut ring = DecidedRing::new(KEEP);
@@ -278,7 +281,7 @@ mod tests {
 
     #[cfg(feature = "sabotage")]
     #[test]
-    fn it_can_be_made_to_forget() {
+    fn the_mutant_disables_deduplication() {
         use crate::sabotage::{Sabotage, set};
         let mut ring = DecidedRing::new(KEEP);
         set(Some(Sabotage::RepeatDecidedTwice));
@@ -291,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_again_is_as_degraded_as_before() {
+    fn a_retry_is_as_degraded_as_the_original() {
         let mut ring = DecidedRing::new(at(100));
         ring.mark_degraded(0);
         assert!(!ring.is_degraded(0), "nothing was decided");

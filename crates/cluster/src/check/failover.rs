@@ -1,9 +1,14 @@
-//! What a node does with a check that it is asked, by how it holds the slots.
+//! What a node does with a forwarded check: decide it, wait for a handoff, relay it or reject it.
 //!
-//! At most entry -> standby -> owner: who is asked as owner decides, or passes the check on to whom it
-//! gave the slots, or says that it is not the owner; who is asked as standby passes it on to the owner if
-//! it can, since the copy is behind, and else decides on its copy; what was passed on is never passed on
-//! again. Knows nothing of links and stores.
+//! A node that holds the slots decides, and one that awaits their handoff waits. Otherwise the action
+//! depends on the role in which the node was addressed:
+//!
+//! | Addressed as | Can relay | Cannot relay, or the relay fails |
+//! | --- | --- | --- |
+//! | owner | relays to the slots' holder | responds `NotOwner` |
+//! | standby | relays, because its replica lags | decides from its replica |
+//!
+//! A relayed check is never relayed again, so the longest path is entry node, standby, owner.
 
 use tollgate_limit::{Nanos, NodeId};
 
@@ -13,89 +18,95 @@ use crate::{
     sabotage::{self, Sabotage},
 };
 
-/// As what a node is asked.
+/// The role in which a node is addressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AskedAs {
     /// As the owner, by an entry node.
     Owner,
-    /// As the standby, by an entry node that had no answer of the owner.
+    /// As the standby, by an entry node that got no response from the owner.
     Standby,
-    /// As the owner, by a node that passes a check of another on.
+    /// As the owner, by a node that relays another node's check.
     Relayed,
 }
 
-/// The owner of the slots by this node's view, as this node reaches it.
+/// The slots' owner in this node's placement, and this node's connection to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Behind {
     /// The owner.
     pub owner: NodeId,
-    /// Whether it can be asked: the connection is up and the breaker closed.
+    /// Whether the connection is up and the circuit breaker closed.
     pub is_usable: bool,
-    /// Whether the copy of all slots of the check is complete since this start of the owner.
+    /// Whether this node has a complete replica of the check's slots from the owner's current boot.
     pub has_copy: bool,
 }
 
 /// What to do with a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Course {
-    /// Decide as the owner, where the store lets it.
+    /// Decide as the owner, provided that the slots are still open in the store.
     Decide {
-        /// Whether counts may be missing: they have not come in time.
+        /// Whether counts may be missing because the handoff is overdue.
         degraded: bool,
     },
-    /// Wait for the handoff as long as the deadline allows, and look again.
+    /// Wait for the handoff as long as the deadline allows, then choose again.
     Hold,
-    /// Pass it on, and wait for the answer until then; without one do [`Course::after_relay`].
+    /// Relay to this node and wait until this instant. Without a response, do [`Course::after_relay`].
     Relay(NodeId, Nanos),
-    /// Decide as the standby, on the copy; what is counted is owed to the owner.
+    /// Decide as the standby from the replica, and report the charge to the owner later.
     DecideOnCopy {
-        /// Whether the copy may lack counts.
+        /// Whether the replica may be incomplete.
         degraded: bool,
     },
-    /// Count nothing and say so.
+    /// Count nothing and respond `NotOwner`.
     NotOwner,
 }
 
 impl Course {
-    /// The course of a check that is asked at `now` and worth an answer until `until`. `hold` is that of
-    /// all its slots: [`Hold::of_all`]. `behind` is `None` if the slots have no owner but this node, or
-    /// not one owner.
+    /// Chooses the action for a check whose deadline is `until`.
+    ///
+    /// `hold` covers all its slots: see [`Hold::of_all`]. `route` is `None` unless they have a
+    /// single owner other than this node.
     #[must_use]
     pub fn of(
         asked_as: AskedAs,
         hold: &Hold,
         (now, until): (Nanos, Nanos),
-        behind: Option<&Behind>,
+        route: Option<&Behind>,
     ) -> Self {
         match (asked_as, hold) {
             (_, Hold::Yes) => Self::Decide { degraded: false },
             (_, Hold::Overdue) => Self::Decide { degraded: true },
             (_, Hold::Awaiting) => Self::Hold,
-            (AskedAs::Owner, Hold::Given(to)) => Self::Relay(to.clone(), most(now, until)),
-            (AskedAs::Standby, Hold::Given(to)) => Self::Relay(to.clone(), half(now, until)),
-            // The caller may know of a change that this node has not heard of: who owned it then still decides.
-            (AskedAs::Owner, Hold::No) => match behind {
-                Some(behind) if behind.is_usable => {
-                    Self::Relay(behind.owner.clone(), most(now, until))
+            (AskedAs::Owner, Hold::Given(to)) => {
+                Self::Relay(to.clone(), owner_relay_deadline(now, until))
+            }
+            (AskedAs::Standby, Hold::Given(to)) => {
+                Self::Relay(to.clone(), standby_relay_deadline(now, until))
+            }
+            // The caller may have a newer placement. Until the handoff, the owner in this node's
+            // placement still decides.
+            (AskedAs::Owner, Hold::No) => match route {
+                Some(route) if route.is_usable => {
+                    Self::Relay(route.owner.clone(), owner_relay_deadline(now, until))
                 }
                 Some(_) | None => Self::NotOwner,
             },
             (AskedAs::Relayed, Hold::No | Hold::Given(_)) => Self::NotOwner,
-            (AskedAs::Standby, Hold::No) => match behind {
-                Some(behind) if may_relay(behind, (now, until)) => {
-                    Self::Relay(behind.owner.clone(), half(now, until))
+            (AskedAs::Standby, Hold::No) => match route {
+                Some(route) if may_relay(route, (now, until)) => {
+                    Self::Relay(route.owner.clone(), standby_relay_deadline(now, until))
                 }
-                Some(_) | None => Self::after_relay(AskedAs::Standby, behind),
+                Some(_) | None => Self::after_relay(AskedAs::Standby, route),
             },
         }
     }
 
-    /// What to do when nobody has answered what was passed on.
+    /// The action after a relay got no response.
     #[must_use]
-    pub fn after_relay(asked_as: AskedAs, behind: Option<&Behind>) -> Self {
+    pub fn after_relay(asked_as: AskedAs, route: Option<&Behind>) -> Self {
         match asked_as {
             AskedAs::Standby => Self::DecideOnCopy {
-                degraded: behind.is_none_or(|behind| !behind.has_copy),
+                degraded: route.is_none_or(|route| !route.has_copy),
             },
             AskedAs::Owner | AskedAs::Relayed => Self::NotOwner,
         }
@@ -103,8 +114,8 @@ impl Course {
 }
 
 impl Hold {
-    /// How a node holds all slots of one check, which it decides in one step: the least that it holds one
-    /// of them. Of what it holds in part and gave away in part it is not the owner.
+    /// The combined state of a check's slots, which are decided atomically: the weakest of their
+    /// states. It is `No` if only some were handed off, or if they went to different nodes.
     #[must_use]
     pub fn of_all(holds: impl IntoIterator<Item = Self>) -> Self {
         let mut holds = holds.into_iter();
@@ -121,20 +132,20 @@ impl Hold {
     }
 }
 
-fn may_relay(behind: &Behind, (now, until): (Nanos, Nanos)) -> bool {
-    let is_worth_it = half(now, until).saturating_sub(now) >= LEAST_TIME_TO_ASK;
-    behind.is_usable && is_worth_it && !sabotage::is(Sabotage::StandbyNeverRelays)
+fn may_relay(route: &Behind, (now, until): (Nanos, Nanos)) -> bool {
+    let has_time = standby_relay_deadline(now, until).saturating_sub(now) >= LEAST_TIME_TO_ASK;
+    route.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)
 }
 
-/// Who only passes a check on keeps a quarter of its time to say that nobody has answered: else it would be taken
-/// for silent itself.
-fn most(now: Nanos, until: Nanos) -> Nanos {
+/// Reserves the last quarter of the time for reporting a failed relay. Otherwise the entry node would
+/// consider this node unresponsive.
+fn owner_relay_deadline(now: Nanos, until: Nanos) -> Nanos {
     let left = until.saturating_sub(now).as_nanos();
     now.saturating_add(Nanos::new(left.saturating_sub(left / 4)))
 }
 
-/// A standby keeps half of its time for a decision of its own.
-fn half(now: Nanos, until: Nanos) -> Nanos {
+/// Reserves half of the time for deciding from the replica.
+fn standby_relay_deadline(now: Nanos, until: Nanos) -> Nanos {
     let left = until.saturating_sub(now).as_nanos();
     now.saturating_add(Nanos::new(left / 2))
 }
@@ -157,7 +168,7 @@ mod tests {
         NodeId::new(name).unwrap()
     }
 
-    fn reached() -> Behind {
+    fn reachable() -> Behind {
         Behind {
             owner: node("owner"),
             is_usable: true,
@@ -165,15 +176,15 @@ mod tests {
         }
     }
 
-    fn course(asked_as: AskedAs, hold: &Hold, behind: Option<&Behind>) -> Course {
-        Course::of(asked_as, hold, (at(100), at(120)), behind)
+    fn course(asked_as: AskedAs, hold: &Hold, route: Option<&Behind>) -> Course {
+        Course::of(asked_as, hold, (at(100), at(120)), route)
     }
 
     #[test]
-    fn who_holds_the_slots_decides_however_it_is_asked() {
+    fn the_holder_decides_in_any_role() {
         for asked_as in ALL {
-            for behind in [None, Some(&reached())] {
-                let course = |hold| course(asked_as, &hold, behind);
+            for route in [None, Some(&reachable())] {
+                let course = |hold| course(asked_as, &hold, route);
                 assert_eq!(course(Hold::Yes), Course::Decide { degraded: false });
                 assert_eq!(course(Hold::Overdue), Course::Decide { degraded: true });
                 assert_eq!(course(Hold::Awaiting), Course::Hold);
@@ -181,79 +192,79 @@ mod tests {
         }
     }
 
-    /// Who asks may know of a change that this node has not heard of.
+    /// The caller may have a newer placement than this node.
     #[test]
-    fn who_does_not_passes_it_on_to_whom_it_takes_for_the_owner() {
-        let reached = reached();
-        let to_owner = Course::Relay(reached.owner.clone(), at(115));
+    fn a_non_holder_relays_to_the_owner_in_its_placement() {
+        let reachable = reachable();
+        let to_owner = Course::Relay(reachable.owner.clone(), at(115));
         let lost = Behind {
             is_usable: false,
-            ..reached.clone()
+            ..reachable.clone()
         };
-        let course = |behind| course(AskedAs::Owner, &Hold::No, behind);
-        assert_eq!(course(Some(&reached)), to_owner);
+        let course = |route| course(AskedAs::Owner, &Hold::No, route);
+        assert_eq!(course(Some(&reachable)), to_owner);
         assert_eq!(course(Some(&lost)), Course::NotOwner);
         assert_eq!(course(None), Course::NotOwner);
     }
 
     #[test]
-    fn who_does_not_says_so_unless_it_is_asked_as_standby() {
-        let reached = reached();
+    fn a_non_holder_that_cannot_relay_responds_not_owner() {
+        let reachable = reachable();
         assert_eq!(
-            course(AskedAs::Relayed, &Hold::No, Some(&reached)),
+            course(AskedAs::Relayed, &Hold::No, Some(&reachable)),
             Course::NotOwner
         );
         for asked_as in [AskedAs::Owner, AskedAs::Relayed] {
             assert_eq!(
-                Course::after_relay(asked_as, Some(&reached)),
+                Course::after_relay(asked_as, Some(&reachable)),
                 Course::NotOwner
             );
         }
     }
 
     #[test]
-    fn what_was_given_away_is_passed_on_once() {
-        let given = Hold::Given(node("heir"));
-        let to = |until| Course::Relay(node("heir"), at(until));
+    fn a_check_for_a_handed_off_slot_is_relayed_once() {
+        let given = Hold::Given(node("new-owner"));
+        let to = |until| Course::Relay(node("new-owner"), at(until));
         assert_eq!(course(AskedAs::Owner, &given, None), to(115));
         assert_eq!(course(AskedAs::Standby, &given, None), to(110));
         assert_eq!(course(AskedAs::Relayed, &given, None), Course::NotOwner);
     }
 
     #[test]
-    fn a_standby_passes_it_on_for_half_of_its_time_or_decides_on_its_copy() {
-        let standby = |behind: Option<&Behind>| course(AskedAs::Standby, &Hold::No, behind);
+    fn a_standby_relays_for_half_its_time_or_decides_from_its_replica() {
+        let standby = |route: Option<&Behind>| course(AskedAs::Standby, &Hold::No, route);
         let on_copy = |degraded| Course::DecideOnCopy { degraded };
         let relayed = Course::Relay(node("owner"), at(110));
         for has_copy in [true, false] {
-            let reached = Behind {
+            let reachable = Behind {
                 has_copy,
-                ..reached()
+                ..reachable()
             };
-            assert_eq!(standby(Some(&reached)), relayed);
-            let after = Course::after_relay(AskedAs::Standby, Some(&reached));
+            assert_eq!(standby(Some(&reachable)), relayed);
+            let after = Course::after_relay(AskedAs::Standby, Some(&reachable));
             assert_eq!(after, on_copy(!has_copy));
-            let cut_off = Behind {
+            let unreachable = Behind {
                 is_usable: false,
-                ..reached
+                ..reachable
             };
-            assert_eq!(standby(Some(&cut_off)), on_copy(!has_copy));
+            assert_eq!(standby(Some(&unreachable)), on_copy(!has_copy));
         }
         assert_eq!(standby(None), on_copy(true));
-        let reached = reached();
+        let reachable = reachable();
         let late = |until| {
             Course::of(
                 AskedAs::Standby,
                 &Hold::No,
                 (at(100), until),
-                Some(&reached),
+                Some(&reachable),
             )
         };
         assert_eq!(late(at(102)), Course::Relay(node("owner"), at(101)));
         assert_eq!(
             late(Nanos::new(101_999_999)),
             on_copy(false),
-            "no time for it"
+            "no time to relay"
         );
         assert_eq!(late(at(50)), on_copy(false));
     }
@@ -271,7 +282,7 @@ mod tests {
     }
 
     proptest! {
-        /// In whatever order, a check is decided only if each of its slots may be, and degraded if one is.
+        /// In any order, a check is decided only if all its slots can be, and is degraded if any is overdue.
         #[test]
         fn all_slots_of_a_check_are_held_or_none(holds in prop::collection::vec(hold(), 1..6)) {
             let joined = Hold::of_all(holds.clone());
@@ -293,10 +304,10 @@ mod tests {
 
     #[cfg(feature = "sabotage")]
     #[test]
-    fn it_can_be_made_never_to_pass_on() {
+    fn the_mutant_stops_a_standby_from_relaying() {
         use crate::sabotage::{Sabotage, set};
         set(Some(Sabotage::StandbyNeverRelays));
-        let standby = course(AskedAs::Standby, &Hold::No, Some(&reached()));
+        let standby = course(AskedAs::Standby, &Hold::No, Some(&reachable()));
         assert_eq!(standby, Course::DecideOnCopy { degraded: false });
         set(None);
     }

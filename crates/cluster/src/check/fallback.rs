@@ -1,6 +1,7 @@
-//! The fallback of a limit whose owner did not answer, and what it starts from.
+//! Fallback: how the entry node decides a limit when neither owner nor standby responds.
 //!
-//! Knows nothing of peers or stores: it says what the entry node decides with.
+//! [`substitute_for`] turns the limit's `fallback` setting into a local rule or a fixed verdict.
+//! [`LastAnswers`] keeps the usage that owners last reported, so local counting does not start from zero.
 
 use tollgate_limit::{
     Algorithm, Concurrency, Fallback, FixedWindow, KeyHash, LeakyBucket, Nanos, Outcome, Reason,
@@ -9,25 +10,27 @@ use tollgate_limit::{
 
 use super::key_map::KeyMap;
 
-/// When to ask again after a refusal by `fallback = "deny"`.
+/// The retry delay of a refusal by `fallback = "deny"`.
 pub const UNDECIDED_RETRY_AFTER: Nanos = Nanos::from_millis(1_000);
 
-/// What takes an owner's place.
+/// How the entry node decides in place of the owner.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Substitute {
-    /// Decide on this node by this rule, under the limit's key.
+    /// Decide locally with this rule, under the limit's key.
     Decide(Rule),
-    /// Say this, and count the cost on this node by this rule, under the limit's key, fit or not: what is
-    /// admitted without the owner is reported to it. Decided by the rule first, and charged as a
-    /// [`Change::Charge`](tollgate_limit::Change::Charge) where that refuses, the charge can be given back
-    /// as long as the rule admits: [`Substitute::said`].
+    /// Return this verdict, and count the cost locally even if it does not fit, to report it to the
+    /// owner later.
+    ///
+    /// The caller first decides with the rule, and forces a
+    /// [`Change::Charge`](tollgate_limit::Change::Charge) if that refuses. The charge can be rolled
+    /// back only if the rule admitted it: see [`Substitute::said`].
     Count(Rule, Verdict),
-    /// Say this, and charge nothing.
+    /// Return this verdict and charge nothing.
     Say(Verdict),
 }
 
 impl Substitute {
-    /// What is said in the end, given what this node's counters said; `None` if that is missing.
+    /// The final verdict, given that of the local counter. `None` if it needs a local verdict and has none.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -41,7 +44,7 @@ impl Substitute {
     }
 }
 
-/// What decides for a limit of this rule without its owner, in a cluster of so many active members.
+/// The substitute for a limit's owner, in a cluster with `members` active members.
 #[must_use]
 pub fn substitute_for(rule: &Rule, fallback: Fallback, members: usize) -> Substitute {
     match fallback {
@@ -73,40 +76,41 @@ pub fn substitute_for(rule: &Rule, fallback: Fallback, members: usize) -> Substi
     }
 }
 
-/// The rule with its numbers divided by the members, at least 1 unless they are 0; so is what is open to
-/// the asker, and the rest of the share is set aside: a division of what is set aside could leave
-/// nothing open.
+/// Divides the rule's numbers by the member count. A positive number stays at least 1.
+///
+/// The capacity open to the caller is divided, and the rest of the share is set aside. Dividing
+/// `set_aside` instead could leave nothing open.
 fn fair_share(rule: &Rule, members: usize) -> Rule {
     let members = u64::try_from(members).unwrap_or(u64::MAX).max(1);
-    let part = |number: u64| {
-        let part = number.checked_div(members).unwrap_or(0);
-        part.max(number.min(1))
+    let share_of = |number: u64| {
+        let share_of = number.checked_div(members).unwrap_or(0);
+        share_of.max(number.min(1))
     };
     let algorithm = match rule.algorithm {
         Algorithm::SlidingWindow(rule) => Algorithm::SlidingWindow(SlidingWindow {
-            limit: part(rule.limit),
+            limit: share_of(rule.limit),
             ..rule
         }),
         Algorithm::SlidingLog(rule) => Algorithm::SlidingLog(SlidingLog {
-            limit: part(rule.limit),
+            limit: share_of(rule.limit),
             ..rule
         }),
         Algorithm::FixedWindow(rule) => Algorithm::FixedWindow(FixedWindow {
-            limit: part(rule.limit),
+            limit: share_of(rule.limit),
             ..rule
         }),
         Algorithm::TokenBucket(rule) => Algorithm::TokenBucket(TokenBucket {
-            limit: part(rule.limit),
-            burst: part(rule.burst),
+            limit: share_of(rule.limit),
+            burst: share_of(rule.burst),
             ..rule
         }),
         Algorithm::LeakyBucket(rule) => Algorithm::LeakyBucket(LeakyBucket {
-            limit: part(rule.limit),
-            queue: part(rule.capacity()).saturating_sub(1),
+            limit: share_of(rule.limit),
+            queue: share_of(rule.capacity()).saturating_sub(1),
             ..rule
         }),
         Algorithm::Concurrency(rule) => Algorithm::Concurrency(Concurrency {
-            limit: part(rule.limit),
+            limit: share_of(rule.limit),
             ..rule
         }),
     };
@@ -114,17 +118,16 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
         algorithm,
         set_aside: algorithm
             .capacity()
-            .saturating_sub(part(rule.open_capacity())),
-        ceiling: part(rule.ceiling),
+            .saturating_sub(share_of(rule.open_capacity())),
+        ceiling: share_of(rule.ceiling),
         ..*rule
     }
 }
 
-/// The most keys that last answers are kept for. When full, answers for new keys are not kept: their
-/// fallback starts from nothing.
+/// The most keys in [`LastAnswers`]. Further keys are not stored, and their fallback starts from zero.
 pub const MAX_LAST_ANSWERS: usize = 65_536;
 
-/// The use that owners told this node last, by key: what `fallback = "local"` starts from. Shared by
+/// The usage that owners last reported for each key, from which `fallback = "local"` starts. Shared by
 /// all threads.
 #[derive(Debug)]
 pub struct LastAnswers {
@@ -139,7 +142,7 @@ struct LastAnswer {
 }
 
 impl LastAnswers {
-    /// No answer yet.
+    /// An empty cache.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -147,7 +150,7 @@ impl LastAnswers {
         }
     }
 
-    /// An owner told what is used of a key. An older answer never replaces a newer one.
+    /// Records the usage in an owner's response, unless a newer one is stored.
     pub fn record(&self, now: Nanos, key: KeyHash, used: u64, window: Window) {
         let answer = LastAnswer {
             used,
@@ -158,8 +161,7 @@ impl LastAnswers {
         self.answers.set(key, answer, is_older);
     }
 
-    /// What was used of a key when its owner answered last; `None` once a whole window has passed
-    /// since, or if it never did.
+    /// The usage in the owner's last response; `None` if there was none within the last window.
     #[must_use]
     pub fn used(&self, now: Nanos, key: KeyHash) -> Option<u64> {
         let answer = self.answers.read(key, |answer| *answer)?;
@@ -177,7 +179,7 @@ impl LastAnswers {
         self.answers.remove_if(key, |_answer| true);
     }
 
-    /// Forgets what has expired. One pass over all, a shard at a time.
+    /// Removes expired entries. Scans the whole map, one shard at a time.
     pub fn sweep(&self, now: Nanos) {
         self.answers.retain(|answer| now < answer.expires);
     }
@@ -188,7 +190,7 @@ impl LastAnswers {
         self.answers.len()
     }
 
-    /// Whether none is.
+    /// Whether no key is stored.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.answers.is_empty()

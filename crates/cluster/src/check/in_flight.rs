@@ -1,12 +1,11 @@
-//! The in-flight checks of one peer: a queue with one timer.
+//! The requests in flight to one peer, with a single timer for all their deadlines.
 //!
-//! Numbers are dense and increasing, so the queue is a ring indexed by number; deadlines are mostly
-//! in order, so the next one is at the front of a second queue, and the few stragglers sit in a heap.
-//! All work is O(1) amortised while deadlines are in order, and nothing is allocated once the rings
-//! have grown. Knows nothing of what is in flight, nor of timers.
+//! Request numbers are dense and increasing, so requests are stored in a ring indexed by number.
+//! Deadlines mostly arrive in order and go into a FIFO queue; the few that do not go into a heap. With
+//! ordered deadlines every operation is amortised O(1), and nothing allocates once the rings have grown.
 //!
-//! Invariants: at most [`MAX_IN_FLIGHT`] checks, whose numbers span at most as many; every check
-//! leaves exactly once; [`InFlight::next_deadline`] is the least deadline of all.
+//! Invariants: the numbers in flight span at most [`MAX_IN_FLIGHT`]; every request is removed exactly
+//! once; [`InFlight::next_deadline`] is the earliest deadline.
 
 use std::{
     cmp::Reverse,
@@ -32,7 +31,7 @@ pub struct Pending<T> {
     pub sent_at: Nanos,
     /// When it times out.
     pub deadline: Nanos,
-    /// What the caller keeps with it.
+    /// The caller's data for this check.
     pub payload: T,
 }
 
@@ -46,33 +45,33 @@ struct Due {
 /// The in-flight checks of one peer.
 #[derive(Debug)]
 pub struct InFlight<T> {
-    /// The number of the first place. The first place is taken unless there is none.
-    first: u64,
-    places: VecDeque<Option<Pending<T>>>,
-    taken: usize,
-    /// Deadlines in ascending order. Those of checks that have left stay until they come to the front.
+    /// The request number of the front entry, which is never `None`.
+    first_number: u64,
+    entries: VecDeque<Option<Pending<T>>>,
+    len: usize,
+    /// Deadlines in ascending order. Those of removed checks are dropped when they reach the front.
     in_order: VecDeque<Due>,
-    /// Deadlines that came after a later one.
-    stragglers: BinaryHeap<Reverse<Due>>,
+    /// Deadlines that were earlier than the back of `in_order` when they were added.
+    out_of_order: BinaryHeap<Reverse<Due>>,
 }
 
 impl<T> InFlight<T> {
-    /// None in flight.
+    /// An empty queue.
     #[must_use]
     pub const fn new() -> Self {
         Self {
-            first: 0,
-            places: VecDeque::new(),
-            taken: 0,
+            first_number: 0,
+            entries: VecDeque::new(),
+            len: 0,
             in_order: VecDeque::new(),
-            stragglers: BinaryHeap::new(),
+            out_of_order: BinaryHeap::new(),
         }
     }
 
-    /// A check is sent, for the first time or again.
+    /// Adds a check that is being sent or resent.
     ///
     /// # Errors
-    /// [`Full`].
+    /// [`Full`] if there is no room for this number.
     pub fn insert(
         &mut self,
         number: u64,
@@ -80,30 +79,30 @@ impl<T> InFlight<T> {
         deadline: Nanos,
         payload: T,
     ) -> Result<(), Full> {
-        let place = self.place_for(number)?;
-        *place = Some(Pending {
+        let entry = self.vacant_entry(number)?;
+        *entry = Some(Pending {
             sent_at,
             deadline,
             payload,
         });
-        self.taken = self.taken.saturating_add(1);
+        self.len = self.len.saturating_add(1);
         let due = Due { deadline, number };
         match self.in_order.back() {
-            Some(last) if deadline < last.deadline => self.stragglers.push(Reverse(due)),
+            Some(last) if deadline < last.deadline => self.out_of_order.push(Reverse(due)),
             Some(_) | None => self.in_order.push_back(due),
         }
-        self.bound_deadlines();
+        self.purge_stale_deadlines();
         Ok(())
     }
 
-    /// A check is answered; `None` if it is not in flight (any more).
+    /// Removes a check whose response has arrived; `None` if it is not in flight.
     pub fn take(&mut self, number: u64) -> Option<Pending<T>> {
         let pending = self.remove(number)?;
-        self.settle();
+        self.trim_fronts();
         Some(pending)
     }
 
-    /// Takes all checks whose deadline has come, in the order of their deadlines.
+    /// Removes the checks that have timed out, earliest deadline first.
     pub fn expire(&mut self, now: Nanos, mut expired: impl FnMut(u64, Pending<T>)) {
         while let Some(due) = self.next_due() {
             if now < due.deadline {
@@ -112,121 +111,125 @@ impl<T> InFlight<T> {
             if let Some(pending) = self.remove(due.number) {
                 expired(due.number, pending);
             }
-            self.settle();
+            self.trim_fronts();
         }
     }
 
-    /// Takes all checks, in the order of their numbers: the connection is gone.
+    /// Removes all checks in the order of their numbers, after the connection is lost.
     pub fn drain(&mut self, mut lost: impl FnMut(u64, Pending<T>)) {
-        let numbers = self.first..;
-        for (number, place) in numbers.zip(self.places.drain(..)) {
-            if let Some(pending) = place {
+        let numbers = self.first_number..;
+        for (number, entry) in numbers.zip(self.entries.drain(..)) {
+            if let Some(pending) = entry {
                 lost(number, pending);
             }
         }
-        self.taken = 0;
+        self.len = 0;
         self.in_order.clear();
-        self.stragglers.clear();
+        self.out_of_order.clear();
     }
 
-    /// When the first check times out: the one timer.
+    /// The earliest deadline, to which the caller sets its timer.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Nanos> {
         self.next_due().map(|due| due.deadline)
     }
 
-    /// How many are in flight.
+    /// The number of checks in flight.
     #[must_use]
     pub const fn len(&self) -> usize {
-        self.taken
+        self.len
     }
 
-    /// Whether none is.
+    /// Whether no check is in flight.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.taken == 0
+        self.len == 0
     }
 
-    /// The free place of a number; the queue grows to it on either side.
-    fn place_for(&mut self, number: u64) -> Result<&mut Option<Pending<T>>, Full> {
-        if self.places.is_empty() {
-            self.first = number;
+    /// The vacant entry for a number. Extends the ring at either end to reach it.
+    fn vacant_entry(&mut self, number: u64) -> Result<&mut Option<Pending<T>>, Full> {
+        if self.entries.is_empty() {
+            self.first_number = number;
         }
-        if let Some(before) = self.first.checked_sub(number) {
+        if let Some(before) = self.first_number.checked_sub(number) {
             let before = usize::try_from(before).map_err(|_error| Full)?;
-            if before.saturating_add(self.places.len()) > MAX_IN_FLIGHT {
+            if before.saturating_add(self.entries.len()) > MAX_IN_FLIGHT {
                 return Err(Full);
             }
             for _ in 0..before {
-                self.places.push_front(None);
+                self.entries.push_front(None);
             }
-            self.first = number;
+            self.first_number = number;
         }
         let index = self.index_of(number).ok_or(Full)?;
         if index >= MAX_IN_FLIGHT {
             return Err(Full);
         }
-        while self.places.len() <= index {
-            self.places.push_back(None);
+        while self.entries.len() <= index {
+            self.entries.push_back(None);
         }
-        self.places
+        self.entries
             .get_mut(index)
-            .filter(|place| place.is_none())
+            .filter(|entry| entry.is_none())
             .ok_or(Full)
     }
 
     fn index_of(&self, number: u64) -> Option<usize> {
-        usize::try_from(number.checked_sub(self.first)?).ok()
+        usize::try_from(number.checked_sub(self.first_number)?).ok()
     }
 
     fn remove(&mut self, number: u64) -> Option<Pending<T>> {
         let index = self.index_of(number)?;
-        let pending = self.places.get_mut(index)?.take()?;
-        self.taken = self.taken.saturating_sub(1);
+        let pending = self.entries.get_mut(index)?.take()?;
+        self.len = self.len.saturating_sub(1);
         Some(pending)
     }
 
-    /// Drops what has left from the front of the queues.
-    fn settle(&mut self) {
-        while let Some(None) = self.places.front() {
-            self.places.pop_front();
-            self.first = self.first.saturating_add(1);
+    /// Drops vacant entries and stale deadlines from the front of each queue.
+    fn trim_fronts(&mut self) {
+        while let Some(None) = self.entries.front() {
+            self.entries.pop_front();
+            self.first_number = self.first_number.saturating_add(1);
         }
-        while self.in_order.front().is_some_and(|due| !self.awaits(*due)) {
+        while self
+            .in_order
+            .front()
+            .is_some_and(|due| !self.is_current(*due))
+        {
             self.in_order.pop_front();
         }
         while self
-            .stragglers
+            .out_of_order
             .peek()
-            .is_some_and(|due| !self.awaits(due.0))
+            .is_some_and(|due| !self.is_current(due.0))
         {
-            self.stragglers.pop();
+            self.out_of_order.pop();
         }
     }
 
-    fn awaits(&self, due: Due) -> bool {
+    fn is_current(&self, due: Due) -> bool {
         self.index_of(due.number)
-            .and_then(|index| self.places.get(index)?.as_ref())
+            .and_then(|index| self.entries.get(index)?.as_ref())
             .is_some_and(|pending| pending.deadline == due.deadline)
     }
 
     fn next_due(&self) -> Option<Due> {
-        let straggler = self.stragglers.peek().map(|due| due.0);
-        match (self.in_order.front().copied(), straggler) {
+        let out_of_order = self.out_of_order.peek().map(|due| due.0);
+        match (self.in_order.front().copied(), out_of_order) {
             (Some(one), Some(other)) => Some(one.min(other)),
             (one, other) => one.or(other),
         }
     }
 
-    /// Keeps the deadlines of checks that have left from piling up behind one that has not.
-    fn bound_deadlines(&mut self) {
-        if self.in_order.len() > MAX_DEADLINES || self.stragglers.len() > MAX_DEADLINES {
+    /// Bounds the stale deadlines that pile up behind one long-running check.
+    fn purge_stale_deadlines(&mut self) {
+        if self.in_order.len() > MAX_DEADLINES || self.out_of_order.len() > MAX_DEADLINES {
             let mut in_order = std::mem::take(&mut self.in_order);
-            in_order.retain(|due| self.awaits(*due));
+            in_order.retain(|due| self.is_current(*due));
             self.in_order = in_order;
-            let mut stragglers = std::mem::take(&mut self.stragglers);
-            stragglers.retain(|due| self.awaits(due.0));
-            self.stragglers = stragglers;
+            let mut out_of_order = std::mem::take(&mut self.out_of_order);
+            out_of_order.retain(|due| self.is_current(due.0));
+            self.out_of_order = out_of_order;
         }
     }
 }
@@ -267,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_takes_its_check_once() {
+    fn a_response_removes_its_check_once() {
         let mut queue = InFlight::new();
         queue.insert(7, at(1), at(21), "seven").unwrap();
         let pending = Pending {
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_may_come_back_but_not_twice_at_once() {
+    fn a_number_can_be_reused_but_not_while_in_flight() {
         let mut queue = InFlight::new();
         insert(&mut queue, 5, 10).unwrap();
         insert(&mut queue, 6, 10).unwrap();
@@ -310,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_connection_gives_all_back() {
+    fn draining_returns_every_check() {
         let mut queue = InFlight::new();
         for number in [3, 4, 9] {
             insert(&mut queue, number, 10).unwrap();
@@ -347,7 +350,7 @@ mod tests {
         insert(&mut queue, 101 + most, 10).unwrap();
     }
 
-    /// One check that waits long must not let the deadlines of those behind it pile up.
+    /// One slow check must not let the deadlines of later ones pile up.
     #[test]
     fn deadlines_of_answered_checks_do_not_pile_up() {
         let mut queue = InFlight::new();
@@ -358,7 +361,7 @@ mod tests {
             queue.take(1).unwrap();
         }
         assert!(queue.in_order.len() <= MAX_DEADLINES + 1);
-        assert!(queue.stragglers.len() <= MAX_DEADLINES + 1);
+        assert!(queue.out_of_order.len() <= MAX_DEADLINES + 1);
         assert_eq!(expired(&mut queue, 5), [0]);
     }
 
@@ -373,12 +376,12 @@ mod tests {
                 queue.take(number - 64).unwrap();
             }
             if number == 1_000 {
-                capacities = vec![queue.places.capacity(), queue.in_order.capacity()];
+                capacities = vec![queue.entries.capacity(), queue.in_order.capacity()];
             }
         }
-        let after = vec![queue.places.capacity(), queue.in_order.capacity()];
+        let after = vec![queue.entries.capacity(), queue.in_order.capacity()];
         assert_eq!(after, capacities);
-        assert_eq!(queue.stragglers.capacity(), 0);
+        assert_eq!(queue.out_of_order.capacity(), 0);
     }
 
     #[derive(Clone, Debug)]

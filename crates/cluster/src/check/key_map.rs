@@ -1,7 +1,4 @@
-//! A bounded map by key, shared by all threads: what an entry node remembers of the keys of others.
-//!
-//! Knows nothing of what is kept. Invariant: never more than the most that it was made for; when it is
-//! full what is new is not kept.
+//! A bounded concurrent map by key hash, for an entry node's caches. When full, it drops new keys.
 
 use std::{
     hash::{BuildHasherDefault, Hasher},
@@ -11,41 +8,41 @@ use std::{
 use dashmap::{DashMap, Entry};
 use tollgate_limit::KeyHash;
 
-/// Something for each of at most so many keys. Each call locks a shard once.
+/// Holds at most `capacity` keys. A call for one key locks one shard once.
 #[derive(Debug)]
 pub(crate) struct KeyMap<V> {
     map: DashMap<KeyHash, V, BuildHasherDefault<KeyHashHasher>>,
     /// At least the map's length: raised before an insert, lowered after a removal.
     count: AtomicUsize,
-    most: usize,
+    capacity: usize,
 }
 
 impl<V> KeyMap<V> {
-    /// An empty map.
-    pub(crate) fn new(most: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
             map: DashMap::with_hasher_and_shard_amount(BuildHasherDefault::default(), SHARDS),
             count: AtomicUsize::new(0),
-            most,
+            capacity,
         }
     }
 
-    /// Keeps a value; in the place of one that is there if that gives way, which may leave it something.
+    /// Inserts a value. If the key exists, `should_replace(old, new)` decides, and may carry state over
+    /// into the new value.
     pub(crate) fn set(
         &self,
         key: KeyHash,
         mut value: V,
-        gives_way: impl FnOnce(&V, &mut V) -> bool,
+        should_replace: impl FnOnce(&V, &mut V) -> bool,
     ) {
         match self.map.entry(key) {
-            Entry::Occupied(mut place) => {
-                if gives_way(place.get(), &mut value) {
-                    place.insert(value);
+            Entry::Occupied(mut entry) => {
+                if should_replace(entry.get(), &mut value) {
+                    entry.insert(value);
                 }
             }
-            Entry::Vacant(place) => {
-                if self.count.fetch_add(1, Ordering::Relaxed) < self.most {
-                    place.insert(value);
+            Entry::Vacant(entry) => {
+                if self.count.fetch_add(1, Ordering::Relaxed) < self.capacity {
+                    entry.insert(value);
                 } else {
                     self.count.fetch_sub(1, Ordering::Relaxed);
                 }
@@ -53,31 +50,28 @@ impl<V> KeyMap<V> {
         }
     }
 
-    /// Looks at the value of a key.
     pub(crate) fn read<R>(&self, key: KeyHash, read: impl FnOnce(&V) -> R) -> Option<R> {
         self.map.get(&key).map(|value| read(&value))
     }
 
-    /// Changes the value of a key.
-    pub(crate) fn change<R>(&self, key: KeyHash, change: impl FnOnce(&mut V) -> R) -> Option<R> {
-        self.map.get_mut(&key).map(|mut value| change(&mut value))
+    pub(crate) fn update<R>(&self, key: KeyHash, update: impl FnOnce(&mut V) -> R) -> Option<R> {
+        self.map.get_mut(&key).map(|mut value| update(&mut value))
     }
 
-    /// Forgets the value of a key, if it is one of these.
-    pub(crate) fn remove_if(&self, key: KeyHash, is_one: impl FnOnce(&V) -> bool) {
+    pub(crate) fn remove_if(&self, key: KeyHash, predicate: impl FnOnce(&V) -> bool) {
         if self
             .map
-            .remove_if(&key, |_key, value| is_one(value))
+            .remove_if(&key, |_key, value| predicate(value))
             .is_some()
         {
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Keeps only these. One pass over all, a shard at a time.
-    pub(crate) fn retain(&self, is_one: impl Fn(&V) -> bool) {
+    /// Scans the whole map, locking one shard at a time.
+    pub(crate) fn retain(&self, predicate: impl Fn(&V) -> bool) {
         self.map.retain(|_key, value| {
-            let keep = is_one(value);
+            let keep = predicate(value);
             if !keep {
                 self.count.fetch_sub(1, Ordering::Relaxed);
             }
@@ -85,27 +79,26 @@ impl<V> KeyMap<V> {
         });
     }
 
-    /// How many keys have a value: one atomic read.
+    /// The number of keys, in one atomic read.
     pub(crate) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Whether none has.
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// How many there really are.
+    /// The length of the map itself, to verify `count`.
     #[cfg(test)]
-    pub(crate) fn counted(&self) -> usize {
+    pub(crate) fn exact_len(&self) -> usize {
         self.map.len()
     }
 }
 
-/// Fixed, so that nothing depends on the machine.
+/// Fixed, so that behaviour does not depend on the number of CPUs.
 const SHARDS: usize = 64;
 
-/// Takes the key's own bits, which are a keyed hash already, so nobody can aim at a bucket.
+/// Uses the key's bits directly. They are already a keyed hash, so callers cannot force collisions.
 #[derive(Debug, Default)]
 struct KeyHashHasher(u64);
 

@@ -1,16 +1,16 @@
-//! Known denials: what an entry node refuses from memory, so that a flood on a key that is used up does
-//! not reach the key's owner.
+//! The negative cache: an entry node repeats recent refusals, so a flooded key does not overload its owner.
 //!
-//! A refusal by the owner holds for its own wait, since with nothing given back what is free only grows
-//! by time, and at most for [`KEPT_AT_MOST`], since there is no word when something is given back; for
-//! [`PROVISIONAL_KEPT`] if it was for a charge that may go back. It counts from when the question was sent: the
-//! owner read its clock after that. Then one check goes to the owner and the others of the key wait for what
-//! it says.
+//! Without refunds, capacity returns only with time, so a refusal stays valid for its retry delay.
+//! Owners do not announce refunds, so an entry lasts at most [`KEPT_AT_MOST`], or [`PROVISIONAL_KEPT`]
+//! if a provisional charge may have caused it. The lifetime counts from when the request was sent,
+//! which is before the owner read its clock.
 //!
-//! INV-DENIAL-SOUND: what is refused here is what the owner would refuse too, if nothing was given back:
-//! the same counter and numbers, at least the cost; never a limit on concurrency, where something is
-//! given back all the time, and never one in shadow. Knows nothing of peers and tasks: who waits is
-//! woken by the caller when it ends a probe. Shared by all threads.
+//! When an entry expires, one check goes to the owner as a *probe*. The key's other checks wait for its
+//! result, and the caller wakes them when it ends the probe.
+//!
+//! INV-DENIAL-SOUND: absent refunds, the owner would refuse every check that the cache refuses. An
+//! entry applies only to the same key and rule, and to at least the refused cost. Concurrency limits,
+//! whose permits are released all the time, and shadow limits are never cached.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,59 +19,58 @@ use tollgate_limit::{Algorithm, Ask, Cost, KeyHash, Nanos, Outcome, Reason, Rule
 use super::key_map::KeyMap;
 use crate::sabotage::{self, Sabotage};
 
-/// The most keys whose denials are known. When full, those of other keys are not kept: their checks go
-/// to the owner.
+/// The most cached keys. Refusals of further keys are not cached, so their checks go to the owner.
 pub const MAX_DENIALS: usize = 65_536;
 
-/// How long a denial is kept at most, from when its question was sent; and for how long after its end
-/// the checks of its key wait for one of them.
+/// The longest lifetime of an entry, counted from when its request was sent. For the same time after it
+/// expires, the key's checks wait for a probe.
 pub const KEPT_AT_MOST: Nanos = Nanos::from_millis(1_000);
 
-/// The same where it may be for a charge that goes back. Where such charges come all the time several denials in a
-/// row may meet one, so it is short: a fitting check waits for a few of them.
+/// The lifetime of a refusal that a provisional charge may have caused. It is short because, on a busy
+/// key, a check that fits may have to wait through several such entries in a row.
 pub const PROVISIONAL_KEPT: Nanos = Nanos::from_millis(20);
 
-/// What is known of a check before its owner is asked.
+/// The result of a cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
-    /// Nothing: ask.
+    /// A miss: forward the check.
     Nothing,
-    /// It is refused with these words, as of now.
+    /// A hit: refuse with this verdict, whose times are relative to now.
     Denied(Verdict),
-    /// It was refused until just now: ask, and say what became of it. The others of the key wait.
+    /// The entry has just expired: forward the check as the probe, then return the ticket.
     Probe(ProbeTicket),
-    /// A probe is under way: ask again here when it has ended, or at this instant.
+    /// A probe is in flight: look up again when it ends, or at this instant.
     Wait(Nanos),
 }
 
-/// The one check of a key that asks whether the denial is over. Its holder calls one of
-/// [`Denials::handle_done`] and [`Denials::handle_gone`]; if it does neither, its deadline ends it.
+/// Identifies the probe of a key. The holder calls [`Denials::handle_done`] or
+/// [`Denials::handle_gone`]; otherwise the probe ends at its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ProbeTicket {
-    /// Whose denial it is: those that wait for this key are woken when it ends.
+    /// The probed key, whose waiting checks must be woken when the probe ends.
     pub key: KeyHash,
     number: u64,
 }
 
-/// The denials that owners gave this node.
+/// The refusals that this node received from owners. Shared by all threads.
 #[derive(Debug)]
 pub struct Denials {
-    known: KeyMap<Denial>,
+    entries: KeyMap<Entry>,
     next_probe: AtomicU64,
 }
 
-/// The least cost that was refused, and what was said.
+/// The smallest refused cost of a key, and the owner's verdict on it.
 #[derive(Clone, Copy, Debug)]
-struct Denial {
+struct Entry {
     rule: Rule,
     cost: Cost,
     verdict: Verdict,
     sent_at: Nanos,
-    heard_at: Nanos,
+    received_at: Nanos,
     expires: Nanos,
     probe: Option<Probe>,
-    /// Whether it is newer than the probe.
+    /// Whether this refusal was received after the current probe started.
     is_renewed: bool,
 }
 
@@ -82,51 +81,52 @@ struct Probe {
 }
 
 impl Denials {
-    /// None is known.
+    /// An empty cache.
     #[must_use]
     pub fn new() -> Self {
         Self {
-            known: KeyMap::new(MAX_DENIALS),
+            entries: KeyMap::new(MAX_DENIALS),
             next_probe: AtomicU64::new(0),
         }
     }
 
-    /// What is known of a check that must be answered by `until`. While nothing at all is known it costs
-    /// one atomic read, else a look in the map.
+    /// Looks up a check whose deadline is `until`. Costs one atomic read while the cache is empty.
     pub fn ask(&self, now: Nanos, until: Nanos, ask: &Ask) -> Known {
-        if self.known.is_empty() {
+        if self.entries.is_empty() {
             return Known::Nothing;
         }
-        let read = |denial: &Denial| denial.says(now, ask);
-        match self.known.read(ask.key, read) {
-            None | Some(Says::Nothing) => Known::Nothing,
-            Some(Says::Denied(verdict)) => Known::Denied(verdict),
-            Some(Says::Wait(until)) => Known::Wait(until),
-            // Looked at again under the lock that is written under, so that one only is the probe.
-            Some(Says::Over) => {
+        let read = |entry: &Entry| entry.state_for(now, ask);
+        match self.entries.read(ask.key, read) {
+            None | Some(State::Miss) => Known::Nothing,
+            Some(State::Denied(verdict)) => Known::Denied(verdict),
+            Some(State::Wait(until)) => Known::Wait(until),
+            // Check again under the write lock, so that only one check becomes the probe.
+            Some(State::Expired) => {
                 let number = self.next_probe.fetch_add(1, Ordering::Relaxed);
-                let change = |denial: &mut Denial| denial.probe(now, Probe { number, until }, ask);
-                self.known.change(ask.key, change).unwrap_or(Known::Nothing)
+                let update =
+                    |entry: &mut Entry| entry.start_probe(now, Probe { number, until }, ask);
+                self.entries
+                    .update(ask.key, update)
+                    .unwrap_or(Known::Nothing)
             }
         }
     }
 
-    /// The owner has decided a group of limits on all counts: one verdict for each ask, in order;
-    /// `is_provisional` if it refused for a charge that may go back. Not to be told of what a standby said
-    /// without all counts.
+    /// Updates the cache from an owner's response, which has one verdict per ask. `is_provisional`
+    /// means that a provisional charge may have caused the refusal. Do not pass degraded verdicts.
     pub fn handle_answers(
         &self,
         sent_at: Nanos,
-        heard_at: Nanos,
+        received_at: Nanos,
         (asks, verdicts): (&[Ask], &[Verdict]),
         is_provisional: bool,
     ) {
-        let kept = match is_provisional {
+        let max_lifetime = match is_provisional {
             true => PROVISIONAL_KEPT,
-            false => kept_at_most(),
+            false => default_lifetime(),
         };
         for (at, (ask, verdict)) in asks.iter().zip(verdicts).enumerate() {
-            // Asks of one key count on top of each other: neither is refused for its own cost alone.
+            // The costs of asks with the same key add up, so the verdict does not apply to either cost alone.
             let mut others = asks.iter().enumerate();
             if others.any(|(other, one)| other != at && one.key == ask.key) {
                 continue;
@@ -134,79 +134,80 @@ impl Denials {
             let verdict = ask.rule.for_caller(ask.cost, *verdict);
             if verdict.is_allowed() {
                 self.handle_allowed(sent_at, ask);
-            } else if let Some(denial) = Denial::new((sent_at, heard_at), ask, verdict, kept) {
-                self.known.set(ask.key, denial, Denial::gives_way_to);
+            } else if let Some(entry) =
+                Entry::new((sent_at, received_at), ask, verdict, max_lifetime)
+            {
+                self.entries.set(ask.key, entry, Entry::is_superseded_by);
             }
         }
     }
 
-    /// What was refused is admitted: something was given back in between.
+    /// Removes an entry that a later admission contradicts, as happens after a refund.
     fn handle_allowed(&self, sent_at: Nanos, ask: &Ask) {
-        if !self.known.is_empty() {
-            let is_over = |denial: &Denial| denial.is_of(ask) && sent_at >= denial.sent_at;
-            self.known.remove_if(ask.key, is_over);
+        if !self.entries.is_empty() {
+            let is_obsolete = |entry: &Entry| entry.applies_to(ask) && sent_at >= entry.sent_at;
+            self.entries.remove_if(ask.key, is_obsolete);
         }
     }
 
-    /// The probe was answered, or will not be: unless the denial was renewed the checks of its key go to
-    /// the owner as others do.
+    /// Ends a probe that got a response or failed. Removes the entry unless a new refusal has renewed it.
     pub fn handle_done(&self, ticket: ProbeTicket) {
-        let is_over = |denial: &Denial| denial.is_probed_by(ticket) && !denial.is_renewed;
-        self.known.remove_if(ticket.key, is_over);
+        let is_obsolete = |entry: &Entry| entry.is_probed_by(ticket) && !entry.is_renewed;
+        self.entries.remove_if(ticket.key, is_obsolete);
         self.handle_gone(ticket);
     }
 
-    /// The probe's asker went away before it knew: the next check of the key is the probe.
+    /// Ends a probe whose caller was cancelled. The key's next check becomes the probe.
     pub fn handle_gone(&self, ticket: ProbeTicket) {
-        self.known.change(ticket.key, |denial| {
-            if denial.is_probed_by(ticket) {
-                denial.probe = None;
+        self.entries.update(ticket.key, |entry| {
+            if entry.is_probed_by(ticket) {
+                entry.probe = None;
             }
         });
     }
 
-    /// Whether a probe of the key is under way.
+    /// Whether a probe of the key is in flight.
     #[must_use]
     pub fn is_probed(&self, now: Nanos, key: KeyHash) -> bool {
-        let is_probed = self.known.read(key, |denial| denial.is_probed(now));
+        let is_probed = self.entries.read(key, |entry| entry.is_probed(now));
         is_probed == Some(true)
     }
 
-    /// Something was given back to the key, or it was reset.
+    /// Removes a key's entry after a refund or reset.
     pub fn forget(&self, key: KeyHash) {
         if !sabotage::is(Sabotage::DenialsKeptAfterRefund) {
-            self.known.remove_if(key, |_denial| true);
+            self.entries.remove_if(key, |_entry| true);
         }
     }
 
-    /// Forgets the key's denial unless it tells exactly what remains under the rule of `ask`.
+    /// Removes the key's entry unless its remaining units are still exact under the rule of `ask`.
     ///
-    /// A denial with units left goes stale when a smaller cost takes them, and any denial does when the
-    /// counter is charged under other numbers.
+    /// An entry with units left goes stale when a smaller cost takes them. Any entry does when the
+    /// counter is charged under another rule.
     pub fn forget_inexact(&self, ask: &Ask) {
-        let is_inexact = |denial: &Denial| {
-            denial.rule != ask.rule || (denial.cost > Cost::ONE && !denial.rule.has_overdraft())
+        let is_inexact = |entry: &Entry| {
+            entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())
         };
-        if !self.known.is_empty() {
-            self.known.remove_if(ask.key, is_inexact);
+        if !self.entries.is_empty() {
+            self.entries.remove_if(ask.key, is_inexact);
         }
     }
 
-    /// Forgets what is over. One pass over all, a shard at a time.
+    /// Removes entries that expired long ago. Scans the whole map, one shard at a time.
     pub fn sweep(&self, now: Nanos) {
-        self.known.retain(|denial| !denial.is_forgotten(now));
+        self.entries.retain(|entry| !entry.is_removable(now));
     }
 
-    /// How many keys have a denial that is known.
+    /// The number of cached keys.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.known.len()
+        self.entries.len()
     }
 
-    /// Whether none has.
+    /// Whether the cache is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.known.is_empty()
+        self.entries.is_empty()
     }
 }
 
@@ -216,87 +217,92 @@ impl Default for Denials {
     }
 }
 
-/// What a denial says to a check.
-enum Says {
-    Nothing,
+/// How an entry applies to one check.
+enum State {
+    Miss,
     Denied(Verdict),
     Wait(Nanos),
-    Over,
+    Expired,
 }
 
-impl Denial {
-    /// `None` if a refusal is none that can be repeated; `kept` for so long at most.
+impl Entry {
+    /// Returns `None` if the refusal cannot be cached or has already expired.
     fn new(
-        (sent_at, heard_at): (Nanos, Nanos),
+        (sent_at, received_at): (Nanos, Nanos),
         ask: &Ask,
         verdict: Verdict,
-        kept: Nanos,
+        max_lifetime: Nanos,
     ) -> Option<Self> {
         let is_monotone = !matches!(ask.rule.algorithm, Algorithm::Concurrency(_));
         let wait = if !ask.rule.has_overdraft() {
             verdict.retry_after.unwrap_or(Nanos::MAX)
         } else if ask.cost > Cost::ZERO && verdict.used > ask.rule.capacity() {
-            // Even a cost that never fits must be charged to the next window.
+            // A rule with an overdraft charges refused checks too. Even a cost that never fits must
+            // reach the owner again in the next window.
             verdict.reset_after
         } else {
             return None;
         };
-        let expires = sent_at.saturating_add(wait.min(kept));
-        let is_of_use = is_monotone && ask.rule.is_enforced() && expires > heard_at;
-        is_of_use.then_some(Self {
+        let expires = sent_at.saturating_add(wait.min(max_lifetime));
+        let is_cacheable = is_monotone && ask.rule.is_enforced() && expires > received_at;
+        is_cacheable.then_some(Self {
             rule: ask.rule,
             cost: ask.cost,
             verdict,
             sent_at,
-            heard_at,
+            received_at,
             expires,
             probe: None,
             is_renewed: true,
         })
     }
 
-    /// Whether what is refused of it is refused of a check too.
-    fn is_of(&self, ask: &Ask) -> bool {
+    /// Whether this refusal implies that `ask` is refused too.
+    fn applies_to(&self, ask: &Ask) -> bool {
         self.cost <= ask.cost && self.rule == ask.rule
     }
 
-    fn says(&self, now: Nanos, ask: &Ask) -> Says {
-        if !self.is_of(ask) || self.is_forgotten(now) {
-            return Says::Nothing;
+    fn state_for(&self, now: Nanos, ask: &Ask) -> State {
+        if !self.applies_to(ask) || self.is_removable(now) {
+            return State::Miss;
         }
         if now < self.expires {
-            return Says::Denied(self.told(now, ask.cost));
+            return State::Denied(self.verdict_at(now, ask.cost));
         }
         match self.probe {
-            Some(probe) if now < probe.until => Says::Wait(probe.until),
-            Some(_) | None => Says::Over,
+            Some(probe) if now < probe.until => State::Wait(probe.until),
+            Some(_) | None => State::Expired,
         }
     }
 
-    /// TOLD
-    fn told(&self, now: Nanos, cost: Cost) -> Verdict {
-        let passed = now.saturating_sub(self.heard_at);
+    /// The cached verdict, adjusted for elapsed time and for a larger cost.
+    ///
+    /// A retry after the stated delay must succeed if nothing else is charged (P5). Delays count down
+    /// from when the response was received, so they err on the long side by its travel time. For a
+    /// larger cost the delay is an upper bound on the owner's.
+    fn verdict_at(&self, now: Nanos, cost: Cost) -> Verdict {
+        let elapsed = now.saturating_sub(self.received_at);
         let mut verdict = self.verdict;
         if cost > self.cost {
             let extra = cost.units().saturating_sub(self.cost.units());
-            widen(&mut verdict, &self.rule, (cost, extra));
+            scale_to_cost(&mut verdict, &self.rule, (cost, extra));
         }
-        verdict.retry_after = verdict.retry_after.map(|wait| wait.saturating_sub(passed));
-        verdict.reset_after = verdict.reset_after.saturating_sub(passed);
-        // When what was told has become free, the next that is known to is what was asked for.
-        verdict.more_after = match verdict.more_after.saturating_sub(passed) {
+        verdict.retry_after = verdict.retry_after.map(|wait| wait.saturating_sub(elapsed));
+        verdict.reset_after = verdict.reset_after.saturating_sub(elapsed);
+        // Once `more_after` has passed, the next known increase is when the refused cost fits.
+        verdict.more_after = match verdict.more_after.saturating_sub(elapsed) {
             Nanos::ZERO => verdict.retry_after.unwrap_or(verdict.reset_after),
             more_after => more_after,
         };
         verdict
     }
 
-    fn probe(&mut self, now: Nanos, probe: Probe, ask: &Ask) -> Known {
-        match self.says(now, ask) {
-            Says::Nothing => Known::Nothing,
-            Says::Denied(verdict) => Known::Denied(verdict),
-            Says::Wait(until) => Known::Wait(until),
-            Says::Over => {
+    fn start_probe(&mut self, now: Nanos, probe: Probe, ask: &Ask) -> Known {
+        match self.state_for(now, ask) {
+            State::Miss => Known::Nothing,
+            State::Denied(verdict) => Known::Denied(verdict),
+            State::Wait(until) => Known::Wait(until),
+            State::Expired => {
                 self.probe = Some(probe);
                 self.is_renewed = false;
                 Known::Probe(ProbeTicket {
@@ -311,14 +317,16 @@ impl Denial {
         matches!(self.probe, Some(probe) if probe.number == ticket.number)
     }
 
-    /// One that is in force covers more with a lower cost; of others the one that was sent later is more.
-    /// A probe that is under way stays the only one, whoever renews the denial.
-    fn gives_way_to(&self, newer: &mut Self) -> bool {
+    /// Whether `newer` replaces this entry. A live entry yields only to one that covers at least the
+    /// same costs for at least as long. Otherwise the later request wins.
+    ///
+    /// A probe in flight is carried over into `newer`, so that it stays the only one.
+    fn is_superseded_by(&self, newer: &mut Self) -> bool {
         newer.probe = self.probe.filter(|_| self.rule == newer.rule);
-        let covers_more = self.rule == newer.rule && newer.heard_at < self.expires;
-        let covered = newer.cost <= self.cost && newer.expires >= self.expires;
-        if covers_more {
-            covered
+        let is_live = self.rule == newer.rule && newer.received_at < self.expires;
+        let is_stronger = newer.cost <= self.cost && newer.expires >= self.expires;
+        if is_live {
+            is_stronger
         } else {
             newer.sent_at >= self.sent_at
         }
@@ -328,14 +336,14 @@ impl Denial {
         self.probe.is_some_and(|probe| now < probe.until)
     }
 
-    /// Whether it is over for so long that nobody waits for anybody.
-    fn is_forgotten(&self, now: Nanos) -> bool {
+    /// Whether the entry has no probe and expired too long ago to start one.
+    fn is_removable(&self, now: Nanos) -> bool {
         !self.is_probed(now) && now >= self.expires.saturating_add(KEPT_AT_MOST)
     }
 }
 
-/// Makes a refusal one of `extra` more units, which are `cost` then.
-fn widen(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64)) {
+/// Converts a refusal into one of `cost`, which is `extra` units more than the refused cost.
+fn scale_to_cost(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64)) {
     if cost.units() > rule.capacity() && rule.capacity() > 0 {
         let is_banned = verdict.outcome == Outcome::Refuse(Reason::Banned);
         if !is_banned {
@@ -352,9 +360,13 @@ fn widen(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64)) {
     let longer = match rule.algorithm {
         // The window ends for all costs at once.
         Algorithm::FixedWindow(_) => wait,
-        Algorithm::TokenBucket(bucket) => later(wait, extra, (bucket.limit, bucket.window.span())),
-        Algorithm::LeakyBucket(bucket) => later(wait, extra, (bucket.limit, bucket.window.span())),
-        // When nothing is used it fits for sure; what becomes free before is not known.
+        Algorithm::TokenBucket(bucket) => {
+            add_drain_time(wait, extra, (bucket.limit, bucket.window.span()))
+        }
+        Algorithm::LeakyBucket(bucket) => {
+            add_drain_time(wait, extra, (bucket.limit, bucket.window.span()))
+        }
+        // The cost certainly fits once the counter is empty; the cache cannot tell if it fits earlier.
         Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
             wait.max(verdict.reset_after)
         }
@@ -362,15 +374,15 @@ fn widen(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64)) {
     verdict.retry_after = Some(longer);
 }
 
-/// A wait and the time in which `extra` units flow out.
-fn later(wait: Nanos, extra: u64, (limit, window): (u64, Nanos)) -> Nanos {
+/// Adds the time in which a bucket drains `extra` units.
+fn add_drain_time(wait: Nanos, extra: u64, (limit, window): (u64, Nanos)) -> Nanos {
     let product = u128::from(window.as_nanos()).saturating_mul(u128::from(extra));
     let limit = u128::from(limit.max(1));
     let nanos = product.div_ceil(limit);
     wait.saturating_add(Nanos::new(u64::try_from(nanos).unwrap_or(u64::MAX)))
 }
 
-fn kept_at_most() -> Nanos {
+fn default_lifetime() -> Nanos {
     if sabotage::is(Sabotage::DenialsKeptAfterRefund) {
         Nanos::from_millis(5_000)
     } else {

@@ -1,14 +1,14 @@
-//! The plan of one check at its entry node: which limit is decided where, and in what order.
+//! The plan of a check: its limits, grouped by the node that decides them.
 //!
-//! Those decided on the entry node come first (its own, then the ownerless by fallback); if
-//! one refuses, the others are not asked. The rest are asked at once. Knows nothing of peers beyond
-//! the numbers that it is told. Invariant: every applied limit is in exactly one place of the plan,
-//! each place keeps the order of the limits.
+//! The entry node decides its own limits first, then those without an owner by fallback. If none
+//! refuses, it sends the remaining groups to their owners in parallel.
+//!
+//! Invariant: every applied limit is in exactly one group, and groups keep the order of the limits.
 
 use smallvec::SmallVec;
 use tollgate_limit::{AppliedLimits, Mode, SlotId};
 
-/// Places in the applied limits of a check, in ascending order.
+/// Indices into the applied limits of a check, in ascending order.
 pub type Indices = SmallVec<[usize; 2]>;
 
 /// Where a slot is decided, as the entry node sees it.
@@ -18,14 +18,14 @@ pub enum Place {
     Here,
     /// Nowhere: no member is active.
     Nobody,
-    /// At the peer of this number, by the caller's count.
+    /// On the peer with this index in the caller's list.
     At(usize),
 }
 
-/// The limits of a check that one peer decides: one message, decided in one step.
+/// The limits that one peer decides, atomically and in one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// The peer, by the caller's count.
+    /// The peer's index in the caller's list.
     pub owner: usize,
     /// The limits.
     pub limits: Indices,
@@ -74,25 +74,25 @@ impl Plan {
         }
     }
 
-    /// Whether it consumes.
+    /// Whether the check consumes or peeks.
     #[must_use]
     pub const fn mode(&self) -> Mode {
         self.mode
     }
 
-    /// The limits that this node decides: first, in one step.
+    /// The limits that this node decides, first and atomically.
     #[must_use]
     pub fn local(&self) -> &[usize] {
         &self.local
     }
 
-    /// The limits that nobody owns, as no member is active: by fallback, after the local ones.
+    /// The limits without an owner, because no member is active. They fall back after the local ones.
     #[must_use]
     pub fn ownerless(&self) -> &[usize] {
         &self.ownerless
     }
 
-    /// The groups of peers, asked at once after the local ones have admitted.
+    /// The groups to forward in parallel once the local limits have admitted the check.
     #[must_use]
     pub fn remote(&self) -> &[Group] {
         &self.remote
@@ -158,7 +158,7 @@ pub(crate) mod tests {
         plan_of(applied, Mode::Consume, placement, own)
     }
 
-    /// By the placement alone; a peer's number is its place in it.
+    /// Plans from the placement alone; a peer's index is its member index.
     pub(crate) fn plan_of(
         applied: &AppliedLimits,
         mode: Mode,
@@ -230,9 +230,9 @@ pub(crate) mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
-        /// Every limit is in exactly one place, that of its owner, in order.
+        /// Every limit is in its owner's group and no other, in order.
         #[test]
-        fn every_limit_has_one_place(
+        fn every_limit_is_in_exactly_one_group(
             slots in prop::collection::vec(any::<u16>(), 0..64),
             nodes in 0_usize..5,
             own in 0_usize..6,

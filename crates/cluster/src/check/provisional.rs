@@ -1,13 +1,14 @@
-//! Provisional charges: what a check has charged here while other nodes decide its other limits.
+//! Tracks keys with provisional charges: charges whose check still awaits other owners.
 //!
-//! If one of those refuses, the charge goes back a round trip later. Who is refused for it in
-//! between is refused what fits (P9), and must not be refused from memory for longer: an entry node
-//! remembers such a refusal for [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT) at most.
+//! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can cause a
+//! check that fits to be refused (an exception to P9). The owner flags such a refusal, and entry nodes
+//! cache it for only [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
 //!
-//! The owner never hears that a charge stays. So a key is taken for provisionally charged for that long after
-//! the last such charge, and with it the keys that share its place: the error is that their denials are asked
-//! for more often. Invariant: a charge is seen by every refusal that counted it. Knows nothing of counts.
-//! Shared by all threads, without locks.
+//! The owner is never told that a charge became final, so a key stays flagged for [`PROVISIONAL_FOR`]
+//! after its last provisional charge. Keys share hash buckets; a false positive only makes entry nodes
+//! refresh a cached refusal more often.
+//!
+//! Invariant: every refusal that counted a provisional charge sees the flag.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -15,67 +16,69 @@ use tollgate_limit::{Ask, KeyHash, Nanos};
 
 use crate::sabotage::{self, Sabotage};
 
-/// How long a charge is provisional: more than a check and its give-back take.
+/// How long a charge counts as provisional: longer than a check and its rollback take.
 pub const PROVISIONAL_FOR: Nanos = Nanos::from_millis(100);
 
-/// Keys that share a place share what is told of them.
-const PLACES: u64 = 4_096;
+/// Keys in the same bucket share one flag.
+const BUCKETS: u64 = 4_096;
 
-/// The keys of one owner that have such charges.
+/// The keys with provisional charges on one owner. Lock-free and shared by all threads.
 #[derive(Debug)]
 pub struct ProvisionalCharges {
-    places: Box<[Place]>,
+    buckets: Box<[Bucket]>,
 }
 
 #[derive(Debug, Default)]
-struct Place {
-    /// Checks that may charge provisionally and are being decided.
+struct Bucket {
+    /// The number of provisional checks being decided right now.
     deciding: AtomicU32,
-    /// The last instant at which such a charge may go back, in nanoseconds.
+    /// Until when a charge in this bucket may be rolled back, in nanoseconds.
     until: AtomicU64,
 }
 
 impl ProvisionalCharges {
-    /// There are none.
+    /// No key is flagged.
     #[must_use]
     pub fn new() -> Self {
         Self {
-            places: (0..PLACES).map(|_| Place::default()).collect(),
+            buckets: (0..BUCKETS).map(|_| Bucket::default()).collect(),
         }
     }
 
-    /// Decides, by `decide`, limits of a check that others decide with this node. It returns whether it has
-    /// charged them.
+    /// Runs `decide` with the keys of `asks` flagged. They stay flagged if it returns true, meaning
+    /// that it charged them.
     pub fn charge(&self, now: Nanos, asks: &[Ask], decide: impl FnOnce() -> bool) {
-        let places = || asks.iter().filter_map(|ask| self.place(ask.key));
-        for place in places() {
-            place.deciding.fetch_add(1, Ordering::Relaxed);
+        let buckets = || asks.iter().filter_map(|ask| self.bucket(ask.key));
+        for bucket in buckets() {
+            bucket.deciding.fetch_add(1, Ordering::Relaxed);
         }
         let has_charged = decide();
-        for place in places() {
+        for bucket in buckets() {
             if has_charged {
                 let until = now.saturating_add(PROVISIONAL_FOR);
-                place.until.fetch_max(until.as_nanos(), Ordering::Relaxed);
+                bucket.until.fetch_max(until.as_nanos(), Ordering::Relaxed);
             }
-            place.deciding.fetch_sub(1, Ordering::Release);
+            bucket.deciding.fetch_sub(1, Ordering::Release);
         }
     }
 
-    /// Whether a key has charges that may go back. To be asked after the key was refused: the counter's
-    /// lock was taken then after whoever charged it was noted here.
+    /// Whether a key has charges that may be rolled back.
+    ///
+    /// Call this after the refusal. A charging thread sets the flag before it takes the counter's lock,
+    /// so a refusal that counted its charge also sees its flag.
     #[must_use]
     pub fn are_at(&self, now: Nanos, key: KeyHash) -> bool {
-        let is_charged = |place: &Place| {
-            // In this order: what is no longer being decided has told until when.
-            place.deciding.load(Ordering::Acquire) > 0
-                || now.as_nanos() < place.until.load(Ordering::Relaxed)
+        let is_charged = |bucket: &Bucket| {
+            // Read `deciding` first: `charge` writes `until` before it decrements `deciding`.
+            bucket.deciding.load(Ordering::Acquire) > 0
+                || now.as_nanos() < bucket.until.load(Ordering::Relaxed)
         };
-        !sabotage::is(Sabotage::ProvisionalIsFinal) && self.place(key).is_some_and(is_charged)
+        !sabotage::is(Sabotage::ProvisionalIsFinal) && self.bucket(key).is_some_and(is_charged)
     }
 
-    fn place(&self, key: KeyHash) -> Option<&Place> {
-        let place = usize::try_from(key.low() % PLACES).ok()?;
-        self.places.get(place)
+    fn bucket(&self, key: KeyHash) -> Option<&Bucket> {
+        let bucket = usize::try_from(key.low() % BUCKETS).ok()?;
+        self.buckets.get(bucket)
     }
 }
 
@@ -91,7 +94,7 @@ mod tests {
         Algorithm, Ask, Cost, KeyHash, Nanos, OldestSlice, Rule, SlidingWindow, Window,
     };
 
-    use super::{PLACES, PROVISIONAL_FOR, ProvisionalCharges};
+    use super::{BUCKETS, PROVISIONAL_FOR, ProvisionalCharges};
 
     const NOW: Nanos = Nanos::from_millis(1_000);
 
@@ -118,7 +121,7 @@ mod tests {
         charges.charge(NOW, &[ask(1), ask(2)], || true);
         let until = NOW.saturating_add(PROVISIONAL_FOR);
         let last = until.saturating_sub(Nanos::new(1));
-        for charged in [1, 2, PLACES + 1] {
+        for charged in [1, 2, BUCKETS + 1] {
             assert!(charges.are_at(NOW, key(charged)));
             assert!(charges.are_at(last, key(charged)));
             assert!(!charges.are_at(until, key(charged)));
@@ -135,17 +138,17 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_refused_while_it_is_charged_knows_of_it() {
+    fn a_key_is_flagged_while_it_is_being_charged() {
         let charges = ProvisionalCharges::new();
         charges.charge(NOW, &[ask(1)], || {
-            // On another thread the counter's lock is free by now, and the charge in it.
+            // At this point another thread could already lock the counter and see the charge.
             assert!(charges.are_at(NOW, key(1)));
             true
         });
     }
 
     #[test]
-    fn a_refused_check_has_none() {
+    fn a_refused_check_leaves_no_flag() {
         let charges = ProvisionalCharges::new();
         charges.charge(NOW, &[ask(1)], || false);
         assert!(!charges.are_at(NOW, key(1)));

@@ -1,19 +1,20 @@
-//! What an entry node does when an owner gave no verdicts.
+//! The entry node's next step after a forwarded check fails.
 //!
-//! A pure function of what happened. A check is never answered later than its deadline (P3), and the
-//! same request number is never counted twice by one owner, so asking again is safe only under the
-//! same number, or where the owner said that it counted nothing, or at who stands in for the owner: that
-//! one is told the number, and what the owner counted late is given back.
+//! The check must finish by its deadline (P3) without being counted twice. A retry is safe in three cases:
+//!
+//! - It reuses the request number, which the owner deduplicates.
+//! - The peer responded that it counted nothing.
+//! - It goes to the standby with the original number, and a late charge by the owner is rolled back.
 
 use tollgate_limit::Nanos;
 
-/// The least time left that is worth a question: below it the answer would come too late.
+/// With less time left than this, a response would be too late and no request is sent.
 pub const LEAST_TIME_TO_ASK: Nanos = Nanos::from_millis(1);
 
-/// Why there are no verdicts.
+/// Why a forwarded check returned no verdicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
-    /// The peer goes by another placement. It counted nothing.
+    /// The peer has a different placement. It counted nothing.
     NotOwner,
     /// The peer was paused. It counted nothing.
     TooLate,
@@ -21,59 +22,59 @@ pub enum Failure {
     Timeout,
     /// The connection broke. Whether it was counted is unknown.
     ConnectionLost,
-    /// The peer's breaker is open: it was not asked.
+    /// The peer's circuit breaker is open, so nothing was sent.
     BreakerOpen,
 }
 
-/// What was tried already for this check at this group of limits.
+/// The steps already tried for one group of limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "a set: each step is independent of the others and taken at most once"
 )]
 pub struct Attempts {
-    /// Whether it was sent again under its number.
+    /// The request was resent with the same number.
     pub repeated: bool,
-    /// Whether it was sent to another owner.
+    /// The request was sent to a new owner.
     pub redirected: bool,
-    /// Whether the members were pulled from the peer that is not the owner.
+    /// The member list was fetched from the peer that responded `NotOwner`.
     pub pulled: bool,
-    /// Whether each of its limits is asked for by itself, or it has just one.
+    /// The group was split into single limits, or has only one.
     pub apart: bool,
-    /// Whether who stands in for the owner was asked, or there is nobody who could be.
+    /// The check failed over, or there was no node to fail over to.
     pub standby: bool,
 }
 
-/// What the newest placement says of the slot, against the peer that was asked.
+/// The slots' owner in the newest placement, compared with the peer that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewestOwner {
-    /// The peer that was asked.
+    /// The same peer.
     Same,
     /// Another member, maybe this node.
     Other,
-    /// Nobody, or not one for all of the limits.
+    /// There is no owner, or the limits now have different owners.
     None,
 }
 
-/// What to do next. Each step but the last marks itself in [`Attempts`] by the caller.
+/// The next step. The caller records each step except `FallBack` in [`Attempts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// The same number again, on the peer's new connection.
+    /// Resend with the same number on the peer's new connection.
     AskAgain,
-    /// The newest placement's owner.
+    /// Send to the owner in the newest placement.
     AskNewOwner,
-    /// Each limit by itself, at its own newest owner, the same peer too: it decides what it still holds and
-    /// passes on what it gave away.
+    /// Send each limit separately to its newest owner. That may be the same peer, which decides the
+    /// keys that it still holds and relays the others.
     AskApart,
-    /// Take over the members that the peer knows, then look again.
+    /// Fetch the peer's member list, then route again.
     PullMembers,
-    /// Who stands in for the owner: [`stand_in`]. Nobody is asked after it.
+    /// Fail over to the node that [`stand_in`] selects. No other node is tried after it.
     AskStandby,
-    /// The limit's fallback.
+    /// Apply each limit's fallback.
     FallBack,
 }
 
-/// The next step; each is taken at most once for a limit, so a chain has at most five.
+/// Chooses the next step. Each is taken at most once per limit, so at most five precede the fallback.
 #[must_use]
 pub fn next_step(
     failure: Failure,
@@ -100,10 +101,10 @@ pub fn next_step(
     }
 }
 
-/// Who stands in for an owner that gave no verdicts, by the newest placement: its owner, if that is
-/// another by now, since the slot was that one's to take over, else its standby. Either is asked as a
-/// standby, with the number under which the other was asked. `None`: there is nobody but the one that
-/// failed.
+/// Selects the failover target from the newest placement: the slot's owner if that has changed,
+/// otherwise its standby. `None` if `failed` is the only candidate.
+///
+/// Either target is addressed as a standby and gets the number of the failed request.
 #[must_use]
 pub fn stand_in<M: PartialEq>(failed: &M, owner: Option<M>, standby: Option<M>) -> Option<M> {
     let mut ranked = [owner, standby].into_iter().flatten();
@@ -166,7 +167,7 @@ mod tests {
             redirected: true,
             ..joint
         };
-        // By the newest owner: the same, another, none.
+        // The expected steps are in the order of `OWNERS`.
         for (failure, attempts, steps) in [
             (NotOwner, NONE, [PullMembers, AskNewOwner, AskStandby]),
             (NotOwner, repeated, [PullMembers, AskNewOwner, AskStandby]),
@@ -205,7 +206,7 @@ mod tests {
         }
     }
 
-    /// Whatever goes wrong and in whatever order, a chain ends after five steps, the standby's last.
+    /// Any sequence of failures ends after at most five steps, with the standby last.
     #[test]
     fn every_chain_ends() {
         fn longest(attempts: Attempts) -> u32 {
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_taken_over_stands_in_before_the_standby() {
+    fn a_new_owner_is_preferred_to_the_standby() {
         let (old, new, third) = (1, 2, 3);
         assert_eq!(stand_in(&old, Some(old), Some(new)), Some(new));
         assert_eq!(stand_in(&old, Some(new), Some(third)), Some(new));

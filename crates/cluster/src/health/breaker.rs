@@ -1,11 +1,11 @@
-//! The breaker of one peer: stops asking a peer that does not answer.
+//! A circuit breaker for one peer: stops forwarding checks to a peer that does not respond.
 //!
-//! Knows nothing of connections, queues or clocks. It bounds what a dead peer costs (P3): the checks
-//! in flight and at most [`TIMEOUTS_IN_A_ROW`] more wait for it, each within its own deadline.
+//! It bounds the cost of a dead peer (P3): only the checks in flight and at most [`TIMEOUTS_IN_A_ROW`]
+//! more wait for it, each within its own deadline.
 
 use tollgate_limit::Nanos;
 
-/// So many timeouts without an answer between them open the breaker.
+/// This many consecutive timeouts open the breaker.
 pub const TIMEOUTS_IN_A_ROW: u8 = 3;
 
 /// How often an open breaker's peer is pinged.
@@ -22,10 +22,10 @@ pub enum Opening {
     Silence,
 }
 
-/// A change of state, for one log line each.
+/// A state transition, which the caller logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// No check waits for the peer any more.
+    /// Checks are no longer sent to the peer.
     Opened(Opening),
     /// Checks are sent again.
     Closed,
@@ -37,11 +37,9 @@ enum State {
     Open { next_ping: Nanos },
 }
 
-/// The breaker of one peer, closed at first.
+/// The circuit breaker of one peer, initially closed.
 ///
-/// Events: [`handle_lost`](Self::handle_lost), [`handle_timeout`](Self::handle_timeout),
-/// [`handle_late_timeout`](Self::handle_late_timeout), [`handle_answer`](Self::handle_answer),
-/// [`handle_pong`](Self::handle_pong). Each tells the turn that it made, if any.
+/// The `handle_*` methods report events. Those that can open or close it return the transition.
 #[derive(Clone, Copy, Debug)]
 pub struct Breaker {
     state: State,
@@ -67,8 +65,7 @@ impl Breaker {
         self.open(Opening::ConnectionLost)
     }
 
-    /// A check sent at `sent_at` was not answered in time; `last_heard` is when anything at all came
-    /// from the peer last.
+    /// A check sent at `sent_at` timed out. `last_heard` is when anything was last received from the peer.
     pub fn handle_timeout(&mut self, sent_at: Nanos, last_heard: Nanos) -> Option<Turn> {
         let State::Closed { timeouts } = &mut self.state else {
             return None;
@@ -83,18 +80,18 @@ impl Breaker {
         None
     }
 
-    /// A timeout that our own loop noticed too late to blame the peer: counts for nothing.
+    /// Ignores a timeout that this node noticed too late to blame on the peer.
     pub const fn handle_late_timeout(&mut self) {}
 
-    /// A check was answered. Closes nothing: an answer that was under way does not show that the next
-    /// will come.
+    /// A check got a response. This does not close the breaker, because a response that was already in
+    /// flight does not show that the peer has recovered.
     pub const fn handle_answer(&mut self) {
         if let State::Closed { timeouts } = &mut self.state {
             *timeouts = 0;
         }
     }
 
-    /// A ping was answered.
+    /// A ping got a response, which closes the breaker.
     pub const fn handle_pong(&mut self) -> Option<Turn> {
         let turn = match self.state {
             State::Closed { .. } => None,
@@ -104,13 +101,14 @@ impl Breaker {
         turn
     }
 
-    /// Whether no check may wait for the peer.
+    /// Whether checks must bypass the peer.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         matches!(self.state, State::Open { .. })
     }
 
-    /// Whether to ping now: while open, at once and then every [`PING_INTERVAL`]. A yes counts as sent.
+    /// Whether to ping now: as soon as the breaker opens, then every [`PING_INTERVAL`]. Returning true
+    /// counts as sending the ping.
     #[deprecated(
         since = "0.3.0",
         note = "schedule pings yourself while `is_open` is true"
@@ -187,7 +185,7 @@ mod tests {
                 assert_eq!(breaker.handle_timeout(at(10), at(11)), None);
             }
             breaker.handle_answer();
-            assert!(!breaker.is_open(), "an answer between them breaks the row");
+            assert!(!breaker.is_open(), "a response resets the count");
         }
         for _ in 0..2 {
             assert_eq!(breaker.handle_timeout(at(10), at(11)), None);
@@ -209,7 +207,7 @@ mod tests {
         }
         assert!(
             breaker.handle_timeout(at(10), at(11)).is_some(),
-            "nor break a row"
+            "a late timeout does not reset the count"
         );
     }
 

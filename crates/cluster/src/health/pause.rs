@@ -1,19 +1,18 @@
-//! Notices that this process did not run for a while.
+//! Detects that this process was paused, for example by a signal, a suspend or CPU starvation.
 //!
-//! A process that was stopped (a signal, a sleeping laptop, a starved container) wakes with frames in
-//! its buffers that were sent before or while it slept. Their senders have long answered their
-//! clients by other means, so counting such a check would count it twice. The frame itself cannot
-//! tell: its time budget is a span, and the span starts when the frame is read. Only the gap in a
-//! steady heartbeat tells. Since the buffers are read in many batches after the pause, and the
-//! heartbeat may beat before the last of them, all batches of one check deadline after the pause
-//! count as late: what reaches the node after that was sent after the wake-up, or is dropped by its
-//! sender's own deadline.
+//! A paused process wakes with old requests in its buffers. Their senders have since failed over, so
+//! deciding them would count them twice. A request does not reveal its age, because its time budget is
+//! relative and starts when it is read. Only a gap in a steady heartbeat reveals the pause.
 //!
-//! What this node's own clients ask is nobody else's: who was away for less than [`REPLACED_AFTER`] still owns its
-//! slots, and goes on to decide there.
+//! Draining the buffers takes many batches, and the heartbeat may resume before the last one. Every
+//! batch within one check deadline after a pause is therefore late. Anything read after that was sent
+//! after the wake-up, or is discarded by its sender's own deadline.
 //!
-//! INV-LATE-COUNTS-NOTHING: a batch for which [`PauseWatch::is_late`] says yes must be answered "too
-//! late", and change no counter. Every batch asks, so asking is three atomic loads.
+//! Checks from this node's own clients have not failed over. After a pause shorter than
+//! [`REPLACED_AFTER`] the node still owns its slots, and keeps deciding those checks.
+//!
+//! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::is_late`] is true for a batch, the node responds "too
+//! late" and changes no counter. Every batch calls it, so it costs only three atomic loads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,99 +23,100 @@ use crate::sabotage::{self, Sabotage};
 /// How often to call [`PauseWatch::beat`].
 pub const HEARTBEAT: Nanos = Nanos::from_millis(10);
 
-/// No member is taken for dead, and its slots taken over, sooner than this after its last sign of life.
+/// The shortest silence after which a member can be declared down and lose its slots.
 pub const REPLACED_AFTER: Nanos = Nanos::from_millis(1_000);
 
-/// A pause that was noticed.
+/// A detected pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pause {
     /// The time between the two beats around it.
     pub length: Nanos,
 }
 
-/// The heartbeat of one process or thread. Shared by reference: one beats, many ask.
+/// The heartbeat of one process or thread. One task calls `beat`, and any thread may query it.
 #[derive(Debug)]
 pub struct PauseWatch {
-    longest_gap: u64,
-    drain: Nanos,
+    pause_threshold: u64,
+    drain_time: Nanos,
     last_beat: AtomicU64,
-    rests_until: AtomicU64,
+    idle_until: AtomicU64,
     late_until: AtomicU64,
-    /// The same, for pauses in which this node may have been replaced.
+    /// Like `late_until`, but only for pauses long enough for this node to be replaced.
     replaced_until: AtomicU64,
 }
 
 impl PauseWatch {
-    /// Starts watching. A gap longer than `check_deadline` is a pause, and for as long after it
-    /// everything is late.
+    /// Starts watching. A gap longer than `check_deadline` is a pause, and requests are late for one
+    /// more deadline after it.
     #[must_use]
     pub const fn new(now: Nanos, check_deadline: Nanos) -> Self {
         Self {
-            longest_gap: check_deadline.as_nanos(),
-            drain: check_deadline,
+            pause_threshold: check_deadline.as_nanos(),
+            drain_time: check_deadline,
             last_beat: AtomicU64::new(now.as_nanos()),
-            rests_until: AtomicU64::new(0),
+            idle_until: AtomicU64::new(0),
             late_until: AtomicU64::new(0),
             replaced_until: AtomicU64::new(0),
         }
     }
 
-    /// The heart beats: says whether there was a pause before. Call it every [`HEARTBEAT`] from one
-    /// place.
+    /// Records a heartbeat and returns the pause that preceded it, if any. Call it every [`HEARTBEAT`]
+    /// from one task.
     pub fn beat(&self, now: Nanos) -> Option<Pause> {
         let length = self.gap(now);
-        let paused = length > self.longest_gap;
+        let paused = length > self.pause_threshold;
         if paused {
-            // Before the beat is stored, so that nobody sees the new beat without the mark.
-            let late_until = now.saturating_add(self.drain).as_nanos();
+            // Store this first, so that a reader that sees the new beat also sees `late_until`.
+            let late_until = now.saturating_add(self.drain_time).as_nanos();
             self.late_until.fetch_max(late_until, Ordering::Release);
-            if length > self.longest_absence() {
+            if length > self.replacement_threshold() {
                 self.replaced_until.fetch_max(late_until, Ordering::Release);
             }
         }
         self.last_beat.fetch_max(now.as_nanos(), Ordering::Release);
-        self.rests_until.store(0, Ordering::Release);
+        self.idle_until.store(0, Ordering::Release);
         paused.then_some(Pause {
             length: Nanos::new(length),
         })
     }
 
-    /// Announces that an idle process may not beat before `until`. Only the time after that counts
-    /// as a pause; an earlier beat ends the rest.
+    /// Announces that an idle process may not beat before `until`. Only the time after that counts as a
+    /// pause. The next beat cancels the announcement.
     pub fn rest_until(&self, until: Nanos) {
-        self.rests_until.store(until.as_nanos(), Ordering::Release);
+        self.idle_until.store(until.as_nanos(), Ordering::Release);
     }
 
-    /// Whether what is handled at `now` may have waited through a pause.
+    /// Whether a request handled at `now` may have waited through a pause.
     #[must_use]
     pub fn is_late(&self, now: Nanos) -> bool {
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }
         // The beat is loaded first: see `beat`.
-        self.gap(now) > self.longest_gap || now.as_nanos() < self.late_until.load(Ordering::Acquire)
+        self.gap(now) > self.pause_threshold
+            || now.as_nanos() < self.late_until.load(Ordering::Acquire)
     }
 
-    /// Whether others may have taken this node's slots over while it did not run, and it has not heard of it yet.
+    /// Whether peers may have taken over this node's slots during a pause, without it knowing yet.
     #[must_use]
     pub fn may_be_replaced(&self, now: Nanos) -> bool {
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }
-        self.gap(now) > self.longest_absence()
+        self.gap(now) > self.replacement_threshold()
             || now.as_nanos() < self.replaced_until.load(Ordering::Acquire)
     }
 
-    /// What is no pause is no absence either, however long the deadline.
-    fn longest_absence(&self) -> u64 {
-        self.longest_gap.max(REPLACED_AFTER.as_nanos())
+    /// Never below the pause threshold, which a long check deadline can raise above [`REPLACED_AFTER`].
+    fn replacement_threshold(&self) -> u64 {
+        self.pause_threshold.max(REPLACED_AFTER.as_nanos())
     }
 
     fn gap(&self, now: Nanos) -> u64 {
-        // In this order: a beat is stored before it ends a rest.
-        let rests_until = self.rests_until.load(Ordering::Acquire);
+        // Load `idle_until` first: `beat` stores `last_beat` before it clears `idle_until`.
+        let idle_until = self.idle_until.load(Ordering::Acquire);
         let last_beat = self.last_beat.load(Ordering::Acquire);
-        now.as_nanos().saturating_sub(last_beat.max(rests_until))
+        now.as_nanos().saturating_sub(last_beat.max(idle_until))
     }
 }
 
@@ -133,7 +133,7 @@ mod tests {
     const DEADLINE: Nanos = at(50);
 
     #[test]
-    fn a_steady_heart_is_never_late() {
+    fn a_steady_heartbeat_is_never_late() {
         let watch = PauseWatch::new(at(1_000), DEADLINE);
         for beat in 1..100 {
             let now = at(1_000 + beat * 10);
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(watch.beat(at(5_000)), Some(pause));
         assert!(watch.is_late(at(5_000)));
         for beat in [5_010, 5_020, 5_030, 5_040] {
-            assert_eq!(watch.beat(at(beat)), None, "one pause is told once");
+            assert_eq!(watch.beat(at(beat)), None, "a pause is reported once");
         }
         assert!(watch.is_late(at(5_049)));
         assert!(!watch.is_late(at(5_050)));
@@ -187,7 +187,7 @@ mod tests {
 
     #[cfg(feature = "sabotage")]
     #[test]
-    fn it_can_be_made_not_to_notice() {
+    fn the_mutant_ignores_a_pause() {
         use crate::sabotage::{Sabotage, set};
         let watch = PauseWatch::new(at(0), DEADLINE);
         set(Some(Sabotage::PausedNodeCounts));

@@ -1,69 +1,63 @@
-//! The way into the cluster: when a node that starts may own slots.
+//! Joining: decides when a starting node may become active and own slots.
 //!
-//! Knows nothing of gossip, streams or counters: it is told that somebody was found, that somebody refused
-//! this node, that a member's state was copied, and that the counts of the slots to come were. Invariants:
-//! a node that was refused by everybody who answered is never done by time alone; one that has copied
-//! a member's state waits for the counts (P6), for [`WARM_TIMEOUT`] at most (P3).
+//! The node contacts its seeds, copies a member list, and then waits for the counters of its future
+//! slots (P6), but for at most [`WARM_TIMEOUT`] (P3). If no seed responds, it starts alone.
+//!
+//! Invariant: if every node that responded has refused it, no timeout makes it active.
 
 use tollgate_limit::Nanos;
 
-/// How long nobody must be found before a node goes on alone.
+/// The default time that a node waits for any member to respond before it starts alone.
 pub const JOIN_TIMEOUT: Nanos = Nanos::from_millis(3_000);
 
-/// How long a node that has copied a member's state waits for the counts of its slots; after that it goes
-/// on without those that are missing.
+/// How long a node waits for its slots' counters after copying the member list.
 pub const WARM_TIMEOUT: Nanos = Nanos::from_millis(3_000);
 
-/// How often a node that is refused says so.
+/// The interval between reports that this node is being refused.
 pub const REFUSED_AGAIN_AFTER: Nanos = Nanos::from_millis(60_000);
 
-/// Whether the node was told of others.
+/// Whether seeds are configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seeds {
-    /// It is the first, or alone.
+    /// No seeds: the node starts a cluster.
     None,
-    /// It shall join these.
+    /// The node joins the cluster of its seeds.
     Some,
 }
 
-/// What became of waiting, for one log line each.
+/// The outcome of a timeout, which the caller logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinNews {
-    /// Nobody answered for the join timeout: the node goes on alone.
+    /// No member responded within the join timeout, so the node starts alone.
     Alone,
-    /// Everybody who answered refused this node: it stays out. At most once in
+    /// Every node that responded refused this one, so it keeps waiting. Reported at most once per
     /// [`REFUSED_AGAIN_AFTER`].
     Refused,
-    /// The counts of its slots have not come in time: the node goes on without some.
+    /// Some counters did not arrive in time, so the node becomes active without them.
     Cold,
 }
 
-/// The joining of one node: done when a member's state and then the counts of the slots to come were
-/// copied, or when the counts take too long, or when nobody was found for the join timeout; at once without
-/// seeds. Once done it stays so.
+/// The progress of one node's join. Once done, it stays done.
 ///
-/// Events: [`handle_found`](Self::handle_found), [`handle_refused`](Self::handle_refused),
-/// [`handle_refusals_over`](Self::handle_refusals_over), [`handle_copied`](Self::handle_copied),
-/// [`handle_warm`](Self::handle_warm), [`handle_timeout`](Self::handle_timeout). Timer: [`poll_timeout`](Self::poll_timeout).
+/// Report events with the `handle_*` methods, and call [`handle_timeout`](Self::handle_timeout) at the
+/// time that [`poll_timeout`](Self::poll_timeout) returns.
 #[derive(Clone, Debug)]
 pub struct Joining {
     join_timeout: Nanos,
-    /// When to go on alone or cold, or to say that it is refused; `None` when done.
+    /// When to stop waiting, or to report a refusal; `None` when done.
     deadline: Option<Nanos>,
-    answers: Answers,
+    progress: Progress,
 }
 
-/// What those who answered said.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answers {
-    /// Nobody answered.
-    Silence,
-    /// All refused.
-    Refusals,
-    /// Somebody took this node in.
+enum Progress {
+    NoResponse,
+    /// Every node that responded refused this one.
+    Refused,
+    /// A member accepted this node.
     Found,
-    /// Somebody's state was copied.
-    Copied,
+    /// The member list was copied; the counters are still to come.
+    MembersCopied,
 }
 
 impl Joining {
@@ -77,81 +71,80 @@ impl Joining {
         Self {
             join_timeout,
             deadline,
-            answers: Answers::Silence,
+            progress: Progress::NoResponse,
         }
     }
 
-    /// A sign of life came from a member: as long as they come the node waits for the copy. Whoever
-    /// refuses it beside that member does not count.
+    /// A member responded, which extends the wait for the member list and overrides refusals by others.
     pub fn handle_found(&mut self, now: Nanos) {
-        if self.answers == Answers::Copied {
+        if self.progress == Progress::MembersCopied {
             return;
         }
-        let refused = self.answers == Answers::Refusals;
-        self.answers = Answers::Found;
+        let refused = self.progress == Progress::Refused;
+        self.progress = Progress::Found;
         if let Some(deadline) = &mut self.deadline {
             let later = now.saturating_add(self.join_timeout);
             *deadline = if refused { later } else { later.max(*deadline) };
         }
     }
 
-    /// Somebody refused this node for a reason that does not go away by itself.
+    /// A node refused this one for a reason that will not resolve itself.
     pub fn handle_refused(&mut self) {
-        if self.answers == Answers::Silence {
-            self.answers = Answers::Refusals;
+        if self.progress == Progress::NoResponse {
+            self.progress = Progress::Refused;
         }
     }
 
-    /// Nobody refuses this node any more, and nobody took it in: it waits for the timeout again.
+    /// The refusals have stopped and no member has accepted this node, so the join timeout restarts.
     pub fn handle_refusals_over(&mut self, now: Nanos) {
-        if self.answers == Answers::Refusals {
-            self.answers = Answers::Silence;
+        if self.progress == Progress::Refused {
+            self.progress = Progress::NoResponse;
             self.deadline = self.deadline.map(|_| now.saturating_add(self.join_timeout));
         }
     }
 
-    /// A member's state was copied: from here on the node waits for the counts.
+    /// The member list was copied, which starts the wait for counters.
     pub fn handle_copied(&mut self, now: Nanos) {
-        if self.answers != Answers::Copied {
-            self.answers = Answers::Copied;
+        if self.progress != Progress::MembersCopied {
+            self.progress = Progress::MembersCopied;
             self.deadline = self.deadline.map(|_| now.saturating_add(WARM_TIMEOUT));
         }
     }
 
-    /// The counts of all slots to come are here, as far as anybody has them. Means nothing before a member's
-    /// state was copied: which slots they are is not known then.
+    /// All available counters of the node's future slots have arrived. Ignored until the member list is
+    /// copied, because the slots are unknown before that.
     pub fn handle_warm(&mut self) {
-        if self.answers == Answers::Copied {
+        if self.progress == Progress::MembersCopied {
             self.deadline = None;
         }
     }
 
     /// Keeps a node that is waiting for its counters from giving up before `until`.
     pub fn postpone(&mut self, until: Nanos) {
-        if self.answers == Answers::Copied {
+        if self.progress == Progress::MembersCopied {
             self.deadline = self.deadline.map(|deadline| deadline.max(until));
         }
     }
 
-    /// Time has passed.
+    /// Acts on the deadline if it has passed.
     pub fn handle_timeout(&mut self, now: Nanos) -> Option<JoinNews> {
         if now < self.deadline? {
             return None;
         }
-        match self.answers {
-            Answers::Silence => {
+        match self.progress {
+            Progress::NoResponse => {
                 self.deadline = None;
                 Some(JoinNews::Alone)
             }
-            Answers::Refusals => {
+            Progress::Refused => {
                 self.deadline = Some(now.saturating_add(REFUSED_AGAIN_AFTER));
                 Some(JoinNews::Refused)
             }
-            Answers::Found => {
+            Progress::Found => {
                 self.deadline = None;
                 None
             }
-            Answers::Copied => {
+            Progress::MembersCopied => {
                 self.deadline = None;
                 Some(JoinNews::Cold)
             }
@@ -173,7 +166,7 @@ impl Joining {
     /// Whether the member list has yet to be copied from a seed.
     #[must_use]
     pub fn needs_members(&self) -> bool {
-        !self.is_done() && self.answers != Answers::Copied
+        !self.is_done() && self.progress != Progress::MembersCopied
     }
 }
 
@@ -197,11 +190,11 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_and_then_the_counts_end_it() {
+    fn the_join_needs_the_member_list_and_then_the_counters() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         assert!(!joining.is_done());
         joining.handle_warm();
-        assert!(!joining.is_done(), "of which slots?");
+        assert!(!joining.is_done(), "its slots are not known yet");
         joining.handle_copied(at(10));
         assert!(
             !joining.is_done(),
@@ -216,12 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn without_the_counts_it_goes_on_in_a_while_and_says_so() {
+    fn missing_counters_end_the_join_after_the_warm_timeout() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_copied(at(2_900));
         let end = at(2_900).saturating_add(WARM_TIMEOUT);
         assert_eq!(joining.handle_timeout(at(3_000)), None);
-        // Nothing makes the time longer.
+        // None of these events extends the deadline.
         joining.handle_found(at(4_000));
         joining.handle_refused();
         joining.handle_refusals_over(at(4_000));
@@ -234,18 +227,18 @@ mod tests {
     }
 
     #[test]
-    fn alone_for_the_timeout_it_goes_on() {
+    fn without_a_response_the_node_starts_alone() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         assert_eq!(joining.poll_timeout(), Some(at(3_000)));
         assert_eq!(joining.handle_timeout(at(2_999)), None);
         assert!(!joining.is_done());
         assert_eq!(joining.handle_timeout(at(3_000)), Some(JoinNews::Alone));
         assert!(joining.is_done());
-        assert_eq!(joining.handle_timeout(at(9_000)), None, "told once");
+        assert_eq!(joining.handle_timeout(at(9_000)), None, "reported once");
     }
 
     #[test]
-    fn while_somebody_is_there_it_waits_for_the_copy() {
+    fn responses_extend_the_wait_for_the_member_list() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_found(at(2_900));
         joining.handle_found(at(2_800));
@@ -253,30 +246,30 @@ mod tests {
         assert!(!joining.is_done());
         assert_eq!(joining.poll_timeout(), Some(at(5_900)));
         assert_eq!(joining.handle_timeout(at(5_900)), None);
-        assert!(joining.is_done(), "they fell silent");
+        assert!(joining.is_done(), "the members stopped responding");
     }
 
     #[test]
-    fn refused_by_all_who_answer_it_stays_out_and_says_so_once_a_minute() {
+    fn a_refused_node_keeps_waiting_and_reports_once_a_minute() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
         assert_eq!(joining.handle_timeout(at(2_999)), None);
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         for second in 3..=130 {
             joining.handle_refused();
-            told.extend(joining.handle_timeout(at(second * 1_000)));
+            events.extend(joining.handle_timeout(at(second * 1_000)));
         }
-        assert_eq!(told, [JoinNews::Refused; 3]);
+        assert_eq!(events, [JoinNews::Refused; 3]);
         assert_eq!(REFUSED_AGAIN_AFTER, at(60_000));
         assert!(!joining.is_done());
     }
 
     #[test]
-    fn one_that_takes_it_in_outweighs_those_that_refuse() {
+    fn one_acceptance_overrides_refusals() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
-        let told = joining.handle_timeout(at(3_000));
-        assert_eq!(told, Some(JoinNews::Refused));
+        let events = joining.handle_timeout(at(3_000));
+        assert_eq!(events, Some(JoinNews::Refused));
         joining.handle_found(at(10_000));
         joining.handle_refused();
         assert_eq!(joining.poll_timeout(), Some(at(13_000)));
@@ -285,18 +278,18 @@ mod tests {
     }
 
     #[test]
-    fn when_nobody_refuses_it_any_more_it_waits_once_more() {
+    fn the_join_timeout_restarts_when_refusals_stop() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
-        let told = joining.handle_timeout(at(3_000));
-        assert_eq!(told, Some(JoinNews::Refused));
+        let events = joining.handle_timeout(at(3_000));
+        assert_eq!(events, Some(JoinNews::Refused));
         joining.handle_refusals_over(at(10_000));
         assert_eq!(joining.handle_timeout(at(12_999)), None);
         assert_eq!(joining.handle_timeout(at(13_000)), Some(JoinNews::Alone));
     }
 
     #[test]
-    fn refused_it_still_comes_in_with_a_copy() {
+    fn a_refused_node_joins_once_it_has_a_member_list() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
         joining.handle_copied(at(70_000));

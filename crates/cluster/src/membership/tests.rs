@@ -50,20 +50,23 @@ fn restarted(number: u16, phase: Phase) -> Identity {
     }
 }
 
-/// All changes but the placement's, which must agree with the active members.
+/// Drains the member events, and asserts that the placement matches the active members.
 fn changes(membership: &mut Membership) -> Vec<Change> {
     let before = membership.placement().fingerprint();
     let mut changes = Vec::new();
-    let mut told = None;
+    let mut reported = None;
     while let Some(change) = membership.poll_change() {
         if let Change::PlacementChanged { fingerprint } = change {
-            assert!(told.replace(fingerprint).is_none(), "told once for all");
+            assert!(
+                reported.replace(fingerprint).is_none(),
+                "one event for all changes"
+            );
         } else {
             changes.push(change);
         }
     }
     let after = membership.placement().fingerprint();
-    assert_eq!(told, (after != before).then_some(after));
+    assert_eq!(reported, (after != before).then_some(after));
     let active = membership.members().map(|member| member.identity);
     let active: Vec<_> = active
         .filter(|identity| identity.phase == Phase::Active)
@@ -80,7 +83,7 @@ fn owners(membership: &Membership) -> Vec<NodeId> {
 }
 
 /// Node 1 with peers 2 and 3 up, all active.
-fn three() -> Membership {
+fn three_members() -> Membership {
     let mut membership = Membership::new(identity(1));
     for peer in [2, 3] {
         membership.handle_up(at(0), identity(peer));
@@ -103,7 +106,7 @@ fn a_node_alone_owns_all_once_it_is_active() {
 
 #[test]
 fn only_active_members_own_slots() {
-    let mut membership = three();
+    let mut membership = three_members();
     membership.handle_up(at(0), with_phase(4, Phase::Joining));
     membership.handle_up(at(0), with_phase(2, Phase::Leaving));
     let expected = [
@@ -117,12 +120,12 @@ fn only_active_members_own_slots() {
     assert_eq!(owners(&membership), [name(1), name(3)]);
     assert_eq!(membership.members().count(), 4, "but they are known");
     membership.handle_up(at(0), identity(2));
-    assert_eq!(changes(&mut membership), [], "an older phase is old news");
+    assert_eq!(changes(&mut membership), [], "an older phase is ignored");
 }
 
 #[test]
 fn down_moves_slots_after_the_grace() {
-    let mut membership = three();
+    let mut membership = three_members();
     membership.handle_down(at(100), &identity(2));
     membership.handle_down(at(200), &identity(2));
     assert_eq!(changes(&mut membership), [Change::MemberDoubted(name(2))]);
@@ -146,7 +149,7 @@ fn down_moves_slots_after_the_grace() {
 }
 
 #[test]
-fn a_member_that_says_goodbye_has_left_and_is_not_doubted_aloud() {
+fn a_leaving_member_is_removed_without_being_reported_as_doubted() {
     let mut membership = Membership::new(identity(1));
     membership.handle_up(at(0), identity(2));
     membership.handle_up(at(0), with_phase(2, Phase::Leaving));
@@ -165,7 +168,7 @@ fn a_member_that_says_goodbye_has_left_and_is_not_doubted_aloud() {
 
 #[test]
 fn a_member_that_comes_back_within_the_grace_keeps_its_slots() {
-    let mut membership = three();
+    let mut membership = three_members();
     membership.handle_down(at(100), &identity(2));
     membership.handle_up(at(150), identity(2));
     let expected = [Change::MemberDoubted(name(2)), Change::MemberBack(name(2))];
@@ -177,7 +180,7 @@ fn a_member_that_comes_back_within_the_grace_keeps_its_slots() {
 
 #[test]
 fn datagrams_veto_a_down_until_they_stop() {
-    let mut membership = three();
+    let mut membership = three_members();
     membership.handle_heard(at(50), &name(2));
     membership.handle_down(at(100), &identity(2));
     membership.handle_timeout(at(400));
@@ -190,7 +193,7 @@ fn datagrams_veto_a_down_until_they_stop() {
     membership.handle_heard(at(900), &name(2));
     membership.handle_heard(at(800), &name(2));
     membership.handle_timeout(at(1_050));
-    assert_eq!(changes(&mut membership), [], "a veto is told once");
+    assert_eq!(changes(&mut membership), [], "a veto is reported once");
     assert_eq!(membership.poll_timeout(), Some(at(1_900)));
     membership.handle_timeout(at(1_899));
     assert_eq!(owners(&membership).len(), 3);
@@ -200,8 +203,8 @@ fn datagrams_veto_a_down_until_they_stop() {
 }
 
 #[test]
-fn what_was_heard_of_others_vetoes_nothing() {
-    let mut membership = three();
+fn packets_from_other_nodes_veto_nothing() {
+    let mut membership = three_members();
     membership.handle_heard(at(350), &name(3));
     membership.handle_heard(at(350), &name(99));
     membership.handle_down(at(100), &identity(2));
@@ -215,8 +218,8 @@ fn owners_after(membership: &mut Membership) -> Vec<NodeId> {
 }
 
 #[test]
-fn a_restarted_peer_replaces_its_old_self_at_once() {
-    let mut membership = three();
+fn a_restarted_peer_replaces_its_old_identity_at_once() {
+    let mut membership = three_members();
     membership.handle_down(at(100), &identity(2));
     membership.handle_up(at(200), restarted(2, Phase::Joining));
     let expected = [
@@ -232,25 +235,21 @@ fn a_restarted_peer_replaces_its_old_self_at_once() {
     membership.handle_down(at(300), &identity(2));
     membership.handle_up(at(300), identity(2));
     membership.handle_timeout(at(10_000));
-    assert_eq!(
-        changes(&mut membership),
-        [],
-        "its old self means nothing now"
-    );
+    assert_eq!(changes(&mut membership), [], "its old identity is ignored");
     membership.handle_up(at(10_000), restarted(2, Phase::Active));
     assert_eq!(owners_after(&mut membership), [name(1), name(2), name(3)]);
 }
 
 #[test]
 fn down_holds_for_a_boot_in_any_phase() {
-    let mut membership = three();
+    let mut membership = three_members();
     membership.handle_down(at(0), &with_phase(2, Phase::Joining));
     assert_eq!(changes(&mut membership), [Change::MemberDoubted(name(2))]);
 }
 
 #[test]
-fn of_one_address_there_is_one_node() {
-    let mut membership = three();
+fn an_address_belongs_to_one_node() {
+    let mut membership = three_members();
     let at_its_address = |generation| Identity {
         generation,
         peer: identity(2).peer,
@@ -268,19 +267,19 @@ fn of_one_address_there_is_one_node() {
     ];
     assert_eq!(changes(&mut membership), expected);
 
-    let mut membership = three();
+    let mut membership = three_members();
     membership.handle_down(at(0), &identity(2));
     membership.handle_up(at(0), at_its_address(9));
     assert_eq!(
         owners_after(&mut membership),
         [name(1), name(3), name(7)],
-        "who is up wins"
+        "the node that is up wins"
     );
 }
 
 #[test]
-fn nobody_takes_this_nodes_name_or_address() {
-    let mut membership = three();
+fn no_peer_can_take_this_nodes_name_or_address() {
+    let mut membership = three_members();
     membership.handle_up(at(0), restarted(1, Phase::Leaving));
     membership.handle_down(at(0), &identity(1));
     let peer = identity(1).peer;
@@ -300,7 +299,7 @@ fn nobody_takes_this_nodes_name_or_address() {
 
 #[test]
 fn a_changed_weight_changes_the_placement() {
-    let mut membership = three();
+    let mut membership = three_members();
     let weight = 3;
     membership.handle_up(
         at(0),
@@ -322,10 +321,10 @@ fn members_are_bounded() {
     for number in 1..=most + 2 {
         membership.handle_up(at(0), with_phase(number, Phase::Joining));
     }
-    let told = changes(&mut membership);
-    assert_eq!(told.len(), MAX_PEERS + 1);
+    let reported = changes(&mut membership);
+    assert_eq!(reported.len(), MAX_PEERS + 1);
     assert_eq!(
-        told.last(),
+        reported.last(),
         Some(&Change::MembersFull(name(most + 1))),
         "once"
     );
@@ -361,8 +360,8 @@ fn event() -> impl Strategy<Value = Event> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// INV-ONE-SELF, and the placement is that of the active members, whatever comes in what order
-    /// (`changes` looks at the latter); identities never grow older; doubts always end.
+    /// For any order of events: INV-ONE-SELF holds, the placement matches the active members (asserted
+    /// in `changes`), an identity is never replaced by an older one, and every down report is resolved.
     #[test]
     fn invariants_hold_under_any_events(events in prop::collection::vec(event(), 1..40)) {
         let mut membership = Membership::new(identity(1));
@@ -381,7 +380,7 @@ proptest! {
                 _ => membership.handle_up(at(now), subject.clone()),
             }
             let newer = membership.member(&subject.node).map(|member| member.identity.generation);
-            prop_assert!(newer >= known, "it never grows older");
+            prop_assert!(newer >= known, "an older identity never wins");
             membership.handle_timeout(at(now));
             changes(&mut membership);
             let mut addresses: Vec<_> = membership.members().map(|m| m.identity.peer).collect();

@@ -1,9 +1,8 @@
-//! The hash that ranks members: fixed, whole numbers, the same on every platform.
+//! The rendezvous hash that ranks members. It uses only integers, so every platform agrees.
 //!
-//! A member is a 64-bit seed, the SipHash of its node id; a draw of a slot is a 64-bit point. The
-//! score is a mix of both, a bijection of their exclusive or, so that scores of one slot are as good
-//! as random and cost a few nanoseconds. The constants are for the cluster's life: another value is
-//! another placement.
+//! Each member has a 64-bit seed, the SipHash of its node id, and each draw of a slot has a 64-bit
+//! point. A score is a bijective mix of their XOR, so a slot's scores are effectively random and cost a
+//! few nanoseconds each. Never change the constants: that would change every placement.
 
 use std::hash::Hasher as _;
 
@@ -13,7 +12,7 @@ use tollgate_wire::identity::ZoneId;
 
 use super::Member;
 
-/// A member as far as it is ranked.
+/// The inputs to a member's score.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Weighted {
     seed: u64,
@@ -30,7 +29,7 @@ impl From<&Member> for Weighted {
 }
 
 impl Weighted {
-    /// The best of the member's draws for a slot: so its share is proportional to its weight.
+    /// The best of `weight` draws, which makes a member's share of slots proportional to its weight.
     pub(super) fn score(&self, draws: &Draws) -> u64 {
         let first = mix(self.seed ^ draws.first);
         (1..self.weight).fold(first, |best, draw| {
@@ -39,7 +38,7 @@ impl Weighted {
     }
 }
 
-/// The draws of one slot, the first at hand since most members have no other.
+/// The draws of one slot. The first is precomputed, because most members have weight 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Draws {
     slot: u16,
@@ -74,7 +73,7 @@ fn seed_of(node: &NodeId) -> u64 {
     hasher.finish()
 }
 
-/// The length goes first, so that two lists of names never read the same.
+/// Prefixes the length, so that different lists of names never hash the same bytes.
 fn write_node(hasher: &mut SipHasher13, node: &NodeId) {
     let name = node.as_str().as_bytes();
     let length = u8::try_from(name.len()).unwrap_or(u8::MAX);
@@ -87,7 +86,7 @@ const fn point(slot: u16, draw: u8) -> u64 {
     mix(POINT_KEY ^ u64::from_be_bytes([0, 0, 0, 0, 0, draw, high, low]))
 }
 
-/// The finisher of `SplitMix64`: a bijection in which every input bit moves every output bit.
+/// The finaliser of `SplitMix64`: a bijection in which every input bit affects every output bit.
 const fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,4 +1,4 @@
-//! Tests of placement: the shares, what moves, and that only the set of members counts.
+//! Tests of placement: balance, minimal movement, zones and determinism.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 
 use super::{
-    MAX_MEMBERS, Member, MemberIndex, Placement, Ranks, Zone, first_two, insert, score::Weighted,
+    MAX_MEMBERS, Member, MemberIndex, Placement, Ranks, Zone, rank_all, rank_joiners,
+    score::Weighted,
 };
 
 fn node(number: usize) -> NodeId {
@@ -38,7 +39,7 @@ fn assert_same(one: &Placement, other: &Placement) {
 }
 
 #[test]
-fn nobody_owns_anything_in_an_empty_cluster() {
+fn an_empty_cluster_has_no_owners() {
     let placement = Placement::new(&[]);
     assert_eq!(placement.owner(SlotId::new(0)), None);
     assert_eq!(placement.standby(SlotId::new(u16::MAX)), None);
@@ -62,14 +63,14 @@ fn slots_are_shared_evenly_and_each_has_a_standby() {
     for count in [2, 3, 5, 10] {
         let placement = Placement::new(&equal_members(count));
         let mean = SLOT_COUNT / count;
-        let mut standing_by = vec![0; count];
+        let mut standby_slots = vec![0; count];
         for slot in slots() {
             let (owner, standby) = (placement.owner(slot), placement.standby(slot));
             assert_ne!(owner, standby);
-            standing_by[standby.unwrap().index()] += 1;
+            standby_slots[standby.unwrap().index()] += 1;
         }
-        for (place, standing_by) in standing_by.into_iter().enumerate() {
-            for share in [placement.slots_owned(MemberIndex::at(place)), standing_by] {
+        for (index, standby_slots) in standby_slots.into_iter().enumerate() {
+            for share in [placement.slots_owned(MemberIndex::at(index)), standby_slots] {
                 assert!(
                     share.abs_diff(mean) * 20 < mean,
                     "{share} of {mean} at {count}"
@@ -139,9 +140,9 @@ fn a_joiner_takes_its_share_and_nothing_else_moves() {
     assert!(taken > SLOT_COUNT / 5 * 9 / 10 && taken < SLOT_COUNT / 5 * 11 / 10);
 }
 
-/// Two versions of a program that disagree here would both own a slot: the values must never change.
+/// Two releases that disagreed here would both own a slot, so these values must never change.
 #[test]
-fn the_placement_is_the_same_for_ever() {
+fn the_placement_never_changes_between_releases() {
     let placement = Placement::new(&[(node(1), 1), (node(2), 1), (node(3), 3)]);
     let owners: Vec<_> = [0, 1, 2, 1_000, 65_535]
         .map(|slot| placement.owner(SlotId::new(slot)).unwrap().index())
@@ -167,7 +168,7 @@ fn the_member_list_is_sorted_cleaned_and_bounded() {
 }
 
 #[test]
-fn the_fingerprint_tells_sets_apart() {
+fn different_member_sets_have_different_fingerprints() {
     let name = |text| NodeId::new(text).unwrap();
     let sets: [&[(NodeId, u8)]; 6] = [
         &[],
@@ -177,10 +178,10 @@ fn the_fingerprint_tells_sets_apart() {
         &[(name("a"), 1), (name("b"), 1)],
         &[(name("ab"), 1)],
     ];
-    let mut prints: Vec<_> = sets.map(|set| Placement::new(set).fingerprint()).into();
-    prints.sort_unstable();
-    prints.dedup();
-    assert_eq!(prints.len(), sets.len());
+    let mut fingerprints: Vec<_> = sets.map(|set| Placement::new(set).fingerprint()).into();
+    fingerprints.sort_unstable();
+    fingerprints.dedup();
+    assert_eq!(fingerprints.len(), sets.len());
 }
 
 /// Node k is in the zone with the k-th letter; `-` is no zone.
@@ -240,7 +241,7 @@ fn the_id_of_a_zone_never_changes() {
     }
 }
 
-/// Ties never come up in practice; the rule must hold all the same, in builds and in changes.
+/// Ties do not occur in practice, but full and incremental builds must still break them alike.
 #[test]
 fn equal_scores_rank_by_node_id() {
     let member = Member {
@@ -252,10 +253,10 @@ fn equal_scores_rank_by_node_id() {
         owner: MemberIndex(owner),
         successor: MemberIndex(successor),
     };
-    assert_eq!(first_two(&equals, 7), ranks(0, 1));
+    assert_eq!(rank_all(&equals, 7), ranks(0, 1));
     for (before, joiner) in [(ranks(1, 2), 0), (ranks(0, 2), 1), (ranks(0, 1), 2)] {
         assert_eq!(
-            insert(&equals, 7, before, &[MemberIndex(joiner)]),
+            rank_joiners(&equals, 7, before, &[MemberIndex(joiner)]),
             ranks(0, 1)
         );
     }
@@ -275,7 +276,7 @@ proptest! {
         assert_same(&Placement::new(&before).with_members(&after), &Placement::new(&after));
     }
 
-    /// INV-SAME-PLACEMENT: whatever comes and goes in whatever order, only the set counts.
+    /// INV-SAME-PLACEMENT: only the final set of members matters, not the order of joins and leaves.
     #[test]
     fn any_order_of_events_gives_the_placement_of_the_set(
         events in prop::collection::vec((0_usize..12, prop::option::of(1_u8..4)), 1..24),

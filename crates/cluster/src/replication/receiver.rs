@@ -1,22 +1,22 @@
-//! Taking over what another node has counted.
+//! Merges series received from another node into the store.
 //!
-//! What is new here is to go on to this node's own followers:
+//! New series must also reach this node's own followers, through
 //! [`Source::handle_changed`](crate::Source::handle_changed).
 
 use tollgate_limit::{Merged, Nanos, Series, Store};
 
-/// What became of series that came from another node.
+/// The outcome of a merge, in numbers of series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TakenIn {
-    /// New here, or newer than what was held.
+    /// New, or newer than the stored version.
     pub taken: usize,
-    /// Held already, or this node's own.
+    /// Already stored, or written by this node.
     pub known: usize,
-    /// Not kept.
+    /// Rejected by the store.
     pub refused: usize,
 }
 
-/// Takes over what another node counted, each series once.
+/// Merges series from another node. Merging a series again has no effect.
 pub fn take_in(store: &Store, now: Nanos, series: &[Series]) -> TakenIn {
     let mut sum = TakenIn::default();
     for series in series {
@@ -53,31 +53,31 @@ mod mutants {
         }
         let merged = store.merge(now, series);
         if sabotage::is(Sabotage::MergeTwice) && merged == Merged::Known {
-            let mut again = series.clone();
-            again.writer = Writer::new(!series.writer.number());
-            return store.merge(now, &again);
+            let mut duplicate = series.clone();
+            duplicate.writer = Writer::new(!series.writer.number());
+            return store.merge(now, &duplicate);
         }
         merged
     }
 
-    /// The newest charge that a store was told of in each series, and what was counted with it.
-    type Charged = HashMap<(usize, KeyHash, Counter, Writer), Body>;
+    /// Each series' body as of its latest charge, by store address and series identity.
+    type LastCharged = HashMap<(usize, KeyHash, Counter, Writer), Body>;
 
     thread_local! {
-        static CHARGED: RefCell<Charged> = RefCell::default();
+        static LAST_CHARGED: RefCell<LastCharged> = RefCell::default();
     }
 
-    /// The most series remembered; beyond, all are forgotten.
+    /// The map is cleared when it reaches this size.
     const MAX_REMEMBERED: usize = 100_000;
 
-    /// A series with the words that it had when it was last charged: what was given back since counts again.
+    /// The series as of its latest charge, which undoes any later refund.
     fn without_refund(store: &Store, series: &Series) -> Series {
         let Body::Counts { latest, .. } = series.body else {
             return series.clone();
         };
         let store = std::ptr::from_ref(store).addr();
         let name = (store, series.key, series.counter, series.writer);
-        CHARGED.with_borrow_mut(|charged| {
+        LAST_CHARGED.with_borrow_mut(|charged| {
             if charged.len() >= MAX_REMEMBERED {
                 charged.clear();
             }

@@ -1,14 +1,14 @@
-//! Reports: what this node counted in slots of others, until their owners have it.
+//! Schedules reports: counts made on this node that a slot's owner has not seen yet.
 //!
-//! A node that decided as a standby, or admitted from its local shares, owes what it counted to the owner.
-//! Which slots those are is all that is kept here: what is owed is read from the counters when the report
-//! is made, so that a report says what stands then. Local shares alone are taken out of their counters,
-//! so that what comes after the owner's return starts from the owner's word; what was taken out is kept until the
-//! owner has it.
+//! A node that decides as a standby or from its local shares marks the slot as *owed*. Only the slot is
+//! recorded. The counts are read when the report is built, so they are current. Series of local shares
+//! are the exception: they are *withdrawn* from their counters, so that a later fallback starts from
+//! the owner's count, and are kept here until the owner acknowledges them.
 //!
-//! Invariants: INV-OWED-UNTIL-ACKNOWLEDGED: what was counted before its slot was marked is in a report
-//! that was acknowledged, or in one that is under way, or its slot is still owed. At most one report of a
-//! slot is under way, and one is made in [`REPORT_INTERVAL`], unless something was given back there: that is told at once. Knows nothing of links and stores.
+//! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked is in an acknowledged
+//! report, is in a report in flight, or belongs to a slot that is still owed.
+//!
+//! A slot has at most one report in flight, and one per [`REPORT_INTERVAL`] unless it had a refund.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,77 +21,77 @@ use std::{
 
 use tollgate_limit::{Nanos, NodeId, SLOT_COUNT, Series, SlotId, SlotSet};
 
-/// The most slots of one report; the others are in the next.
+/// The most slots in one report.
 pub const REPORT_SLOTS: usize = 256;
 
-/// The most reports under way. Above it slots stay owed.
+/// The most reports in flight. Further slots stay owed.
 pub const MAX_REPORTS: usize = 64;
 
-/// The most series that are taken out of the local shares and kept. Above it they stay in the shares,
-/// which are bounded, and go as those do: the least used first.
+/// The most withdrawn series that are kept. Further series stay in the local shares, which evict the
+/// least used first.
 pub const MAX_KEPT: usize = 65_536;
 
-/// The least time between two reports of one slot in which nothing was given back.
+/// The least time between two reports of a slot without refunds.
 pub const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
-/// How long a report may be under way; then its slots are owed again. Who does not decide in them by then says
-/// nothing, and a node that leaves waits for it.
+/// How long to wait for an acknowledgement before the slots are owed again. A peer that no longer holds
+/// them sends none, and a leaving node waits for this timeout.
 pub const REPORT_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
-/// The most slots that one poll asks the owners of.
-const MAX_LOOKED_AT: usize = 4_096;
+/// The most slots whose owner one poll looks up.
+const MAX_SCANNED: usize = 4_096;
 
-/// Whom the counts of a slot are owed to.
+/// Where a slot's report goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReportTo {
-    /// The owner, which can be told now.
+    /// To the owner, which is reachable.
     Peer(NodeId),
-    /// This node holds the slot itself by now.
+    /// To this node, which now holds the slot.
     Here,
-    /// Nobody who can be told now.
+    /// Nowhere yet: no owner is reachable.
     Later,
 }
 
-/// A report to be made: to be handed to [`Reports::handle_sent`] or [`Reports::handle_unsent`].
+/// A report to build and send. Pass it back to [`Reports::handle_sent`] or [`Reports::handle_unsent`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Report {
-    /// The owner; `None` is this node, which takes in what its shares counted and what was kept.
+    /// The owner. `None` means this node, which merges its local shares and `kept` into its own store.
     pub to: Option<NodeId>,
     /// The slots to be reported.
     pub slots: SlotSet,
-    /// What was taken out of the shares before and is still owed: to be sent too.
+    /// Series withdrawn for an earlier report that failed. Send them too.
     pub kept: Vec<Series>,
-    /// How many series may be taken out of the local shares. What is not, is to be marked again.
+    /// How many more series may be withdrawn. Mark the slots of any that remain again.
     pub room: usize,
 }
 
-/// What this node owes to the owners of slots.
+/// The slots with unreported counts, and the reports in flight.
 #[derive(Debug, Default)]
 pub struct Reports {
-    /// What was marked since the last poll.
+    /// Slots marked since the last poll.
     marked: Arc<OwedSlots>,
-    /// Of these, those in which something was given back.
-    hurried: Arc<OwedSlots>,
+    /// Marked slots that had a refund, and so bypass the throttle.
+    urgent: Arc<OwedSlots>,
+    /// Slots that wait for a report.
     owed: SlotSet,
-    /// The slots of all reports that are under way.
-    reporting: SlotSet,
-    under_way: VecDeque<UnderWay>,
-    /// The slots that were reported just now, and until when they are not again.
-    resting: SlotSet,
-    rests: VecDeque<(Nanos, SlotId)>,
-    /// By slot what was taken out of the shares and is in no report.
-    kept: BTreeMap<u16, Vec<Kept>>,
-    /// How many series are kept, those of reports that are under way too.
-    kept_count: usize,
+    in_flight_slots: SlotSet,
+    in_flight: VecDeque<SentReport>,
+    /// Slots reported within the last [`REPORT_INTERVAL`].
+    throttled: SlotSet,
+    throttle_ends: VecDeque<(Nanos, SlotId)>,
+    /// Withdrawn series that are in no report, by slot.
+    unsent: BTreeMap<u16, Vec<Withdrawn>>,
+    /// The number of withdrawn series, in `unsent` and in flight.
+    withdrawn_count: usize,
     next_number: u64,
     /// The shard that the next poll begins with.
     next_shard: usize,
 }
 
-/// A report that was sent in some frames, of which the first are acknowledged.
+/// A report in flight. `numbers` are its unacknowledged frames.
 #[derive(Debug)]
-struct UnderWay {
+struct SentReport {
     to: NodeId,
     slots: SlotSet,
     numbers: Range<u64>,
@@ -99,15 +99,15 @@ struct UnderWay {
     withdrawn: Vec<Series>,
 }
 
-/// A series, and when its clock was right.
+/// A withdrawn series, and when it was exported.
 #[derive(Debug)]
-struct Kept {
+struct Withdrawn {
     since: Nanos,
     series: Series,
 }
 
-impl Kept {
-    /// As it would be exported now: a series that waits gets older.
+impl Withdrawn {
+    /// Advances the series' clock by the time that it waited.
     fn into_series(mut self, now: Nanos) -> Series {
         let waited = now.saturating_sub(self.since);
         self.series.clock = self.series.clock.wrapping_add(waited.as_nanos());
@@ -122,43 +122,45 @@ impl Reports {
         Self::default()
     }
 
-    /// Where those who count mark slots.
+    /// The set in which other threads mark a slot after counting in it.
     #[must_use]
     pub fn marked(&self) -> Arc<OwedSlots> {
         Arc::clone(&self.marked)
     }
 
-    /// Where those who give back mark slots as well, after [`marked`](Self::marked).
+    /// The set in which other threads mark a slot after a refund, once it is in
+    /// [`marked`](Self::marked).
     #[must_use]
     pub fn hurried(&self) -> Arc<OwedSlots> {
-        Arc::clone(&self.hurried)
+        Arc::clone(&self.urgent)
     }
 
-    /// The next report to be made; call again until there is none. `to` says whom a slot is owed to.
+    /// The next report to build; call it until `None`. `to` looks up a slot's destination.
     pub fn poll_report(
         &mut self,
         now: Nanos,
         to: impl FnMut(SlotId) -> ReportTo,
     ) -> Option<Report> {
-        let mut hurried = SlotSet::new();
-        self.hurried.take_into(&mut hurried);
-        self.resting.subtract(&hurried);
+        let mut urgent = SlotSet::new();
+        self.urgent.take_into(&mut urgent);
+        self.throttled.subtract(&urgent);
         self.marked.take_into(&mut self.owed);
         self.expire(now);
-        if self.under_way.len() >= MAX_REPORTS || self.owed.is_empty() {
+        if self.in_flight.len() >= MAX_REPORTS || self.owed.is_empty() {
             return None;
         }
-        let (to, slots) = self.choose(to)?;
+        let (to, slots) = self.choose_slots(to)?;
         self.owed.subtract(&slots);
-        self.resting.extend(&slots);
+        self.throttled.extend(&slots);
         let until = now.saturating_add(REPORT_INTERVAL);
-        self.rests.extend(slots.iter().map(|slot| (until, slot)));
+        self.throttle_ends
+            .extend(slots.iter().map(|slot| (until, slot)));
         let kept = slots
             .iter()
-            .filter_map(|slot| self.kept.remove(&slot.number()));
+            .filter_map(|slot| self.unsent.remove(&slot.number()));
         let kept: Vec<_> = kept.flatten().map(|kept| kept.into_series(now)).collect();
-        let room = MAX_KEPT.saturating_sub(self.kept_count);
-        self.kept_count = self.kept_count.saturating_sub(kept.len());
+        let room = MAX_KEPT.saturating_sub(self.withdrawn_count);
+        self.withdrawn_count = self.withdrawn_count.saturating_sub(kept.len());
         Some(Report {
             to,
             slots,
@@ -167,54 +169,55 @@ impl Reports {
         })
     }
 
-    /// Some slots that are owed to the same node; where the first is found says where the next poll begins.
-    fn choose(
+    /// Chooses owed slots with the same destination, scanning from `next_shard`.
+    fn choose_slots(
         &mut self,
         mut to: impl FnMut(SlotId) -> ReportTo,
     ) -> Option<(Option<NodeId>, SlotSet)> {
-        let mut free = self.owed.clone();
-        free.subtract(&self.resting);
-        free.subtract(&self.reporting);
+        let mut eligible = self.owed.clone();
+        eligible.subtract(&self.throttled);
+        eligible.subtract(&self.in_flight_slots);
         let mut chosen: Option<(ReportTo, SlotSet)> = None;
-        let (mut found, mut looked_at) = (0_usize, 0_usize);
+        let (mut found, mut scanned) = (0_usize, 0_usize);
         let before = |slot: &SlotId| shard_of(*slot) < self.next_shard;
-        let from = free.iter().filter(|slot| !before(slot));
+        let from = eligible.iter().filter(|slot| !before(slot));
         let mut last = self.next_shard;
-        for slot in from.chain(free.iter().filter(before)) {
-            if looked_at >= MAX_LOOKED_AT || found >= REPORT_SLOTS {
+        for slot in from.chain(eligible.iter().filter(before)) {
+            if scanned >= MAX_SCANNED || found >= REPORT_SLOTS {
                 break;
             }
-            looked_at = looked_at.saturating_add(1);
+            scanned = scanned.saturating_add(1);
             last = shard_of(slot);
-            let whom = to(slot);
+            let target = to(slot);
             match &mut chosen {
-                _ if whom == ReportTo::Later => {}
-                Some((chosen, slots)) if *chosen == whom => {
+                _ if target == ReportTo::Later => {}
+                Some((chosen, slots)) if *chosen == target => {
                     slots.insert(slot);
                     found = found.saturating_add(1);
                 }
                 Some(_) => {}
                 None => {
-                    chosen = Some((whom, [slot].into_iter().collect()));
+                    chosen = Some((target, [slot].into_iter().collect()));
                     found = 1;
                 }
             }
         }
-        let Some((whom, slots)) = chosen else {
-            // Nobody of these can be told: the others are looked at next.
+        let Some((target, slots)) = chosen else {
+            // No scanned slot has a reachable owner, so the next poll continues from here.
             self.next_shard = last;
             return None;
         };
-        let to = match whom {
+        let to = match target {
             ReportTo::Peer(peer) => Some(peer),
             ReportTo::Here | ReportTo::Later => None,
         };
         Some((to, slots))
     }
 
-    /// A report goes to its owner in so many frames; their numbers, in this order. `withdrawn` is what it
-    /// has of the local shares: what was kept, and what was taken out for it. Of this node's own nothing
-    /// is under way.
+    /// Records that a report is sent in `frames` frames, and returns their numbers.
+    ///
+    /// `withdrawn` is all its series from local shares: [`Report::kept`] and those newly withdrawn. A
+    /// report to this node, or one without frames, is complete at once.
     pub fn handle_sent(
         &mut self,
         now: Nanos,
@@ -227,9 +230,9 @@ impl Reports {
         };
         self.next_number = first.saturating_add(frames);
         let numbers = first..self.next_number;
-        self.reporting.extend(&report.slots);
-        self.kept_count = self.kept_count.saturating_add(withdrawn.len());
-        self.under_way.push_back(UnderWay {
+        self.in_flight_slots.extend(&report.slots);
+        self.withdrawn_count = self.withdrawn_count.saturating_add(withdrawn.len());
+        self.in_flight.push_back(SentReport {
             to,
             slots: report.slots,
             numbers: numbers.clone(),
@@ -239,46 +242,46 @@ impl Reports {
         numbers
     }
 
-    /// A report cannot be sent: it is owed again. `withdrawn` as of [`handle_sent`](Self::handle_sent).
+    /// Marks an unsendable report as owed again. `withdrawn` is as in
+    /// [`handle_sent`](Self::handle_sent).
     pub fn handle_unsent(&mut self, now: Nanos, report: &Report, withdrawn: Vec<Series>) {
-        self.kept_count = self.kept_count.saturating_add(withdrawn.len());
-        self.owe(now, &report.slots, withdrawn);
+        self.withdrawn_count = self.withdrawn_count.saturating_add(withdrawn.len());
+        self.requeue(now, &report.slots, withdrawn);
     }
 
-    /// A peer has taken in the frame of this number. Frames are answered in their order.
+    /// Records a peer's acknowledgement of one frame. Frames are acknowledged in order.
     pub fn handle_reported(&mut self, peer: &NodeId, number: u64) {
-        let is_it = |one: &UnderWay| one.to == *peer && one.numbers.start == number;
-        let Some(at) = self.under_way.iter().position(is_it) else {
+        let is_next_frame = |sent: &SentReport| sent.to == *peer && sent.numbers.start == number;
+        let Some(at) = self.in_flight.iter().position(is_next_frame) else {
             return;
         };
-        let Some(report) = self.under_way.get_mut(at) else {
+        let Some(report) = self.in_flight.get_mut(at) else {
             return;
         };
         report.numbers.next();
         if report.numbers.is_empty()
-            && let Some(done) = self.under_way.remove(at)
+            && let Some(done) = self.in_flight.remove(at)
         {
-            self.reporting.subtract(&done.slots);
-            self.kept_count = self.kept_count.saturating_sub(done.withdrawn.len());
+            self.in_flight_slots.subtract(&done.slots);
+            self.withdrawn_count = self.withdrawn_count.saturating_sub(done.withdrawn.len());
         }
     }
 
-    /// The stream to a peer is gone, or another start of it answers: what it has not acknowledged is owed
-    /// again.
+    /// Marks a peer's unacknowledged reports as owed again, after its stream closed or it restarted.
     pub fn handle_disconnected(&mut self, peer: &NodeId) {
-        self.fail(|report| report.to == *peer);
+        self.requeue_if(|report| report.to == *peer);
     }
 
-    /// This node goes: what is owed by now is reported at once, whenever it was before.
+    /// Lifts the throttle, so that a leaving node reports everything at once.
     pub fn rest_no_more(&mut self) {
-        self.resting = SlotSet::new();
-        self.rests.clear();
+        self.throttled = SlotSet::new();
+        self.throttle_ends.clear();
     }
 
-    /// Whether nothing is owed and nothing under way.
+    /// Whether nothing is owed or in flight.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.under_way.is_empty() && self.owed.is_empty() && self.marked.is_empty()
+        self.in_flight.is_empty() && self.owed.is_empty() && self.marked.is_empty()
     }
 
     /// All slots for which [`is_owed`](Self::is_owed) is true.
@@ -286,20 +289,22 @@ impl Reports {
     pub fn owed_slots(&self) -> SlotSet {
         let mut slots = self.marked.snapshot();
         slots.extend(&self.owed);
-        slots.extend(&self.reporting);
+        slots.extend(&self.in_flight_slots);
         slots
     }
 
-    /// Whether what was counted in a slot may not be known to its owner: then it must not be forgotten.
+    /// Whether the owner may lack counts of this slot. If so, they must not be deleted.
     #[must_use]
     pub fn is_owed(&self, slot: SlotId) -> bool {
-        self.owed.contains(slot) || self.reporting.contains(slot) || self.marked.contains(slot)
+        self.owed.contains(slot)
+            || self.in_flight_slots.contains(slot)
+            || self.marked.contains(slot)
     }
 
-    /// How many series are kept that were taken out of the local shares.
+    /// The number of withdrawn series that await acknowledgement.
     #[must_use]
     pub const fn kept(&self) -> usize {
-        self.kept_count
+        self.withdrawn_count
     }
 
     /// How many slots are owed and in no report.
@@ -309,39 +314,42 @@ impl Reports {
     }
 
     fn expire(&mut self, now: Nanos) {
-        while let Some((until, slot)) = self.rests.front().copied()
+        while let Some((until, slot)) = self.throttle_ends.front().copied()
             && until <= now
         {
-            self.rests.pop_front();
-            self.resting.remove(slot);
+            self.throttle_ends.pop_front();
+            self.throttled.remove(slot);
         }
-        self.fail(|report| report.sent_at.saturating_add(REPORT_TIMEOUT) <= now);
+        self.requeue_if(|report| report.sent_at.saturating_add(REPORT_TIMEOUT) <= now);
     }
 
-    fn fail(&mut self, fails: impl Fn(&UnderWay) -> bool) {
-        let (failed, under_way) = std::mem::take(&mut self.under_way)
+    fn requeue_if(&mut self, has_failed: impl Fn(&SentReport) -> bool) {
+        let (failed, in_flight) = std::mem::take(&mut self.in_flight)
             .into_iter()
-            .partition(fails);
-        self.under_way = under_way;
-        let failed: VecDeque<UnderWay> = failed;
+            .partition(has_failed);
+        self.in_flight = in_flight;
+        let failed: VecDeque<SentReport> = failed;
         for report in failed {
-            self.reporting.subtract(&report.slots);
-            self.owe(report.sent_at, &report.slots, report.withdrawn);
+            self.in_flight_slots.subtract(&report.slots);
+            self.requeue(report.sent_at, &report.slots, report.withdrawn);
         }
     }
 
-    fn owe(&mut self, since: Nanos, slots: &SlotSet, withdrawn: Vec<Series>) {
+    fn requeue(&mut self, since: Nanos, slots: &SlotSet, withdrawn: Vec<Series>) {
         self.owed.extend(slots);
         for series in withdrawn {
             let slot = series.key.slot();
             self.owed.insert(slot);
-            let kept = self.kept.entry(slot.number()).or_default();
-            kept.push(Kept { since, series });
+            let kept = self.unsent.entry(slot.number()).or_default();
+            kept.push(Withdrawn { since, series });
         }
     }
 }
 
-/// One bit for each slot. Shared by all threads.
+/// An atomic bitmap of slots with unreported counts. Shared by all threads.
+///
+/// INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot after counting in it, so that the thread that takes the
+/// mark finds the count.
 #[derive(Debug)]
 pub struct OwedSlots {
     words: Box<[AtomicU64]>,
@@ -352,17 +360,17 @@ pub struct OwedSlots {
 const BITS: usize = 64;
 
 impl OwedSlots {
-    /// Something was counted in a slot that another node owns. Two atomic writes.
+    /// Marks a slot that another node owns. Costs two atomic writes.
     pub fn mark(&self, slot: SlotId) {
-        let (at, bit) = place(slot);
+        let (at, bit) = word_and_bit(slot);
         if let Some(word) = self.words.get(at) {
-            // Written even if it is set: the one who takes it must see what was counted before.
+            // Write even if the bit is set, to publish the new count to the thread that takes the mark.
             word.fetch_or(bit, Ordering::AcqRel);
             self.any.store(true, Ordering::Release);
         }
     }
 
-    /// The same for all of these.
+    /// Marks each of these slots.
     pub fn mark_all(&self, slots: &SlotSet) {
         for slot in slots.iter() {
             self.mark(slot);
@@ -375,7 +383,7 @@ impl OwedSlots {
     }
 
     fn contains(&self, slot: SlotId) -> bool {
-        let (at, bit) = place(slot);
+        let (at, bit) = word_and_bit(slot);
         let word = self.words.get(at);
         word.is_some_and(|word| word.load(Ordering::Acquire) & bit != 0)
     }
@@ -390,7 +398,7 @@ impl OwedSlots {
         slots
     }
 
-    /// Takes all marks off.
+    /// Moves all marks into `slots`.
     fn take_into(&self, slots: &mut SlotSet) {
         if !self.any.swap(false, Ordering::AcqRel) {
             return;
@@ -413,17 +421,16 @@ impl Default for OwedSlots {
     }
 }
 
-fn place(slot: SlotId) -> (usize, u64) {
+fn word_and_bit(slot: SlotId) -> (usize, u64) {
     let bit = u32::from(slot.number()) % u64::BITS;
     (slot.index() / BITS, 1_u64.rotate_left(bit))
 }
 
 fn shard_of(slot: SlotId) -> usize {
-    slot.index() / SLOTS_OF_SHARD
+    slot.index() / SLOTS_PER_SHARD
 }
 
-/// Slots that are looked at together.
-const SLOTS_OF_SHARD: usize = 64;
+const SLOTS_PER_SHARD: usize = 64;
 
 #[cfg(test)]
 mod tests;

@@ -1,14 +1,15 @@
-//! Replication: what one follower is still to be told, and what is told of that next.
+//! The send queue of the replication stream to one follower.
 //!
-//! A follower wants some slots. What changes in them waits in a queue; slots of which it was told nothing yet,
-//! or that the queue had no room for, are copied from the store when their turn comes. Slots that are handed
-//! over are closed at once; the rest of their counts goes out behind all that waited, and the last word on them
-//! behind that. A copy is said to be complete only of slots that this node holds: of others somebody else
-//! counts, of which it may know nothing.
+//! The follower subscribes to slots. Each slot first gets a full copy from the store, and then its
+//! changed series through the queue. If the queue overflows, the slot gets another full copy instead. A
+//! copy is announced with `Copied` only if this node holds the slot; otherwise another node may have
+//! counts that the copy lacks.
 //!
-//! Pure but for the store, which is asked for what it holds. Knows nothing of streams, owners and views.
-//! Invariants: the last word on a slot comes when all that this node counted there has gone out on this
-//! stream, and it is never dropped; the queue has at most [`MAX_QUEUED`] series and, but for the last, at most
+//! A handoff closes its slots at once. Their final delta follows everything already queued, and `Final`
+//! follows the delta.
+//!
+//! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in
+//! those slots. The queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most
 //! [`MAX_QUEUED_BYTES`].
 
 use std::collections::VecDeque;
@@ -18,153 +19,154 @@ use tollgate_wire::replica::{self, BATCH_BYTES, Delivery, MAX_BATCH};
 
 use crate::sabotage::{self, Sabotage};
 
-/// The most series that wait for one follower; above it their slots are copied again later.
+/// The most queued series per follower. Beyond that, their slots get a full copy later.
 pub const MAX_QUEUED: usize = 65_536;
 
-/// The most bytes of them from which on no more are queued. One series of a long log has 240 kB.
+/// The queue accepts no more series once it has this many bytes. One long sliding log can take 240 kB.
 pub const MAX_QUEUED_BYTES: usize = 32 << 20;
 
-/// The most orders to hand slots over that wait for one follower; above it they join the last.
-const MAX_GIVEN: usize = 256;
+/// The most queued handoffs per follower. Further slots are added to the last one.
+const MAX_QUEUED_HANDOFFS: usize = 256;
 
-/// The most answers to reports that wait for one follower; above it a report is not answered, and so comes
-/// again.
-const MAX_REPORTED: usize = 4_096;
+/// The most queued report acknowledgements. Further ones are dropped, and the follower reports again.
+const MAX_QUEUED_ACKS: usize = 4_096;
 
-/// The shards that are looked at in one step, and the series and bytes that are enough for once: what is told in
-/// one piece costs the follower one step, however many slots it is about.
-const SHARDS_A_STEP: usize = 64;
-const ENOUGH_SERIES: usize = 4_096;
-const ENOUGH_BYTES: usize = 4 << 20;
+/// An export scans this many shards at a time until it has a chunk of either size. Large chunks are
+/// cheaper, because the follower handles each announcement in one step however many slots it covers.
+const SHARDS_PER_STEP: usize = 64;
+const CHUNK_SERIES: usize = 4_096;
+const CHUNK_BYTES: usize = 4 << 20;
 
-/// What one follower gets of this node.
+/// The sending side of the replication stream to one follower.
 ///
-/// Events: the `handle_*` and [`give`](Self::give). Then call [`poll_delivery`](Self::poll_delivery) until
-/// `None`, whenever the stream takes more. What [`Store::take_due`] gave must have gone to
-/// [`handle_changed`](Self::handle_changed) before `give` is called: one lock for both.
+/// After a `handle_*` call or [`give`](Self::give), call [`poll_delivery`](Self::poll_delivery) until
+/// `None` whenever the stream has room.
+///
+/// Series from [`Store::take_due`] must reach [`handle_changed`](Self::handle_changed) before the next
+/// `give`, or they would follow `Final`. Hold one lock across both.
 #[derive(Debug, Default)]
 pub struct Source {
-    /// What the follower wants.
-    wanted: SlotSet,
-    /// Of that, what it has all of, or has waiting in front of whatever comes next.
-    complete: SlotSet,
-    /// Of that, what is still to be copied.
-    recopy: SlotSet,
-    /// Of that, what was copied while this node did not decide there: no copy is complete that lacks what
-    /// another counts.
-    unheld: SlotSet,
-    queue: VecDeque<Waiting>,
+    /// The slots that the follower subscribes to.
+    subscribed: SlotSet,
+    /// Subscribed slots whose exported series have all been sent or queued.
+    in_sync: SlotSet,
+    /// Subscribed slots that await a full copy.
+    needs_copy: SlotSet,
+    /// Subscribed slots that were copied while this node did not hold them. They are copied again once it does.
+    copied_unheld: SlotSet,
+    queue: VecDeque<Queued>,
     queued_series: usize,
     queued_bytes: usize,
-    queued_reports: usize,
-    queued_given: usize,
-    /// The slots of the `Last` in the queue.
-    given: SlotSet,
+    queued_acks: usize,
+    queued_handoffs: usize,
+    /// The slots of all queued handoffs.
+    handing_off: SlotSet,
     ready: Batches,
-    /// Whether the queue had its turn before the copies.
-    was_queue: bool,
-    /// What is held back by sabotage.
-    held_back: VecDeque<(Nanos, Series)>,
+    /// The queue and the full copies take turns, so that neither starves.
+    queue_went_last: bool,
+    /// Series that the `FinalAfterRedirect` mutant delays, with their release times.
+    delayed: VecDeque<(Nanos, Series)>,
 }
 
-/// What waits, in order.
+/// An item in the send queue.
 #[derive(Debug)]
-enum Waiting {
-    /// A series, since when.
+enum Queued {
+    /// A changed series, and when it was queued.
     Changed(Nanos, Series),
-    /// Slots that are handed over.
-    Last(SlotSet),
-    Reported(u64),
+    /// Slots whose final delta is to be sent.
+    Handoff(SlotSet),
+    /// The acknowledgement of the report with this number.
+    ReportAck(u64),
 }
 
 impl Source {
-    /// A follower that ordered nothing yet.
+    /// A stream with no subscription yet.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The follower wants just these slots.
+    /// Replaces the follower's subscription.
     pub fn handle_subscribe(&mut self, slots: &SlotSet) {
-        self.recopy.extend(&slots.without(&self.wanted));
-        self.recopy.intersect(slots);
-        self.complete.intersect(slots);
-        self.unheld.intersect(slots);
-        self.wanted = slots.clone();
+        self.needs_copy.extend(&slots.without(&self.subscribed));
+        self.needs_copy.intersect(slots);
+        self.in_sync.intersect(slots);
+        self.copied_unheld.intersect(slots);
+        self.subscribed = slots.clone();
     }
 
-    /// Series changed; those that the follower wants are queued.
+    /// Queues the changed series that belong to subscribed slots.
     pub fn handle_changed(&mut self, now: Nanos, series: &[Series]) {
         if sabotage::is(Sabotage::NoReplication) {
             return;
         }
         for series in series {
             let slot = series.key.slot();
-            if self.given.contains(slot) {
-                // Its slot is sealed later: then all of it goes out.
-                self.complete.remove(slot);
+            if self.handing_off.contains(slot) {
+                // The final delta will export this slot in full instead.
+                self.in_sync.remove(slot);
                 continue;
             }
-            // What is still to be copied will be copied as it is by then.
-            if !self.wanted.contains(slot) || self.recopy.contains(slot) {
+            // A pending full copy will include this change.
+            if !self.subscribed.contains(slot) || self.needs_copy.contains(slot) {
                 continue;
             }
             if self.queued_series >= MAX_QUEUED || self.queued_bytes >= MAX_QUEUED_BYTES {
-                self.recopy.insert(slot);
-                self.complete.remove(slot);
+                self.needs_copy.insert(slot);
+                self.in_sync.remove(slot);
                 continue;
             }
             self.queued_series = self.queued_series.saturating_add(1);
             self.queued_bytes = self.queued_bytes.saturating_add(bytes_of(series));
-            self.queue.push_back(Waiting::Changed(now, series.clone()));
+            self.queue.push_back(Queued::Changed(now, series.clone()));
         }
     }
 
-    /// Closes slots in the store and makes what the follower lacks its last delivery on them.
+    /// Starts a handoff: closes the slots in the store and queues their final delta.
     pub fn give(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         store.close(slots);
-        let slots = slots.without(&self.given);
+        let slots = slots.without(&self.handing_off);
         if slots.is_empty() {
             return;
         }
-        self.given.extend(&slots);
-        // A copy that was made before this node held a slot lacks what came with it.
-        self.complete.subtract(&slots.common(&self.unheld));
+        self.handing_off.extend(&slots);
+        // A copy made before this node held the slot lacks the counts that it received with the slot.
+        self.in_sync.subtract(&slots.common(&self.copied_unheld));
         if sabotage::is(Sabotage::FinalAfterRedirect) {
-            self.hold_back(now, store, &slots);
+            self.delay_final_delta(now, store, &slots);
         }
-        if self.queued_given >= MAX_GIVEN
-            && let Some(last) = self.last_given()
+        if self.queued_handoffs >= MAX_QUEUED_HANDOFFS
+            && let Some(last) = self.last_handoff()
         {
             last.extend(&slots);
-            // What waits behind it goes out with it.
-            self.complete.subtract(&slots);
+            // Their queued changes may now come after the handoff, so export these slots in full.
+            self.in_sync.subtract(&slots);
             return;
         }
-        self.queued_given = self.queued_given.saturating_add(1);
-        self.queue.push_back(Waiting::Last(slots));
+        self.queued_handoffs = self.queued_handoffs.saturating_add(1);
+        self.queue.push_back(Queued::Handoff(slots));
     }
 
-    /// A report was taken in.
+    /// Queues the acknowledgement of a report that has been merged.
     pub fn handle_reported(&mut self, number: u64) {
-        if self.queued_reports < MAX_REPORTED {
-            self.queued_reports = self.queued_reports.saturating_add(1);
-            self.queue.push_back(Waiting::Reported(number));
+        if self.queued_acks < MAX_QUEUED_ACKS {
+            self.queued_acks = self.queued_acks.saturating_add(1);
+            self.queue.push_back(Queued::ReportAck(number));
         }
     }
 
-    /// What to send next; call again when it is sent.
+    /// The next message to send.
     pub fn poll_delivery(&mut self, now: Nanos, store: &Store) -> Option<Delivery> {
-        self.copy_opened(store);
+        self.recopy_acquired(store);
         while self.ready.is_empty() {
-            self.release(now);
-            let copies_wait = !self.recopy.is_empty();
-            let is_turn = !(self.queue.is_empty() || self.was_queue && copies_wait);
-            self.was_queue = is_turn;
-            if is_turn {
+            self.release_delayed(now);
+            let copies_pending = !self.needs_copy.is_empty();
+            let is_queues_turn = !(self.queue.is_empty() || self.queue_went_last && copies_pending);
+            self.queue_went_last = is_queues_turn;
+            if is_queues_turn {
                 self.send_queued(now, store);
-            } else if copies_wait {
-                self.copy_some(now, store);
+            } else if copies_pending {
+                self.copy_chunk(now, store);
             } else {
                 break;
             }
@@ -172,45 +174,45 @@ impl Source {
         self.ready.pop()
     }
 
-    /// Since when the oldest change waits.
+    /// When the oldest waiting change was queued.
     #[must_use]
     pub fn waits_since(&self) -> Option<Nanos> {
-        let held_back = self.held_back.iter().map(|(since, _)| *since);
-        let queued = self.queue.iter().filter_map(|waiting| match waiting {
-            Waiting::Changed(since, _) => Some(*since),
-            Waiting::Last(_) | Waiting::Reported(_) => None,
+        let delayed = self.delayed.iter().map(|(since, _)| *since);
+        let queued = self.queue.iter().filter_map(|item| match item {
+            Queued::Changed(since, _) => Some(*since),
+            Queued::Handoff(_) | Queued::ReportAck(_) => None,
         });
-        queued.chain(held_back).next()
+        queued.chain(delayed).next()
     }
 
-    /// Series that wait, and slots that are still to be copied.
+    /// The backlog: the number of queued series, and of slots that await a full copy.
     #[must_use]
     pub fn behind(&self) -> (usize, usize) {
-        (self.queued_series, self.recopy.len())
+        (self.queued_series, self.needs_copy.len())
     }
 
-    fn last_given(&mut self) -> Option<&mut SlotSet> {
-        let mut waiting = self.queue.iter_mut().rev();
-        waiting.find_map(|waiting| match waiting {
-            Waiting::Last(slots) => Some(slots),
-            Waiting::Changed(..) | Waiting::Reported(_) => None,
+    fn last_handoff(&mut self) -> Option<&mut SlotSet> {
+        let mut items = self.queue.iter_mut().rev();
+        items.find_map(|item| match item {
+            Queued::Handoff(slots) => Some(slots),
+            Queued::Changed(..) | Queued::ReportAck(_) => None,
         })
     }
 
-    /// Sends what waits at the front.
+    /// Moves the front of the queue to `ready`.
     fn send_queued(&mut self, now: Nanos, store: &Store) {
         match self.queue.pop_front() {
-            Some(Waiting::Changed(since, series)) => self.send_changed(now, since, series),
-            Some(Waiting::Last(slots)) => self.send_last(now, store, slots),
-            Some(Waiting::Reported(number)) => {
-                self.queued_reports = self.queued_reports.saturating_sub(1);
-                self.ready.close(Delivery::Reported(number));
+            Some(Queued::Changed(since, series)) => self.send_changed(now, since, series),
+            Some(Queued::Handoff(slots)) => self.send_final_delta(now, store, slots),
+            Some(Queued::ReportAck(number)) => {
+                self.queued_acks = self.queued_acks.saturating_sub(1);
+                self.ready.push_marker(Delivery::Reported(number));
             }
             None => {}
         }
     }
 
-    /// A batch of what waits.
+    /// Batches consecutive changed series, advancing each one's clock by the time that it waited.
     fn send_changed(&mut self, now: Nanos, since: Nanos, series: Series) {
         let mut next = Some((since, series));
         while let Some((since, mut series)) = next.take() {
@@ -221,8 +223,8 @@ impl Source {
             if self.ready.push(series) {
                 break;
             }
-            if matches!(self.queue.front(), Some(Waiting::Changed(..)))
-                && let Some(Waiting::Changed(since, series)) = self.queue.pop_front()
+            if matches!(self.queue.front(), Some(Queued::Changed(..)))
+                && let Some(Queued::Changed(since, series)) = self.queue.pop_front()
             {
                 next = Some((since, series));
             }
@@ -230,107 +232,108 @@ impl Source {
         self.ready.flush();
     }
 
-    /// The rest of some of the slots that are handed over, and the last word on them.
-    fn send_last(&mut self, now: Nanos, store: &Store, mut slots: SlotSet) {
+    /// Sends the final delta and `Final` for one chunk of a handoff, and requeues the other slots.
+    fn send_final_delta(&mut self, now: Nanos, store: &Store, mut slots: SlotSet) {
         let (mut series, mut sealed) = (Vec::new(), SlotSet::new());
-        let part = in_steps(&slots, &mut series, |step, series| {
+        let chunk = export_chunk(&slots, &mut series, |step, series| {
             if sabotage::is(Sabotage::FinalAfterRedirect) {
                 sealed.extend(step);
                 return;
             }
-            let (known, unknown) = (step.common(&self.complete), step.without(&self.complete));
-            sealed.extend(&store.seal(now, &known, false, series));
-            sealed.extend(&store.seal(now, &unknown, true, series));
+            let (synced, unsynced) = (step.common(&self.in_sync), step.without(&self.in_sync));
+            sealed.extend(&store.seal(now, &synced, false, series));
+            sealed.extend(&store.seal(now, &unsynced, true, series));
         });
-        slots.subtract(&part);
-        self.given.subtract(&part);
+        slots.subtract(&chunk);
+        self.handing_off.subtract(&chunk);
         self.ready.extend(series);
-        // What has come back meanwhile is this node's again, and to be copied like the rest.
-        let back = part.without(&sealed).common(&self.wanted);
-        self.recopy.extend(&back.without(&self.complete));
-        let copied = sealed.common(&self.recopy);
+        // Slots that were reopened since `give` belong to this node again, and are replicated as usual.
+        let reopened = chunk.without(&sealed).common(&self.subscribed);
+        self.needs_copy.extend(&reopened.without(&self.in_sync));
+        let copied = sealed.common(&self.needs_copy);
         if !copied.is_empty() {
-            self.ready.close(Delivery::Copied(copied));
+            self.ready.push_marker(Delivery::Copied(copied));
         }
-        self.recopy.subtract(&sealed);
-        self.complete.extend(&sealed.common(&self.wanted));
+        self.needs_copy.subtract(&sealed);
+        self.in_sync.extend(&sealed.common(&self.subscribed));
         if !sealed.is_empty() {
-            self.ready.close(Delivery::Final(sealed));
+            self.ready.push_marker(Delivery::Final(sealed));
         }
         if slots.is_empty() {
-            self.queued_given = self.queued_given.saturating_sub(1);
+            self.queued_handoffs = self.queued_handoffs.saturating_sub(1);
         } else {
-            self.queue.push_front(Waiting::Last(slots));
+            self.queue.push_front(Queued::Handoff(slots));
         }
     }
 
-    /// What has been opened since it was copied is copied again, and then complete.
-    fn copy_opened(&mut self, store: &Store) {
-        if self.unheld.is_empty() {
+    /// Schedules a new copy of the slots that this node has acquired since it copied them.
+    fn recopy_acquired(&mut self, store: &Store) {
+        if self.copied_unheld.is_empty() {
             return;
         }
-        let opened = store.opened(&self.unheld);
-        self.unheld.subtract(&opened);
-        self.complete.subtract(&opened);
-        self.recopy.extend(&opened);
+        let opened = store.opened(&self.copied_unheld);
+        self.copied_unheld.subtract(&opened);
+        self.in_sync.subtract(&opened);
+        self.needs_copy.extend(&opened);
     }
 
-    /// All that is held of some of the slots that are to be copied.
-    fn copy_some(&mut self, now: Nanos, store: &Store) {
+    /// Sends a full copy of one chunk of `needs_copy`.
+    fn copy_chunk(&mut self, now: Nanos, store: &Store) {
         let mut series = Vec::new();
-        // What is opened meanwhile is copied again.
-        let held = store.opened(&self.recopy);
-        let part = in_steps(&self.recopy, &mut series, |step, series| {
+        // Read this before the export, so that a slot acquired during it is copied again.
+        let held = store.opened(&self.needs_copy);
+        let chunk = export_chunk(&self.needs_copy, &mut series, |step, series| {
             if !sabotage::is(Sabotage::NoReplication) {
                 store.export(now, step, series);
             }
         });
         self.ready.extend(series);
-        self.recopy.subtract(&part);
+        self.needs_copy.subtract(&chunk);
         if !sabotage::is(Sabotage::NoReplication) {
-            self.complete.extend(&part);
+            self.in_sync.extend(&chunk);
         }
-        self.unheld.extend(&part.without(&held));
-        let copied = part.common(&held);
+        self.copied_unheld.extend(&chunk.without(&held));
+        let copied = chunk.common(&held);
         if copied.is_empty() {
             self.ready.flush();
         } else {
-            self.ready.close(Delivery::Copied(copied));
+            self.ready.push_marker(Delivery::Copied(copied));
         }
     }
 
-    /// Sabotage: what should go before the last word goes long after it.
-    fn hold_back(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
+    /// The `FinalAfterRedirect` mutant: sends the final delta long after `Final`.
+    fn delay_final_delta(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         let mut series = Vec::new();
         drop(store.seal(now, slots, true, &mut series));
-        let until = now.saturating_add(HELD_BACK);
-        let held_back = series.into_iter().map(|series| (until, series));
-        self.held_back.extend(held_back);
+        let until = now.saturating_add(MUTANT_DELAY);
+        let delayed = series.into_iter().map(|series| (until, series));
+        self.delayed.extend(delayed);
     }
 
-    fn release(&mut self, now: Nanos) {
-        while let Some((_, mut series)) = self.held_back.pop_front_if(|(until, _)| *until <= now) {
-            series.clock = series.clock.wrapping_add(HELD_BACK.as_nanos());
+    fn release_delayed(&mut self, now: Nanos) {
+        while let Some((_, mut series)) = self.delayed.pop_front_if(|(until, _)| *until <= now) {
+            series.clock = series.clock.wrapping_add(MUTANT_DELAY.as_nanos());
             self.ready.push(series);
         }
         self.ready.flush();
     }
 }
 
-/// Deliveries in order.
+/// Messages ready to send, with series packed into frame-sized batches. It is drained before it is
+/// refilled, so it holds at most one chunk.
 #[derive(Debug, Default)]
 struct Batches {
     ready: VecDeque<Delivery>,
-    open: Vec<Series>,
-    open_bytes: usize,
+    batch: Vec<Series>,
+    batch_bytes: usize,
 }
 
 impl Batches {
-    /// Adds a series; whether its batch is full with it.
+    /// Adds a series. Returns whether that filled the batch.
     fn push(&mut self, series: Series) -> bool {
-        self.open_bytes = self.open_bytes.saturating_add(replica::size_of(&series));
-        self.open.push(series);
-        let is_full = self.open.len() >= MAX_BATCH || self.open_bytes >= BATCH_BYTES;
+        self.batch_bytes = self.batch_bytes.saturating_add(replica::size_of(&series));
+        self.batch.push(series);
+        let is_full = self.batch.len() >= MAX_BATCH || self.batch_bytes >= BATCH_BYTES;
         if is_full {
             self.flush();
         }
@@ -343,17 +346,17 @@ impl Batches {
         }
     }
 
-    /// Adds what must come behind the series so far.
-    fn close(&mut self, delivery: Delivery) {
+    /// Adds a message that must follow all series added so far.
+    fn push_marker(&mut self, delivery: Delivery) {
         self.flush();
         self.ready.push_back(delivery);
     }
 
-    /// Ends the batch.
+    /// Ends the current batch.
     fn flush(&mut self) {
-        self.open_bytes = 0;
-        if !self.open.is_empty() {
-            let series = std::mem::take(&mut self.open);
+        self.batch_bytes = 0;
+        if !self.batch.is_empty() {
+            let series = std::mem::take(&mut self.batch);
             self.ready.push_back(Delivery::Batch(series));
         }
     }
@@ -367,42 +370,42 @@ impl Batches {
     }
 }
 
-/// How long sabotage holds back what should be there.
-const HELD_BACK: Nanos = Nanos::from_millis(500);
+/// How long the `FinalAfterRedirect` mutant delays a final delta.
+const MUTANT_DELAY: Nanos = Nanos::from_millis(500);
 
-/// Exports the slots of a set step by step until there is enough of it. Returns what was exported.
-fn in_steps(
+/// Exports slots, a few shards at a time, until `series` holds a chunk. Returns the exported slots.
+fn export_chunk(
     slots: &SlotSet,
     series: &mut Vec<Series>,
     mut export: impl FnMut(&SlotSet, &mut Vec<Series>),
 ) -> SlotSet {
-    let (mut part, mut bytes) = (SlotSet::new(), 0_usize);
+    let (mut chunk, mut bytes) = (SlotSet::new(), 0_usize);
     let mut shards = slots.shards().peekable();
     while shards.peek().is_some() {
         let mut step = SlotSet::new();
-        for shard in shards.by_ref().take(SHARDS_A_STEP) {
+        for shard in shards.by_ref().take(SHARDS_PER_STEP) {
             step.set_shard(shard, slots.of_shard(shard));
         }
         let before = series.len();
         export(&step, series);
-        part.extend(&step);
+        chunk.extend(&step);
         let exported = series.iter().skip(before).map(bytes_of);
         bytes = exported.fold(bytes, usize::saturating_add);
-        if series.len() >= ENOUGH_SERIES || bytes >= ENOUGH_BYTES {
+        if series.len() >= CHUNK_SERIES || bytes >= CHUNK_BYTES {
             break;
         }
     }
-    part
+    chunk
 }
 
-/// What a series takes in memory.
+/// The memory that a queued series takes.
 fn bytes_of(series: &Series) -> usize {
     let words = match &series.body {
         Body::Counts { words, .. } if words.spilled() => words.len(),
         Body::Counts { .. } | Body::Void => 0,
     };
     let more = words.saturating_mul(size_of::<u64>());
-    size_of::<Waiting>().saturating_add(more)
+    size_of::<Queued>().saturating_add(more)
 }
 
 #[cfg(test)]

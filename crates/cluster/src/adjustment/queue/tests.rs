@@ -1,4 +1,4 @@
-//! Tests of the queue of amendments.
+//! Tests of the adjustment queue.
 
 use tollgate_limit::{
     Algorithm, Ask, Change, Concurrency, Cost, KeyHash, Nanos, OldestSlice, Rule, SlidingWindow,
@@ -7,7 +7,7 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 use super::{AMEND_WINDOW, AmendQueue, Amendment, QueueFull, Returned};
-use crate::adjustment::{Acceptance, AmendWindow, MAY_BE_OLDER};
+use crate::adjustment::{AGE_MARGIN, Acceptance, AmendWindow};
 
 const RETRY: Nanos = at(100);
 
@@ -30,7 +30,7 @@ fn amendment(change: Change) -> Amendment {
     }
 }
 
-fn give_back(slice: u64) -> Amendment {
+fn rollback(slice: u64) -> Amendment {
     amendment(Change::GiveBack {
         slice,
         age: Nanos::ZERO,
@@ -45,12 +45,12 @@ fn due(queue: &mut AmendQueue, now: u64) -> Vec<u64> {
 }
 
 #[test]
-fn an_amendment_is_repeated_until_acknowledged() {
+fn an_adjustment_is_resent_until_acknowledged() {
     let mut queue = AmendQueue::new(BootId(1));
-    assert_eq!(queue.push(at(0), give_back(7)), Ok(0));
-    assert_eq!(queue.push(at(0), give_back(8)), Ok(1));
+    assert_eq!(queue.push(at(0), rollback(7)), Ok(0));
+    assert_eq!(queue.push(at(0), rollback(8)), Ok(1));
     let sent: Vec<_> = queue.due(at(0), RETRY).collect();
-    let age = MAY_BE_OLDER;
+    let age = AGE_MARGIN;
     let aged = |slice| amendment(Change::GiveBack { slice, age });
     assert_eq!(sent, [(0, aged(7)), (1, aged(8))]);
     assert_eq!(due(&mut queue, 99), []);
@@ -62,7 +62,7 @@ fn an_amendment_is_repeated_until_acknowledged() {
     assert_eq!(queue.len(), 1);
     assert_eq!(due(&mut queue, 100), [1]);
     assert_eq!(
-        queue.push(at(100), give_back(9)),
+        queue.push(at(100), rollback(9)),
         Ok(2),
         "no number is used twice"
     );
@@ -71,15 +71,15 @@ fn an_amendment_is_repeated_until_acknowledged() {
     queue.acknowledge(1);
     assert!(queue.is_empty());
     assert_eq!(due(&mut queue, 900), []);
-    assert_eq!(queue.push(at(900), give_back(9)), Ok(3));
+    assert_eq!(queue.push(at(900), rollback(9)), Ok(3));
 }
 
 #[test]
-fn it_ends_with_its_window() {
+fn an_adjustment_expires_with_its_window() {
     let mut queue = AmendQueue::new(BootId(1));
-    queue.push(at(0), give_back(1)).unwrap();
-    queue.push(at(500), give_back(2)).unwrap();
-    queue.push_until(at(600), give_back(3), ()).unwrap();
+    queue.push(at(0), rollback(1)).unwrap();
+    queue.push(at(500), rollback(2)).unwrap();
+    queue.push_until(at(600), rollback(3), ()).unwrap();
     queue.expire(at(599));
     assert_eq!(queue.len(), 3);
     queue.expire(at(600));
@@ -91,17 +91,17 @@ fn it_ends_with_its_window() {
 }
 
 #[test]
-fn what_was_for_another_boot_comes_out_and_says_what_was_its_alone() {
+fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
     let mut queue = AmendQueue::new(BootId(1));
-    queue.push(at(0), give_back(1)).unwrap();
-    let lasting = [
+    queue.push(at(0), rollback(1)).unwrap();
+    let portable = [
         Change::Refund,
         Change::Charge,
         Change::Failure,
         Change::Reset,
     ]
     .map(amendment);
-    for amendment in lasting {
+    for amendment in portable {
         queue.push(at(0), amendment).unwrap();
     }
     assert_eq!(queue.handle_owner(BootId(1)), []);
@@ -114,32 +114,32 @@ fn what_was_for_another_boot_comes_out_and_says_what_was_its_alone() {
         };
         (returned, ())
     };
-    let mut expected = vec![returned(give_back(1), Some(BootId(1)))];
-    expected.extend(lasting.map(|amendment| returned(amendment, None)));
+    let mut expected = vec![returned(rollback(1), Some(BootId(1)))];
+    expected.extend(portable.map(|amendment| returned(amendment, None)));
     assert_eq!(queue.handle_owner(BootId(2)), expected);
     assert!(queue.is_empty());
     assert_eq!(
-        queue.push(at(0), give_back(2)),
+        queue.push(at(0), rollback(2)),
         Ok(5),
-        "the new boot may have heard of the old numbers"
+        "the new boot may have seen the old numbers"
     );
 }
 
 #[test]
-fn what_the_owner_does_not_take_comes_out() {
+fn a_rejected_adjustment_is_returned_once() {
     let mut queue = AmendQueue::new(BootId(1));
     let charge = amendment(Change::Charge);
-    queue.push(at(0), give_back(1)).unwrap();
+    queue.push(at(0), rollback(1)).unwrap();
     queue.push(at(0), charge).unwrap();
-    let mut release = give_back(9);
+    let mut release = rollback(9);
     release.ask.rule.algorithm = Algorithm::Concurrency(Concurrency {
         limit: 5,
         ttl: Window::new(at(1_000)).unwrap(),
     });
     queue.push(at(0), release).unwrap();
     let (returned, ()) = queue.take_back(0).unwrap();
-    let said = (returned.amendment, returned.boot);
-    assert_eq!(said, (give_back(1), Some(BootId(1))));
+    let actual = (returned.amendment, returned.boot);
+    assert_eq!(actual, (rollback(1), Some(BootId(1))));
     assert_eq!(
         queue.take_back(2).unwrap().0.amendment,
         release,
@@ -152,21 +152,25 @@ fn what_the_owner_does_not_take_comes_out() {
 }
 
 #[test]
-fn what_came_too_late_is_due_again_under_another_number() {
+fn a_late_adjustment_is_resent_under_a_new_number() {
     let mut queue = AmendQueue::new(BootId(1));
-    assert_eq!(queue.push(at(0), give_back(7)), Ok(0));
+    assert_eq!(queue.push(at(0), rollback(7)), Ok(0));
     assert_eq!(due(&mut queue, 0), [0]);
     assert_eq!(queue.renew(at(10), 0), None);
     assert!(!queue.is_outstanding(0));
     assert_eq!(due(&mut queue, 109), []);
     let again: Vec<_> = queue.due(at(110), RETRY).collect();
-    let age = at(110).saturating_add(MAY_BE_OLDER);
+    let age = at(110).saturating_add(AGE_MARGIN);
     assert_eq!(
         again,
         [(1, amendment(Change::GiveBack { slice: 7, age }))],
-        "to who has charged it means what it meant"
+        "it stays a rollback for the same owner"
     );
-    assert_eq!(queue.renew(at(120), 0), None, "told of once");
+    assert_eq!(
+        queue.renew(at(120), 0),
+        None,
+        "a duplicate rejection is ignored"
+    );
     assert_eq!(queue.len(), 1);
     assert_eq!(
         queue
@@ -175,22 +179,22 @@ fn what_came_too_late_is_due_again_under_another_number() {
         None
     );
     queue.expire(at(1_000));
-    assert!(queue.is_empty(), "its time does not begin anew");
+    assert!(queue.is_empty(), "renewing does not extend the expiry");
 }
 
 #[test]
-fn what_came_too_late_comes_out_where_there_is_no_room() {
+fn a_late_adjustment_is_returned_if_the_queue_is_full() {
     let mut queue = AmendQueue::new(BootId(1));
     for slice in 0..u64::try_from(AMEND_WINDOW).unwrap() {
-        assert_eq!(queue.push(at(0), give_back(slice)), Ok(slice));
+        assert_eq!(queue.push(at(0), rollback(slice)), Ok(slice));
     }
     let (returned, ()) = queue.renew(at(10), 5).unwrap();
-    assert_eq!(returned.amendment, give_back(5));
+    assert_eq!(returned.amendment, rollback(5));
     assert_eq!(returned.boot, Some(BootId(1)));
 }
 
 #[test]
-fn what_is_held_is_held_until_the_owner_has_it_or_it_is_of_no_use() {
+fn the_attached_value_lives_until_acknowledgement_or_expiry() {
     let held = std::sync::Arc::new(());
     let holders = || std::sync::Arc::strong_count(&held) - 1;
     let mut queue = AmendQueue::new(BootId(1));
@@ -212,21 +216,21 @@ fn what_is_held_is_held_until_the_owner_has_it_or_it_is_of_no_use() {
 }
 
 #[test]
-fn all_that_is_outstanding_fits_the_owners_window() {
+fn outstanding_numbers_fit_the_owners_window() {
     let mut queue = AmendQueue::new(BootId(1));
     let mut owner = AmendWindow::new();
     for _ in 0..AMEND_WINDOW {
-        queue.push(at(0), give_back(1)).unwrap();
+        queue.push(at(0), rollback(1)).unwrap();
     }
-    assert_eq!(queue.push(at(0), give_back(1)), Err(QueueFull(())));
+    assert_eq!(queue.push(at(0), rollback(1)), Err(QueueFull(())));
     queue.acknowledge(5);
     assert_eq!(
-        queue.push(at(0), give_back(1)),
+        queue.push(at(0), rollback(1)),
         Err(QueueFull(())),
         "0 holds the window"
     );
     queue.acknowledge(0);
-    assert_eq!(queue.push(at(0), give_back(1)), Ok(1_024));
+    assert_eq!(queue.push(at(0), rollback(1)), Ok(1_024));
     let mut sent = due(&mut queue, 0);
     sent.reverse();
     for sequence in sent {
@@ -235,40 +239,43 @@ fn all_that_is_outstanding_fits_the_owners_window() {
 }
 
 #[test]
-fn a_give_back_is_one_to_the_boot_that_charged_and_a_refund_to_another() {
+fn a_rollback_becomes_a_refund_for_another_boot() {
     let change = |amendment, boot| Returned {
         amendment,
         expires: at(1_009),
         boot,
     };
     let (charged, other) = (BootId(1), BootId(2));
-    let told = change(give_back(7), Some(charged));
-    let older = |told: Returned| {
+    let queued = change(rollback(7), Some(charged));
+    let older = |queued: Returned| {
         let age = at(2_591);
         let change = Change::GiveBack { slice: 7, age };
         Returned {
             amendment: amendment(change),
-            ..told
+            ..queued
         }
     };
-    assert_eq!(told.for_owner(at(500), charged), older(told));
+    assert_eq!(queued.for_owner(at(500), charged), older(queued));
     let refund = change(amendment(Change::RefundOf { age: at(2_591) }), None);
-    assert_eq!(told.for_owner(at(500), other), refund);
+    assert_eq!(queued.for_owner(at(500), other), refund);
     assert_eq!(refund.for_owner(at(500), other), refund);
-    assert_eq!(refund.amendment.ask, told.amendment.ask, "of as much");
-    let for_any = change(give_back(7), None);
+    assert_eq!(
+        refund.amendment.ask, queued.amendment.ask,
+        "the cost is unchanged"
+    );
+    let for_any = change(rollback(7), None);
     assert_eq!(for_any.for_owner(at(500), other), older(for_any));
 }
 
-/// While it waits there as well more flows out of a bucket.
+/// A bucket keeps draining while the refund waits in the new owner's queue.
 #[test]
-fn another_owner_is_told_how_old_the_charge_is() {
-    let told = Returned {
-        amendment: give_back(7),
+fn a_rerouted_refund_carries_the_current_age_of_the_charge() {
+    let queued = Returned {
+        amendment: rollback(7),
         expires: at(1_009),
         boot: Some(BootId(1)),
     };
-    let refund = told.for_owner(at(500), BootId(2));
+    let refund = queued.for_owner(at(500), BootId(2));
     assert_eq!(refund.amendment.change, Change::RefundOf { age: at(2_591) });
     let mut queue = AmendQueue::new(BootId(2));
     queue
@@ -282,12 +289,12 @@ fn another_owner_is_told_how_old_the_charge_is() {
 }
 
 #[test]
-fn what_is_sent_at_once_is_not_due_before_its_time() {
+fn an_adjustment_marked_as_sent_waits_for_the_retry_interval() {
     let mut queue = AmendQueue::new(BootId(1));
-    queue.push(at(0), give_back(1)).unwrap();
-    queue.push(at(0), give_back(2)).unwrap();
+    queue.push(at(0), rollback(1)).unwrap();
+    queue.push(at(0), rollback(2)).unwrap();
     queue.mark_sent(at(0), 0);
     queue.mark_sent(at(0), 55);
-    assert_eq!(due(&mut queue, 99), [1], "the other is on its way");
+    assert_eq!(due(&mut queue, 99), [1], "0 is in flight");
     assert_eq!(due(&mut queue, 100), [0]);
 }

@@ -1,4 +1,4 @@
-//! Tests of the settlement.
+//! Tests of combining verdicts and listing rollbacks.
 
 use proptest::prelude::*;
 use tollgate_limit::{
@@ -71,11 +71,11 @@ fn names(settled: &Settled) -> Vec<&str> {
 }
 
 /// Five limits at node 0: two local, two at node 2, one at node 1, interleaved.
-fn five() -> (AppliedLimits, Plan) {
-    five_asked(Mode::Consume)
+fn five_limits() -> (AppliedLimits, Plan) {
+    five_limits_in_mode(Mode::Consume)
 }
 
-fn five_asked(mode: Mode) -> (AppliedLimits, Plan) {
+fn five_limits_in_mode(mode: Mode) -> (AppliedLimits, Plan) {
     let placement = placement(3);
     let slot = |owner, from| slot_of(&placement, owner, from);
     let slots = [
@@ -113,7 +113,7 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
 
 #[test]
 fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
-    let (applied, plan) = five();
+    let (applied, plan) = five_limits();
     let mut settlement = Settlement::new(&applied);
     settlement.record(Step::Owner, plan.local(), [allow(0, 4), refuse(0)]);
     assert!(settlement.is_refused());
@@ -128,8 +128,8 @@ fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
 }
 
 #[test]
-fn a_refusal_gives_back_what_the_other_steps_charged() {
-    let (applied, plan) = five();
+fn a_refusal_rolls_back_the_charges_of_other_steps() {
+    let (applied, plan) = five_limits();
     let mut settlement = Settlement::new(&applied);
     settlement.record(Step::Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
     assert!(!settlement.is_refused());
@@ -140,7 +140,11 @@ fn a_refusal_gives_back_what_the_other_steps_charged() {
     settlement.record(Step::Peer, &at_two.limits, [allow(2, 20), allow(2, 23)]);
     let settled = settlement.finish(Mode::Consume, &applied);
     assert_eq!(names(&settled), ["l0", "l1", "l2", "l3", "l4"]);
-    assert_eq!(charged(&settled), [0; 5], "what goes back is not charged");
+    assert_eq!(
+        charged(&settled),
+        [0; 5],
+        "a rolled-back charge is not reported"
+    );
     let expected = [
         GiveBackTo::Peer(node(2), charge(&applied, 0, 20)),
         GiveBackTo::Owner(charge(&applied, 1, 11)),
@@ -151,8 +155,8 @@ fn a_refusal_gives_back_what_the_other_steps_charged() {
 }
 
 #[test]
-fn a_local_fallback_gives_back_here_and_a_word_gives_nothing() {
-    let (applied, plan) = five();
+fn a_fallback_charge_is_rolled_back_locally_and_a_fixed_verdict_is_not() {
+    let (applied, plan) = five_limits();
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
     };
@@ -167,35 +171,35 @@ fn a_local_fallback_gives_back_here_and_a_word_gives_nothing() {
 }
 
 #[test]
-fn a_peek_charges_nothing_and_gives_nothing_back() {
+fn a_peek_charges_and_rolls_back_nothing() {
     for refusal in [false, true] {
-        let (applied, peek) = five_asked(Mode::Peek);
+        let (applied, peek) = five_limits_in_mode(Mode::Peek);
         assert_eq!(peek.mode(), Mode::Peek);
         let mut settlement = Settlement::new(&applied);
         settlement.record(Step::Owner, peek.local(), [allow(0, 1), allow(0, 1)]);
-        let said = if refusal { refuse(1) } else { allow(1, 1) };
-        settlement.record(Step::Peer, &peek.remote()[1].limits, [said]);
+        let last_answer = if refusal { refuse(1) } else { allow(1, 1) };
+        settlement.record(Step::Peer, &peek.remote()[1].limits, [last_answer]);
         let settled = settlement.finish(peek.mode(), &applied);
         assert_eq!(charged(&settled), [0; 3]);
         assert_eq!(settled.give_back.len(), 0);
     }
 }
 
-/// Each limit has its own cost, and one of nothing charges nothing.
+/// A limit with a cost of zero has nothing to roll back.
 #[test]
 fn each_limit_is_charged_its_own_cost() {
-    let (mut applied, plan) = five();
+    let (mut applied, plan) = five_limits();
     for (limit, units) in applied.iter_mut().zip([5, 0, 7, 1, 2]) {
         limit.cost = cost(units);
     }
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
     };
-    let settle = |said| {
+    let settle = |last_answer| {
         let mut settlement = Settlement::new(&applied);
         settlement.record(Step::Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
         settlement.record(Step::Peer, &at_two.limits, [allow(2, 20), allow(2, 23)]);
-        settlement.record(Step::Peer, &at_one.limits, [said]);
+        settlement.record(Step::Peer, &at_one.limits, [last_answer]);
         settlement.finish(Mode::Consume, &applied)
     };
     let admitted = settle(allow(1, 30));
@@ -212,10 +216,10 @@ fn each_limit_is_charged_its_own_cost() {
     assert_eq!(charge(&applied, 0, 20).cost, cost(5));
 }
 
-/// What is said by word or from memory is no charge that anything could be done with.
+/// A fixed or cached verdict leaves no charge to refund or roll back.
 #[test]
-fn what_no_counter_decided_is_not_charged() {
-    let (applied, plan) = five();
+fn a_verdict_without_a_counter_is_not_charged() {
+    let (applied, plan) = five_limits();
     let mut settlement = Settlement::new(&applied);
     settlement.record(Step::Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
     let two = &plan.remote()[0].limits;
@@ -231,10 +235,10 @@ fn in_shadow(applied: &mut AppliedLimits, limits: &[usize]) {
     }
 }
 
-/// A shadow limit refuses for itself alone, in its own step too.
+/// A shadow refusal affects no other limit, even in the same step.
 #[test]
-fn a_refusal_in_shadow_blocks_nobody_and_gives_nothing_back() {
-    let (mut applied, plan) = five();
+fn a_shadow_refusal_neither_blocks_nor_rolls_back() {
+    let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[1, 2]);
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
@@ -251,11 +255,10 @@ fn a_refusal_in_shadow_blocks_nobody_and_gives_nothing_back() {
     assert_eq!(settled.give_back.len(), 0);
 }
 
-/// A limit in shadow that was charged gives back as all others when one refuses that is enforced; one
-/// that refused has nothing to give.
+/// A shadow limit that refused was not charged, so it has nothing to roll back.
 #[test]
-fn shadow_limits_give_back_what_they_charged() {
-    let (mut applied, plan) = five();
+fn shadow_charges_are_rolled_back_too() {
+    let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[0, 1, 3, 4]);
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
@@ -274,10 +277,9 @@ fn shadow_limits_give_back_what_they_charged() {
     assert_eq!(charged(&settled), [0; 5]);
 }
 
-/// A step with an enforced refusal charged nothing, its limits in shadow neither.
 #[test]
-fn a_step_that_refuses_charged_nothing_in_shadow_either() {
-    let (mut applied, plan) = five();
+fn a_refusing_step_does_not_charge_its_shadow_limits() {
+    let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[1]);
     let mut settlement = Settlement::new(&applied);
     settlement.record(Step::Owner, plan.local(), [allow(0, 4), refuse(0)]);
@@ -290,22 +292,22 @@ fn a_step_that_refuses_charged_nothing_in_shadow_either() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// INV-REFUSAL-KEEPS-NOTHING: what is charged after all give-backs is nothing if an enforced limit
-    /// refused, else the cost of each limit that admitted.
+    /// INV-REFUSAL-KEEPS-NOTHING: after the rollbacks, nothing is charged if an enforced limit refused.
+    /// Otherwise each limit that admitted is charged its cost.
     #[test]
     fn all_or_nothing(
         refusals in prop::collection::vec(any::<bool>(), 5),
         shadows in prop::collection::vec(any::<bool>(), 5),
         costs in prop::collection::vec(0_u64..4, 5),
     ) {
-        let (mut applied, plan) = five();
+        let (mut applied, plan) = five_limits();
         for (limit, applied) in applied.iter_mut().enumerate() {
             applied.cost = cost(costs[limit]);
             if shadows[limit] {
                 applied.rule.enforcement = Enforcement::Shadow;
             }
         }
-        let holds = |limit: &usize| refusals[*limit] && !shadows[*limit];
+        let blocks = |limit: &usize| refusals[*limit] && !shadows[*limit];
         let mut settlement = Settlement::new(&applied);
         // What the counters hold, by limit.
         let mut held = [0_u64; 5];
@@ -321,7 +323,7 @@ proptest! {
                 false => allow(1, 0),
             });
             settlement.record(step, limits, answers);
-            let step_refuses = limits.iter().any(holds);
+            let step_refuses = limits.iter().any(blocks);
             for limit in limits {
                 if !step_refuses && !refusals[*limit] {
                     held[*limit] = costs[*limit];
@@ -335,13 +337,13 @@ proptest! {
             let (GiveBackTo::Owner(back) | GiveBackTo::Fallback(back) | GiveBackTo::Peer(_, back)) =
                 back;
             let limit = applied.iter().position(|applied| applied.key == back.key).unwrap();
-            prop_assert_eq!(held[limit], back.cost.units(), "it was charged, and goes back once");
+            prop_assert_eq!(held[limit], back.cost.units(), "it was charged, and is rolled back once");
             held[limit] = 0;
         }
         if refused {
             prop_assert_eq!(held, [0; 5]);
         }
-        let told: u64 = charged(&settled).iter().sum();
-        prop_assert_eq!(told, held.iter().sum::<u64>(), "the answer tells what is held");
+        let reported: u64 = charged(&settled).iter().sum();
+        prop_assert_eq!(reported, held.iter().sum::<u64>(), "the response matches the counters");
     }
 }

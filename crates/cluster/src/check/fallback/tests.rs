@@ -42,8 +42,8 @@ fn leaky_bucket(limit: u64, queue: u64) -> Algorithm {
     })
 }
 
-/// An algorithm of each kind, of this limit and of this burst or of a queue of one less.
-fn algorithms(limit: u64, most: u64) -> [Algorithm; 7] {
+/// One algorithm of each kind. The leaky bucket's queue is `burst - 1`.
+fn algorithms(limit: u64, burst: u64) -> [Algorithm; 7] {
     let minute = window(60_000);
     let alignments = [
         Alignment::Epoch(minute),
@@ -59,8 +59,8 @@ fn algorithms(limit: u64, most: u64) -> [Algorithm; 7] {
         }),
         epoch,
         calendar,
-        token_bucket(limit, if limit == 0 { 0 } else { most.max(1) }),
-        leaky_bucket(limit, most.saturating_sub(1)),
+        token_bucket(limit, if limit == 0 { 0 } else { burst.max(1) }),
+        leaky_bucket(limit, burst.saturating_sub(1)),
         Algorithm::Concurrency(Concurrency { limit, ttl: minute }),
     ]
 }
@@ -73,7 +73,7 @@ fn fair(rule: Rule, members: usize) -> Rule {
     }
 }
 
-/// Units for each window.
+/// Units per window.
 const fn rate(algorithm: &Algorithm) -> u64 {
     match algorithm {
         Algorithm::SlidingWindow(rule) => rule.limit,
@@ -97,7 +97,7 @@ fn full_is_the_rule_itself() {
 }
 
 #[test]
-fn fair_divides_the_limit_alone_and_never_makes_a_block() {
+fn fair_divides_only_the_limit_and_never_rounds_it_to_zero() {
     let shares = [
         (10, 3, 3),
         (10, 1, 10),
@@ -141,9 +141,9 @@ fn fair_divides_the_numbers_of_every_algorithm() {
     assert_eq!(share(leaky_bucket(0, 8), 3), leaky_bucket(0, 0));
 }
 
-/// What is set aside stays so in proportion, and never is all where it was not.
+/// The reserved part keeps its proportion, and takes the whole share only if it took the whole limit.
 #[test]
-fn fair_keeps_what_is_open() {
+fn fair_keeps_some_capacity_open() {
     let share = |limit, set_aside, members| {
         let share = fair(
             Rule {
@@ -190,12 +190,12 @@ fn fair_keeps_the_other_terms() {
 }
 
 proptest! {
-    /// The shares of all members never sum to more than the whole, unless that is below their number:
-    /// then each is of one unit. Of what is open the same.
+    /// The members' shares sum to at most the whole, except that each gets at least one unit. The same
+    /// holds for the open capacity.
     #[test]
     fn shares_are_parts(
         limit in prop_oneof![0_u64..200, 0..=10_000_u64],
-        most in 0_u64..200,
+        burst in 0_u64..200,
         part in any::<u64>(),
         members in 0_usize..40,
     ) {
@@ -204,7 +204,7 @@ proptest! {
             let fits = share * count <= whole || (share == 1 && whole < count);
             fits && (share == 0) == (whole == 0) && (share + 1) * count > whole
         };
-        for algorithm in algorithms(limit, most) {
+        for algorithm in algorithms(limit, burst) {
             let set_aside = part % (algorithm.capacity() + 1);
             let whole = Rule { set_aside, ..Rule::new(algorithm) };
             let share = fair(whole, members);
@@ -218,7 +218,7 @@ proptest! {
 }
 
 #[test]
-fn deny_is_said_without_a_counter() {
+fn deny_refuses_without_a_counter() {
     let substitute = substitute_for(&rule(10), Fallback::Deny, 3);
     let Substitute::Say(deny) = substitute else {
         panic!("{substitute:?}")
@@ -230,7 +230,7 @@ fn deny_is_said_without_a_counter() {
 }
 
 #[test]
-fn allow_is_said_and_counted_by_the_whole_rule() {
+fn allow_admits_and_counts_with_the_full_rule() {
     let substitute = substitute_for(&rule(10), Fallback::Allow, 3);
     let Substitute::Count(by, allow) = substitute else {
         panic!("{substitute:?}")
@@ -238,16 +238,16 @@ fn allow_is_said_and_counted_by_the_whole_rule() {
     assert_eq!(by, rule(10));
     assert!(allow.is_allowed());
     assert_eq!(allow.remaining, 10);
-    // Whatever the counter says, all that is told of it is where the charge went.
+    // Only the charged slice is taken from the local verdict.
     let refused = Verdict {
         outcome: Outcome::Refuse(Reason::LimitExceeded),
         charged_slice: 77,
         ..allow
     };
     assert_eq!(substitute.said(None), Some(allow));
-    let told = substitute.said(Some(refused)).unwrap();
-    assert!(told.is_allowed());
-    assert_eq!(told.charged_slice, 77);
+    let verdict = substitute.said(Some(refused)).unwrap();
+    assert!(verdict.is_allowed());
+    assert_eq!(verdict.charged_slice, 77);
     let decided = Substitute::Decide(rule(10));
     assert_eq!(decided.said(Some(refused)), Some(refused));
     assert_eq!(decided.said(None), None);
@@ -285,26 +285,26 @@ fn an_answer_can_be_forgotten() {
     assert_eq!(answers.used(at(1), key(1)), None);
     assert_eq!(answers.used(at(1), key(2)), Some(9));
     assert_eq!(answers.len(), 1);
-    // There is room again, and an older answer is as good as none.
+    // A forgotten key can be recorded again, whatever the time of its old entry.
     answers.record(at(0), key(1), 3, window(1_000));
     assert_eq!(answers.used(at(1), key(1)), Some(3));
     assert_eq!(answers.len(), 2);
 }
 
 #[test]
-fn a_full_memory_keeps_what_it_has() {
+fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
     let answers = LastAnswers::new();
     for number in 0..MAX_LAST_ANSWERS + 10 {
         answers.record(at(0), key(number), 1, window(1_000));
     }
     assert_eq!(answers.len(), MAX_LAST_ANSWERS);
-    assert_eq!(answers.answers.counted(), MAX_LAST_ANSWERS);
+    assert_eq!(answers.answers.exact_len(), MAX_LAST_ANSWERS);
     assert_eq!(answers.used(at(0), key(MAX_LAST_ANSWERS)), None);
     answers.record(at(1), key(0), 2, window(1_000));
     assert_eq!(
         answers.used(at(1), key(0)),
         Some(2),
-        "known keys are kept up"
+        "stored keys are still updated"
     );
     answers.sweep(at(1_000));
     answers.record(at(1_000), key(MAX_LAST_ANSWERS), 5, window(1_000));
@@ -329,5 +329,5 @@ fn threads_share_it() {
         }
     });
     assert_eq!(answers.len(), MAX_LAST_ANSWERS.min(65_000));
-    assert_eq!(answers.answers.counted(), answers.len());
+    assert_eq!(answers.answers.exact_len(), answers.len());
 }

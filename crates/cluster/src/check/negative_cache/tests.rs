@@ -1,4 +1,4 @@
-//! Tests of known denials.
+//! Tests of the negative cache.
 
 mod model;
 
@@ -58,15 +58,15 @@ fn admission() -> Verdict {
     }
 }
 
-/// Denials of which one was sent and heard at these milliseconds.
-fn denied(ask: &Ask, verdict: Verdict, (sent, heard): (u64, u64)) -> Denials {
+/// A cache with one response, sent and received at these milliseconds.
+fn cache_with(ask: &Ask, verdict: Verdict, (sent, received): (u64, u64)) -> Denials {
     let denials = Denials::new();
-    denials.handle_answers(at(sent), at(heard), (&[*ask], &[verdict]), false);
+    denials.handle_answers(at(sent), at(received), (&[*ask], &[verdict]), false);
     denials
 }
 
 #[track_caller]
-fn told(denials: &Denials, now: u64, ask: &Ask) -> Verdict {
+fn expect_hit(denials: &Denials, now: u64, ask: &Ask) -> Verdict {
     let known = denials.ask(at(now), LATER, ask);
     let Known::Denied(verdict) = known else {
         panic!("{known:?}")
@@ -75,7 +75,7 @@ fn told(denials: &Denials, now: u64, ask: &Ask) -> Verdict {
 }
 
 #[track_caller]
-fn probe(denials: &Denials, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
+fn expect_probe(denials: &Denials, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
     let known = denials.ask(at(now), at(until), ask);
     let Known::Probe(ticket) = known else {
         panic!("{known:?}")
@@ -84,49 +84,56 @@ fn probe(denials: &Denials, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
 }
 
 #[test]
-fn a_denial_is_told_for_its_wait_from_when_the_question_was_sent() {
-    let denials = denied(&ask(1, 1), refusal(Some(400)), (100, 120));
-    assert_eq!(told(&denials, 120, &ask(1, 1)), refusal(Some(400)));
-    let later = told(&denials, 220, &ask(1, 1));
-    assert_eq!(later.retry_after, Some(at(300)), "from when it was heard");
+fn a_refusal_is_cached_for_its_retry_delay_from_when_it_was_sent() {
+    let denials = cache_with(&ask(1, 1), refusal(Some(400)), (100, 120));
+    assert_eq!(expect_hit(&denials, 120, &ask(1, 1)), refusal(Some(400)));
+    let later = expect_hit(&denials, 220, &ask(1, 1));
+    assert_eq!(
+        later.retry_after,
+        Some(at(300)),
+        "counted from the response"
+    );
     assert_eq!(later.reset_after, at(8_900));
     assert_eq!(later.more_after, at(300), "no unit is known to come before");
-    assert_eq!(told(&denials, 219, &ask(1, 1)).more_after, at(1));
-    told(&denials, 499, &ask(1, 1));
-    let ticket = probe(&denials, 500, 550, &ask(1, 1));
+    assert_eq!(expect_hit(&denials, 219, &ask(1, 1)).more_after, at(1));
+    expect_hit(&denials, 499, &ask(1, 1));
+    let ticket = expect_probe(&denials, 500, 550, &ask(1, 1));
     denials.handle_done(ticket);
     assert!(denials.is_empty());
 }
 
 #[test]
-fn it_is_told_for_a_second_at_most_and_for_ever_means_so() {
+fn a_refusal_is_cached_for_at_most_a_second_and_keeps_its_retry_delay() {
     for wait in [Some(60_000), None] {
-        let denials = denied(&ask(1, 1), refusal(wait), (100, 120));
-        let last = told(&denials, 1_099, &ask(1, 1));
+        let denials = cache_with(&ask(1, 1), refusal(wait), (100, 120));
+        let last = expect_hit(&denials, 1_099, &ask(1, 1));
         assert_eq!(last.retry_after, wait.map(|wait| at(wait - 979)));
-        let _ticket = probe(&denials, 1_100, 1_150, &ask(1, 1));
+        let _ticket = expect_probe(&denials, 1_100, 1_150, &ask(1, 1));
     }
 }
 
-/// P9: what was charged by a check that another owner refuses goes back a round trip later.
+/// P9: a provisional charge may be rolled back a round trip later.
 #[test]
-fn a_refusal_for_what_may_go_back_is_soon_forgotten() {
+fn a_provisional_refusal_expires_early() {
     let (denials, ask) = (Denials::new(), ask(1, 1));
     let answers = (&[ask][..], &[refusal(Some(60_000))][..]);
     denials.handle_answers(at(100), at(110), answers, true);
-    assert_eq!(told(&denials, 119, &ask).retry_after, Some(at(59_991)));
+    assert_eq!(
+        expect_hit(&denials, 119, &ask).retry_after,
+        Some(at(59_991))
+    );
     assert_eq!(PROVISIONAL_KEPT, at(20));
-    let ticket = probe(&denials, 120, 170, &ask);
-    // It is refused for good.
+    let ticket = expect_probe(&denials, 120, 170, &ask);
+    // This refusal is not provisional.
     denials.handle_answers(at(120), at(130), answers, false);
     denials.handle_done(ticket);
-    told(&denials, 1_119, &ask);
+    expect_hit(&denials, 1_119, &ask);
 }
 
 #[test]
-fn it_holds_for_as_much_of_the_same_numbers_and_key() {
-    let denials = denied(&ask(1, 3), refusal(Some(400)), (0, 0));
-    for (other, is_known) in [
+fn an_entry_covers_the_same_key_and_rule_at_equal_or_higher_cost() {
+    let denials = cache_with(&ask(1, 3), refusal(Some(400)), (0, 0));
+    for (other, should_hit) in [
         (ask(1, 3), true),
         (ask(1, 9), true),
         (ask(1, 2), false),
@@ -142,17 +149,17 @@ fn it_holds_for_as_much_of_the_same_numbers_and_key() {
         let known = denials.ask(at(1), LATER, &other);
         assert_eq!(
             matches!(known, Known::Denied(_)),
-            is_known,
+            should_hit,
             "{other:?}: {known:?}"
         );
-        // What is over makes nobody else wait either.
+        // An expired entry makes only the checks that it covers wait.
         let known = denials.ask(at(400), LATER, &other);
-        assert_eq!(known != Known::Nothing, is_known, "{other:?}: {known:?}");
+        assert_eq!(known != Known::Nothing, should_hit, "{other:?}: {known:?}");
     }
 }
 
 #[test]
-fn what_may_be_admitted_any_time_is_not_kept() {
+fn refusals_that_may_not_repeat_are_not_cached() {
     let shadow = Rule {
         enforcement: Enforcement::Shadow,
         ..rule(10)
@@ -163,24 +170,24 @@ fn what_may_be_admitted_any_time_is_not_kept() {
     }));
     for rule in [shadow, permits] {
         let ask = Ask { rule, ..ask(1, 1) };
-        assert!(denied(&ask, refusal(Some(400)), (0, 0)).is_empty());
+        assert!(cache_with(&ask, refusal(Some(400)), (0, 0)).is_empty());
     }
     for verdict in [refusal(Some(0)), admission()] {
-        assert!(denied(&ask(1, 1), verdict, (0, 0)).is_empty());
+        assert!(cache_with(&ask(1, 1), verdict, (0, 0)).is_empty());
     }
-    let late = denied(&ask(1, 1), refusal(Some(20)), (100, 120));
-    assert!(late.is_empty(), "it was over when it was heard");
+    let late = cache_with(&ask(1, 1), refusal(Some(20)), (100, 120));
+    assert!(late.is_empty(), "it expired before the response arrived");
     let twice = Denials::new();
     let asks = [ask(1, 6), ask(1, 6), ask(2, 6)];
     twice.handle_answers(at(0), at(0), (&asks, &[refusal(Some(400)); 3]), false);
     assert_eq!(twice.ask(at(1), LATER, &ask(1, 6)), Known::Nothing);
-    told(&twice, 1, &ask(2, 6));
+    expect_hit(&twice, 1, &ask(2, 6));
 }
 
 #[test]
-fn the_others_wait_for_one_probe_until_it_is_done() {
-    let denials = denied(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = probe(&denials, 100, 150, &ask(1, 1));
+fn other_checks_wait_for_a_single_probe() {
+    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
     assert_eq!(
         denials.ask(at(101), LATER, &ask(1, 5)),
         Known::Wait(at(150))
@@ -193,74 +200,74 @@ fn the_others_wait_for_one_probe_until_it_is_done() {
         false,
     );
     denials.handle_done(ticket);
-    told(&denials, 110, &ask(1, 1));
+    expect_hit(&denials, 110, &ask(1, 1));
     // Admitted.
-    let ticket = probe(&denials, 200, 250, &ask(1, 1));
+    let ticket = expect_probe(&denials, 200, 250, &ask(1, 1));
     denials.handle_answers(at(200), at(210), (&[ask(1, 1)], &[admission()]), false);
     denials.handle_done(ticket);
     assert!(denials.is_empty());
 }
 
 #[test]
-fn a_probe_without_an_answer_makes_nobody_wait_any_more() {
-    let denials = denied(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = probe(&denials, 100, 150, &ask(1, 1));
+fn a_failed_probe_releases_the_waiting_checks() {
+    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
     denials.handle_done(ticket);
     assert_eq!(denials.ask(at(120), LATER, &ask(1, 1)), Known::Nothing);
 }
 
 #[test]
-fn a_probe_whose_asker_is_gone_is_the_next_ones() {
-    let denials = denied(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let first = probe(&denials, 100, 150, &ask(1, 1));
+fn the_next_check_replaces_a_cancelled_probe() {
+    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let first = expect_probe(&denials, 100, 150, &ask(1, 1));
     denials.handle_gone(first);
-    let second = probe(&denials, 110, 160, &ask(1, 1));
-    // One that says nothing is over at its deadline.
-    let third = probe(&denials, 160, 210, &ask(1, 1));
+    let second = expect_probe(&denials, 110, 160, &ask(1, 1));
+    // An abandoned probe ends at its deadline.
+    let third = expect_probe(&denials, 160, 210, &ask(1, 1));
     for stale in [first, second] {
         denials.handle_gone(stale);
         denials.handle_done(stale);
         assert_eq!(
             denials.ask(at(170), LATER, &ask(1, 1)),
             Known::Wait(at(210)),
-            "it is not theirs any more"
+            "a stale ticket does not end the current probe"
         );
     }
     denials.handle_done(third);
     assert!(denials.is_empty());
 }
 
-/// A check that was under way before renews the denial, for less time than the probe takes.
+/// An earlier request renews the entry, which expires again before the probe ends.
 #[test]
-fn a_probe_stays_the_only_one_when_another_renews_the_denial() {
-    let denials = denied(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = probe(&denials, 100, 150, &ask(1, 1));
+fn renewing_an_entry_does_not_start_a_second_probe() {
+    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
     denials.handle_answers(at(95), at(101), (&[ask(1, 1)], &[refusal(Some(20))]), false);
-    told(&denials, 114, &ask(1, 1));
+    expect_hit(&denials, 114, &ask(1, 1));
     assert_eq!(
         denials.ask(at(115), LATER, &ask(1, 1)),
         Known::Wait(at(150))
     );
-    // It was lost: what another has heard since stands.
+    // The probe fails, and the refusal that another check received meanwhile stays.
     denials.handle_answers(at(95), at(116), (&[ask(1, 1)], &[refusal(Some(90))]), false);
     denials.handle_done(ticket);
-    told(&denials, 184, &ask(1, 1));
-    let _next = probe(&denials, 185, 235, &ask(1, 1));
+    expect_hit(&denials, 184, &ask(1, 1));
+    let _next = expect_probe(&denials, 185, 235, &ask(1, 1));
 }
 
 #[test]
-fn what_is_given_back_here_ends_it() {
-    let denials = denied(&ask(1, 1), refusal(Some(400)), (0, 0));
+fn a_local_refund_removes_the_entry() {
+    let denials = cache_with(&ask(1, 1), refusal(Some(400)), (0, 0));
     denials.forget(ask(2, 1).key);
-    told(&denials, 1, &ask(1, 1));
+    expect_hit(&denials, 1, &ask(1, 1));
     denials.forget(ask(1, 1).key);
     assert_eq!(denials.ask(at(1), LATER, &ask(1, 1)), Known::Nothing);
 }
 
 #[test]
-fn an_admission_that_was_sent_later_ends_it() {
+fn a_later_admission_removes_the_entry() {
     let answered = |cost, sent| {
-        let denials = denied(&ask(1, 2), refusal(Some(400)), (100, 120));
+        let denials = cache_with(&ask(1, 2), refusal(Some(400)), (100, 120));
         denials.handle_answers(at(sent), at(130), (&[ask(1, cost)], &[admission()]), false);
         denials.is_empty()
     };
@@ -270,30 +277,30 @@ fn an_admission_that_was_sent_later_ends_it() {
 }
 
 #[test]
-fn of_two_in_force_the_one_that_says_more_stays() {
-    let both = |cost, (sent, heard)| {
-        let denials = denied(&ask(1, 3), refusal(Some(400)), (100, 120));
+fn a_live_entry_is_replaced_only_by_a_stronger_one() {
+    let both = |cost, (sent, received)| {
+        let denials = cache_with(&ask(1, 3), refusal(Some(400)), (100, 120));
         denials.handle_answers(
             at(sent),
-            at(heard),
+            at(received),
             (&[ask(1, cost)], &[refusal(Some(400))]),
             false,
         );
-        let knows = |now, cost| {
+        let is_hit = |now, cost| {
             let known = denials.ask(at(now), LATER, &ask(1, cost));
             matches!(known, Known::Denied(_))
         };
-        (knows(499, 2), knows(499, 3), knows(501, 5))
+        (is_hit(499, 2), is_hit(499, 3), is_hit(501, 5))
     };
     assert_eq!(both(2, (110, 120)), (true, true, true));
     assert_eq!(both(2, (90, 120)), (false, true, false));
     assert_eq!(both(5, (110, 120)), (false, true, false));
-    assert!(both(5, (480, 510)).2, "the first is over");
+    assert!(both(5, (480, 510)).2, "the first has expired");
 }
 
 #[test]
-fn what_is_over_is_forgotten_in_a_while() {
-    let denials = denied(&ask(1, 1), refusal(Some(100)), (0, 0));
+fn a_sweep_removes_entries_long_after_they_expire() {
+    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
     let end = at(100).saturating_add(KEPT_AT_MOST);
     let before = end.saturating_sub(Nanos::new(1));
     denials.sweep(before);
@@ -304,14 +311,14 @@ fn what_is_over_is_forgotten_in_a_while() {
         Known::Probe(_)
     ));
     denials.sweep(end);
-    assert_eq!(denials.len(), 1, "a probe is under way");
+    assert_eq!(denials.len(), 1, "a probe is in flight");
     assert_eq!(denials.ask(until, LATER, &ask(1, 1)), Known::Nothing);
     denials.sweep(until);
     assert!(denials.is_empty());
 }
 
 #[test]
-fn when_full_it_keeps_what_it_has() {
+fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
     let denials = Denials::new();
     let most = u64::try_from(MAX_DENIALS).unwrap();
     for key in 0..=most {
@@ -319,13 +326,13 @@ fn when_full_it_keeps_what_it_has() {
     }
     assert_eq!(denials.len(), MAX_DENIALS);
     assert_eq!(denials.ask(at(1), LATER, &ask(most, 1)), Known::Nothing);
-    told(&denials, 1, &ask(0, 1));
+    expect_hit(&denials, 1, &ask(0, 1));
 }
 
-/// P5: to a larger cost than the refused one it tells a wait after which that is admitted, and of a bucket
-/// or a fixed window not a nanosecond more than one.
+/// P5: a larger cost is admitted after the stated delay. For buckets and fixed windows the delay is
+/// exact to a nanosecond.
 #[test]
-fn a_larger_cost_is_told_a_wait_that_works() {
+fn a_larger_cost_gets_a_sufficient_retry_delay() {
     for rule in model::rules() {
         for cost in 1..=rule.capacity() + 1 {
             let store = Store::new(&StoreConfig::default());
@@ -341,23 +348,23 @@ fn a_larger_cost_is_told_a_wait_that_works() {
                 }
                 now += 7;
             };
-            let denials = denied(&sized(1), refused, (now, now));
-            let said = told(&denials, now, &sized(cost));
+            let denials = cache_with(&sized(1), refused, (now, now));
+            let cached = expect_hit(&denials, now, &sized(cost));
             let owner = store.decide(at(now), &sized(cost), Mode::Peek);
-            assert_eq!(said.outcome, owner.outcome, "{rule:?} {cost}");
-            let (Some(wait), Some(least)) = (said.retry_after, owner.retry_after) else {
-                assert_eq!(said.retry_after, owner.retry_after, "{rule:?} {cost}");
+            assert_eq!(cached.outcome, owner.outcome, "{rule:?} {cost}");
+            let (Some(wait), Some(least)) = (cached.retry_after, owner.retry_after) else {
+                assert_eq!(cached.retry_after, owner.retry_after, "{rule:?} {cost}");
                 continue;
             };
             let then = store.decide(at(now).saturating_add(wait), &sized(cost), Mode::Peek);
-            assert!(then.is_allowed(), "{rule:?} {cost}: {said:?} {owner:?}");
+            assert!(then.is_allowed(), "{rule:?} {cost}: {cached:?} {owner:?}");
             let is_exact = !matches!(
                 rule.algorithm,
                 Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_)
             );
             if is_exact || cost == 1 {
                 let more = wait.as_nanos() - least.as_nanos();
-                assert!(more <= 1, "{rule:?} {cost}: {said:?} {owner:?}");
+                assert!(more <= 1, "{rule:?} {cost}: {cached:?} {owner:?}");
             }
         }
     }
@@ -365,11 +372,11 @@ fn a_larger_cost_is_told_a_wait_that_works() {
 
 #[cfg(feature = "sabotage")]
 #[test]
-fn it_can_be_made_to_outlive_a_refund() {
+fn the_mutant_keeps_an_entry_after_a_refund() {
     use crate::sabotage::{Sabotage, set};
     set(Some(Sabotage::DenialsKeptAfterRefund));
-    let denials = denied(&ask(1, 1), refusal(Some(60_000)), (0, 0));
+    let denials = cache_with(&ask(1, 1), refusal(Some(60_000)), (0, 0));
     denials.forget(ask(1, 1).key);
-    told(&denials, 4_999, &ask(1, 1));
+    expect_hit(&denials, 4_999, &ask(1, 1));
     set(None);
 }

@@ -5,7 +5,7 @@ mod model;
 use tollgate_limit::{Body, Counter, KeyHash, Nanos, NodeId, Series, SlotId, SlotSet, Writer};
 
 use super::{
-    MAX_KEPT, MAX_LOOKED_AT, MAX_REPORTS, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
+    MAX_KEPT, MAX_REPORTS, MAX_SCANNED, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
     ReportTo, Reports,
 };
 
@@ -26,7 +26,7 @@ fn to(name: &str) -> impl FnMut(SlotId) -> ReportTo + use<> {
     move |_slot| ReportTo::Peer(peer.clone())
 }
 
-/// A series of a slot, told by its version.
+/// A series in a slot, identified by its version.
 fn series(slot: u16, version: u64) -> Series {
     Series {
         key: KeyHash::from_halves(u64::from(slot) << 48, version),
@@ -52,7 +52,7 @@ fn sent(reports: &mut Reports, now: u64, frames: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn what_is_marked_is_reported_until_it_is_taken_in() {
+fn a_marked_slot_is_owed_until_every_frame_is_acknowledged() {
     let mut reports = Reports::new();
     assert!(reports.is_settled());
     assert_eq!(reports.poll_report(at(0), to("a")), None);
@@ -72,12 +72,15 @@ fn what_is_marked_is_reported_until_it_is_taken_in() {
     assert_eq!(
         reports.poll_report(before, to("a")),
         None,
-        "it is under way"
+        "it is in flight"
     );
     reports.handle_reported(&node("b"), 0);
     for number in [1, 1, 0, 0] {
         reports.handle_reported(&node("a"), number);
-        assert!(reports.is_owed(SlotId::new(7)), "half of it at most");
+        assert!(
+            reports.is_owed(SlotId::new(7)),
+            "a frame is still unacknowledged"
+        );
     }
     reports.handle_reported(&node("a"), 1);
     assert!(reports.is_settled());
@@ -85,7 +88,7 @@ fn what_is_marked_is_reported_until_it_is_taken_in() {
 }
 
 #[test]
-fn a_slot_is_reported_once_in_a_while() {
+fn a_slot_is_reported_once_per_interval() {
     let mut reports = marked([7]);
     let first = sent(&mut reports, 0, 1);
     reports.handle_reported(&node("a"), first.start);
@@ -101,7 +104,7 @@ fn a_slot_is_reported_once_in_a_while() {
 }
 
 #[test]
-fn what_is_given_back_is_reported_at_once() {
+fn a_refund_is_reported_at_once() {
     let mut reports = marked([7]);
     let first = sent(&mut reports, 0, 1);
     reports.handle_reported(&node("a"), first.start);
@@ -112,44 +115,44 @@ fn what_is_given_back_is_reported_at_once() {
 }
 
 #[test]
-fn who_goes_reports_at_once() {
+fn a_leaving_node_reports_at_once() {
     let mut reports = marked([7]);
     let first = sent(&mut reports, 0, 1);
     reports.marked().mark_all(&slots([7]));
     reports.rest_no_more();
-    assert_eq!(reports.poll_report(at(1), to("a")), None, "it is under way");
+    assert_eq!(reports.poll_report(at(1), to("a")), None, "it is in flight");
     reports.handle_reported(&node("a"), first.start);
     assert_eq!(sent(&mut reports, 2, 1), 1..2);
 }
 
 #[test]
-fn each_owner_gets_its_own_and_who_cannot_be_told_is_told_later() {
+fn slots_are_grouped_by_owner_and_unreachable_ones_wait() {
     let mut reports = marked([1, 2, 3, 4, 5]);
-    let whom = |slot: SlotId| match slot.number() {
+    let target = |slot: SlotId| match slot.number() {
         1 | 4 => ReportTo::Peer(node("a")),
         2 => ReportTo::Later,
         3 => ReportTo::Here,
         _ => ReportTo::Peer(node("b")),
     };
-    let mut told = Vec::new();
-    while let Some(report) = reports.poll_report(at(0), whom) {
-        told.push((report.to.clone(), report.slots.clone()));
+    let mut polled = Vec::new();
+    while let Some(report) = reports.poll_report(at(0), target) {
+        polled.push((report.to.clone(), report.slots.clone()));
         let frames = reports.handle_sent(at(0), report, (1, Vec::new()));
-        assert_eq!(frames.is_empty(), told.last().unwrap().0.is_none());
+        assert_eq!(frames.is_empty(), polled.last().unwrap().0.is_none());
     }
     let expected = [
         (Some(node("a")), slots([1, 4])),
         (None, slots([3])),
         (Some(node("b")), slots([5])),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(polled, expected);
     assert_eq!(reports.owed(), 1);
     assert!(!reports.is_owed(SlotId::new(3)), "its owner has it");
     assert!(reports.is_owed(SlotId::new(2)));
 }
 
 #[test]
-fn what_is_not_acknowledged_is_owed_again() {
+fn an_unacknowledged_report_is_owed_again() {
     for is_lost in [true, false] {
         let mut reports = marked([7]);
         let first = sent(&mut reports, 0, 1);
@@ -165,19 +168,22 @@ fn what_is_not_acknowledged_is_owed_again() {
         };
         assert_eq!(sent(&mut reports, now, 1), 1..2);
         reports.handle_reported(&node("a"), first.start);
-        assert!(!reports.is_settled(), "it is of the report before");
+        assert!(
+            !reports.is_settled(),
+            "the acknowledgement is for the earlier report"
+        );
         reports.handle_reported(&node("a"), 1);
         assert!(reports.is_settled());
     }
 }
 
 #[test]
-fn what_was_taken_out_of_the_shares_is_kept_until_it_is_taken_in() {
+fn withdrawn_series_are_kept_until_acknowledged() {
     let mut reports = marked([7, 8]);
     let report = reports.poll_report(at(100), to("a")).unwrap();
     reports.handle_unsent(at(100), &report, vec![series(7, 1)]);
     assert_eq!(reports.kept(), 1);
-    // It is older by then.
+    // The series ages while it waits.
     let older = |version, millis| Series {
         clock: at(millis).as_nanos(),
         ..series(7, version)
@@ -203,29 +209,29 @@ fn what_was_taken_out_of_the_shares_is_kept_until_it_is_taken_in() {
 }
 
 #[test]
-fn its_bounds_hold() {
+fn reports_and_withdrawn_series_are_bounded() {
     let mut reports = marked(0..=u16::MAX);
-    let mut under_way = 0;
+    let mut in_flight = 0;
     while let Some(report) = reports.poll_report(at(0), to("a")) {
         assert_eq!(report.slots.len(), REPORT_SLOTS);
         let withdrawn = vec![series(7, 1); MAX_KEPT / MAX_REPORTS];
-        under_way += 1;
+        in_flight += 1;
         let _numbers = reports.handle_sent(at(0), report, (1, withdrawn));
     }
-    assert_eq!(under_way, MAX_REPORTS);
+    assert_eq!(in_flight, MAX_REPORTS);
     assert_eq!(reports.owed(), 65_536 - MAX_REPORTS * REPORT_SLOTS);
     reports.handle_reported(&node("a"), 0);
     let report = reports.poll_report(at(0), to("a")).unwrap();
     assert_eq!(
         report.room,
         MAX_KEPT / MAX_REPORTS,
-        "what was taken in makes room"
+        "an acknowledgement makes room"
     );
 }
 
-/// However many slots cannot be told of, the others are come to.
+/// The scan reaches a reportable slot behind any number of unreportable ones.
 #[test]
-fn those_who_cannot_be_told_hold_up_nobody() {
+fn unreachable_owners_do_not_starve_other_slots() {
     let mut reports = marked(0..=u16::MAX);
     let last = |slot: SlotId| {
         if slot.number() == u16::MAX {
@@ -238,13 +244,13 @@ fn those_who_cannot_be_told_hold_up_nobody() {
     let report = loop {
         polls += 1;
         assert!(polls <= 20);
-        let mut looked_at = 0;
-        let whom = |slot| {
-            looked_at += 1;
+        let mut scanned = 0;
+        let target = |slot| {
+            scanned += 1;
             last(slot)
         };
-        let report = reports.poll_report(at(0), whom);
-        assert!(looked_at <= MAX_LOOKED_AT);
+        let report = reports.poll_report(at(0), target);
+        assert!(scanned <= MAX_SCANNED);
         if let Some(report) = report {
             break report;
         }
@@ -253,7 +259,7 @@ fn those_who_cannot_be_told_hold_up_nobody() {
 }
 
 #[test]
-fn many_threads_mark() {
+fn no_concurrent_mark_is_lost() {
     let mut reports = Reports::new();
     let marked = reports.marked();
     let mut found = SlotSet::new();

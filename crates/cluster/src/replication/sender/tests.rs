@@ -1,4 +1,4 @@
-//! Tests of what a follower gets.
+//! Tests of the replication stream to one follower.
 
 use tollgate_limit::{
     Algorithm, Ask, Cost, KeyHash, Mode, Nanos, OldestSlice, Outcome, Rule, SlidingLog,
@@ -44,7 +44,7 @@ fn charge(store: &Store, now: Nanos, key: KeyHash, cost: u64) -> bool {
     verdict.is_some_and(|verdict| verdict.outcome == Outcome::Allow)
 }
 
-/// What a store has counted of a key.
+/// A key's usage in a store.
 fn used(store: &Store, now: Nanos, key: KeyHash) -> u64 {
     let read = store.read(now, key, &ask(key, 1).rule);
     read.map_or(0, |verdict| verdict.used)
@@ -54,9 +54,9 @@ fn slots(numbers: &[u16]) -> SlotSet {
     numbers.iter().copied().map(SlotId::new).collect()
 }
 
-/// Sends all that is to be sent; what was said of slots, in order.
+/// Merges every pending batch into `to`, and returns the other messages in order.
 fn send(source: &mut Source, now: Nanos, from: &Store, to: &Store) -> Vec<Delivery> {
-    let mut said = Vec::new();
+    let mut markers = Vec::new();
     while let Some(delivery) = source.poll_delivery(now, from) {
         match delivery {
             Delivery::Batch(series) => {
@@ -64,10 +64,12 @@ fn send(source: &mut Source, now: Nanos, from: &Store, to: &Store) -> Vec<Delive
                 let taken = take_in(to, now, &series);
                 assert_eq!(taken.refused, 0);
             }
-            Delivery::Copied(_) | Delivery::Final(_) | Delivery::Reported(_) => said.push(delivery),
+            Delivery::Copied(_) | Delivery::Final(_) | Delivery::Reported(_) => {
+                markers.push(delivery);
+            }
         }
     }
-    said
+    markers
 }
 
 fn pump(source: &mut Source, now: Nanos, store: &Store) {
@@ -76,16 +78,16 @@ fn pump(source: &mut Source, now: Nanos, store: &Store) {
     source.handle_changed(now, &series);
 }
 
-/// What is copied and what changes later is at the follower; what it does not want is not.
+/// The follower gets a copy and later changes, but only of subscribed slots.
 #[test]
-fn a_follower_gets_a_copy_and_what_changes() {
+fn a_follower_gets_a_copy_and_later_changes() {
     let (owner, standby) = (store(1), store(2));
     let mut source = Source::new();
     assert!(charge(&owner, at(0), key(1, 1), 10));
     assert!(charge(&owner, at(0), key(2, 1), 10));
     source.handle_subscribe(&slots(&[1, 3]));
-    let said = send(&mut source, at(1), &owner, &standby);
-    assert_eq!(said, [Delivery::Copied(slots(&[1, 3]))]);
+    let markers = send(&mut source, at(1), &owner, &standby);
+    assert_eq!(markers, [Delivery::Copied(slots(&[1, 3]))]);
     assert_eq!(used(&standby, at(1), key(1, 1)), 10);
     assert!(charge(&owner, at(2), key(1, 1), 5));
     assert!(charge(&owner, at(2), key(3, 7), 5));
@@ -93,7 +95,7 @@ fn a_follower_gets_a_copy_and_what_changes() {
     assert_eq!(send(&mut source, at(300), &owner, &standby), []);
     assert_eq!(used(&standby, at(300), key(1, 1)), 15);
     assert_eq!(used(&standby, at(300), key(3, 7)), 5);
-    assert_eq!(used(&standby, at(300), key(2, 1)), 0, "it is not wanted");
+    assert_eq!(used(&standby, at(300), key(2, 1)), 0, "not subscribed");
     source.handle_subscribe(&slots(&[3]));
     assert!(charge(&owner, at(301), key(1, 1), 5));
     pump(&mut source, at(600), &owner);
@@ -101,47 +103,47 @@ fn a_follower_gets_a_copy_and_what_changes() {
     assert_eq!(used(&standby, at(600), key(1, 1)), 15);
 }
 
-/// Of slots that another holds this node has what it has; a copy of that is not complete until it holds them.
+/// A slot held by another node is copied, but announced only once this node holds it.
 #[test]
-fn what_another_holds_is_not_said_to_be_complete() {
+fn a_copy_of_an_unheld_slot_is_not_announced() {
     let (node, standby) = (store(1), store(2));
     let mut source = Source::new();
     assert!(charge(&node, at(0), key(1, 1), 10));
     node.close(&slots(&[1, 2]));
     source.handle_subscribe(&slots(&[1, 2, 3]));
-    let said = send(&mut source, at(1), &node, &standby);
-    assert_eq!(said, [Delivery::Copied(slots(&[3]))]);
+    let markers = send(&mut source, at(1), &node, &standby);
+    assert_eq!(markers, [Delivery::Copied(slots(&[3]))]);
     assert_eq!(
         used(&standby, at(1), key(1, 1)),
         10,
-        "it is told all the same"
+        "the series is sent anyway"
     );
     node.open(&slots(&[1]));
     assert!(charge(&node, at(2), key(1, 1), 5));
-    let said = send(&mut source, at(3), &node, &standby);
-    assert_eq!(said, [Delivery::Copied(slots(&[1]))]);
+    let markers = send(&mut source, at(3), &node, &standby);
+    assert_eq!(markers, [Delivery::Copied(slots(&[1]))]);
     assert_eq!(used(&standby, at(3), key(1, 1)), 15);
     source.handle_subscribe(&slots(&[3]));
     node.open(&slots(&[2]));
     assert_eq!(
         send(&mut source, at(4), &node, &standby),
         [],
-        "not wanted any more"
+        "no longer subscribed"
     );
 }
 
-/// INV: the last word comes when all is there, whether the follower has a copy or not, and what was not due
-/// yet goes with it; nothing is counted after the slot was given.
+/// With or without a replica, `Final` follows all counts, including those not yet due for replication.
+/// Nothing is charged after the handoff starts.
 #[test]
-fn the_last_word_comes_last() {
+fn final_follows_all_counts() {
     for has_copy in [true, false] {
-        let (owner, taker) = (store(1), store(2));
+        let (owner, new_owner) = (store(1), store(2));
         let mut source = Source::new();
         assert!(charge(&owner, at(0), key(1, 1), 10));
         assert!(charge(&owner, at(0), key(1, 3), 4));
         if has_copy {
             source.handle_subscribe(&slots(&[1]));
-            send(&mut source, at(0), &owner, &taker);
+            send(&mut source, at(0), &owner, &new_owner);
         }
         assert!(charge(&owner, at(1), key(1, 1), 7));
         pump(&mut source, at(400), &owner);
@@ -155,45 +157,44 @@ fn the_last_word_comes_last() {
         while let Some(delivery) = source.poll_delivery(at(410), &owner) {
             match delivery {
                 Delivery::Batch(series) => {
-                    take_in(&taker, at(410), &series);
+                    take_in(&new_owner, at(410), &series);
                 }
                 Delivery::Final(given) => {
                     assert_eq!(given, slots(&[1]));
-                    assert_eq!(used(&taker, at(410), key(1, 1)), 20, "all is there");
-                    assert_eq!(used(&taker, at(410), key(1, 2)), 1);
-                    assert_eq!(used(&taker, at(410), key(1, 3)), 4, "sent to others");
+                    assert_eq!(used(&new_owner, at(410), key(1, 1)), 20, "all is there");
+                    assert_eq!(used(&new_owner, at(410), key(1, 2)), 1);
+                    assert_eq!(used(&new_owner, at(410), key(1, 3)), 4, "sent to others");
                     seen += 1;
                 }
                 Delivery::Copied(_) | Delivery::Reported(_) => {}
             }
         }
-        assert_eq!(seen, 1, "said once");
+        assert_eq!(seen, 1, "sent once");
     }
 }
 
-/// With a copy only what is new goes out at the end.
 #[test]
-fn who_has_a_copy_gets_the_rest_alone() {
-    let (owner, taker) = (store(1), store(2));
+fn a_follower_with_a_replica_gets_only_the_delta() {
+    let (owner, new_owner) = (store(1), store(2));
     let mut source = Source::new();
     for number in 0..500 {
         assert!(charge(&owner, at(0), key(1, number), 1));
     }
     source.handle_subscribe(&slots(&[1]));
-    send(&mut source, at(0), &owner, &taker);
+    send(&mut source, at(0), &owner, &new_owner);
     pump(&mut source, at(400), &owner);
-    send(&mut source, at(400), &owner, &taker);
+    send(&mut source, at(400), &owner, &new_owner);
     assert!(charge(&owner, at(401), key(1, 77), 1));
     source.give(at(402), &owner, &slots(&[1]));
     let Some(Delivery::Batch(series)) = source.poll_delivery(at(402), &owner) else {
-        panic!("the rest comes first");
+        panic!("the delta comes first");
     };
     assert_eq!(series.len(), 1);
 }
 
-/// A follower that is slow costs bounded memory, and gets all in the end.
+/// A slow follower costs bounded memory, and eventually gets everything.
 #[test]
-fn what_the_queue_has_no_room_for_is_copied_again() {
+fn queue_overflow_causes_a_full_copy() {
     let (owner, standby) = (store(1), store(2));
     let mut source = Source::new();
     source.handle_subscribe(&SlotSet::all());
@@ -207,17 +208,21 @@ fn what_the_queue_has_no_room_for_is_copied_again() {
     let (series, copies) = source.behind();
     assert_eq!(series, MAX_QUEUED);
     assert!((1..=1_000).contains(&copies));
-    let said = send(&mut source, at(300), &owner, &standby);
-    assert!(said.iter().all(|said| matches!(said, Delivery::Copied(_))));
+    let markers = send(&mut source, at(300), &owner, &standby);
+    assert!(
+        markers
+            .iter()
+            .all(|markers| matches!(markers, Delivery::Copied(_)))
+    );
     assert_eq!(source.behind(), (0, 0));
     for number in 0..keys {
         assert_eq!(used(&standby, at(300), key_of(number)), 1);
     }
 }
 
-/// A long log is a long series, and each change of it waits as a whole.
+/// Each change to a long sliding log queues the whole series.
 #[test]
-fn what_waits_is_bounded_in_bytes_too() {
+fn the_queue_is_bounded_in_bytes() {
     const ENTRIES: u64 = 8_000;
     let (owner, standby) = (store(1), store(2));
     let mut source = Source::new();
@@ -248,7 +253,7 @@ fn what_waits_is_bounded_in_bytes_too() {
         changes += 1;
     }
     let series = usize::try_from(ENTRIES).unwrap() * 3 * 8;
-    assert_eq!(source.behind().1, 1, "it is copied anew later");
+    assert_eq!(source.behind().1, 1, "it gets a full copy later");
     assert!(
         changes <= u64::try_from(MAX_QUEUED_BYTES / series).unwrap() + 2,
         "{changes}"
@@ -260,9 +265,9 @@ fn what_waits_is_bounded_in_bytes_too() {
     assert_eq!(source.behind(), (0, 0));
 }
 
-/// Counts leave late by the time that they waited, not by more: the follower's clock is what is left.
+/// The clock advances by the time spent in the queue, so counts expire on time at the follower.
 #[test]
-fn what_waited_is_as_old_as_it_is() {
+fn a_queued_series_ages_while_it_waits() {
     let (owner, standby) = (store(1), store(2));
     let mut source = Source::new();
     source.handle_subscribe(&slots(&[1]));
@@ -273,13 +278,13 @@ fn what_waited_is_as_old_as_it_is() {
     source.handle_changed(at(300), &series);
     let exported = series[0].clock;
     let Some(Delivery::Batch(sent)) = source.poll_delivery(at(5_300), &owner) else {
-        panic!("it waits");
+        panic!("the series is queued");
     };
     assert_eq!(sent[0].clock - exported, at(5_000).as_nanos());
 }
 
 #[test]
-fn what_comes_twice_counts_once() {
+fn a_duplicate_series_counts_once() {
     let (owner, standby) = (store(1), store(2));
     assert!(charge(&owner, at(0), key(1, 1), 10));
     let mut series = Vec::new();
@@ -294,58 +299,61 @@ fn what_comes_twice_counts_once() {
 }
 
 #[test]
-fn reports_are_answered_in_order() {
+fn reports_are_acknowledged_in_order() {
     let owner = store(1);
     let mut source = Source::new();
     source.handle_reported(7);
     source.give(at(0), &owner, &slots(&[1]));
     source.handle_reported(8);
-    let said = send(&mut source, at(0), &owner, &store(2));
+    let markers = send(&mut source, at(0), &owner, &store(2));
     let last = Delivery::Final(slots(&[1]));
-    assert_eq!(said, [Delivery::Reported(7), last, Delivery::Reported(8)]);
+    assert_eq!(
+        markers,
+        [Delivery::Reported(7), last, Delivery::Reported(8)]
+    );
 }
 
-/// What goes with the last word to one follower was not told to the others by that.
+/// Exporting a final delta for one follower does not mark the series as sent to the others.
 #[test]
-fn what_is_handed_over_goes_to_the_others_that_follow_too() {
-    let (from, taker, other) = (store(1), store(2), store(3));
+fn other_followers_also_get_the_final_delta() {
+    let (from, new_owner, other) = (store(1), store(2), store(3));
     let mut sources = [Source::new(), Source::new()];
     for source in &mut sources {
         source.handle_subscribe(&slots(&[7]));
     }
-    let [to_taker, to_other] = &mut sources;
-    send(to_taker, at(0), &from, &taker);
+    let [to_new_owner, to_other] = &mut sources;
+    send(to_new_owner, at(0), &from, &new_owner);
     send(to_other, at(0), &from, &other);
     assert!(charge(&from, at(1), key(7, 1), 5));
-    to_taker.give(at(2), &from, &slots(&[7]));
-    send(to_taker, at(2), &from, &taker);
-    assert_eq!(used(&taker, at(2), key(7, 1)), 5);
+    to_new_owner.give(at(2), &from, &slots(&[7]));
+    send(to_new_owner, at(2), &from, &new_owner);
+    assert_eq!(used(&new_owner, at(2), key(7, 1)), 5);
     pump(to_other, at(300), &from);
     send(to_other, at(300), &from, &other);
     assert_eq!(used(&other, at(300), key(7, 1)), 5);
 }
 
-/// What comes back before the last word on it has gone out is not closed by that, and not handed over.
+/// A slot that is reopened before its `Final` is sent stays open and is not handed off.
 #[test]
-fn what_comes_back_before_the_last_word_stays_open() {
-    let (from, taker) = (store(1), store(2));
+fn a_slot_reopened_before_final_stays_open() {
+    let (from, new_owner) = (store(1), store(2));
     let mut source = Source::new();
     source.handle_subscribe(&slots(&[7]));
-    send(&mut source, at(0), &from, &taker);
+    send(&mut source, at(0), &from, &new_owner);
     source.give(at(1), &from, &slots(&[7, 8]));
     from.open(&slots(&[7]));
     assert!(charge(&from, at(2), key(7, 1), 5));
     pump(&mut source, at(300), &from);
-    let said = send(&mut source, at(300), &from, &taker);
+    let markers = send(&mut source, at(300), &from, &new_owner);
     let last = |delivery: &Delivery| matches!(delivery, Delivery::Final(of) if *of == slots(&[8]));
-    assert!(said.iter().any(last), "{said:?}");
-    assert!(!said.contains(&Delivery::Final(slots(&[7, 8]))));
+    assert!(markers.iter().any(last), "{markers:?}");
+    assert!(!markers.contains(&Delivery::Final(slots(&[7, 8]))));
     assert!(charge(&from, at(301), key(7, 1), 1), "it is open");
-    assert_eq!(used(&taker, at(301), key(7, 1)), 5, "and copied");
+    assert_eq!(used(&new_owner, at(301), key(7, 1)), 5, "and copied");
 }
 
 #[test]
-fn what_came_with_a_slot_goes_on_with_it_at_once() {
+fn counts_received_with_a_slot_are_included_in_its_next_handoff() {
     let [first, between, last] = [1, 2, 3].map(store);
     let (key, slots) = (key(1, 1), slots(&[1]));
     assert!(charge(&first, at(0), key, 5));
@@ -353,7 +361,7 @@ fn what_came_with_a_slot_goes_on_with_it_at_once() {
     let mut source = Source::new();
     source.handle_subscribe(&slots);
     send(&mut source, at(1), &between, &last);
-    // The slot comes with its counts, and is another's by then.
+    // The slot arrives with its counts, and already has another owner.
     let mut series = Vec::new();
     first.export(at(2), &slots, &mut series);
     take_in(&between, at(2), &series);

@@ -1,4 +1,4 @@
-//! Denials beside the owner that gave them, as its real counters.
+//! A model test of the negative cache against an owner's real store, with delayed and lost responses.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -52,77 +52,77 @@ pub(super) fn rules() -> Vec<Rule> {
 
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    passed: u64,
+    elapsed: u64,
     key: u64,
     cost: u64,
-    /// From here to the owner, and back; in microseconds.
-    there: u64,
-    back: u64,
+    /// The one-way delays to and from the owner, in microseconds.
+    outbound: u64,
+    inbound: u64,
     fate: Fate,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Fate {
     Answered,
-    /// The answer is lost.
+    /// The response is lost.
     Lost,
-    /// The asker goes away.
-    Gone,
+    /// The caller cancels the check.
+    Cancelled,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let fate = prop_oneof![
         8 => Just(Fate::Answered),
         1 => Just(Fate::Lost),
-        1 => Just(Fate::Gone),
+        1 => Just(Fate::Cancelled),
     ];
-    let passed = prop_oneof![3 => 0_u64..2_000, 1 => 0_u64..400_000];
+    let elapsed = prop_oneof![3 => 0_u64..2_000, 1 => 0_u64..400_000];
     let step = (
-        passed,
+        elapsed,
         0_u64..2,
         1_u64..12,
         0_u64..30_000,
         0_u64..30_000,
         fate,
     );
-    let step = step.prop_map(|(passed, key, cost, there, back, fate)| Step {
-        passed,
+    let step = step.prop_map(|(elapsed, key, cost, outbound, inbound, fate)| Step {
+        elapsed,
         key,
         cost,
-        there,
-        back,
+        outbound,
+        inbound,
         fate,
     });
     prop::collection::vec(step, 1..300)
 }
 
-/// What happens later.
+/// A scheduled event.
 enum Event {
-    Decide(Way),
-    End(Way, Option<tollgate_limit::Verdict>),
+    Decide(Request),
+    End(Request, Option<tollgate_limit::Verdict>),
 }
 
-struct Way {
+struct Request {
     ask: Ask,
     step: Step,
     sent_at: Nanos,
     ticket: Option<ProbeTicket>,
 }
 
-/// An entry node and the owner of all keys, some way apart.
+/// An entry node, the owner of all keys, and the network between them.
 struct World {
     owner: Store,
     denials: Denials,
     now: u64,
     events: BTreeMap<(u64, usize), Event>,
-    happened: usize,
-    /// Probes that are out, until when.
+    next_event: usize,
+    /// The probes in flight and their deadlines.
     probes: HashMap<KeyHash, (ProbeTicket, Nanos)>,
-    /// When an admission was heard last: whoever was a probe then need not be the only one any more.
+    /// When each key's last admission was received. It removes the entry, so a second probe may start.
     admitted: HashMap<KeyHash, Nanos>,
-    /// When the question was sent whose refusal was heard last.
+    /// When each key's latest refused request was sent.
     refused: HashMap<KeyHash, Nanos>,
-    told: usize,
+    hits: usize,
 }
 
 const DEADLINE: Nanos = at(50);
@@ -134,11 +134,11 @@ impl World {
             denials: Denials::new(),
             now: 5_000_000,
             events: BTreeMap::new(),
-            happened: 0,
+            next_event: 0,
             probes: HashMap::new(),
             admitted: HashMap::new(),
             refused: HashMap::new(),
-            told: 0,
+            hits: 0,
         }
     }
 
@@ -146,9 +146,10 @@ impl World {
         Nanos::new(self.now * 1_000)
     }
 
-    fn later(&mut self, after: u64, event: Event) {
-        self.happened += 1;
-        self.events.insert((self.now + after, self.happened), event);
+    fn schedule(&mut self, after: u64, event: Event) {
+        self.next_event += 1;
+        self.events
+            .insert((self.now + after, self.next_event), event);
     }
 
     fn run_until(&mut self, end: u64) {
@@ -158,36 +159,40 @@ impl World {
             let ((then, _), event) = entry.remove_entry();
             self.now = then;
             match event {
-                Event::Decide(way) => {
-                    let verdict = self.owner.decide(self.now(), &way.ask, Mode::Consume);
-                    let back = way.step.back;
-                    self.later(back, Event::End(way, Some(verdict)));
+                Event::Decide(request) => {
+                    let verdict = self.owner.decide(self.now(), &request.ask, Mode::Consume);
+                    let inbound = request.step.inbound;
+                    self.schedule(inbound, Event::End(request, Some(verdict)));
                 }
-                Event::End(way, verdict) => self.end(&way, verdict),
+                Event::End(request, verdict) => self.end(&request, verdict),
             }
         }
         self.now = end;
     }
 
-    fn end(&mut self, way: &Way, verdict: Option<tollgate_limit::Verdict>) {
+    fn end(&mut self, request: &Request, verdict: Option<tollgate_limit::Verdict>) {
         let now = self.now();
-        match (way.step.fate, verdict) {
+        match (request.step.fate, verdict) {
             (Fate::Answered, Some(verdict)) => {
-                self.denials
-                    .handle_answers(way.sent_at, now, (&[way.ask], &[verdict]), false);
+                self.denials.handle_answers(
+                    request.sent_at,
+                    now,
+                    (&[request.ask], &[verdict]),
+                    false,
+                );
                 if verdict.is_allowed() {
-                    self.admitted.insert(way.ask.key, now);
+                    self.admitted.insert(request.ask.key, now);
                 } else {
-                    let refused = self.refused.entry(way.ask.key).or_default();
-                    *refused = way.sent_at.max(*refused);
+                    let refused = self.refused.entry(request.ask.key).or_default();
+                    *refused = request.sent_at.max(*refused);
                 }
             }
-            (Fate::Answered, None) | (Fate::Lost | Fate::Gone, _) => {}
+            (Fate::Answered, None) | (Fate::Lost | Fate::Cancelled, _) => {}
         }
-        let Some(ticket) = way.ticket else { return };
-        match way.step.fate {
+        let Some(ticket) = request.ticket else { return };
+        match request.step.fate {
             Fate::Answered | Fate::Lost => self.denials.handle_done(ticket),
-            Fate::Gone => self.denials.handle_gone(ticket),
+            Fate::Cancelled => self.denials.handle_gone(ticket),
         }
         if self
             .probes
@@ -210,7 +215,7 @@ impl World {
         let ticket = match self.denials.ask(now, until, &ask) {
             Known::Nothing => None,
             Known::Denied(verdict) => {
-                self.told += 1;
+                self.hits += 1;
                 let owner = self.owner.decide(now, &ask, Mode::Peek);
                 prop_assert!(
                     !owner.is_allowed(),
@@ -226,7 +231,11 @@ impl World {
                 return Ok(());
             }
             Known::Wait(until) => {
-                prop_assert_eq!(Some(until), probe.map(|probe| probe.1), "for nobody");
+                prop_assert_eq!(
+                    Some(until),
+                    probe.map(|probe| probe.1),
+                    "waits without a probe"
+                );
                 return Ok(());
             }
             Known::Probe(ticket) => {
@@ -240,29 +249,29 @@ impl World {
                 Some(ticket)
             }
         };
-        let way = Way {
+        let request = Request {
             ask,
             step,
             sent_at: now,
             ticket,
         };
         match step.fate {
-            // It reaches the owner, maybe.
-            Fate::Answered | Fate::Lost => self.later(step.there, Event::Decide(way)),
-            Fate::Gone => self.later(step.there, Event::End(way, None)),
+            // The request reaches the owner even if its response is lost.
+            Fate::Answered | Fate::Lost => self.schedule(step.outbound, Event::Decide(request)),
+            Fate::Cancelled => self.schedule(step.outbound, Event::End(request, None)),
         }
         Ok(())
     }
 }
 
 proptest! {
-    /// INV-DENIAL-SOUND: whatever is on its way and whatever is lost, what is refused here would be refused
-    /// by the owner, and of a key one probe is under way at most.
+    /// INV-DENIAL-SOUND: under any delays and losses, the owner would refuse whatever the cache
+    /// refuses, and each key has at most one probe in flight.
     #[test]
     fn the_owner_would_refuse_it_too(rule in 0_usize..8, steps in steps()) {
         let mut world = World::new();
         for step in steps {
-            world.run_until(world.now + step.passed);
+            world.run_until(world.now + step.elapsed);
             world.ask(rules()[rule], step)?;
         }
         world.run_until(world.now + 1_000_000);
@@ -271,25 +280,25 @@ proptest! {
     }
 }
 
-/// The property above speaks of something.
+/// Shows that the property above is not vacuous.
 #[test]
-fn a_flood_is_told_here_and_probed_now_and_then() {
+fn most_checks_of_a_flood_hit_the_cache() {
     for rule in rules() {
         let mut world = World::new();
         let mut asked = 0;
         for _ in 0..3_000 {
             let step = Step {
-                passed: 1_000,
+                elapsed: 1_000,
                 key: 1,
                 cost: 1,
-                there: 1_000,
-                back: 1_000,
+                outbound: 1_000,
+                inbound: 1_000,
                 fate: Fate::Answered,
             };
-            world.run_until(world.now + step.passed);
+            world.run_until(world.now + step.elapsed);
             world.ask(rule, step).unwrap();
             asked += 1;
         }
-        assert!(world.told * 10 > asked * 8, "{rule:?}: {}", world.told);
+        assert!(world.hits * 10 > asked * 8, "{rule:?}: {}", world.hits);
     }
 }

@@ -1,4 +1,4 @@
-//! Reports beside what was counted and what the owners have.
+//! A model test of reports under disconnects, send failures and changes of owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +9,17 @@ use super::{REPORT_INTERVAL, ReportTo, Reports, at, node, series};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Something is counted in a slot, in the shares or not.
+    /// Counts in a slot: in the local shares if true, otherwise as a standby.
     Count(u16, bool),
     Pass(u64),
     Poll,
-    /// A peer answers its oldest frame.
-    Answer(bool),
+    /// A peer acknowledges its oldest frame.
+    Acknowledge(bool),
     Disconnect(bool),
     /// The slots change their owner.
     Move,
-    /// The next reports cannot be sent.
-    Jam(bool),
+    /// Sets whether sending fails.
+    FailSends(bool),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -27,14 +27,14 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (0_u16..6, any::<bool>()).prop_map(|(slot, share)| Step::Count(slot, share)),
         2 => (0_u64..3_000).prop_map(Step::Pass),
         4 => Just(Step::Poll),
-        4 => any::<bool>().prop_map(Step::Answer),
+        4 => any::<bool>().prop_map(Step::Acknowledge),
         1 => any::<bool>().prop_map(Step::Disconnect),
         1 => Just(Step::Move),
-        1 => any::<bool>().prop_map(Step::Jam),
+        1 => any::<bool>().prop_map(Step::FailSends),
     ]
 }
 
-/// A frame on its way: what it tells of each slot.
+/// A frame in flight, with the count of each slot.
 #[derive(Debug)]
 struct Frame {
     number: u64,
@@ -42,20 +42,20 @@ struct Frame {
     withdrawn: Vec<Series>,
 }
 
-/// Counts of six slots that belong to two peers by turns.
+/// Six slots whose ownership alternates between two peers.
 #[derive(Default)]
 struct World {
     reports: Reports,
     now: u64,
     is_moved: bool,
-    is_jammed: bool,
-    /// What was counted in a slot, and what of that owners have.
+    sends_fail: bool,
+    /// The count of each slot, and how much of it owners have received.
     counted: BTreeMap<u16, u64>,
-    had: BTreeMap<u16, u64>,
-    /// What lies in the shares, and all that ever did; and what of that owners have.
+    received: BTreeMap<u16, u64>,
+    /// The series now in the local shares, all that ever were, and those that owners have received.
     shares: Vec<Series>,
-    shared: BTreeSet<u64>,
-    had_shares: BTreeSet<u64>,
+    all_shares: BTreeSet<u64>,
+    received_shares: BTreeSet<u64>,
     frames: BTreeMap<NodeId, Vec<Frame>>,
     last_report: BTreeMap<u16, u64>,
 }
@@ -72,8 +72,8 @@ impl World {
 
     fn count(&mut self, slot: u16, is_share: bool) {
         if is_share {
-            let number = u64::try_from(self.shared.len()).unwrap();
-            self.shared.insert(number);
+            let number = u64::try_from(self.all_shares.len()).unwrap();
+            self.all_shares.insert(number);
             self.shares.push(series(slot, number));
         } else {
             *self.counted.entry(slot).or_default() += 1;
@@ -83,8 +83,8 @@ impl World {
 
     fn poll(&mut self) -> Result<(), TestCaseError> {
         let is_moved = self.is_moved;
-        let whom = |slot| ReportTo::Peer(Self::owner(slot, is_moved));
-        while let Some(mut report) = self.reports.poll_report(self.now(), whom) {
+        let target = |slot| ReportTo::Peer(Self::owner(slot, is_moved));
+        while let Some(mut report) = self.reports.poll_report(self.now(), target) {
             let to = report.to.clone().unwrap();
             let mut counts = BTreeMap::new();
             let mut withdrawn = std::mem::take(&mut report.kept);
@@ -98,13 +98,13 @@ impl World {
             }
             let is_in = |one: &Series| report.slots.contains(one.key.slot());
             withdrawn.extend(self.shares.extract_if(.., |one| is_in(one)));
-            if self.is_jammed {
+            if self.sends_fail {
                 self.reports.handle_unsent(self.now(), &report, withdrawn);
                 continue;
             }
-            // The shares in a frame of their own.
-            let said = (2, withdrawn.clone());
-            let mut numbers = self.reports.handle_sent(self.now(), report, said);
+            // The withdrawn series go in a second frame.
+            let sent = (2, withdrawn.clone());
+            let mut numbers = self.reports.handle_sent(self.now(), report, sent);
             let frames = self.frames.entry(to).or_default();
             frames.push(Frame {
                 number: numbers.next().unwrap(),
@@ -120,7 +120,7 @@ impl World {
         Ok(())
     }
 
-    fn answer(&mut self, peer: &NodeId) {
+    fn acknowledge(&mut self, peer: &NodeId) {
         let Some(frames) = self
             .frames
             .get_mut(peer)
@@ -130,11 +130,11 @@ impl World {
         };
         let frame = frames.remove(0);
         for (slot, count) in frame.counts {
-            let had = self.had.entry(slot).or_default();
-            *had = count.max(*had);
+            let received = self.received.entry(slot).or_default();
+            *received = count.max(*received);
         }
         let withdrawn = frame.withdrawn.iter();
-        self.had_shares
+        self.received_shares
             .extend(withdrawn.map(|series| series.version));
         self.reports.handle_reported(peer, frame.number);
     }
@@ -145,13 +145,13 @@ impl World {
             Step::Count(slot, is_share) => self.count(slot, is_share),
             Step::Pass(millis) => self.now += millis,
             Step::Poll => self.poll()?,
-            Step::Answer(is_first) => self.answer(&peer(is_first)),
+            Step::Acknowledge(is_first) => self.acknowledge(&peer(is_first)),
             Step::Disconnect(is_first) => {
                 self.frames.remove(&peer(is_first));
                 self.reports.handle_disconnected(&peer(is_first));
             }
             Step::Move => self.is_moved = !self.is_moved,
-            Step::Jam(is_jammed) => self.is_jammed = is_jammed,
+            Step::FailSends(sends_fail) => self.sends_fail = sends_fail,
         }
         Ok(())
     }
@@ -159,7 +159,7 @@ impl World {
     /// INV-OWED-UNTIL-ACKNOWLEDGED.
     fn check(&self) -> Result<(), TestCaseError> {
         for (slot, counted) in &self.counted {
-            let is_known = self.had.get(slot) >= Some(counted);
+            let is_known = self.received.get(slot) >= Some(counted);
             prop_assert!(is_known || self.reports.is_owed(SlotId::new(*slot)));
             let slot = SlotId::new(*slot);
             prop_assert_eq!(
@@ -172,9 +172,9 @@ impl World {
 }
 
 proptest! {
-    /// Whatever is lost, in the end the owners have all that was counted, and nothing is kept.
+    /// Despite any losses, owners eventually receive every count, and no series stays behind.
     #[test]
-    fn what_was_counted_is_taken_in_in_the_end(
+    fn every_count_eventually_reaches_its_owner(
         steps in prop::collection::vec(step(), 0..120),
     ) {
         let mut world = World::default();
@@ -182,21 +182,21 @@ proptest! {
             world.take(step)?;
             world.check()?;
         }
-        world.is_jammed = false;
+        world.sends_fail = false;
         for _ in 0..20 {
             world.now += 1_000;
             world.poll()?;
             for peer in [node("a"), node("b")] {
                 for _ in 0..50 {
-                    world.answer(&peer);
+                    world.acknowledge(&peer);
                 }
             }
         }
         prop_assert!(world.reports.is_settled());
-        prop_assert_eq!(&world.had_shares, &world.shared);
+        prop_assert_eq!(&world.received_shares, &world.all_shares);
         prop_assert_eq!(world.reports.kept(), 0);
         for (slot, counted) in &world.counted {
-            prop_assert_eq!(world.had.get(slot), Some(counted));
+            prop_assert_eq!(world.received.get(slot), Some(counted));
         }
     }
 }
