@@ -1,7 +1,7 @@
 //! The messages of the client protocol (ALPN `tollgate/N`).
 //!
-//! Names and values are borrowed from the frame. Any number of streams per connection, any number of
-//! checks in flight on each; answers come in any order.
+//! Names and values are borrowed from the frame. A connection can have any number of streams, each with
+//! any number of requests in flight. Responses come in any order.
 
 mod answer;
 mod check;

@@ -1,7 +1,7 @@
-//! The encoding: bincode, little endian, variable-length integers. Nothing else names it.
+//! The encoding: bincode with little-endian, variable-length integers. No other module names it.
 //!
-//! Invariant: a decode allocates at most a bounded multiple of the bytes it was given, whatever length
-//! they claim: text and bytes are borrowed before they are owned, and no list is made in advance.
+//! Invariant: decoding allocates at most a bounded multiple of the input size, whatever lengths the
+//! input claims. Strings and bytes are borrowed before they are copied, and lists are not preallocated.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bytes::{Buf, BufMut};
@@ -14,14 +14,14 @@ use tollgate_limit::NodeId;
 
 use crate::frame::{HEADER_LENGTH, MAX_PEER_FRAME};
 
-/// The most bytes of one value, read or written: what fits into a frame.
+/// The largest encoded value: the body of a full frame.
 const VALUE_LIMIT: usize = MAX_PEER_FRAME - HEADER_LENGTH;
 
 type Config = Configuration<LittleEndian, Varint, Limit<VALUE_LIMIT>>;
 
 const CONFIG: Config = bincode::config::standard().with_limit::<VALUE_LIMIT>();
 
-/// Bytes that are not a message. The sender's fault; nothing was changed.
+/// A message cannot be decoded, which is the sender's fault, or cannot be encoded. No state changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum CodecError {
     /// The bytes do not decode.
@@ -30,7 +30,7 @@ pub enum CodecError {
     /// Bytes were left over.
     #[error("the message has bytes after its end")]
     TrailingBytes,
-    /// The value does not fit where it should be written.
+    /// The value exceeds a bound of its message or buffer.
     #[error("the message does not fit")]
     TooLarge,
 }
@@ -53,39 +53,39 @@ pub(crate) fn take<'a, T: Deserialize<'a>>(body: &mut &'a [u8]) -> Result<T, Cod
     Ok(value)
 }
 
-/// Appends a list of at most `most` values.
+/// Appends a list of at most `max_len` values.
 pub(crate) fn put_list<T>(
     body: &mut Vec<u8>,
-    most: usize,
+    max_len: usize,
     list: &[T],
     put_value: fn(&mut Vec<u8>, &T) -> Result<(), CodecError>,
 ) -> Result<(), CodecError> {
-    if list.len() > most {
+    if list.len() > max_len {
         return Err(CodecError::TooLarge);
     }
     put(body, &list.len())?;
     list.iter().try_for_each(|value| put_value(body, value))
 }
 
-/// Takes a list of at most `most` values off the front of a body.
+/// Takes a list of at most `max_len` values off the front of a body.
 pub(crate) fn take_list<T>(
     body: &mut &[u8],
-    most: usize,
+    max_len: usize,
     take_value: fn(&mut &[u8]) -> Result<T, CodecError>,
 ) -> Result<Vec<T>, CodecError> {
     let count: usize = take(body)?;
-    if count > most {
+    if count > max_len {
         return Err(CodecError::Malformed);
     }
     (0..count).map(|_| take_value(body)).collect()
 }
 
-/// Reads text that a message owns. Borrowed first: a claimed length allocates nothing.
+/// Reads an owned string. It borrows first, so that a false length allocates nothing.
 pub(crate) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     <&str>::deserialize(deserializer).map(str::to_owned)
 }
 
-/// Reads the name of a node: what is longer than a name can be is refused.
+/// Reads a node name, and rejects one that is too long.
 pub(crate) fn name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<&'de str, D::Error> {
     let name = <&str>::deserialize(deserializer)?;
     if name.len() > NodeId::MAX_LENGTH {
@@ -94,7 +94,7 @@ pub(crate) fn name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<&'de st
     Ok(name)
 }
 
-/// The same, of a message that owns it.
+/// Like [`name`], but returns an owned string.
 pub(crate) fn owned_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     name(deserializer).map(str::to_owned)
 }
@@ -132,10 +132,10 @@ pub fn encode_gossip<T: Serialize>(value: &T, mut out: impl BufMut) -> Result<()
     Ok(())
 }
 
-/// Takes one part off the front of a gossip packet. The packet must lie in one piece.
+/// Takes one part off the front of a gossip packet, which must be contiguous in memory.
 ///
 /// # Errors
-/// [`CodecError::Malformed`] if there is none.
+/// [`CodecError::Malformed`] if the bytes do not decode.
 pub fn decode_gossip<T: DeserializeOwned>(mut packet: impl Buf) -> Result<T, CodecError> {
     let decoded = bincode::serde::borrow_decode_from_slice(packet.chunk(), CONFIG);
     let (value, read) = decoded.map_err(|_error| CodecError::Malformed)?;

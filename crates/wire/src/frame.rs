@@ -1,7 +1,7 @@
 //! Frames: `u32` length, version byte, `u64` request id, body; little endian.
 //!
-//! The length counts what follows it. This header is for ever. Invariant: a length above the cap is
-//! refused before anything is allocated for it.
+//! The length counts the bytes after it. This header never changes. An excessive length is rejected
+//! before anything is allocated for it.
 
 use thiserror::Error;
 
@@ -20,15 +20,15 @@ const AFTER_LENGTH: usize = 9;
 /// One frame, borrowed from the buffer that it was read into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// The version that the body is written in.
+    /// The protocol version of the body's layout.
     pub version: u8,
-    /// The request that it is, or answers.
+    /// The request id, which a response repeats.
     pub id: u64,
     /// The message.
     pub body: &'a [u8],
 }
 
-/// Bytes that are not a frame. The sender's fault: the stream cannot be read on.
+/// An invalid frame length. It is the sender's fault, and the rest of the stream is unreadable.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum FrameError {
     /// Shorter than a header.
@@ -37,7 +37,7 @@ pub enum FrameError {
         /// The length it claims.
         length: u32,
     },
-    /// Above the cap.
+    /// Longer than the maximum.
     #[error("a frame of {length} bytes is above the cap")]
     TooLong {
         /// The length it claims.
@@ -45,10 +45,10 @@ pub enum FrameError {
     },
 }
 
-/// The first frame of `buffer` and the bytes that it takes; `None` if it is not all there yet.
+/// The first frame of `buffer` and its length in bytes; `None` if it is incomplete.
 ///
 /// # Errors
-/// [`FrameError`] if the length cannot be right for a cap of `max` bytes.
+/// [`FrameError`] if the frame is shorter than a header or longer than `max` bytes.
 #[inline]
 pub fn split(buffer: &[u8], max: usize) -> Result<Option<(Frame<'_>, usize)>, FrameError> {
     let Some((length, rest)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
@@ -81,10 +81,10 @@ pub fn split(buffer: &[u8], max: usize) -> Result<Option<(Frame<'_>, usize)>, Fr
     Ok(Some((frame, after.saturating_add(LENGTH_BYTES))))
 }
 
-/// Appends a frame; `body` appends the message. On an error `out` is as it was.
+/// Appends a frame whose message `body` writes. An error leaves `out` unchanged.
 ///
 /// # Errors
-/// What `body` returns.
+/// The error of `body`.
 #[inline]
 pub fn put<E>(
     out: &mut Vec<u8>,
@@ -97,7 +97,7 @@ pub fn put<E>(
 /// As [`put`], for a message whose layout was introduced in `version`.
 ///
 /// # Errors
-/// What `body` returns.
+/// The error of `body`.
 #[inline]
 pub fn put_versioned<E>(
     out: &mut Vec<u8>,

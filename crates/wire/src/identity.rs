@@ -1,7 +1,7 @@
-//! The identity of a member, as gossip and member copies carry it.
+//! A member's identity, as carried by gossip and in copied member lists.
 //!
-//! Invariants: it ends in a length-prefixed tail, which a node that does not know its content carries
-//! through unchanged; an identity that was read is in its bounds. It is read from bytes in one piece.
+//! It ends in a length-prefixed tail for later fields, which older nodes pass on unchanged. Decoding
+//! validates every bound, and needs the bytes in one contiguous buffer.
 
 use std::net::SocketAddr;
 
@@ -13,19 +13,19 @@ use crate::codec::CodecError;
 /// The longest tail, in bytes.
 pub const MAX_TAIL: usize = 256;
 
-/// Where a node is in its life.
+/// A node's lifecycle phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Phase {
-    /// It owns nothing yet.
+    /// It owns no slots yet.
     Joining,
-    /// It owns its share.
+    /// It owns its share of slots.
     Active,
-    /// It hands its share over.
+    /// It is handing off its slots.
     Leaving,
 }
 
 impl Phase {
-    /// Its name in answers and metrics.
+    /// Its name in responses and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -36,18 +36,18 @@ impl Phase {
     }
 }
 
-/// One start of a node process.
+/// Identifies one run of a node process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootId(pub u64);
 
-/// Who a member is, where it is reached and what it may own.
+/// A member's name, addresses, weight and phase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// Its name, stable over restarts.
     pub node: NodeId,
-    /// This start of it.
+    /// Its current boot.
     pub boot: BootId,
-    /// Grows with every start and every renewal: the larger one wins.
+    /// Increases with every start and every renewal of the identity. The higher generation wins.
     pub generation: u64,
     /// Where peers reach it.
     pub peer: SocketAddr,
@@ -59,9 +59,9 @@ pub struct Identity {
     pub newest_version: u8,
     /// The oldest version of the peer protocol that it supports.
     pub oldest_version: u8,
-    /// Where it is in its life.
+    /// Its lifecycle phase.
     pub phase: Phase,
-    /// What newer nodes add; at most [`MAX_TAIL`] bytes.
+    /// Fields added by later versions; at most [`MAX_TAIL`] bytes.
     pub tail: Vec<u8>,
 }
 
@@ -100,7 +100,7 @@ impl ZoneId {
 /// The tag and length of the zone. A tail is a list of such fields, in the order of their tags.
 const ZONE_FIELD: [u8; 2] = [1, 8];
 
-/// The bytes of an [`Identity`]; written from it and read without owning anything.
+/// The wire form of an [`Identity`], borrowing its name and tail.
 #[derive(Serialize, Deserialize)]
 struct RawIdentity<'a> {
     node: &'a str,
@@ -144,8 +144,8 @@ impl TryFrom<RawIdentity<'_>> for Identity {
     type Error = CodecError;
 
     fn try_from(raw: RawIdentity<'_>) -> Result<Self, CodecError> {
-        let versions = raw.oldest_version <= raw.newest_version;
-        if raw.weight == 0 || raw.tail.len() > MAX_TAIL || !versions {
+        let is_version_range_valid = raw.oldest_version <= raw.newest_version;
+        if raw.weight == 0 || raw.tail.len() > MAX_TAIL || !is_version_range_valid {
             return Err(CodecError::Malformed);
         }
         Ok(Self {

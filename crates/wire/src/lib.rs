@@ -1,9 +1,14 @@
-//! What is said: frames, and the messages in them.
+//! The frames and messages of the peer and client protocols, and the encoding of receipts and saved records.
 //!
-//! The only crate that names bincode, so that another encoding is a change of `codec` alone. Must not
-//! know sockets, time or decisions. Invariants: the frame header never changes; a message's layout
-//! belongs to the version byte and its enums only grow at the end; every decode is bounded and
-//! must read all bytes; golden bytes of every message are a test.
+//! Only `codec` names bincode, so a change of encoding stays in one module. The crate has no sockets or
+//! clocks and makes no decisions. Private `Raw*` types define the wire layout of public ones.
+//!
+//! Invariants:
+//!
+//! - The frame header never changes.
+//! - The version byte determines a message's layout, and enums only gain variants at the end.
+//! - Every decode is bounded and must consume all its bytes.
+//! - Every message has a test of its exact bytes.
 
 pub mod client;
 mod codec;

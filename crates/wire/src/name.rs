@@ -1,6 +1,4 @@
-//! Names: the cluster's, and the role that a certificate gives its holder.
-//!
-//! Knows nothing of certificates but the text of the URI in them. A name that exists is legal.
+//! Cluster names, certificate roles and the cluster fingerprint. Names are validated on construction.
 
 use std::fmt;
 
@@ -14,12 +12,12 @@ impl ClusterName {
     /// The longest name, in bytes.
     pub const MAX_LENGTH: usize = 63;
 
-    /// The cluster of this name; `None` if it is not `[a-z0-9-]{1,63}`.
+    /// Returns `None` unless the name matches `[a-z0-9-]{1,63}`.
     #[must_use]
     pub fn new(name: &str) -> Option<Self> {
-        let legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        let valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         let fits = (1..=Self::MAX_LENGTH).contains(&name.len());
-        (fits && name.bytes().all(legal)).then(|| Self(name.to_owned()))
+        (fits && name.bytes().all(valid)).then(|| Self(name.to_owned()))
     }
 
     /// The name.
@@ -35,10 +33,10 @@ impl fmt::Display for ClusterName {
     }
 }
 
-/// What a certificate lets its holder be.
+/// The role that a certificate grants its holder.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// The node of this name.
+    /// The node with this id.
     Node(NodeId),
     /// A client; its name follows the same rule as a node's.
     Client(String),
@@ -54,7 +52,7 @@ impl Role {
         }
     }
 
-    /// The cluster and the role of a URI name; `None` if it is not one of ours, to the letter.
+    /// Parses a URI name; `None` unless it has exactly the form that [`uri`](Self::uri) produces.
     #[must_use]
     pub fn parse_uri(uri: &str) -> Option<(ClusterName, Self)> {
         let (cluster, path) = uri.strip_prefix(SCHEME)?.split_once('/')?;
@@ -71,8 +69,8 @@ impl Role {
 
 const SCHEME: &str = "tollgate://";
 
-/// A hash of what must be equal on all nodes for the cluster's life: name, slots and hash key. It
-/// tells nothing of the hash key.
+/// A hash of the settings that all nodes must share: cluster name, slot count and hash key. It does not
+/// reveal the hash key.
 #[must_use]
 pub fn cluster_fingerprint(cluster: &ClusterName, hash_key: &HashKey) -> u64 {
     let mut hasher = KeyHasher::new(hash_key);
@@ -95,17 +93,17 @@ mod tests {
     #[test]
     fn a_cluster_name_is_lower_case_and_short() {
         let longest = "a".repeat(63);
-        for legal in ["a", "prod-eu-1", "0", longest.as_str()] {
-            assert!(ClusterName::new(legal).is_some(), "{legal}");
+        for valid in ["a", "prod-eu-1", "0", longest.as_str()] {
+            assert!(ClusterName::new(valid).is_some(), "{valid}");
         }
         let too_long = "a".repeat(64);
-        for illegal in ["", "Prod", "a_b", "a.b", "a/b", "ä", too_long.as_str()] {
-            assert!(ClusterName::new(illegal).is_none(), "{illegal}");
+        for invalid in ["", "Prod", "a_b", "a.b", "a/b", "ä", too_long.as_str()] {
+            assert!(ClusterName::new(invalid).is_none(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_role_comes_back_from_its_uri() {
+    fn a_role_round_trips_through_its_uri() {
         let node = Role::Node(NodeId::new("n1").unwrap());
         let client = Role::Client("billing.v2".to_owned());
         assert_eq!(node.uri(&cluster("prod")), "tollgate://prod/node/n1");
@@ -120,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_our_own_form_is_a_role() {
+    fn malformed_and_foreign_uris_are_rejected() {
         for foreign in [
             "",
             "spiffe://prod/node/n1",
@@ -139,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fingerprint_tells_clusters_and_hash_keys_apart() {
+    fn the_fingerprint_depends_on_name_and_hash_key() {
         let key = HashKey::new([1; 16]);
         let one = cluster_fingerprint(&cluster("a"), &key);
         assert_eq!(one, cluster_fingerprint(&cluster("a"), &key));

@@ -1,12 +1,12 @@
-//! What peers say to each other on a data stream.
+//! The messages on a data stream between two nodes.
 //!
-//! The caller opens the stream, says [`Hello`] first and then asks; the owner answers with the
-//! request id of what it answers, in any order. A rule is sent once per stream as a numbered shape and
-//! named by its number from then on; a number may be sent again with another rule, which holds for
-//! the frames behind it.
+//! The caller opens the stream, sends [`Hello`], and then sends [`Request`]s. Each [`Reply`] carries
+//! its request's id, and replies come in any order.
 //!
-//! A check is its head and then its asks one by one in the same body, so that neither side makes a
-//! list to read or write it. [`Request`] and [`Reply`] are what a reader gets.
+//! A rule is sent once per stream as a numbered *shape*, and later requests refer to it by number. A
+//! number can be reassigned, which affects the frames that follow.
+//!
+//! A check is a header followed by one *ask* per limit in the same body, so neither side allocates a list.
 
 mod check;
 mod reply;

@@ -1,8 +1,10 @@
-//! Receipts: the text that is the id of a check, and all that is needed to act on it later.
+//! Receipts: the id of a check, which records everything needed to refund or settle it later.
 //!
-//! Base64 (RFC 4648, for URLs, without padding) of a version, what was charged, and a seal by the cluster's
-//! hash key: so that no node remembers the checks that it answered, any node can act on any of them, and
-//! nobody can make one up. Knows nothing of HTTP. Invariant: what does not carry the seal is not decoded.
+//! A receipt is unpadded URL-safe Base64 of a version, the charges, and a *seal*: a MAC under the
+//! cluster's hash key. Nodes therefore store nothing per check, any node can process any receipt, and
+//! clients cannot forge one.
+//!
+//! Invariant: the contents are decoded only after the seal is verified.
 
 use std::cell::RefCell;
 
@@ -19,29 +21,29 @@ use crate::{
     rule::RawRule,
 };
 
-/// The longest text of a receipt, in bytes: one of as many limits as a policy can have fits.
+/// The longest receipt, in bytes. It fits a policy with the maximum number of limits.
 pub const MAX_RECEIPT_TEXT: usize = 32 * 1024;
 
-/// The version of what is sealed.
+/// The version of the sealed layout.
 const VERSION: u8 = 1;
-/// Bytes that the usual receipt fits in.
-const USUAL_BYTES: usize = 512;
+/// The initial size of the encoding buffer.
+const TYPICAL_BYTES: usize = 512;
 
-/// What a receipt is made of.
+/// Which charges a receipt records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contents {
-    /// All that was charged.
+    /// Every charge.
     All,
-    /// The permits alone.
+    /// Only the permits of concurrency limits.
     Permits,
 }
 
-/// A text that is no receipt of this cluster. Whoever sent it is at fault.
+/// The text is not a receipt of this cluster. The caller is at fault.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("not an id that this cluster gave out")]
 pub struct NotAReceipt;
 
-/// The head of a receipt; its items follow.
+/// The header of a receipt; its items follow.
 #[derive(Serialize, Deserialize)]
 struct RawReceipt {
     boot: u64,
@@ -50,7 +52,7 @@ struct RawReceipt {
     items: u8,
 }
 
-/// Whose counters hold a charge, as sealed.
+/// The values of `RawItem::at`: where the charge was made.
 const AT_OWNER: u8 = 0;
 const AT_LOCAL: u8 = 1;
 const AT_STANDBY: u8 = 2;
@@ -68,12 +70,12 @@ struct RawItem<'a> {
     rule: RawRule<'a>,
     cost: u64,
     slice: u64,
-    /// Whose counters hold the charge; `None` is the boot of the head, and the shorter for it.
+    /// The boot that made the charge. `None`, which is shorter, means the boot in the header.
     boot: Option<u64>,
 }
 
 impl<'a> RawItem<'a> {
-    /// `None` if nothing was charged that could be changed.
+    /// `None` if the limit has no charge to adjust.
     fn of(decision: &'a LimitDecision, entry_boot: u64) -> Option<Self> {
         if decision.charged == Cost::ZERO {
             return None;
@@ -101,7 +103,7 @@ impl<'a> RawItem<'a> {
         })
     }
 
-    /// What was sealed by a node of this boot.
+    /// Decodes an item of a receipt that `entry_boot` sealed.
     fn into_item(self, entry_boot: u64) -> Result<ReceiptItem, CodecError> {
         Ok(ReceiptItem {
             limit: self.limit.to_owned(),
@@ -132,15 +134,15 @@ impl<'a> RawItem<'a> {
 }
 
 thread_local! {
-    /// The bytes and the text of the receipt that is being made: as a rule nothing is allocated.
+    /// Reusable buffers for a receipt's bytes and text, so that sealing rarely allocates.
     static SCRATCH: RefCell<(Vec<u8>, String)> = const { RefCell::new((Vec::new(), String::new())) };
 }
 
-/// Gives `write` the receipt of a decision that was made then, in Unix seconds.
+/// Builds the receipt of a decision and passes it to `write`. `made` is the decision's Unix time in seconds.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] with more limits than a policy can have, or with names of attributes that no
-/// check can have: nothing was written.
+/// [`CodecError::TooLarge`] if the decision has more limits, or longer attribute names, than a valid
+/// check can. `write` is not called.
 pub fn seal(
     decision: &Decision,
     contents: Contents,
@@ -151,7 +153,7 @@ pub fn seal(
     let (mut bytes, mut text) = SCRATCH.take();
     bytes.clear();
     text.clear();
-    bytes.reserve(USUAL_BYTES);
+    bytes.reserve(TYPICAL_BYTES);
     let put = put_receipt(&mut bytes, decision, contents, made);
     if put.is_ok() {
         let seal = seal_of(&bytes, key);
@@ -199,10 +201,10 @@ fn put_receipt(
     items().try_for_each(|item| codec::put(bytes, &item))
 }
 
-/// Opens a receipt.
+/// Verifies and decodes a receipt.
 ///
 /// # Errors
-/// [`NotAReceipt`]: whoever sent it is at fault.
+/// [`NotAReceipt`] if the text is malformed or its seal is wrong.
 pub fn open(text: &str, key: &HashKey) -> Result<Receipt, NotAReceipt> {
     if text.len() > MAX_RECEIPT_TEXT {
         return Err(NotAReceipt);
@@ -211,7 +213,7 @@ pub fn open(text: &str, key: &HashKey) -> Result<Receipt, NotAReceipt> {
         .decode(text)
         .map_err(|_not_base64| NotAReceipt)?;
     let (body, seal) = bytes.split_last_chunk().ok_or(NotAReceipt)?;
-    // One comparison of two words: how long it takes tells nothing of how much of a seal is right.
+    // A single integer comparison, so its timing does not reveal how much of the seal matches.
     if u64::from_le_bytes(*seal) != seal_of(body, key) {
         return Err(NotAReceipt);
     }
@@ -242,7 +244,7 @@ fn read_receipt(mut body: &[u8]) -> Result<Receipt, CodecError> {
     })
 }
 
-/// Of the version too: what is of another version must not pass for this one.
+/// The MAC covers the version byte, so a receipt cannot be passed off as another version.
 fn seal_of(body: &[u8], key: &HashKey) -> u64 {
     let mut hasher = KeyHasher::new(key);
     hasher.part(b"receipt");

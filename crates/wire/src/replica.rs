@@ -1,12 +1,10 @@
-//! What is said on a replica stream: a follower orders what it wants to hold, the source delivers it.
+//! The messages on a replication stream, between a follower and the source of its replicas.
 //!
-//! A follower opens the stream, says [`Hello`](crate::peer::Hello) and
-//! [`Request::Follow`](crate::peer::Request::Follow), and from then on [`Order`]s; the source answers with
-//! [`Delivery`]s. Both are in the order in which they were done. Frames as on all streams; the request id
-//! means nothing.
+//! The follower opens the stream and sends [`Hello`](crate::peer::Hello),
+//! [`Request::Follow`](crate::peer::Request::Follow) and then [`Order`]s. The source sends [`Delivery`]
+//! messages. Both sides send in the order of the events, and the frames' request ids are unused.
 //!
-//! Invariant: what was read is within the bounds below, and a list was made for no more than the bytes of
-//! its frame can hold.
+//! Invariant: decoding enforces the bounds below, and allocates no longer list than the frame could hold.
 
 mod batch;
 pub mod saved;
@@ -25,47 +23,47 @@ use crate::{
     frame::MAX_PEER_FRAME,
 };
 
-/// The most series of one batch or report; above it, it is neither written nor read.
+/// The most series in one batch or report, enforced when encoding and decoding.
 pub const MAX_BATCH: usize = 4_096;
-/// A batch or report is closed once its series reach this together, by [`size_of`]: with the longest series
-/// on top it still fits into a frame.
+/// A batch or report ends once its series reach this size, by [`size_of`]. It still fits in a frame if
+/// the last series is the longest possible.
 pub const BATCH_BYTES: usize = 256 << 10;
 const _: () = assert!(BATCH_BYTES + MAX_WORDS * 9 < MAX_PEER_FRAME - 4_096);
 
-/// What a follower says.
+/// A message from a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Copy these slots and tell what changes in them, and nothing of others from now on.
+    /// Replaces the subscription: send a copy of these slots, and then their changes.
     Subscribe(SlotSet),
-    /// Hand these slots over: stop deciding, and send what is not sent yet.
+    /// Requests a handoff: stop deciding these slots and send their final delta.
     Take(SlotSet),
-    /// The last word on these slots has come and is kept.
+    /// Acknowledges that the final delta of these slots has been merged.
     Acked(SlotSet),
-    /// The follower decides in these slots and should not: take them.
+    /// The follower holds these slots but no longer owns them, and asks the source to take them.
     Offer(SlotSet),
-    /// The follower counted this in slots that it does not hold.
+    /// Counts that the follower made during failover or fallback, in slots that it does not hold.
     Report {
-        /// Running number on this stream, for the answer.
+        /// A sequence number, which the acknowledgement repeats.
         number: u64,
-        /// What it counted.
+        /// The counts.
         series: Vec<Series>,
     },
 }
 
-/// What a source says.
+/// A message from the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// What it holds.
+    /// Series to merge.
     Batch(Vec<Series>),
-    /// All that it holds of these slots was delivered.
+    /// The full copy of these slots is complete.
     Copied(SlotSet),
-    /// The last word on these slots: the source decides there no more.
+    /// The final delta of these slots is complete, and the source no longer decides them.
     Final(SlotSet),
-    /// A report was taken in.
+    /// Acknowledges the report with this number.
     Reported(u64),
 }
 
-/// The first bytes of an [`Order`]; grows at the end only. Slots or series follow.
+/// The header of an [`Order`]; slots or series follow. Only append variants.
 #[derive(Serialize, Deserialize)]
 enum RawOrder {
     Subscribe,
@@ -75,11 +73,10 @@ enum RawOrder {
     Report { number: u64 },
 }
 
-/// Appends an order to a body. On an error the body is not to be used.
+/// Appends an order to a body. Discard the body after an error.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] with a report of more than [`MAX_BATCH`] series, of one with
-/// more than [`MAX_WORDS`] words or a version of 2^48, or if it does not fit into a frame.
+/// [`CodecError::TooLarge`] if a report exceeds a bound that [`put_delivery`] lists for batches.
 pub fn put_order(body: &mut Vec<u8>, order: &Order) -> Result<(), CodecError> {
     let start = body.len();
     let (raw, slots) = match order {
@@ -117,7 +114,7 @@ pub fn read_order(mut body: &[u8]) -> Result<Order, CodecError> {
     Ok(order)
 }
 
-/// The first bytes of a [`Delivery`]; grows at the end only. Slots or series follow.
+/// The header of a [`Delivery`]; slots or series follow. Only append variants.
 #[derive(Serialize, Deserialize)]
 enum RawDelivery {
     Batch,
@@ -126,11 +123,11 @@ enum RawDelivery {
     Reported { number: u64 },
 }
 
-/// Appends a delivery to a body. On an error the body is not to be used.
+/// Appends a delivery to a body. Discard the body after an error.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] with a batch of more than [`MAX_BATCH`] series, of one with
-/// more than [`MAX_WORDS`] words or a version of 2^48, or if it does not fit into a frame.
+/// [`CodecError::TooLarge`] if a batch has more than [`MAX_BATCH`] series, a series has more than
+/// [`MAX_WORDS`] words or a version of 2^48 or more, or the message does not fit into a frame.
 pub fn put_delivery(body: &mut Vec<u8>, delivery: &Delivery) -> Result<(), CodecError> {
     let start = body.len();
     match delivery {

@@ -1,5 +1,5 @@
-//! A rule on the wire: checked again when it is read, so that no peer and no client can send one that
-//! the counters cannot compute with.
+//! The wire form of a rule. Decoding validates it, so no peer or client can send numbers that the
+//! algorithms cannot handle.
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
@@ -10,7 +10,7 @@ use tollgate_limit::{
 
 use crate::codec::CodecError;
 
-/// The bytes of a [`Rule`].
+/// The wire form of a [`Rule`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RawRule<'a> {
     #[serde(borrow)]
@@ -20,8 +20,8 @@ pub(crate) struct RawRule<'a> {
     ban: Option<RawBan>,
 }
 
-/// The bytes of an [`Algorithm`], and of the ceiling where it counts and is not the capacity; grows at the end
-/// only.
+/// The wire form of an [`Algorithm`], with a bucket's ceiling if that differs from its capacity. Only
+/// append variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RawAlgorithm<'a> {
     SlidingWindow {
@@ -58,14 +58,14 @@ pub(crate) enum RawAlgorithm<'a> {
         limit: u64,
         ttl_nanos: u64,
     },
-    /// A token bucket that other tiers share, one of them at least with a larger burst.
+    /// A token bucket shared with a tier that has a larger burst.
     TieredTokenBucket {
         limit: u64,
         window_nanos: u64,
         burst: u64,
         ceiling: u64,
     },
-    /// A leaky bucket that other tiers share, one of them at least with a longer queue.
+    /// A leaky bucket shared with a tier that has a longer queue.
     TieredLeakyBucket {
         limit: u64,
         window_nanos: u64,
@@ -77,7 +77,7 @@ pub(crate) enum RawAlgorithm<'a> {
 /// The number of variants of [`RawAlgorithm`].
 pub(crate) const ALGORITHMS: u32 = 9;
 
-/// The bytes of a [`CalendarUnit`]; grows at the end only.
+/// The wire form of a [`CalendarUnit`]. Only append variants.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "CalendarUnit")]
 pub(crate) enum RawUnit {
@@ -88,7 +88,7 @@ pub(crate) enum RawUnit {
     Year,
 }
 
-/// The bytes of a [`Ban`].
+/// The wire form of a [`Ban`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RawBan {
     length_nanos: u64,
@@ -129,9 +129,9 @@ impl From<&Rule> for RawRule<'static> {
         if rule.has_overdraft() {
             return Self::overdraft(rule);
         }
-        let tiered = (rule.ceiling != rule.capacity()).then_some(rule.ceiling);
+        let tier_ceiling = (rule.ceiling != rule.capacity()).then_some(rule.ceiling);
         Self {
-            algorithm: RawAlgorithm::of(&rule.algorithm, tiered),
+            algorithm: RawAlgorithm::of(&rule.algorithm, tier_ceiling),
             set_aside: rule.set_aside,
             shadow: !rule.is_enforced(),
             ban: rule.ban.map(|ban| RawBan {
@@ -152,7 +152,7 @@ impl TryFrom<RawRule<'_>> for Rule {
         }
         let ceiling = raw.algorithm.ceiling();
         let algorithm = Algorithm::try_from(raw.algorithm)?;
-        let ceiling = within(ceiling.unwrap_or_else(|| algorithm.capacity()), MAX_UNITS)?;
+        let ceiling = at_most(ceiling.unwrap_or_else(|| algorithm.capacity()), MAX_UNITS)?;
         if ceiling < algorithm.capacity() {
             return Err(CodecError::Malformed);
         }
@@ -174,7 +174,7 @@ impl TryFrom<RawRule<'_>> for Rule {
 }
 
 impl RawAlgorithm<'_> {
-    /// The ceiling, where it is told.
+    /// The ceiling, if this variant carries one.
     pub(crate) const fn ceiling(&self) -> Option<u64> {
         match self {
             Self::TieredTokenBucket { ceiling, .. } | Self::TieredLeakyBucket { ceiling, .. } => {
@@ -192,8 +192,8 @@ impl RawAlgorithm<'_> {
 }
 
 impl RawAlgorithm<'static> {
-    /// An algorithm, and the ceiling of a bucket that tiers share.
-    pub(crate) fn of(algorithm: &Algorithm, tiered: Option<u64>) -> Self {
+    /// Encodes an algorithm. Only buckets carry `tier_ceiling`.
+    pub(crate) fn of(algorithm: &Algorithm, tier_ceiling: Option<u64>) -> Self {
         let window_nanos = algorithm.window().span().as_nanos();
         match algorithm {
             Algorithm::SlidingWindow(rule) => Self::SlidingWindow {
@@ -217,7 +217,7 @@ impl RawAlgorithm<'static> {
                     zone: zone.name(),
                 },
             },
-            Algorithm::TokenBucket(rule) => match tiered {
+            Algorithm::TokenBucket(rule) => match tier_ceiling {
                 Some(ceiling) => Self::TieredTokenBucket {
                     limit: rule.limit,
                     window_nanos,
@@ -230,7 +230,7 @@ impl RawAlgorithm<'static> {
                     burst: rule.burst,
                 },
             },
-            Algorithm::LeakyBucket(rule) => match tiered {
+            Algorithm::LeakyBucket(rule) => match tier_ceiling {
                 Some(ceiling) => Self::TieredLeakyBucket {
                     limit: rule.limit,
                     window_nanos,
@@ -266,20 +266,20 @@ impl TryFrom<RawAlgorithm<'_>> for Algorithm {
                 limit,
                 window_nanos,
             } => Self::SlidingLog(SlidingLog {
-                limit: within(limit, MAX_LOG_LIMIT)?,
+                limit: at_most(limit, MAX_LOG_LIMIT)?,
                 window: window(window_nanos)?,
             }),
             RawAlgorithm::FixedWindow {
                 limit,
                 window_nanos,
             } => Self::FixedWindow(FixedWindow {
-                limit: within(limit, MAX_UNITS)?,
+                limit: at_most(limit, MAX_UNITS)?,
                 alignment: Alignment::Epoch(window(window_nanos)?),
             }),
             RawAlgorithm::CalendarWindow { limit, unit, zone } => {
                 let zone = Zone::named(zone).ok_or(CodecError::Malformed)?;
                 Self::FixedWindow(FixedWindow {
-                    limit: within(limit, MAX_UNITS)?,
+                    limit: at_most(limit, MAX_UNITS)?,
                     alignment: Alignment::Calendar(unit, zone),
                 })
             }
@@ -305,12 +305,12 @@ impl TryFrom<RawAlgorithm<'_>> for Algorithm {
                 queue,
                 ceiling: _,
             } => Self::LeakyBucket(LeakyBucket {
-                limit: within(limit, MAX_UNITS)?,
+                limit: at_most(limit, MAX_UNITS)?,
                 window: window(window_nanos)?,
-                queue: within(queue, MAX_UNITS.saturating_sub(1))?,
+                queue: at_most(queue, MAX_UNITS.saturating_sub(1))?,
             }),
             RawAlgorithm::Concurrency { limit, ttl_nanos } => Self::Concurrency(Concurrency {
-                limit: within(limit, MAX_LOG_LIMIT)?,
+                limit: at_most(limit, MAX_LOG_LIMIT)?,
                 ttl: window(ttl_nanos)?,
             }),
         })
@@ -342,7 +342,7 @@ fn sliding_window(
         return Err(CodecError::Malformed);
     }
     Ok(Algorithm::SlidingWindow(SlidingWindow {
-        limit: within(limit, MAX_UNITS)?,
+        limit: at_most(limit, MAX_UNITS)?,
         window: window(window_nanos)?,
         slices,
         oldest: if hard {
@@ -358,14 +358,14 @@ fn token_bucket((limit, window_nanos): (u64, u64), burst: u64) -> Result<Algorit
         return Err(CodecError::Malformed);
     }
     Ok(Algorithm::TokenBucket(TokenBucket {
-        limit: within(limit, MAX_UNITS)?,
+        limit: at_most(limit, MAX_UNITS)?,
         window: window(window_nanos)?,
-        burst: within(burst, MAX_UNITS)?,
+        burst: at_most(burst, MAX_UNITS)?,
     }))
 }
 
-fn within(number: u64, most: u64) -> Result<u64, CodecError> {
-    if number > most {
+fn at_most(number: u64, max: u64) -> Result<u64, CodecError> {
+    if number > max {
         return Err(CodecError::Malformed);
     }
     Ok(number)

@@ -1,9 +1,9 @@
-//! A verdict on the wire.
+//! The wire form of a verdict.
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{Nanos, Outcome, Reason, Verdict};
 
-/// The bytes of a [`Verdict`].
+/// The wire form of a [`Verdict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RawVerdict {
     outcome: RawOutcome,
@@ -16,7 +16,7 @@ pub(crate) struct RawVerdict {
     charged_slice: u64,
 }
 
-/// The bytes of an [`Outcome`]; grows at the end only.
+/// The wire form of an [`Outcome`]. Only append variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RawOutcome {
     Allow,

@@ -1,6 +1,4 @@
-//! The answer to a check, as a node sends it and a client reads it.
-//!
-//! A node writes it straight from its decision: the head, then the limits one by one.
+//! The response to a check. A node encodes it directly from its decision: a header, then each limit.
 
 use std::time::Duration;
 
@@ -19,14 +17,14 @@ use crate::{
 /// The fewest bytes of a limit in an answer.
 const MIN_LIMIT_BYTES: usize = 16;
 
-/// What a client gets.
+/// The decision on a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// Names the check.
+    /// The check's id.
     pub id: CheckId,
     /// Whether the check may pass.
     pub allowed: bool,
-    /// What each limit said; empty if none applies.
+    /// The result of each limit; empty if none applies.
     pub limits: Vec<LimitAnswer>,
 }
 
@@ -37,8 +35,8 @@ impl Answer {
         self.allowed
     }
 
-    /// How long to wait before the same check: of the refusing limits the longest. `None` if it
-    /// is allowed, or if waiting does not cure one of them.
+    /// How long to wait before a retry: the longest delay of the refusing limits. `None` if the check
+    /// is allowed, or if waiting will not help.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         if self.allowed {
@@ -53,8 +51,8 @@ impl Answer {
         Some(Duration::from_nanos(longest.as_nanos()))
     }
 
-    /// How long to hold the request back before it is served: of the limits that hold the longest.
-    /// Zero unless a leaky bucket is among them, and if the check is refused.
+    /// How long to delay the request before serving it: the longest delay of the enforced limits. Zero
+    /// if none is a leaky bucket, or if the check is refused.
     #[must_use]
     pub fn delay(&self) -> Duration {
         if !self.allowed {
@@ -65,46 +63,46 @@ impl Answer {
         delays.max().map_or(Duration::ZERO, Duration::from)
     }
 
-    /// Whether any limit was decided without all counts that the cluster has.
+    /// Whether counts may have been missing for any limit.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
         self.limits.iter().any(|limit| limit.degraded)
     }
 }
 
-/// What one limit said.
+/// The result of one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitAnswer {
     /// The limit's name.
     pub name: String,
     /// Its algorithm.
     pub algorithm: Algorithm,
-    /// The most that it can ever admit at once, in units.
+    /// The most units that it admits at once.
     pub capacity: u64,
     /// Its window.
     pub window: Window,
-    /// What it said.
+    /// Its verdict.
     pub verdict: Verdict,
-    /// Who decided.
+    /// The role in which the node decided.
     pub decided_by: DecidedBy,
     /// The node that decided.
     pub node: String,
     /// Whether counts may be missing.
     pub degraded: bool,
-    /// Whether a refusal would be told only, and never hold.
+    /// Whether it is a shadow limit, whose refusals are reported but not enforced.
     pub shadow: bool,
 }
 
-/// An algorithm; grows at the end only.
+/// The kind of a limit's algorithm. Only append variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Algorithm {
-    /// Counters of slices of the window.
+    /// One counter per slice of the window.
     SlidingWindow,
     /// One entry for each admitted check.
     SlidingLog,
-    /// One counter that starts anew with each window.
+    /// One counter that resets with each window.
     FixedWindow,
-    /// A level that drains, and a burst on top.
+    /// A steady rate with bursts up to a capacity.
     TokenBucket,
     /// A queue that drains evenly.
     LeakyBucket,
@@ -113,7 +111,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// Its name in files and answers.
+    /// Its name in policy files and responses.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -166,7 +164,7 @@ pub(super) enum RawReply<'a> {
     Adjusted { limits: u8 },
 }
 
-/// The bytes of a [`LimitAnswer`].
+/// The wire form of a [`LimitAnswer`].
 #[derive(Serialize, Deserialize)]
 struct RawLimit<'a> {
     name: &'a str,
@@ -180,7 +178,7 @@ struct RawLimit<'a> {
     shadow: bool,
 }
 
-/// The bytes of a [`DecidedBy`]; grows at the end only.
+/// The wire form of a [`DecidedBy`]. Only append variants.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum RawDecidedBy {
     Owner,

@@ -9,12 +9,12 @@ use super::{InlineLimit, Pairs};
 /// A check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check<'a> {
-    /// What is asked about.
+    /// The policy or inline limit to check.
     #[serde(borrow)]
     pub subject: Subject<'a>,
-    /// What it costs.
+    /// The cost, in units.
     pub cost: u64,
-    /// Asks without consuming.
+    /// Whether to decide without charging.
     pub peek: bool,
 }
 
@@ -74,7 +74,7 @@ impl<'a> Check<'a> {
     }
 }
 
-/// What a check asks about; grows at the end only.
+/// The policy or inline limit of a check. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Subject<'a> {
     /// A configured policy.
@@ -82,11 +82,11 @@ pub enum Subject<'a> {
         /// Its name.
         #[serde(borrow)]
         name: Cow<'a, str>,
-        /// What is known of the request.
+        /// The request's attributes.
         #[serde(borrow)]
         attributes: Pairs<'a>,
     },
-    /// A limit that comes with the check.
+    /// A limit that is defined in the check itself.
     Inline {
         /// The limit.
         #[serde(borrow)]

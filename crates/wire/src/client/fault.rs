@@ -1,17 +1,17 @@
-//! Why a check was not answered: what could not be understood, is wrong, or cannot be served now.
+//! Faults: the error responses of the client protocol.
 
 use std::fmt;
 
 use crate::{client::answer::RawReply, codec::CodecError};
 
-/// The answer to what cannot be understood, is wrong or cannot be served. Nothing was counted.
+/// The response to a request that is malformed, invalid or cannot be served. Nothing was counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// What kind of fault.
+    /// The kind of fault.
     pub kind: FaultKind,
-    /// The field that is at fault, where there is one.
+    /// The invalid field, if any.
     pub field: Option<String>,
-    /// What is wrong, and what would be right. For people.
+    /// A human-readable description of the problem and its remedy.
     pub message: String,
 }
 
@@ -24,10 +24,10 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What kind of fault; grows at the end only.
+/// The kind of a [`Fault`]. Only append variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FaultKind {
-    /// The bytes are no message. The client's fault.
+    /// The request cannot be decoded. The client's fault.
     Malformed,
     /// The node does not support the frame's version or request type: it is older than the client.
     UnsupportedVersion,
@@ -37,9 +37,9 @@ pub enum FaultKind {
     UnknownPolicy,
     /// Inline limits are switched off on the node. The operator's choice.
     InlineOff,
-    /// The message is above the cap. The client's fault.
+    /// The request exceeds the size limit. The client's fault.
     TooLarge,
-    /// The node cannot serve it now. Ask again, or another node.
+    /// The node cannot serve the request now. Retry, or use another node.
     Unavailable,
     /// A kind that this version does not know.
     Other,

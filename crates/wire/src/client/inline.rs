@@ -1,7 +1,7 @@
-//! A limit that comes with a check.
+//! Inline limits, which a client defines in the check instead of in a policy file.
 //!
-//! Not checked here: whether its numbers are in their bounds is for the node to say, field by field.
-//! Invariant: what is read is borrowed from the frame.
+//! Decoding borrows from the frame and does not validate the numbers. The node does, and names the
+//! invalid field.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -10,28 +10,27 @@ use tollgate_limit::{AlgorithmSpec, CalendarUnit, Fallback, Nanos};
 
 use crate::rule::RawUnit;
 
-/// Slices of a window unless told otherwise.
 const DEFAULT_SLICES: u8 = 10;
 
-/// A limit that comes with a check.
+/// A limit that is defined in the check itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InlineLimit<'a> {
     /// Its name, `[A-Za-z0-9._-]{1,64}`.
     #[serde(borrow)]
     pub name: Cow<'a, str>,
-    /// Units for each window, or permits at once: 0 (a block) to 2^53.
+    /// Units per window, or concurrent permits: 0 to 2^53. A limit of 0 refuses everything.
     pub limit: u64,
     /// Its algorithm.
     #[serde(borrow)]
     pub algorithm: InlineAlgorithm<'a>,
-    /// What decides when its owner does not answer.
+    /// The behaviour when neither owner nor standby responds.
     #[serde(with = "RawFallback")]
     pub fallback: Fallback,
 }
 
 impl<'a> InlineLimit<'a> {
-    /// The usual limit: a sliding window of 10 slices, not hard, decided by the node alone when the
-    /// owner does not answer. A window beyond 584 years is sent as just that.
+    /// A sliding window with the defaults: 10 slices, not hard, and [`Fallback::LocalFull`]. A window
+    /// above 584 years is clamped.
     #[must_use]
     pub fn sliding_window(name: impl Into<Cow<'a, str>>, limit: u64, window: Duration) -> Self {
         Self {
@@ -60,10 +59,10 @@ impl<'a> InlineLimit<'a> {
     }
 }
 
-/// The algorithm of such a limit; grows at the end only. Windows are 1 ms to 10 years.
+/// The algorithm of an inline limit. Windows are 1 ms to 10 years. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InlineAlgorithm<'a> {
-    /// Counters of slices of the window.
+    /// One counter per slice of the window.
     SlidingWindow {
         /// The window, in nanoseconds.
         window_nanos: u64,
@@ -72,19 +71,19 @@ pub enum InlineAlgorithm<'a> {
         /// Whether the oldest slice counts in full; needs two slices at least.
         hard: bool,
     },
-    /// An entry for each admitted check: the limit is 10 000 at most.
+    /// One entry per admitted check. The limit is at most 10,000.
     SlidingLog {
         /// The window, in nanoseconds.
         window_nanos: u64,
     },
-    /// A counter that starts anew with each window since the epoch.
+    /// A counter that resets at each multiple of the window since the Unix epoch.
     FixedWindow {
         /// The window, in nanoseconds.
         window_nanos: u64,
     },
-    /// A counter that starts anew with the calendar: a fixed window as well.
+    /// A fixed window that follows the calendar.
     CalendarWindow {
-        /// The part of the calendar.
+        /// The calendar unit.
         #[serde(with = "RawUnit")]
         unit: CalendarUnit,
         /// The name of a time zone such as `Europe/Berlin`; empty is UTC.
@@ -95,19 +94,19 @@ pub enum InlineAlgorithm<'a> {
     TokenBucket {
         /// The window, in nanoseconds.
         window_nanos: u64,
-        /// The most at once; `None` is the limit.
+        /// The bucket's capacity; `None` means the limit.
         burst: Option<u64>,
     },
     /// A queue that drains at limit / window: an admitted check is told how long to wait.
     LeakyBucket {
         /// The window, in nanoseconds.
         window_nanos: u64,
-        /// What may wait; `None` is the limit less one.
+        /// How many units may queue; `None` means the limit minus one.
         queue: Option<u64>,
     },
     /// Permits. Valid only in an acquire request.
     Concurrency {
-        /// When a permit that nobody released ends, in nanoseconds.
+        /// How long until an unreleased permit expires, in nanoseconds.
         ttl_nanos: u64,
     },
 }
@@ -155,7 +154,7 @@ impl From<&InlineAlgorithm<'_>> for AlgorithmSpec {
     }
 }
 
-/// The bytes of a [`Fallback`]; grows at the end only.
+/// The wire form of a [`Fallback`]. Only append variants.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Fallback")]
 enum RawFallback {

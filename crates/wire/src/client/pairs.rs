@@ -1,7 +1,7 @@
-//! Attribute names and values in a frame.
+//! The attributes of a check in a frame.
 //!
-//! Invariants: what is read is borrowed from the frame, at most [`MAX_ATTRIBUTES`] pairs, and up to
-//! four of them need no allocation.
+//! Decoding borrows from the frame, accepts at most [`MAX_ATTRIBUTES`] pairs, and does not allocate for
+//! up to four.
 
 use std::{borrow::Cow, fmt, marker::PhantomData};
 
@@ -16,12 +16,12 @@ use tollgate_limit::MAX_ATTRIBUTES;
 /// One name and its value.
 type Pair<'a> = (Cow<'a, str>, Cow<'a, str>);
 
-/// Attribute names and values, in the order they were added. Not checked: the node does that.
+/// Attribute names and values, in the order they were added. The node validates them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pairs<'a>(SmallVec<[Pair<'a>; 4]>);
 
 impl<'a> Pairs<'a> {
-    /// None.
+    /// An empty list.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -32,13 +32,13 @@ impl<'a> Pairs<'a> {
         self.0.push((name.into(), value.into()));
     }
 
-    /// How many there are.
+    /// The number of pairs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Whether the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

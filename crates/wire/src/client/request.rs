@@ -115,7 +115,7 @@ pub fn put_check(body: &mut Vec<u8>, check: &Check<'_>) -> Result<(), CodecError
     put_request(body, &Request::Check(check))
 }
 
-/// Reads a check. Whether its numbers are in range is for the node to say.
+/// Reads a check without validating its values.
 ///
 /// # Errors
 /// [`CodecError`]: the client's fault.

@@ -199,7 +199,7 @@ pub fn read_response(mut body: &[u8]) -> Result<Result<Response, Fault>, CodecEr
     Ok(response)
 }
 
-/// Reads what a node says to a check: an answer, or why there is none.
+/// Reads the response to a plain check: a decision or a fault.
 ///
 /// # Errors
 /// [`CodecError`]: the node's fault.

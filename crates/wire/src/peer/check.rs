@@ -1,53 +1,54 @@
-//! A check between nodes: its head, and one ask for each limit.
+//! A forwarded check: a header, and one ask per limit.
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{Cost, KeyHash, Mode};
 
 use crate::{codec::CodecError, identity::BootId};
 
-/// The most limits of one check that one owner is asked for at once.
+/// The most limits in one forwarded check.
 pub const MAX_ASKS: usize = 64;
 
-/// The head of a check; its asks follow.
+/// The header of a check; its asks follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckHead {
-    /// What is left of the time in which an answer is of use, in microseconds.
+    /// How much longer the caller waits for a response, in microseconds.
     pub budget_micros: u32,
-    /// Whether it consumes.
+    /// Whether the check consumes or peeks.
     pub mode: Mode,
-    /// Whether others decide the rest of it: what it charges goes back if they refuse. Not so of a peek.
+    /// Whether other owners decide the check's other limits, so that its charge may be rolled back.
+    /// Ignored for a peek.
     pub is_provisional: bool,
     /// How many asks follow, 1 to [`MAX_ASKS`].
     pub asks: u8,
-    /// As what the node is asked.
+    /// The role in which the receiver is addressed.
     pub way: Way,
 }
 
-/// As what a node is asked. The plain way is the shortest.
+/// The role in which a node is addressed. `Owner` has the shortest encoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Way {
     /// As the owner.
     #[default]
     Owner,
-    /// As the standby, because the owner did not answer the caller.
+    /// As the standby, because the owner did not respond to the caller.
     Standby {
-        /// The caller's link to the owner: what its [`Hello`](super::Hello) there said.
+        /// The link number in the caller's [`Hello`](super::Hello) to the owner.
         link: u64,
-        /// The request id of the check there; both are 0 if the owner was not asked.
+        /// The id of the request to the owner. Both fields are 0 if none was sent.
         number: u64,
     },
-    /// Passed on for another node, and not to be passed on again.
+    /// As the owner, relayed for another node. It must not be relayed again.
     Relayed {
-        /// The start of the node that the check entered at.
+        /// The entry node's boot.
         boot: BootId,
-        /// Its link to the owner.
+        /// The entry node's link to the owner.
         link: u64,
-        /// The request id of the check there: the three name it for ever.
+        /// The request id on that link. Together, the three fields identify the check.
         number: u64,
     },
 }
 
-/// One limit of a check, at its owner.
+/// One limit of a forwarded check: rule, key and cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerAsk {
     /// The number of the rule on this stream.
@@ -58,7 +59,7 @@ pub struct PeerAsk {
 }
 
 impl PeerAsk {
-    /// Asks for a key by the rule of this number.
+    /// An ask for `key` under the rule with the number `shape`.
     #[must_use]
     pub const fn new(shape: u16, key: KeyHash, cost: Cost) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! What an owner answers.
+//! The responses of a peer.
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{DecidedBy, NodeId, Verdict};
@@ -9,70 +9,68 @@ use crate::{
     verdict::RawVerdict,
 };
 
-/// The head of an answer to a check; the verdicts follow.
+/// The header of the response to a check; the verdicts follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdicts {
-    /// How many follow: as many as were asked for, in that order.
+    /// The number of verdicts: one per ask, in the same order.
     pub count: u8,
-    /// Who decided; `None` is the node that answers, as the owner, on all counts. Costs nothing then.
+    /// Details of the decision. `None`, which takes no bytes, means that the responder decided as the
+    /// owner with no flag set.
     pub said: Option<Said>,
 }
 
-/// Who decided a check, where that is not simply the node that answers.
+/// The node that decided a check, and flags that qualify the decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each is a fact of its own, and any of them may go together"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Said {
     /// The node.
     pub node: String,
-    /// This start of it.
+    /// Its boot.
     pub boot: BootId,
-    /// As what: [`DecidedBy::Owner`] or [`DecidedBy::Standby`].
+    /// Its role: [`DecidedBy::Owner`] or [`DecidedBy::Standby`].
     pub by: DecidedBy,
     /// Whether counts may be missing.
     pub degraded: bool,
-    /// Whether this was said before, to who asked for the same check first: of what is charged just the first to say
-    /// so tells.
+    /// Whether this repeats an earlier response to the same check. Only the recipient of the first
+    /// response may roll the charge back.
     pub repeated: bool,
-    /// Whether it is refused for a charge that may go back (see [`CheckHead`](super::CheckHead)): not for long,
-    /// then.
+    /// Whether a provisional charge (see [`CheckHead`](super::CheckHead)) may have caused the refusal,
+    /// which must then be cached only briefly.
     pub provisional: bool,
 }
 
-/// What an owner answers.
+/// A peer's response to a [`Request`](super::Request).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// To a check; [`read_verdict`] takes them off the rest of the body.
+    /// The verdicts of a check. [`read_verdict`] takes them off the rest of the body.
     Verdicts(Verdicts),
-    /// To a check: a key of it is not this node's. Nothing was counted.
+    /// The responder does not hold one of the keys. Nothing was counted.
     NotOwner {
-        /// The placement that this node goes by.
+        /// The fingerprint of the responder's placement.
         placement: u64,
     },
-    /// To a check: this node was paused while it waited. Nothing was counted. To an amendment: likewise, and never will be
-    /// under this number.
+    /// The request waited while the responder was paused. Nothing was counted, and an adjustment will
+    /// never be applied under this sequence number.
     TooLate,
-    /// To an amendment: it is done, now or before.
+    /// The adjustment was applied, now or earlier.
     Done,
-    /// To a read: the counter, if there is one.
+    /// The counter that was read, if it exists.
     Counter(Option<Verdict>),
-    /// To a ping.
+    /// The response to a ping.
     Pong {
-        /// The placement that this node goes by.
+        /// The fingerprint of the responder's placement.
         placement: u64,
         /// Fingerprint of its policies.
         policies: u64,
     },
     /// The request's version, type or algorithm is unsupported; nothing was done.
     Fault(String),
-    /// To a check: this node has passed it on and had no answer in time. Whether it was counted is not known yet; what is
-    /// heard of it late is still told.
+    /// The responder relayed the check and timed out. The check may still be counted, and a late
+    /// response is passed on.
     NoAnswer,
 }
 
-/// The bytes of a [`Reply`]; grows at the end only. Variant 9 is taken by [`PENDING`].
+/// The wire form of a [`Reply`]. Only append variants. Variant 9 is taken by [`PENDING`].
 #[derive(Serialize, Deserialize)]
 enum RawReply<'a> {
     Verdicts {
@@ -89,45 +87,42 @@ enum RawReply<'a> {
         policies: u64,
     },
     Fault(&'a str),
-    VerdictsSaid {
+    VerdictsWithDecider {
         count: u8,
         #[serde(borrow)]
-        said: RawSaid<'a>,
+        said: RawDecider<'a>,
     },
     NoAnswer,
 }
 
-/// The bytes of a [`Said`].
+/// The wire form of a [`Said`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each is a fact of its own, and any of them may go together"
-)]
-struct RawSaid<'a> {
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+struct RawDecider<'a> {
     #[serde(deserialize_with = "codec::name")]
     node: &'a str,
     boot: BootId,
-    by: RawBy,
+    by: RawRole,
     degraded: bool,
     repeated: bool,
     provisional: bool,
 }
 
-/// The bytes of what a node may have decided as; grows at the end only.
+/// The wire form of the deciding node's role. Only append variants.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-enum RawBy {
+enum RawRole {
     Owner,
     Standby,
 }
 
-impl From<RawSaid<'_>> for Said {
-    fn from(raw: RawSaid<'_>) -> Self {
+impl From<RawDecider<'_>> for Said {
+    fn from(raw: RawDecider<'_>) -> Self {
         Self {
             node: raw.node.to_owned(),
             boot: raw.boot,
             by: match raw.by {
-                RawBy::Owner => DecidedBy::Owner,
-                RawBy::Standby => DecidedBy::Standby,
+                RawRole::Owner => DecidedBy::Owner,
+                RawRole::Standby => DecidedBy::Standby,
             },
             degraded: raw.degraded,
             repeated: raw.repeated,
@@ -180,11 +175,11 @@ pub fn put_reply(body: &mut Vec<u8>, reply: &Reply) -> Result<(), CodecError> {
     codec::put(body, &raw)
 }
 
-/// Appends an answer to a check to a body; `said` as in [`Verdicts`].
+/// Appends the response to a check to a body; `said` is as in [`Verdicts`].
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] with more than 255 verdicts, or if `said` cannot be said: it names neither
-/// owner nor standby, or no node.
+/// [`CodecError::TooLarge`] with more than 255 verdicts, or if `said` has a role other than owner or
+/// standby, or a node name that is too long.
 #[inline]
 pub fn put_verdicts(
     body: &mut Vec<u8>,
@@ -204,8 +199,8 @@ fn raw_verdicts(count: u8, said: Option<&Said>) -> Result<RawReply<'_>, CodecErr
         return Ok(RawReply::Verdicts { count });
     };
     let by = match said.by {
-        DecidedBy::Owner => RawBy::Owner,
-        DecidedBy::Standby => RawBy::Standby,
+        DecidedBy::Owner => RawRole::Owner,
+        DecidedBy::Standby => RawRole::Standby,
         DecidedBy::Cached | DecidedBy::Fallback | DecidedBy::Switch => {
             return Err(CodecError::TooLarge);
         }
@@ -213,9 +208,9 @@ fn raw_verdicts(count: u8, said: Option<&Said>) -> Result<RawReply<'_>, CodecErr
     if said.node.len() > NodeId::MAX_LENGTH {
         return Err(CodecError::TooLarge);
     }
-    Ok(RawReply::VerdictsSaid {
+    Ok(RawReply::VerdictsWithDecider {
         count,
-        said: RawSaid {
+        said: RawDecider {
             node: &said.node,
             boot: said.boot,
             by,
@@ -236,7 +231,7 @@ pub fn read_reply(body: &mut &[u8]) -> Result<Reply, CodecError> {
         RawReply::Verdicts { count } => {
             return Ok(Reply::Verdicts(Verdicts { count, said: None }));
         }
-        RawReply::VerdictsSaid { count, said } => {
+        RawReply::VerdictsWithDecider { count, said } => {
             let said = Some(said.into());
             return Ok(Reply::Verdicts(Verdicts { count, said }));
         }

@@ -1,4 +1,4 @@
-//! What a caller says.
+//! The requests that a node sends to a peer.
 
 use std::{borrow::Cow, num::NonZeroU64};
 
@@ -18,30 +18,30 @@ pub struct Hello {
     /// The cluster's name.
     #[serde(deserialize_with = "codec::text")]
     pub cluster: String,
-    /// A hash of what must be equal on all nodes for the cluster's life: name, slots, hash key.
+    /// The caller's [`cluster_fingerprint`](crate::name::cluster_fingerprint).
     pub cluster_fingerprint: u64,
-    /// The caller.
+    /// The caller's node id.
     #[serde(deserialize_with = "codec::text")]
     pub node: String,
-    /// This start of it.
+    /// The caller's boot.
     pub boot: BootId,
-    /// Which of its ways to this owner, counted from 0 in each boot: with boot and request id it names
-    /// a check for ever, and with boot and sequence an amendment.
+    /// The number of the caller's link to this peer, counted from 0 in each boot. Boot and link scope
+    /// the request ids of checks and the sequence numbers of adjustments.
     pub link: u64,
 }
 
-/// Changes a counter, once, whatever is lost and sent again.
+/// An adjustment of a counter, applied once however often it is resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Amend {
-    /// Running number of the caller's link towards this owner, without gaps: tells repetitions.
+    /// Counts up without gaps on each link. The owner deduplicates by it.
     pub sequence: u64,
     /// Key, rule and cost.
     pub ask: PeerAsk,
-    /// How.
+    /// The operation.
     pub change: Change,
 }
 
-/// The bytes of an [`Amend`].
+/// The wire form of an [`Amend`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct RawAmend {
     sequence: u64,
@@ -49,7 +49,7 @@ struct RawAmend {
     change: RawChange,
 }
 
-/// The bytes of a [`Change`]; grows at the end only.
+/// The wire form of a [`Change`]. Only append variants.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum RawChange {
     GiveBack { slice: u64, age_nanos: u64 },
@@ -104,12 +104,12 @@ impl From<RawAmend> for Amend {
     }
 }
 
-/// What a caller says.
+/// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Who is speaking. First on every stream, never answered.
+    /// Identifies the caller. First on every stream; it has no response.
     Hello(Hello),
-    /// A rule, and its number from here on. Never answered.
+    /// Assigns a number to a rule for the rest of the stream. It has no response.
     Shape {
         /// The number.
         number: u16,
@@ -118,21 +118,21 @@ pub enum Request {
     },
     /// A check; [`read_ask`] takes its asks off the rest of the body.
     Check(CheckHead),
-    /// A counter to be changed.
+    /// Adjusts a counter.
     Amend(Amend),
-    /// Asks for the state of a counter; the ask's cost means nothing.
+    /// Reads a counter. The ask's cost is ignored.
     Read(PeerAsk),
-    /// Asks for a sign of life.
+    /// Checks that the peer is alive.
     Ping,
-    /// From here on the stream is a replica stream: see [`replica`](crate::replica). Never answered.
+    /// Turns the stream into a [replication stream](crate::replica). It has no response.
     Follow,
-    /// How the caller's switches stand, when it has connected and whenever they change.
+    /// The caller's switches, sent when it connects and whenever they change.
     Switches(Switches),
-    /// The check of the next frame, which has the same id, is part of a trace that is recorded. Never answered.
+    /// The trace context of the check in the next frame, which has the same id. It has no response.
     Trace(TraceContext),
 }
 
-/// The bytes of what a check does to counters; grows at the end only.
+/// The wire form of a check's mode and provisional flag. Only append variants.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum RawMode {
     Consume,
@@ -140,7 +140,7 @@ enum RawMode {
     ConsumeProvisionally,
 }
 
-/// The bytes of a [`Request`]; grows at the end only. Variant 11 is taken by
+/// The wire form of a [`Request`]. Only append variants. Variant 11 is taken by
 /// [`MemberStatus`](super::MemberStatus).
 #[derive(Serialize, Deserialize)]
 enum RawRequest<'a> {

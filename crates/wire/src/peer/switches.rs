@@ -1,4 +1,4 @@
-//! The switches of the cluster, as nodes tell each other how they stand.
+//! The cluster-wide switches, as nodes exchange them.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,19 +9,18 @@ use crate::codec;
 pub struct Switches {
     /// Whether everything is admitted and nothing counted.
     pub kill: Register,
-    /// Whether no refusal holds.
+    /// Whether refusals are reported but not enforced.
     pub shadow: Register,
 }
 
-/// A switch as it was set last: of two that differ, the one with the higher counter holds, and of equal
-/// counters the one of the greater name.
+/// The last write to a switch. The higher counter wins, and ties go to the greater node name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Register {
-    /// Raised by each that sets it; 0 if nobody has.
+    /// Increases with every write; 0 if the switch was never set.
     pub counter: u64,
-    /// Who set it; empty if nobody has.
+    /// The node that set it; empty if it was never set.
     #[serde(deserialize_with = "codec::owned_name")]
     pub node: String,
-    /// How it stands.
+    /// Whether the switch is on.
     pub on: bool,
 }

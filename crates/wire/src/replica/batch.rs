@@ -1,8 +1,10 @@
-//! Batches of series on the wire.
+//! The wire form of a batch of series: a count, followed by the series.
 //!
-//! Their number, and then one after the other. A counter is written out where it first comes and named by
-//! its number in the batch from then on: the few limits of a cluster have many keys. Invariant: whatever
-//! numbers a batch claims, a list is made for as many as its bytes can hold, and for [`MAX_BATCH`] at most.
+//! Many keys share the same counter definition, so it is written only at its first use in a batch and
+//! referred to by index afterwards.
+//!
+//! Invariant: whatever count a batch claims, decoding allocates for at most [`MAX_BATCH`] series, and
+//! for no more than its bytes could hold.
 
 use std::collections::HashMap;
 
@@ -17,23 +19,22 @@ use crate::{
     rule::RawAlgorithm,
 };
 
-/// The most words of one series: two rings of the largest limit, with three for each entry, because a series
-/// tells beside its own entries which ones of others it gave back.
+/// The most words in one series: two rings of the largest log. Each entry takes three words, because a
+/// series also lists the entries of other writers that it refunded.
 pub const MAX_WORDS: usize = 2 * (2 + 3 * 10_000);
 const _: () = assert!(MAX_LOG_LIMIT == 10_000);
 
-/// Versions are below it.
-const VERSIONS: u64 = 1 << 48;
-/// The fewest bytes of a series: its counter's number, six numbers of one byte, and what it is.
-const LEAST_BYTES: usize = 7;
-/// The most bytes of a number.
-const NUMBER: usize = 9;
-/// The most bytes of a counter but for the name of its time zone: two variants, three numbers, two bytes.
-const COUNTER: usize = 2 + 3 * NUMBER + 2;
-/// The most bytes of the rest but for the words: the counter's number, six others, and what it is.
-const HEAD: usize = 3 + 8 * NUMBER + 1;
+/// The exclusive upper bound of a series' version.
+const VERSION_LIMIT: u64 = 1 << 48;
+/// A lower bound on an encoded series, whose fields take at least one byte each.
+const MIN_SERIES_BYTES: usize = 7;
+const MAX_VARINT_BYTES: usize = 9;
+/// A counter without its time zone name: two variant tags, three integers and two bytes.
+const MAX_COUNTER_BYTES: usize = 2 + 3 * MAX_VARINT_BYTES + 2;
+/// A series without its counter and words: the counter index, eight integers and the body's tag.
+const MAX_HEADER_BYTES: usize = 3 + 8 * MAX_VARINT_BYTES + 1;
 
-/// What a series takes of a batch at most, in bytes.
+/// An upper bound on the encoded size of a series, in bytes.
 #[must_use]
 pub fn size_of(series: &Series) -> usize {
     let zone = match &series.counter {
@@ -48,7 +49,7 @@ pub fn size_of(series: &Series) -> usize {
         Body::Counts { words, .. } => words.iter().copied().map(size_of_word).sum(),
         Body::Void => 0,
     };
-    [COUNTER, HEAD, zone, words]
+    [MAX_COUNTER_BYTES, MAX_HEADER_BYTES, zone, words]
         .into_iter()
         .fold(0, usize::saturating_add)
 }
@@ -80,7 +81,7 @@ pub(super) fn put_batch(body: &mut Vec<u8>, batch: &[Series]) -> Result<(), Code
 /// Takes series off a body.
 pub(super) fn read_batch(body: &mut &[u8]) -> Result<Vec<Series>, CodecError> {
     let count: usize = codec::take(body)?;
-    if count > MAX_BATCH || count > body.len() / LEAST_BYTES {
+    if count > MAX_BATCH || count > body.len() / MIN_SERIES_BYTES {
         return Err(CodecError::Malformed);
     }
     let mut counters = Vec::new();
@@ -96,7 +97,7 @@ pub(super) fn read_batch(body: &mut &[u8]) -> Result<Vec<Series>, CodecError> {
     Ok(batch)
 }
 
-/// The bytes of a [`Counter`]; grows at the end only.
+/// The wire form of a [`Counter`]. Only append variants.
 #[derive(Serialize, Deserialize)]
 enum RawCounter<'a> {
     Charges(#[serde(borrow)] RawAlgorithm<'a>),
@@ -126,7 +127,7 @@ impl TryFrom<RawCounter<'_>> for Counter {
     }
 }
 
-/// A counter has no ceiling of its own: the series notes it.
+/// Validates the algorithm like a rule's, but rejects a ceiling, which the series carries instead.
 fn algorithm(raw: RawAlgorithm<'_>) -> Result<Algorithm, CodecError> {
     if raw.ceiling().is_some() {
         return Err(CodecError::Malformed);
@@ -134,7 +135,7 @@ fn algorithm(raw: RawAlgorithm<'_>) -> Result<Algorithm, CodecError> {
     raw.try_into()
 }
 
-/// The bytes of a [`Series`] behind its counter; the words of counts follow.
+/// The wire form of a [`Series`]. It follows the counter, and the words follow it.
 #[derive(Serialize, Deserialize)]
 struct RawSeries {
     key_high: u64,
@@ -145,7 +146,7 @@ struct RawSeries {
     body: RawBody,
 }
 
-/// The bytes of a [`Body`]; grows at the end only.
+/// The wire form of a [`Body`]. Only append variants.
 #[derive(Serialize, Deserialize)]
 enum RawBody {
     Void,
@@ -157,7 +158,7 @@ enum RawBody {
 }
 
 fn put_series(out: &mut Vec<u8>, series: &Series) -> Result<(), CodecError> {
-    if series.version >= VERSIONS {
+    if series.version >= VERSION_LIMIT {
         return Err(CodecError::TooLarge);
     }
     let (body, words) = match &series.body {
@@ -197,7 +198,7 @@ fn put_series(out: &mut Vec<u8>, series: &Series) -> Result<(), CodecError> {
 
 fn read_series(bytes: &mut &[u8], counter: Counter) -> Result<Series, CodecError> {
     let raw: RawSeries = codec::take(bytes)?;
-    if raw.version >= VERSIONS {
+    if raw.version >= VERSION_LIMIT {
         return Err(CodecError::Malformed);
     }
     let body = match raw.body {
@@ -222,7 +223,7 @@ fn read_series(bytes: &mut &[u8], counter: Counter) -> Result<Series, CodecError
     })
 }
 
-/// Each word takes a byte at least.
+/// Rejects a count that the remaining bytes cannot hold, at one byte per word.
 fn read_words(bytes: &mut &[u8], count: usize) -> Result<SeriesWords, CodecError> {
     if count > MAX_WORDS || count > bytes.len() {
         return Err(CodecError::Malformed);
@@ -234,12 +235,12 @@ fn read_words(bytes: &mut &[u8], count: usize) -> Result<SeriesWords, CodecError
     Ok(words)
 }
 
-/// What bincode makes of a number.
+/// The encoded size of an integer.
 const fn size_of_word(word: u64) -> usize {
     match word {
         0..251 => 1,
         251..0x1_0000 => 3,
         0x1_0000..0x1_0000_0000 => 5,
-        0x1_0000_0000.. => NUMBER,
+        0x1_0000_0000.. => MAX_VARINT_BYTES,
     }
 }

@@ -1,6 +1,6 @@
-//! Sets of slots on the wire: the shards that have any, each with a bit for each of its slots.
+//! The wire form of a slot set: each non-empty shard's number and a bitmap of its slots.
 //!
-//! Invariant: a set has one form only, so that what is read is in order, in range and never empty.
+//! The encoding is canonical: decoding rejects shards that are out of order, out of range or empty.
 
 use tollgate_limit::{SHARD_COUNT, SlotSet};
 

@@ -1,4 +1,4 @@
-//! What a client concludes from an answer.
+//! The retry time, delay and degraded flag that a client derives from a response.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ fn the_longest_wait_of_the_refusing_limits_counts() {
 }
 
 #[test]
-fn one_limit_that_waiting_does_not_cure_spoils_all() {
+fn there_is_no_retry_time_if_one_refusal_is_permanent() {
     for verdicts in [[refused(), wait(5)], [wait(5), refused()]] {
         assert_eq!(answer(&verdicts).retry_after(), None);
     }
@@ -66,16 +66,16 @@ fn an_allowed_check_need_not_wait() {
 }
 
 #[test]
-fn one_degraded_limit_makes_the_answer_so() {
+fn one_degraded_limit_degrades_the_answer() {
     assert!(!answer(&[allowed()]).is_degraded());
     let mut body = Vec::new();
     put_decision(&mut body, &decision()).unwrap();
     assert!(read_answer(&body).unwrap().unwrap().is_degraded());
 }
 
-/// What a limit in shadow says is told, and decides nothing.
+/// A shadow limit's verdict is reported but has no effect.
 #[test]
-fn a_limit_in_shadow_makes_nobody_wait() {
+fn a_shadow_limit_causes_no_wait() {
     use Enforcement::{Enforced, Shadow};
     let delayed = |millis| Verdict {
         delay: Nanos::from_millis(millis),
@@ -99,7 +99,7 @@ fn a_limit_in_shadow_makes_nobody_wait() {
 }
 
 #[test]
-fn the_longest_delay_counts_and_none_of_a_refused_check() {
+fn the_delay_is_the_longest_and_zero_for_a_refused_check() {
     let delayed = |millis| Verdict {
         delay: Nanos::from_millis(millis),
         ..allowed()

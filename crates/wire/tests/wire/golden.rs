@@ -151,7 +151,7 @@ fn rules() {
             golden[0]
         ),
     );
-    // The tier of a bucket whose largest tier holds 300; of other algorithms the ceiling does not travel.
+    // One tier of a bucket whose largest tier holds 300. Other algorithms do not encode a ceiling.
     let tiered = |algorithm| Rule {
         ceiling: 300,
         ..Rule::new(algorithm)

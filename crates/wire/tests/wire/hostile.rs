@@ -1,4 +1,4 @@
-//! Broken bytes: no panic, a clear error, and no memory for what is only claimed.
+//! Malformed input causes no panic, gets a clear error, and allocates nothing for a false length.
 
 mod bounds;
 mod replica;
@@ -26,15 +26,15 @@ use crate::samples::{
     switches, unhex,
 };
 
-/// Memory that a reader may take for each byte that it was given, and in any case.
-const BYTES_PER_BYTE: u64 = 64;
-const BYTES_ANYWAY: u64 = 1024;
-/// A set of slots takes as much whatever is in it.
+/// A decoder may allocate this much per input byte, plus a fixed amount.
+const ALLOCATION_PER_BYTE: u64 = 64;
+const ALLOCATION_BASE: u64 = 1024;
+/// A slot set has a fixed size.
 const SLOT_SET: u64 = 8192;
 
 const KEY: HashKey = HashKey::new([7; 16]);
 
-/// Every reader on the same bytes.
+/// Runs every decoder on the same bytes.
 fn read_all(bytes: &[u8]) -> [bool; 8] {
     let mut requests = bytes;
     let mut replies = bytes;
@@ -107,7 +107,7 @@ fn assert_bounded(bytes: &[u8]) {
         read_all(bytes);
     });
     let given = u64::try_from(bytes.len()).unwrap();
-    let most = given * BYTES_PER_BYTE + BYTES_ANYWAY;
+    let most = given * ALLOCATION_PER_BYTE + ALLOCATION_BASE;
     assert!(memory.bytes_max <= most, "{memory:?} for {given} bytes");
     let memory = measure(|| {
         let _read = read_order(bytes).is_ok();
@@ -125,7 +125,7 @@ proptest! {
         assert_bounded(&bytes);
     }
 
-    /// The first byte names the message: small ones reach further into the readers.
+    /// The first byte selects the message, so small values reach deeper into the decoders.
     #[test]
     fn random_bodies_do_no_harm(message in 0_u8..10, rest in vec(any::<u8>(), 0..200)) {
         assert_bounded(&[&[message], &*rest].concat());
@@ -146,7 +146,7 @@ proptest! {
     }
 }
 
-/// A length of 2^32 - 1 and more in the place of every byte of every message.
+/// Substitutes a length of at least 2^32 - 1 for each byte of each message.
 #[test]
 fn claimed_lengths_take_no_memory() {
     for body in bodies() {
@@ -161,12 +161,12 @@ fn claimed_lengths_take_no_memory() {
             }
         }
     }
-    // Faults of about a million bytes, to a peer and to a client; a cluster's name likewise.
+    // Peer and client faults, and a cluster name, that claim about a million bytes.
     for claim in ["06 fc00000f00", "01 00 00 fc00000f00", "00 fc00000f00"] {
         let memory = measure(|| {
             read_all(&unhex(claim));
         });
-        assert!(memory.bytes_max <= BYTES_ANYWAY, "{claim}: {memory:?}");
+        assert!(memory.bytes_max <= ALLOCATION_BASE, "{claim}: {memory:?}");
     }
 }
 
@@ -266,7 +266,7 @@ fn too_many_attributes_are_refused() {
     assert!(read_check(&body).is_ok());
     let result = put_check(&mut Vec::new(), &check(MAX_ATTRIBUTES + 1));
     assert_eq!(result, Err(CodecError::TooLarge));
-    // The same, written by someone else: one pair more than is allowed, empty ones.
+    // Decoding rejects it too: empty pairs, one more than allowed.
     let mut body = unhex("00 00 00");
     body.push(u8::try_from(MAX_ATTRIBUTES + 1).unwrap());
     body.resize(body.len() + 2 * (MAX_ATTRIBUTES + 1) + 2, 0);

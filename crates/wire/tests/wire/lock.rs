@@ -1,4 +1,4 @@
-//! The encoding stays what its bytes were made with, and one crate names it.
+//! bincode stays at the version that produced the golden bytes, and only this crate depends on it.
 
 use std::{fs, path::Path};
 
@@ -9,7 +9,7 @@ fn workspace() -> &'static Path {
         .unwrap()
 }
 
-/// bincode 3.0.0 cannot be compiled, and 2.0.1 is the last release whose bytes these are.
+/// bincode 3.0.0 does not compile, and 2.0.1 is the last release with this encoding.
 #[test]
 fn bincode_is_locked() {
     let lock = fs::read_to_string(workspace().join("Cargo.lock")).unwrap();

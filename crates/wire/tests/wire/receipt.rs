@@ -1,4 +1,4 @@
-//! Receipts: what is opened is what was sealed, and nothing else is opened.
+//! Receipts round-trip, and anything that the cluster did not seal is rejected.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ fn sealed(decision: &Decision, contents: Contents) -> String {
     text
 }
 
-/// The text of a body with a right seal.
+/// Encodes an arbitrary body with a valid seal.
 fn forged(body: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode([body, &seal_of(body)].concat())
 }
@@ -57,7 +57,7 @@ fn failures(name: &str, attribute: &str) -> Arc<Limit> {
 }
 
 #[test]
-fn what_is_opened_is_what_was_sealed() {
+fn a_receipt_round_trips() {
     let mut rules: Vec<_> = algorithms().into_iter().map(Rule::new).collect();
     rules.push(rule_on_all_terms());
     for rule in &rules {
@@ -94,7 +94,7 @@ fn costs_of_attributes_and_failures_are_kept() {
 }
 
 #[test]
-fn who_decided_says_where_the_charge_is() {
+fn the_deciding_role_determines_where_the_charge_is() {
     for (decided_by, at) in [
         (DecidedBy::Owner, Some(ChargedAt::Owner)),
         (DecidedBy::Standby, Some(ChargedAt::Standby)),
@@ -110,7 +110,7 @@ fn who_decided_says_where_the_charge_is() {
     }
 }
 
-/// The charge is in the counters of one boot of its owner; most often that of the entry node.
+/// A charge belongs to one boot of its owner, which is often the entry node.
 #[test]
 fn the_boot_that_charged_is_kept() {
     let own = charged(&[rule(), rule()]);
@@ -123,9 +123,9 @@ fn the_boot_that_charged_is_kept() {
     assert!(sealed(&own, Contents::All).len() < text.len());
 }
 
-/// Refused checks and peeks charge nothing: there is an id, and nothing to be done with it.
+/// Refused checks and peeks have an id, but nothing to adjust.
 #[test]
-fn what_charged_nothing_makes_an_empty_receipt() {
+fn a_check_without_charges_has_an_empty_receipt() {
     let refused = decision();
     assert!(!refused.is_allowed());
     let mut peek = charged(&[rule(), rule()]);
@@ -141,7 +141,7 @@ fn what_charged_nothing_makes_an_empty_receipt() {
 }
 
 #[test]
-fn permits_are_told_apart() {
+fn a_permit_id_records_only_permits() {
     let permit = |name: &str| {
         let ttl = Nanos::from_millis(60_000);
         let spec = LimitSpec::new(
@@ -173,8 +173,7 @@ fn permits_are_told_apart() {
     assert_eq!(names(Contents::Permits), ["one", "other"]);
 }
 
-/// The bytes, so that a change of them is seen: all nodes of a cluster read them, and ids outlive a
-/// restart.
+/// The layout must not change: every node reads receipts, and they outlive restarts.
 #[test]
 fn golden_bytes() {
     let mut decision = charged(&[rule_on_all_terms()]);
@@ -205,7 +204,7 @@ fn any_flipped_bit_breaks_the_seal() {
             assert_eq!(open(&flipped, &KEY), Err(NotAReceipt), "{place}.{bit}");
         }
     }
-    // And of the text, so that no two texts are one receipt.
+    // Changes to the text are rejected too, so a receipt has only one encoding.
     for place in 0..text.len() {
         for bit in 0..7 {
             let mut flipped = text.clone().into_bytes();
@@ -227,11 +226,11 @@ fn no_other_key_opens_it() {
 }
 
 #[test]
-fn what_is_no_receipt_is_told_so() {
+fn malformed_receipts_are_rejected() {
     let good = sealed(&charged(&[rule()]), Contents::All);
     let bytes = URL_SAFE_NO_PAD.decode(&good).unwrap();
     let body = &bytes[..bytes.len() - 8];
-    assert_eq!(forged(body), good, "the forger knows how");
+    assert_eq!(forged(body), good, "the helper seals correctly");
     for length in 0..good.len() {
         assert_eq!(open(&good[..length], &KEY), Err(NotAReceipt), "{length}");
     }
@@ -247,8 +246,8 @@ fn what_is_no_receipt_is_told_so() {
     ] {
         assert_eq!(open(text, &KEY), Err(NotAReceipt));
     }
-    // Sealed, but by a node that is not of this version: no version, another one, bytes after the end,
-    // bytes missing, more items than a policy has limits.
+    // Validly sealed but malformed: no version, another version, trailing bytes, missing bytes, and
+    // more items than a policy has limits.
     let head = [1, 0, 0, 0];
     let too_many = u8::try_from(MAX_LIMITS_PER_POLICY + 1).unwrap();
     let item = &unhex("02 6c30 00 00 00 00 00 01 01 fd005847f80d000000 00 00 00 07 04 00");
@@ -275,9 +274,9 @@ fn what_is_no_receipt_is_told_so() {
     assert_eq!(receipt.items.len(), MAX_LIMITS_PER_POLICY);
 }
 
-/// What is sealed is still checked as all else is: a rule or a cost out of bounds is none.
+/// Sealed contents are still validated: a rule or cost out of bounds is rejected.
 #[test]
-fn a_sealed_rule_out_of_bounds_is_no_receipt() {
+fn a_sealed_rule_out_of_bounds_is_rejected() {
     let receipt = |rule: &str, cost: &str| {
         let body = format!("01 00 00 00 01 02 6c30 00 00 00 00 00 {rule} 00 00 00 {cost} 04 00");
         open(&forged(&unhex(&body)), &KEY).is_ok()
@@ -288,8 +287,7 @@ fn a_sealed_rule_out_of_bounds_is_no_receipt() {
     assert!(!receipt("01 fb1127 fd005847f80d000000", "07"));
 }
 
-/// As many limits as a policy can have, of the longest names, costs from attributes of the longest
-/// names, and numbers that take all bytes they can.
+/// The maximum number of limits, with the longest limit and attribute names and the largest numbers.
 #[test]
 fn the_largest_receipt_fits() {
     let rule = Rule {
@@ -320,7 +318,7 @@ fn the_largest_receipt_fits() {
     assert!(text.len() <= MAX_RECEIPT_TEXT, "{}", text.len());
     assert_eq!(open(&text, &KEY), Ok(Receipt::of(&most, MADE)));
 
-    // One limit more, or names that no attribute can have: nothing is written.
+    // One limit more, or an attribute name that is too long, writes nothing.
     for decision in [
         decision(MAX_LIMITS_PER_POLICY + 1, "a"),
         decision(300, "a"),
@@ -351,7 +349,7 @@ fn the_usual_receipt_allocates_nothing_after_the_first() {
     assert!(length > 0);
 }
 
-/// What is no receipt of this cluster costs its own bytes once, and nothing that it claims.
+/// An invalid receipt allocates at most its own length, whatever lengths it claims.
 #[test]
 fn opening_takes_no_more_memory_than_the_text() {
     let longest = "A".repeat(MAX_RECEIPT_TEXT);

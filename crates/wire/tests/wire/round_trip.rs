@@ -1,4 +1,4 @@
-//! What is written is what is read, for any value in its bounds.
+//! Every valid value decodes to what was encoded.
 
 mod replica;
 mod rules;
@@ -269,9 +269,9 @@ fn fault() -> impl Strategy<Value = Fault> {
     })
 }
 
-/// What a client need not say means the same as in files.
+/// An inline limit has the same defaults as a policy file.
 #[test]
-fn the_usual_limit_is_that_of_files() {
+fn inline_defaults_match_policy_files() {
     let limit = InlineLimit::sliding_window("login", 5, Duration::from_secs(60));
     let usual = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(60_000),

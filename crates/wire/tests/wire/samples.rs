@@ -1,4 +1,4 @@
-//! One of each message, with numbers that show where they stand in the bytes; and hexadecimal.
+//! A sample of each message, with values that are easy to find in the bytes, and hex helpers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,7 +42,7 @@ pub(crate) fn amend(change: Change) -> Amend {
     }
 }
 
-/// Every way to change a counter.
+/// Every kind of adjustment.
 pub(crate) const CHANGES: [Change; 6] = [
     Change::GiveBack {
         slice: 70_000,
@@ -70,7 +70,7 @@ pub(crate) fn sliding_window() -> Algorithm {
     })
 }
 
-/// Every algorithm, the fixed window both ways.
+/// Every algorithm, and both alignments of the fixed window.
 pub(crate) fn algorithms() -> [Algorithm; 7] {
     let (limit, window) = (100, minute());
     let berlin = Zone::named("Europe/Berlin").unwrap();
@@ -109,7 +109,7 @@ pub(crate) const BAN: Ban = Ban {
     longest: Nanos::from_millis(120_000),
 };
 
-/// A rule with all terms set.
+/// A rule with every option set.
 pub(crate) fn rule_on_all_terms() -> Rule {
     Rule {
         algorithm: sliding_window(),
@@ -146,7 +146,7 @@ pub(crate) fn refused() -> Verdict {
     }
 }
 
-/// The standby `n1`, on a copy that may lack counts.
+/// The standby `n1`, deciding from an incomplete replica.
 pub(crate) fn said() -> Said {
     Said {
         node: "n1".to_owned(),
@@ -158,7 +158,7 @@ pub(crate) fn said() -> Said {
     }
 }
 
-/// One set by `n1`, one by nobody.
+/// One switch set by `n1`, and one never set.
 pub(crate) fn switches() -> Switches {
     Switches {
         kill: Register {
@@ -174,7 +174,7 @@ pub(crate) fn slots() -> SlotSet {
     [0, 2, 64, 65_535].map(SlotId::new).into_iter().collect()
 }
 
-/// Counts of all counters of a key, one of them twice, and a void.
+/// A series for each counter of a key, one counter twice, and a tombstone.
 pub(crate) fn series() -> Vec<Series> {
     let counts = |counter, words: &[u64]| Series {
         key: key(),
@@ -299,7 +299,7 @@ pub(crate) fn limit(name: &str) -> Arc<Limit> {
 /// The boot of the entry node.
 const ENTRY_BOOT: u64 = 0x0a0b_0c0d_0e0f_1011;
 
-/// What a limit of this rule said, and was charged for it.
+/// The decision of a limit with this rule and charge.
 pub(crate) fn limit_decision(name: &str, rule: Rule, charged: Cost) -> LimitDecision {
     LimitDecision {
         limit: limit(name),
@@ -314,7 +314,7 @@ pub(crate) fn limit_decision(name: &str, rule: Rule, charged: Cost) -> LimitDeci
     }
 }
 
-/// A check that a limit admitted and another refused, so that nothing is charged.
+/// A check that one limit admitted and another refused, so nothing is charged.
 pub(crate) fn decision() -> Decision {
     Decision {
         id: CheckId {
@@ -333,7 +333,7 @@ pub(crate) fn decision() -> Decision {
     }
 }
 
-/// An admitted check that these rules were charged for, 7 each.
+/// An admitted check that charged 7 units to each of these rules.
 pub(crate) fn charged(rules: &[Rule]) -> Decision {
     let limits = rules.iter().enumerate().map(|(at, rule)| {
         let cost = Cost::new(7).unwrap();

@@ -1,4 +1,4 @@
-//! What clients and nodes say to each other.
+//! Golden bytes of the client protocol.
 
 use tollgate_limit::{CalendarUnit, DecidedBy, Enforcement, Fallback, Rule};
 use tollgate_wire::client::{
@@ -121,7 +121,7 @@ fn answers_to_clients() {
     }
 }
 
-/// Told by a code each; the capacity and the window are those of the rule.
+/// Each algorithm has a code. The capacity and the window come from the rule.
 #[test]
 fn algorithms_in_answers() {
     let golden = [
@@ -182,7 +182,7 @@ fn deciders() {
         decision.limits[0].decided_by = decided_by;
         let mut body = Vec::new();
         put_decision(&mut body, &decision).unwrap();
-        // Before the node's name, its length and the last two truth values.
+        // The code precedes the node's name, its length and the last two booleans.
         assert_eq!(body[body.len() - 6], code);
         let answer = read_answer(&body).unwrap().unwrap();
         assert_eq!(answer.limits[0].decided_by, decided_by);
@@ -213,7 +213,7 @@ fn kinds_of_faults() {
         assert_eq!(body, [1, code, 0, 0]);
         assert_eq!(read_answer(&body), Ok(Err(fault)));
     }
-    // A kind that a newer node made up is still a fault.
+    // An unknown kind from a newer node still decodes as a fault.
     let newer = read_answer(&[1, 77, 0, 0]).unwrap().unwrap_err();
     assert_eq!(newer.kind, FaultKind::Other);
 }

@@ -1,4 +1,4 @@
-//! Golden bytes of what is said on a replica stream.
+//! Golden bytes of the replication stream.
 
 use tollgate_limit::{Algorithm, Body, Counter, Series, SlotSet};
 use tollgate_wire::replica::{Delivery, Order, put_delivery, put_order, read_delivery, read_order};
@@ -27,7 +27,7 @@ fn delivery(delivery: &Delivery, golden: &str) {
     assert_eq!(read_delivery(&unhex(golden)).as_ref(), Ok(delivery));
 }
 
-/// The counter of the first series comes again: its numbers do not.
+/// The first series' counter is used again, and then only referred to by index.
 fn batch() -> String {
     format!(
         "04 00 00 00 64 {MINUTE} 0a 01 {HEAD} 01 64 09 03 01 02 fdffffffffffffffff \

@@ -1,4 +1,4 @@
-//! Numbers out of their bounds: each bound is refused by itself, and what lies just inside is read.
+//! Each bound is enforced on its own, and a value just inside it decodes.
 
 use tollgate_limit::{Rule, Window};
 use tollgate_wire::{
@@ -18,7 +18,7 @@ fn refused_request(hex: &str) {
     );
 }
 
-/// One more than the most units, and 10 000 of a log; little endian.
+/// Values at and just above the maximum units and the maximum log limit, little endian.
 const TOO_MANY: &str = "fd0100000000002000";
 const MOST: &str = "fd0000000000002000";
 const MOST_OF_A_LOG: &str = "fb1027";
@@ -83,17 +83,17 @@ fn algorithms_out_of_range_are_refused() {
         format!("04 {TOO_MANY} {MINUTE} 01"),
         format!("05 {TOO_MANY} {MINUTE} 01"),
         format!("06 {TOO_MANY_FOR_A_LOG} {MINUTE}"),
-        // Slices: none, 61, and one of a hard window.
+        // Slices: 0, 61, and 1 in a hard window.
         format!("00 64 {MINUTE} 00 00"),
         format!("00 64 {MINUTE} 3d 00"),
         format!("00 64 {MINUTE} 01 01"),
-        // A burst that is too large, one of nothing, and none of something.
+        // A burst that is too large, a burst without a limit, and a limit without a burst.
         format!("04 64 {MINUTE} {TOO_MANY}"),
         format!("04 00 {MINUTE} 01"),
         format!("04 64 {MINUTE} 00"),
-        // A queue of 2^53: with the one that flows out that is one too many.
+        // A queue of 2^53, which with the unit being served exceeds the maximum.
         format!("05 64 {MINUTE} {MOST}"),
-        // A part of the calendar, a zone, an algorithm and a truth value that are not known.
+        // An unknown calendar unit, time zone, algorithm and boolean.
         "03 64 05 03 555443".to_owned(),
         "03 64 00 03 555444".to_owned(),
         "03 64 00 00".to_owned(),
@@ -103,7 +103,7 @@ fn algorithms_out_of_range_are_refused() {
         format!("07 64 {MINUTE} 0a {TOO_MANY}"),
         format!("08 64 {MINUTE} 09 09"),
         format!("08 64 {MINUTE} 09 {TOO_MANY}"),
-        // What the numbers of other buckets must be, those of tiers must be.
+        // Tiered buckets have the same bounds as other buckets.
         format!("07 00 {MINUTE} 01 02"),
         format!("07 64 {MINUTE} {TOO_MANY} {MOST}"),
         format!("08 {TOO_MANY} {MINUTE} 01 {MOST}"),
@@ -133,22 +133,22 @@ fn terms_out_of_range_are_refused() {
     let same = rule_of(&of_100, &format!("00 00 01 {day} fbe803 {day}"));
     assert_eq!(same.ban.unwrap().escalation, 1_000);
     for terms in [
-        // More is set aside than there is.
+        // More is set aside than the capacity.
         "65 00 00".to_owned(),
         "00 02 00".to_owned(),
         "00 00 02".to_owned(),
-        // A ban that is too short or too long, a longest that is shorter or too long.
+        // A ban length that is too short or too long, and a maximum that is below it or too long.
         format!("00 00 01 {TOO_SHORT} fbe803 {day}"),
         format!("00 00 01 {} fbe803 {}", too_long(), too_long()),
         format!("00 00 01 {day} fbe803 {second}"),
         format!("00 00 01 {day} fbe803 {}", too_long()),
-        // 999 and 1 000 001 thousandths.
+        // Escalations of 999 and 1,000,001 thousandths.
         format!("00 00 01 {second} fbe703 {day}"),
         format!("00 00 01 {second} fc41420f00 {day}"),
     ] {
         refused_rule(&of_100, &terms);
     }
-    // Of what the burst or the queue hold, not of the limit.
+    // A bucket's `set_aside` is bounded by its burst or queue, not by its limit.
     assert_eq!(
         rule_of(&format!("04 64 {MINUTE} c8"), "c8 00 00").set_aside,
         200

@@ -1,4 +1,4 @@
-//! A replica stream of broken or boundless messages.
+//! Malformed and oversized messages on a replication stream.
 
 use allocation_counter::measure;
 use tollgate_limit::{Body, Series, SlotSet};
@@ -15,7 +15,7 @@ use tollgate_wire::{
     },
 };
 
-use super::{BYTES_ANYWAY, BYTES_PER_BYTE};
+use super::{ALLOCATION_BASE, ALLOCATION_PER_BYTE};
 use crate::samples::{allowed, deliveries, orders, said, series, unhex};
 
 const HEAD: &str = "01 02 03 04 05";
@@ -44,7 +44,7 @@ fn read_words(hex: &str) -> usize {
     }
 }
 
-fn void() -> Series {
+fn tombstone() -> Series {
     series().swap_remove(2)
 }
 
@@ -84,7 +84,7 @@ fn a_prefix_is_refused_and_so_is_what_follows_the_end() {
 }
 
 #[test]
-fn slots_have_one_form() {
+fn non_canonical_slot_sets_are_rejected() {
     let read = |hex: &str| read_order(&unhex(&format!("00 {hex}")));
     assert_eq!(read("00"), Ok(Order::Subscribe(SlotSet::new())));
     let last = read("01 fbff03 01").unwrap();
@@ -96,12 +96,12 @@ fn slots_have_one_form() {
         [65_472]
     );
     for refused in [
-        // A shard that there is not, the same again, one before it, and one without a slot.
+        // A shard that is out of range, repeated, out of order or empty.
         "01 fb0004 01",
         "02 05 01 05 01",
         "02 05 01 04 01",
         "01 05 00",
-        // More shards than there are.
+        // More shards than exist.
         "fb0104",
     ] {
         assert_eq!(read(refused), Err(CodecError::Malformed), "{refused}");
@@ -116,15 +116,15 @@ fn series_out_of_range_are_refused() {
     assert_eq!(read_words(&version("fdffffffffffff0000")), 0);
     refused_batch(&version("fd0000000000000100"));
     for refused in [
-        // A counter that was not written out yet, and one that is not known.
+        // A counter index that is not defined yet, and an unknown kind of counter.
         format!("01 01 02 {HEAD} 00"),
         format!("02 00 02 {HEAD} 00 02 02 {HEAD} 00"),
         format!("01 00 03 {HEAD} 00"),
-        // Neither counts nor void.
+        // An unknown kind of body.
         format!("01 00 02 {HEAD} 02"),
-        // More words than there are.
+        // A word count beyond the remaining bytes.
         format!("01 00 02 {HEAD} 01 06 07 03 08 09"),
-        // The numbers of an algorithm are bounded as those of a rule, and a ceiling is none of them.
+        // An algorithm has the same bounds as in a rule, and cannot have a ceiling.
         format!("01 00 00 00 64 {MINUTE} 3d 00 {HEAD} 00"),
         format!("01 00 01 01 fb1127 {MINUTE} {HEAD} 00"),
         format!("01 00 00 02 64 fc3f420f00 {HEAD} 00"),
@@ -142,10 +142,10 @@ fn the_longest_batch_and_the_longest_series_are_read_and_longer_ones_refused() {
         put_delivery(&mut body, &Delivery::Batch(batch)).map(|()| body)
     };
     let too_large = Err(CodecError::TooLarge);
-    let mut most = put(vec![void(); MAX_BATCH]).unwrap();
+    let mut most = put(vec![tombstone(); MAX_BATCH]).unwrap();
     assert!(read_delivery(&most).is_ok());
-    assert_eq!(put(vec![void(); MAX_BATCH + 1]), too_large);
-    // The same, written by someone else: the count, and one more of the last.
+    assert_eq!(put(vec![tombstone(); MAX_BATCH + 1]), too_large);
+    // Decoding rejects it too: raise the count and repeat the last item.
     assert_eq!(most[1..4], unhex("fb0010"));
     most[2] = 1;
     most.extend(most[most.len() - 40..].to_vec());
@@ -171,12 +171,12 @@ fn the_longest_batch_and_the_longest_series_are_read_and_longer_ones_refused() {
 
     let versioned = Series {
         version: 1 << 48,
-        ..void()
+        ..tombstone()
     };
     assert_eq!(put(vec![versioned]), too_large);
 }
 
-/// A batch that is closed as late as it may be, by the longest series with the longest words.
+/// The largest batch: just below the threshold, plus the longest series with the longest words.
 #[test]
 fn a_closed_batch_fits_into_a_frame() {
     let mut batch = Vec::new();
@@ -197,19 +197,19 @@ fn a_closed_batch_fits_into_a_frame() {
     .unwrap();
     assert!(body.len() > BATCH_BYTES);
     assert!(body.len() <= MAX_PEER_FRAME - HEADER_LENGTH);
-    // And two of them do not.
+    // Two such series do not fit.
     let batch = vec![of_words(MAX_WORDS, u64::MAX); 2];
     let put = put_delivery(&mut Vec::new(), &Delivery::Batch(batch));
     assert_eq!(put, Err(CodecError::TooLarge));
 }
 
-/// The smallest series, as many as a batch can have, and claims of as many without the bytes.
+/// A full batch of the smallest series, and the same count without the bytes.
 #[test]
 fn batches_take_memory_for_their_bytes_alone() {
     let smallest = format!("00 {HEAD} 00").repeat(MAX_BATCH - 1);
     let bytes = unhex(&format!("00 fb0010 00 02 {HEAD} 00 {smallest}"));
     let memory = measure(|| assert!(read_delivery(&bytes).is_ok()));
-    let most = u64::try_from(bytes.len()).unwrap() * BYTES_PER_BYTE + BYTES_ANYWAY;
+    let most = u64::try_from(bytes.len()).unwrap() * ALLOCATION_PER_BYTE + ALLOCATION_BASE;
     assert!(
         memory.bytes_max <= most,
         "{memory:?} for {} bytes",
@@ -220,12 +220,12 @@ fn batches_take_memory_for_their_bytes_alone() {
         format!("00 01 00 02 {HEAD} 01 06 07 fb60ea"),
     ] {
         let memory = measure(|| assert!(read_delivery(&unhex(&claim)).is_err()));
-        assert!(memory.bytes_max <= BYTES_ANYWAY, "{claim}: {memory:?}");
+        assert!(memory.bytes_max <= ALLOCATION_BASE, "{claim}: {memory:?}");
     }
 }
 
 #[test]
-fn names_are_as_long_as_names_can_be() {
+fn node_names_are_bounded() {
     let switches = |length: usize| {
         let kill = Register {
             node: "n".repeat(length),

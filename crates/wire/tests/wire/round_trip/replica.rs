@@ -1,4 +1,4 @@
-//! Any series and any set of slots.
+//! Round trips of replication messages with arbitrary series and slot sets.
 
 use proptest::{collection::vec, prelude::*};
 use tollgate_limit::{Body, Counter, KeyHash, Nanos, Series, SlotId, SlotSet, Writer};
@@ -16,7 +16,7 @@ fn counter() -> impl Strategy<Value = Counter> {
     ]
 }
 
-/// Numbers of every length.
+/// Integers of every encoded length.
 fn number() -> impl Strategy<Value = u64> {
     (any::<u64>(), 0_u32..64).prop_map(|(number, bits)| number >> bits)
 }
@@ -49,7 +49,7 @@ prop_compose! {
     }
 }
 
-/// Some share a counter.
+/// Series of which some share a counter.
 fn series() -> impl Strategy<Value = Vec<Series>> {
     (vec(one(), 1..12), vec(any::<prop::sample::Index>(), 0..12)).prop_map(|(mut series, of)| {
         for of in of {
@@ -103,7 +103,7 @@ proptest! {
         prop_assert_eq!(read_delivery(&body), Ok(sent));
     }
 
-    /// What a source closes its batches by is never too small, and not far too large.
+    /// `size_of`, which bounds a batch, never underestimates and is not far too large.
     #[test]
     fn sizes(sent in one()) {
         let size = size_of(&sent);

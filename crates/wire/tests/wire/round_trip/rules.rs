@@ -1,4 +1,4 @@
-//! Any rule that there can be.
+//! Strategies that generate every valid rule.
 
 use proptest::{option, prelude::*};
 use tollgate_limit::{
@@ -67,7 +67,7 @@ fn bucket() -> impl Strategy<Value = Algorithm> {
     ]
 }
 
-fn of_entries() -> impl Strategy<Value = Algorithm> {
+fn log_or_concurrency() -> impl Strategy<Value = Algorithm> {
     prop_oneof![
         (0..=MAX_LOG_LIMIT, window())
             .prop_map(|(limit, window)| Algorithm::SlidingLog(SlidingLog { limit, window })),
@@ -91,9 +91,14 @@ fn is_bucket(algorithm: &Algorithm) -> bool {
     )
 }
 
-/// Any rule that there can be.
+/// Any valid rule.
 pub(super) fn rule() -> impl Strategy<Value = Rule> {
-    let algorithm = prop_oneof![sliding_window(), fixed_window(), bucket(), of_entries()];
+    let algorithm = prop_oneof![
+        sliding_window(),
+        fixed_window(),
+        bucket(),
+        log_or_concurrency()
+    ];
     let terms = (any::<u64>(), any::<bool>(), option::of(ban()));
     (algorithm, terms).prop_map(|(algorithm, (part, shadow, ban))| Rule {
         ceiling: if part % 2 == 0 && is_bucket(&algorithm) {
