@@ -1,91 +1,246 @@
-"""Fails if a public Rust item of the previous release is missing or has changed.
+"""Fails if a public Rust item of an earlier release is missing or has changed.
 
 Usage: public_api.py OLD NEW, two directories of rustdoc JSON from one toolchain.
 
 Compares paths, signatures, constness, trait implementations (auto traits included), and the member
-lists of exhaustive structs, enums and traits. Types inside signatures are compared by name.
+lists of exhaustive structs, enums and traits.
+
+An item may move or be renamed if its old path still leads to it, through a re-export or through a type
+alias that passes on its generic parameters. Signatures may then use either name. An alias cannot be
+called or matched as a constructor, so a unit struct or a tuple struct with public fields needs a
+re-export. The check accepts one loss: `use Alias::Variant` does not compile, although `Alias::Variant` does.
 """
 
 import json
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq"}
 # Compatible signature changes. serve_stream takes any Limiter, and every Checker is a Limiter.
-GENERALISED = {"::tollgate_api::serve_stream"}
+GENERALISED = {"tollgate_api::serve_stream"}
+TYPE_KINDS = {"struct", "enum", "union", "trait", "type_alias"}
 
 
-def canonical(node):
-    """Drops what cannot affect a caller: item ids, import paths and parameter names."""
-    if isinstance(node, list):
-        return [canonical(child) for child in node]
-    if not isinstance(node, dict):
-        return node
-    ignored = {"id", "const", "is_const", "has_body"}
-    result = {key: canonical(value) for key, value in node.items() if key not in ignored}
-    if "path" in result:
-        result["path"] = result["path"].split("::")[-1]
-    if "is_c_variadic" in result:
-        result["inputs"] = [kind for _name, kind in result["inputs"]]
-    return result
+class Crate:
+    """The rustdoc JSON of one crate. Item ids are local to it."""
+
+    def __init__(self, file):
+        document = json.loads(file.read_text())
+        self.index, self.paths = document["index"], document["paths"]
+        self.root = Item(self, str(document["root"]))
 
 
-def facts(index, item_id, parent, name=None):
-    """Yields (path, property) for everything that callers may rely on in an item."""
-    item = index.get(str(item_id))
-    if item is None:
-        yield f"{parent}::{name}", "exists"
-        return
-    [(kind, body)] = item["inner"].items()
-    if kind == "use":
-        yield from facts(index, body["id"], parent, body["name"])
-        return
-    if kind == "impl":
-        trait = canonical(body["trait"])
-        if trait is None:
-            for child in body["items"]:
-                yield from facts(index, child, parent)
-        elif not (body["blanket_impl"] or body["is_negative"] or trait["path"] in UNSTABLE_TRAITS):
-            yield parent, f"implements {trait}"
-        return
+@dataclass(frozen=True)
+class Item:
+    """An entry in the index of a crate."""
 
-    path = f"{parent}::{name or item['name']}"
-    yield path, "exists"
-    children, closed = [], None
-    if kind == "module":
-        children = body["items"]
-    elif kind == "enum":
-        children = closed = body["variants"]
-    elif kind == "trait":
-        children = body["items"]
-        closed = [it for it in children if not index[str(it)]["inner"].get("function", {}).get("has_body")]
-        yield path, f"bounds {canonical(body['bounds'])}, dyn {body['is_dyn_compatible']}"
-    elif kind in ("struct", "variant"):
-        [shape] = body["kind"].values() if isinstance(body["kind"], dict) else [[]]
-        if isinstance(shape, dict):
-            shape = shape["fields"] + [None] * shape["has_stripped_fields"]
-        children = [it for it in shape if it is not None]
-        closed = children if children == shape else None
-    elif path not in GENERALISED:
-        yield path, f"{kind} {canonical(body)}"
-        if kind == "function" and body["header"]["is_const"]:
-            yield path, "is const"
-    if kind in ("struct", "enum", "trait"):
-        yield path, f"{kind} {canonical(body['generics'])}"
-    if closed is not None and "non_exhaustive" not in item["attrs"]:
-        yield path, f"has exactly {sorted(index[str(it)]['name'] for it in closed)}"
-    for child in children + body.get("impls", []):
-        yield from facts(index, child, path)
+    crate: Crate
+    id: str
+
+    def __getitem__(self, key):
+        return self.crate.index[self.id][key]
+
+    @property
+    def kind(self):
+        return next(iter(self["inner"]))
+
+    @property
+    def body(self):
+        return self["inner"][self.kind]
+
+    def children(self, ids):
+        return [Item(self.crate, str(it)) for it in ids if str(it) in self.crate.index]
 
 
-def load(directory):
-    crates = [json.loads(file.read_text()) for file in Path(directory).glob("*.json")]
-    assert crates, f"no rustdoc JSON in {directory}"
-    return {fact for crate in crates for fact in facts(crate["index"], crate["root"], "")}
+class Release:
+    """The crates of one release, with references between them resolved."""
+
+    def __init__(self, directory):
+        self.crates = [Crate(file) for file in sorted(Path(directory).glob("*.json"))]
+        assert self.crates, f"no rustdoc JSON in {directory}"
+        self.definitions = {
+            (entry["kind"], *entry["path"]): Item(crate, item_id)
+            for crate in self.crates
+            for item_id, entry in crate.paths.items()
+            if entry["crate_id"] == 0 and item_id in crate.index
+        }
+        self.exports = [it for crate in self.crates for it in self.walk(crate.root["name"], crate.root)]
+        self.types = {
+            path: self.unalias(item) for path, item in self.exports if item and item.kind in TYPE_KINDS
+        }
+        # The name of each type in signatures: its shortest public path, not counting aliases.
+        self.names = {}
+        for path, item in sorted(self.exports, key=lambda it: (it[0].count("::"), it[0])):
+            if item and self.types.get(path) == item:
+                self.names.setdefault(item, path)
+        for path, item in self.types.items():
+            self.names.setdefault(item, path)
+
+    def adopt_names(self, newer):
+        """Names each type after the type that its path leads to in a newer release."""
+        for item, path in self.names.items():
+            if path in newer.types:
+                self.names[item] = newer.names[newer.types[path]]
+
+    def resolve(self, crate, item_id):
+        """Returns the item that an id refers to, or None if it belongs to a third party."""
+        item_id = str(item_id)
+        if item_id in crate.index and crate.index[item_id]["crate_id"] == 0:
+            return Item(crate, item_id)
+        entry = crate.paths.get(item_id)
+        return entry and self.definitions.get((entry["kind"], *entry["path"]))
+
+    def walk(self, path, item):
+        """Yields (path, item) for an item and, if it is a module, for everything that it exports."""
+        yield path, item
+        if item and item.kind == "module":
+            for name, member in self.members(item):
+                yield from self.walk(f"{path}::{name}", member)
+
+    def members(self, parent):
+        """Yields (name, item) for the members of a module or enum, following re-exports."""
+        for child in parent.children(parent.body["variants" if parent.kind == "enum" else "items"]):
+            if child.kind != "use":
+                yield child["name"], child
+                continue
+            target = self.resolve(child.crate, child.body["id"])
+            if target and child.body["is_glob"]:
+                yield from self.members(target)
+            else:
+                yield child.body["name"], target
+
+    def unalias(self, item):
+        """Follows type aliases that only rename a type."""
+        if item.kind != "type_alias" or "resolved_path" not in item.body["type"]:
+            return item
+        reference = item.body["type"]["resolved_path"]
+        target = self.resolve(item.crate, reference["id"])
+        if target is None:
+            return item
+        parameters = [it["name"] for it in item.body["generics"]["params"]]
+        arguments = reference["args"]["angle_bracketed"]["args"] if reference["args"] else []
+        if list(map(argument_name, arguments)) != parameters or self.defaults(item) != self.defaults(target):
+            return item
+        return self.unalias(target)
+
+    def defaults(self, item):
+        """Returns the default, or None, of each generic parameter of a type."""
+        kinds = [kind for it in item.body["generics"]["params"] for kind in it["kind"].values()]
+        return [self.canonical(item.crate, kind.get("default"), lambda it: it) for kind in kinds]
+
+    def canonical(self, crate, node, name=None):
+        """Drops what cannot affect a caller: item ids, the spelling of paths and parameter names."""
+        if isinstance(node, list):
+            return [self.canonical(crate, child, name) for child in node]
+        if not isinstance(node, dict):
+            return node
+        ignored = {"id", "const", "is_const", "has_body"}
+        if "is_c_variadic" in node:
+            node = node | {"inputs": [kind for _name, kind in node["inputs"]]}
+        result = {key: self.canonical(crate, value, name) for key, value in node.items() if key not in ignored}
+        if "path" in node:
+            item = self.resolve(crate, node["id"])
+            known = item and (name or self.names.get)(self.unalias(item))
+            # Third-party types are compared by their last segment.
+            result["path"] = known or node["path"].split("::")[-1]
+        return {key: value for key, value in result.items() if value}
+
+    def facts(self):
+        """Returns (path, property) for everything that callers may rely on."""
+        facts = set()
+        for path, item in self.exports:
+            facts.update(self.item_facts(path, item) if item else [(path, "exists")])
+        for crate in self.crates:
+            for item in crate.root.children(crate.index):
+                if item.kind == "impl" and item["crate_id"] == 0:
+                    facts.update(self.trait_facts(item))
+        return facts
+
+    def item_facts(self, path, exported):
+        yield path, "exists"
+        item = self.unalias(exported)
+        kind, body = item.kind, item.body
+
+        def canonical(node):
+            return self.canonical(item.crate, node)
+
+        # `closed` lists the members that callers must name in full, in a literal, a match or an impl.
+        children, closed = [], None
+        exhaustive = "non_exhaustive" not in item["attrs"]
+        if kind == "enum":
+            children = closed = item.children(body["variants"])
+        elif kind == "trait":
+            children = item.children(body["items"])
+            closed = [it for it in children if not it.body.get("has_body")]
+            yield path, f"bounds {canonical(body['bounds'])}, dyn {body['is_dyn_compatible']}"
+        elif kind in ("struct", "variant"):
+            shape, fields = shape_and_fields(body)
+            children = item.children(fields)
+            closed = children if len(children) == len(fields) else None
+            if shape != "braced" and closed is not None and exhaustive and item == exported:
+                yield path, f"is a {shape} constructor"
+        elif kind != "module" and path not in GENERALISED:
+            yield path, f"{kind} {canonical(body)}"
+            if kind == "function" and body["header"]["is_const"]:
+                yield path, "is const"
+
+        if kind in ("struct", "enum", "trait"):
+            yield path, f"{kind} {self.names[item]} {canonical(body['generics'])}"
+        if closed is not None and exhaustive:
+            yield path, f"has exactly {sorted(it['name'] for it in closed)}"
+        if kind in ("struct", "enum"):
+            inherent = [it for it in item.children(body["impls"]) if it.body["trait"] is None]
+            children = children + [child for it in inherent for child in it.children(it.body["items"])]
+        for child in children:
+            yield from self.item_facts(f"{path}::{child['name']}", child)
+
+    def trait_facts(self, impl):
+        """Yields the facts of one impl, which need not be in the crate of the implementing type."""
+        body = impl.body
+        if body["trait"] is None or body["blanket_impl"] or body["is_negative"]:
+            return
+        trait, implementor = self.canonical(impl.crate, [body["trait"], body["for"]])
+        if trait["path"] in UNSTABLE_TRAITS:
+            return
+        path = implementor.get("resolved_path", {}).get("path") or str(implementor)
+        yield path, f"implements {trait}"
+        for child in impl.children(body["items"]):
+            if child.kind == "assoc_type":
+                yield path, f"has {child['name']} = {self.canonical(impl.crate, child.body['type'])} in {trait}"
 
 
-old, new = map(load, sys.argv[1:])
-for path, fact in sorted(old - new):
-    print(f"{path}: no longer true: {fact[:200]}")
-print(f"{len(old & new)} passed, {len(old - new)} failed")
-sys.exit(bool(old - new))
+def argument_name(argument):
+    """Returns the name of the parameter that a generic argument passes on, if it does."""
+    [(kind, value)] = argument.items()
+    return value if kind == "lifetime" else value.get("generic") or value.get("expr")
+
+
+def shape_and_fields(body):
+    """Returns the shape of a struct or variant and the ids of its fields, with None for private ones."""
+    if isinstance(body["kind"], str):
+        return "unit", []
+    [(shape, fields)] = body["kind"].items()
+    if shape == "tuple":
+        return shape, fields
+    return "braced", fields["fields"] + [None] * fields["has_stripped_fields"]
+
+
+def compare(old_directory, new_directory):
+    """Returns the facts of the old release that still hold, and those that do not."""
+    old, new = Release(old_directory), Release(new_directory)
+    old.adopt_names(new)
+    promised, offered = old.facts(), new.facts()
+    return promised & offered, promised - offered
+
+
+def main():
+    kept, broken = compare(*sys.argv[1:])
+    for path, fact in sorted(broken):
+        print(f"{path}: no longer true: {fact[:200]}")
+    print(f"{len(kept)} passed, {len(broken)} failed")
+    return bool(broken)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
