@@ -15,7 +15,7 @@ use crate::{
     children::Server,
     cluster::{self, Cluster, POLICY, UNCOPIED},
     processor::Cores,
-    report::Findings,
+    report::{self, Findings},
     rounds::{self, Contestant, Load, Subject},
     yardstick::{self, Listening},
 };
@@ -66,7 +66,7 @@ async fn measure(
     };
     let yardsticks = Yardsticks::start(cores, scratch.path(), clusters.as_ref()).await?;
     let contestants = contestants(&yardsticks, clusters.as_ref())?;
-    rounds::run(&contestants, options).await
+    rounds::run(&contestants, options, report::progress).await
 }
 
 /// The program to measure: as told, else the one beside this; none if only yardsticks are wanted.

@@ -5,7 +5,7 @@ use tollgate_bench::load::{
     HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, run_http, run_quic,
 };
 
-use crate::{arguments::BenchOptions, processor::cpu_seconds, report};
+use crate::{arguments::BenchOptions, processor::cpu_seconds};
 
 /// The most requests of a smoke run for each that is in flight.
 const REQUESTS_PER_PLACE: u64 = 200;
@@ -71,15 +71,16 @@ pub(crate) struct Measurement {
     pub(crate) latency: LatencySummary,
 }
 
-/// Measures each contestant once in each round.
+/// Measures each contestant once in each round. Calls `progress` first, with the round and the number of rounds.
 pub(crate) async fn run(
     contestants: &[Contestant],
     options: &BenchOptions,
+    progress: impl Fn(u8, u8, Subject),
 ) -> anyhow::Result<Vec<Measurement>> {
     let mut measurements = Vec::new();
     for round in 1..=options.rounds() {
         for contestant in contestants {
-            report::progress(round, options.rounds(), contestant.subject);
+            progress(round, options.rounds(), contestant.subject);
             contestant.load.run(options.warm_up()).await?;
             let before = cpu_seconds(&contestant.processes)?;
             let report = contestant.load.run(options.volume()).await?;

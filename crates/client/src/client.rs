@@ -1,5 +1,7 @@
 //! The client: what callers hold.
 
+mod permit;
+
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
@@ -14,6 +16,7 @@ use tollgate_wire::client::{
     AdjustedLimit, Answer, Check, Fault, FaultKind, ReceiptedAnswer, Request, Response,
 };
 
+pub use self::permit::Permit;
 use crate::{
     backoff::{Backoff, Next, RetryPolicy, Setback, Steps},
     clock,
@@ -21,10 +24,8 @@ use crate::{
     error::{CallError, CheckError},
     link::{self, Dialler},
     pending,
-    permit::Permit,
     receipt::{Decision, Receipt, Usage},
     shared::{Receiver, Shared},
-    tls,
 };
 
 /// The server name where the cluster's is no DNS name.
@@ -66,7 +67,7 @@ impl Client {
     pub fn start(config: ClientConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         let runtime = Handle::try_current().map_err(|_error| ConfigError::NoRuntime)?;
-        let quic = tls::quic_config(&config)?;
+        let quic = config.quic()?;
         let name = server_name(&config)?;
         let mut random = match config.seed {
             Some(seed) => StdRng::seed_from_u64(seed),

@@ -1,5 +1,7 @@
 //! What a client needs to know, its defaults and its bounds.
 
+mod tls;
+
 use std::{net::SocketAddr, time::Duration};
 
 use thiserror::Error;
@@ -58,7 +60,7 @@ impl ClientConfig {
     /// # Errors
     /// [`ConfigError::Tls`] if certificates or key cannot be used.
     pub fn quic(&self) -> Result<quinn::ClientConfig, ConfigError> {
-        crate::tls::quic_config(self)
+        tls::quic_config(self)
     }
 
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {

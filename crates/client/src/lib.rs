@@ -48,10 +48,8 @@ mod credentials;
 mod error;
 mod link;
 mod pending;
-mod permit;
 mod receipt;
 mod shared;
-mod tls;
 #[cfg(feature = "tower")]
 pub mod tower;
 
@@ -66,10 +64,9 @@ pub use tollgate_wire::client::{
 
 pub use self::{
     backoff::{Backoff, Next, RetryPolicy, Setback},
-    client::Client,
+    client::{Client, Permit},
     config::{ClientConfig, ConfigError},
     credentials::{Credentials, PemError, Trust},
     error::{CallError, CheckError},
-    permit::Permit,
     receipt::{Decision, Receipt, Usage},
 };

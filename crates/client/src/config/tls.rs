@@ -11,7 +11,7 @@ use rustls::{RootCertStore, version::TLS13};
 use tollgate_tls::NodeVerifier;
 use tollgate_wire::version::CLIENT;
 
-use crate::config::{ClientConfig, ConfigError};
+use super::{ClientConfig, ConfigError};
 
 /// Nothing heard for so long: the connection is over.
 const IDLE_TIMEOUT_MS: u32 = 3_000;
@@ -28,7 +28,7 @@ const CONNECTION_WINDOW: u32 = 2 << 20;
 ///
 /// # Errors
 /// [`ConfigError::Tls`] if certificates or key cannot be used.
-pub(crate) fn quic_config(config: &ClientConfig) -> Result<quinn::ClientConfig, ConfigError> {
+pub(super) fn quic_config(config: &ClientConfig) -> Result<quinn::ClientConfig, ConfigError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = NodeVerifier::new(Arc::new(roots(config)?), &config.cluster);
     let builder = rustls::ClientConfig::builder_with_provider(provider)

@@ -18,7 +18,7 @@ pub struct Permit {
 }
 
 impl Permit {
-    pub(crate) const fn new(client: Client, decision: Decision, id: Option<Receipt>) -> Self {
+    pub(super) const fn new(client: Client, decision: Decision, id: Option<Receipt>) -> Self {
         Self {
             client,
             decision,
