@@ -27,6 +27,7 @@ mod exact;
 mod fleet;
 mod harness;
 mod hostile;
+mod import_cycles;
 mod links;
 mod listeners;
 mod log;
