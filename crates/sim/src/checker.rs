@@ -10,13 +10,13 @@ mod allowance;
 mod bans;
 mod bound;
 mod crash;
-mod fits;
-mod of_key;
+mod key_history;
 mod owners;
+mod refusals;
 mod total;
 mod violation;
 
-use self::of_key::OfKey;
+use self::key_history::OfKey;
 pub use self::{bound::Over, violation::Violation};
 use crate::history::{Fault, History};
 
@@ -29,7 +29,7 @@ pub fn check(history: &History) -> Vec<Violation> {
         let key = OfKey::of(history, name, *rule);
         bound::check(&key, &mut broken);
         bans::check(&key, &mut broken);
-        fits::check(&key, &mut broken);
+        refusals::check(&key, &mut broken);
         total::check(&key, &mut broken);
         owners::check(&key, &mut broken);
     }

@@ -6,14 +6,14 @@
 //! [`SETTLE`] all nodes go by one placement, a second later nothing is answered degraded, and every node
 //! tells the same count of each key.
 
-mod holders;
+mod injector;
 mod kill;
 mod load;
+mod owner_sampler;
 mod plan;
+mod record;
 mod restarts;
 mod scheduler;
-mod strike;
-mod written;
 
 use std::time::Duration;
 
@@ -23,9 +23,9 @@ use tollgate_limit::Nanos;
 use tollgate_node::Timeouts;
 
 use self::{
-    holders::Holders,
+    injector::{Done, Striker},
+    owner_sampler::Holders,
     plan::Plan,
-    strike::{Done, Striker},
 };
 pub use self::{
     kill::{Killed, Progress, agreement_bound, kill},
@@ -150,7 +150,7 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     let counters = load::counters(&specs);
     let keys = counters.iter().filter_map(|(limit, value)| {
         let (key, _rule) = rig.counter(limit, value)?;
-        Some((written::name(limit, value), key.slot()))
+        Some((record::name(limit, value), key.slot()))
     });
     let holders = Holders::watch(&rig, keys.collect());
     let start =
@@ -172,7 +172,7 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     loads.iter().for_each(Load::signal_stop);
     for (load, spec) in loads.into_iter().zip(&specs) {
         let of_load = load.stop().await;
-        written::write(&mut history, spec, &of_load);
+        record::write(&mut history, spec, &of_load);
         answers.extend(of_load);
     }
     let done = striker.done();
@@ -186,7 +186,7 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     }
     sleep(CALM).await;
 
-    written::rules(&mut history, &rig, &counters);
+    record::rules(&mut history, &rig, &counters);
     history.ends = ends(&rig, &counters, &mut trouble).await;
     (history.holds, history.copies) = holders.stop();
     history.slowdowns.clone_from(&done.slowdowns);
@@ -267,7 +267,7 @@ async fn ends(rig: &Rig, counters: &[(String, String)], trouble: &mut Vec<String
                 .map(|verdict| verdict.used);
             told.extend(used.map_err(|error| trouble.push(format!("{seat}: {error}"))));
         }
-        let key = written::name(limit, value);
+        let key = record::name(limit, value);
         if let Some(counted) = told.first().copied() {
             if told.iter().any(|other| *other != counted) {
                 trouble.push(format!("{key}: nodes tell different counts: {told:?}"));

@@ -10,7 +10,7 @@ use tollgate_limit::{DecidedBy, Nanos, NodeId, SEND_AFTER};
 
 use super::{
     crash::{concerns, crash},
-    of_key::OfKey,
+    key_history::OfKey,
 };
 use crate::history::{Answer, Fault, Held};
 

@@ -5,7 +5,7 @@
 
 use tollgate_limit::{Nanos, Reason};
 
-use super::{crash::may_lose, fits::IN_FORCE, of_key::OfKey, violation::Violation};
+use super::{crash::may_lose, key_history::OfKey, refusals::IN_FORCE, violation::Violation};
 use crate::history::{Amend, Amended, Answer, Said};
 
 const BANNED: Said = Said::Refused(Reason::Banned);

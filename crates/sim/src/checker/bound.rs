@@ -10,7 +10,7 @@ use tollgate_limit::{Algorithm, Alignment, Nanos, OldestSlice, SlidingWindow};
 
 use super::{
     allowance::{Allowance, sum},
-    of_key::OfKey,
+    key_history::OfKey,
     violation::Violation,
 };
 use crate::history::Answer;

@@ -9,7 +9,7 @@ use tollgate_wire::identity::BootId;
 
 use super::{
     allowance::{MIN_COPIED_WINDOW, PUMP, sum},
-    of_key::OfKey,
+    key_history::OfKey,
 };
 use crate::history::{Answer, Copied, Fault};
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use tollgate_limit::{DecidedBy, Nanos, NodeId};
 
-use super::{of_key::OfKey, violation::Violation};
+use super::{key_history::OfKey, violation::Violation};
 use crate::history::{Answer, Fault, Held, SAMPLE_INTERVAL};
 
 /// This close to a change of owner, a key can pass through a node between two samples.

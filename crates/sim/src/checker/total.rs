@@ -5,7 +5,7 @@
 use tollgate_limit::{Algorithm, DecidedBy, Nanos};
 use tollgate_wire::identity::BootId;
 
-use super::{crash::crash, of_key::OfKey, violation::Violation};
+use super::{crash::crash, key_history::OfKey, violation::Violation};
 use crate::history::{Amended, Answer, Fault, Said};
 
 /// The end of a key, if the history tells it.

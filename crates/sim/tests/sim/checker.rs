@@ -3,9 +3,9 @@
 mod bans;
 mod buckets;
 mod crashes;
+mod lost_messages;
 mod owners;
 mod permits;
-mod unheard;
 
 use tollgate_limit::{
     Algorithm, Alignment, DecidedBy, FixedWindow, Nanos, NodeId, OldestSlice, Reason, Rule,

@@ -6,7 +6,7 @@ use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{Action, ActionError};
 
 use crate::{
-    amends::{ENTRY, OTHER, OWNER, run},
+    adjustments::{ENTRY, OTHER, OWNER, run},
     asking::{HOUR, acquire, act, ask, limit, permits, receipt, settling, used_in, window},
 };
 

@@ -8,7 +8,7 @@ use tollgate_node::Timeouts;
 use tollgate_sim::Simulation;
 
 use crate::{
-    amends::{Cut, ENTRY, MOST_OUTSTANDING, NODES, OTHER, OWNER, run, settle_cut},
+    adjustments::{Cut, ENTRY, MOST_OUTSTANDING, NODES, OTHER, OWNER, run, settle_cut},
     asking::{Done, HOUR, act, ask, limit, receipt, settling, window},
     cluster::{Cluster, await_that},
 };

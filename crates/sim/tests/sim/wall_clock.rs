@@ -8,7 +8,7 @@ use tollgate_node::Clock as _;
 use tollgate_sim::rig::Seat;
 
 use crate::{
-    amends::run,
+    adjustments::run,
     asking::{HOUR, ask, limit},
 };
 

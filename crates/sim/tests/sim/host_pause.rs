@@ -10,7 +10,7 @@ use tollgate_limit::Action;
 use tollgate_sim::LinkConditions;
 
 use crate::{
-    amends::{ENTRY, run},
+    adjustments::{ENTRY, run},
     asking::{HOUR, act, ask, limit, receipt, window},
 };
 

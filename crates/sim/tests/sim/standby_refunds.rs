@@ -7,7 +7,7 @@ use tollgate_limit::{Action, AlgorithmSpec, DecidedBy, Receipt};
 use tollgate_sim::Simulation;
 
 use crate::{
-    amends::{ENTRY, OTHER, OWNER, run},
+    adjustments::{ENTRY, OTHER, OWNER, run},
     asking::{HOUR, act, ask, limit, receipt, window},
     cluster::Cluster,
 };

@@ -7,7 +7,7 @@
 use tollgate_cluster::PROVISIONAL_FOR;
 use tollgate_limit::{Algorithm, Alignment, Nanos, Reason};
 
-use super::{of_key::OfKey, violation::Violation};
+use super::{key_history::OfKey, violation::Violation};
 use crate::history::{Amended, Answer, Said};
 
 /// Within which a refund or a reset is in force everywhere, and a known denial forgotten.

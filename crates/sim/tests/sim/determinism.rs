@@ -51,7 +51,7 @@ fn another_process_gives_the_same_traces() {
     let child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "repeats::print_trace_hashes",
+            "determinism::print_trace_hashes",
             "--ignored",
             "--nocapture",
         ])
