@@ -4,6 +4,7 @@ import os
 import subprocess
 import tempfile
 import unittest
+from functools import partial
 from pathlib import Path
 
 from public_api import compare
@@ -13,12 +14,12 @@ def document(directory, crates):
     """Writes the rustdoc JSON of {name: source}. Each crate may use those before it."""
     directory.mkdir()
     options = ["--edition=2024", "--crate-type=lib", "--cap-lints=allow", "--out-dir=.", "-L."]
-    run = {"cwd": directory, "check": True, "env": os.environ | {"RUSTC_BOOTSTRAP": "1"}}
+    run = partial(subprocess.run, cwd=directory, check=True, env=os.environ | {"RUSTC_BOOTSTRAP": "1"})
     for position, (name, source) in enumerate(crates.items(), 1):
         (directory / f"{name}.rs").write_text(source)
-        subprocess.run(["rustdoc", *options, "-Zunstable-options", "--output-format=json", f"{name}.rs"], **run)
+        run(["rustdoc", *options, "-Zunstable-options", "--output-format=json", f"{name}.rs"])
         if position < len(crates):
-            subprocess.run(["rustc", *options, "--emit=metadata", f"{name}.rs"], **run)
+            run(["rustc", *options, "--emit=metadata", f"{name}.rs"])
             options.append(f"--extern={name}=lib{name}.rmeta")
     return directory
 
