@@ -1,10 +1,11 @@
 //! Checks a history against the cluster's guarantees.
 //!
-//! Each promise is one module: [`bound`] (P1, P2: never more than the formula says), [`fits`] (P9: nothing
-//! is refused that fits), [`total`] (P6: what is counted at the end), [`owners`] (one owner at a time, and a
-//! standby only where it must), [`bans`], and the deadline (P3) here. Independent of how nodes work, and of the
-//! cluster no more than the history says. Where that leaves something open, it takes the cluster's side: what
-//! it reports is broken.
+//! Each guarantee has a module: [`bound`] (P1, P2: over-admission), [`refusals`] (P9: a check that fits is admitted),
+//! [`total`] (P6: final counts), [`owners`] (one owner at a time, and no needless failover) and [`bans`]. The deadline
+//! (P3) is checked here.
+//!
+//! The checker reads only the history. Where the history is ambiguous, it assumes that the cluster was right, so every
+//! reported violation is real.
 
 mod allowance;
 mod bans;
@@ -16,36 +17,37 @@ mod refusals;
 mod total;
 mod violation;
 
-use self::key_history::OfKey;
+use self::key_history::KeyHistory;
 pub use self::{bound::Over, violation::Violation};
 use crate::history::{Fault, History};
 
-/// All that a history breaks; nothing if it keeps every promise.
+/// Returns every violation in a history.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
-    let mut broken = Vec::new();
-    deadline(history, &mut broken);
+    let mut violations = Vec::new();
+    deadline(history, &mut violations);
     for (name, rule) in &history.rules {
-        let key = OfKey::of(history, name, *rule);
-        bound::check(&key, &mut broken);
-        bans::check(&key, &mut broken);
-        refusals::check(&key, &mut broken);
-        total::check(&key, &mut broken);
-        owners::check(&key, &mut broken);
+        let key = KeyHistory::of(history, name, *rule);
+        bound::check(&key, &mut violations);
+        bans::check(&key, &mut violations);
+        refusals::check(&key, &mut violations);
+        total::check(&key, &mut violations);
+        owners::check(&key, &mut violations);
     }
-    broken
+    violations
 }
 
-/// The window that held the most beyond what its algorithm allows; `None`: none did.
+/// Returns the window that exceeds its algorithm's limit by the most, if any exceeds it.
 #[must_use]
 pub fn worst(history: &History) -> Option<Over> {
     let rules = history.rules.iter();
-    let worst = rules.filter_map(|(name, rule)| bound::worst(&OfKey::of(history, name, *rule)));
+    let worst =
+        rules.filter_map(|(name, rule)| bound::worst(&KeyHistory::of(history, name, *rule)));
     worst.max_by_key(Over::units)
 }
 
-/// P3: every check is answered in time, unless the node that was asked died or did not run.
-fn deadline(history: &History, broken: &mut Vec<Violation>) {
+/// P3: every check is answered within its deadline, unless its entry node crashed or was paused.
+fn deadline(history: &History, violations: &mut Vec<Violation>) {
     let terms = &history.terms;
     for answer in &history.answers {
         let due = answer.asked.saturating_add(terms.deadline);
@@ -63,7 +65,7 @@ fn deadline(history: &History, broken: &mut Vec<Violation>) {
             })
         };
         if !in_time && !excused() {
-            broken.push(Violation::Late {
+            violations.push(Violation::Late {
                 check: answer.check,
                 key: answer.key.clone(),
                 asked: answer.asked,

@@ -1,8 +1,7 @@
-//! What happened in a run, as its outside sees it: what was asked and answered, and what went wrong.
+//! The record of a run as seen from outside: requests, responses and faults.
 //!
-//! Plain data. Written by the simulator and by tests of real clusters, read by the [checker](crate::check).
-//! Instants are of one clock that all of a run share. Knows nothing of how nodes work. What is not known is
-//! left out, and the checker then takes the side of the cluster.
+//! The simulator and the container tests write a history, and the [checker](crate::check) reads it. All instants come
+//! from one clock. Unknown facts are left out, and the checker then assumes that the cluster was right.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -12,34 +11,34 @@ use tollgate_wire::identity::BootId;
 /// How often the simulator samples [`History::holds`] and [`History::copies`].
 pub const SAMPLE_INTERVAL: Nanos = Nanos::from_millis(5);
 
-/// All that is known of one run.
+/// The record of one run.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// The counters that were asked, by name.
+    /// The rule of each counter, by name.
     pub rules: BTreeMap<String, Rule>,
-    /// What was asked of each, and answered.
+    /// Every check, with one entry for each of its limits.
     pub answers: Vec<Answer>,
     /// Refunds, releases, resets and reported failures.
     pub amends: Vec<Amend>,
-    /// What went wrong, and when.
+    /// The injected faults.
     pub faults: Vec<Fault>,
     /// When a link was slowed. That is no fault, but a standby, which waits half as long for the owner
     /// as an entry node does, may time out.
     pub slowdowns: Vec<RangeInclusive<Nanos>>,
-    /// When members came and went as planned; the start too, if it is a part of the run.
+    /// Planned joins and leaves, including the start of the cluster if the run covers it.
     pub changes: Vec<MemberChange>,
-    /// Who decided for a key as its owner, and when.
+    /// The periods in which a node owned a key.
     pub holds: Vec<Held>,
-    /// To whom those copied it, and when. None at all: it is not known.
+    /// The periods in which an owner replicated a key to a standby. Empty if unknown.
     pub copies: Vec<Copied>,
-    /// What was counted at the end, once all was quiet.
+    /// The final counts, read after the load has stopped.
     pub ends: Vec<End>,
-    /// What the run promises of time.
+    /// The timing assumptions of the run.
     pub terms: Terms,
 }
 
 impl History {
-    /// Nothing has happened.
+    /// An empty history.
     #[must_use]
     pub const fn new(terms: Terms) -> Self {
         Self {
@@ -57,47 +56,47 @@ impl History {
     }
 }
 
-/// What a run says of time.
+/// The timing assumptions of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Terms {
-    /// Within which every check is to be answered.
+    /// The deadline of a check.
     pub deadline: Nanos,
-    /// By how much the measuring itself may be late.
+    /// The tolerance for delays in the measurement itself.
     pub slack: Nanos,
-    /// The longest that a message took that was not lost.
+    /// The longest delay of a delivered message.
     pub longest_delay: Nanos,
-    /// How long after a fault or a change copies may still be incomplete.
+    /// How long replicas may stay incomplete after a fault or a membership change.
     pub recovery: Nanos,
     /// Unix time of the clock's origin: fixed windows are aligned by it.
     pub unix_origin: Nanos,
 }
 
-/// What one limit said to one check. A check of several limits has one for each.
+/// One limit's result for one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The check, the same for all its limits.
+    /// The number of the check, shared by all its limits.
     pub check: u64,
     /// The counter, as in [`History::rules`].
     pub key: String,
-    /// Units that were asked for.
+    /// The requested units.
     pub cost: u64,
-    /// The node that the client asked.
+    /// The entry node.
     pub entry: NodeId,
-    /// When it was asked.
+    /// When the client sent the request.
     pub asked: Nanos,
-    /// When the client had its answer; `None` if it never came.
+    /// When the client received the response, if it did.
     pub answered: Option<Nanos>,
-    /// When it was decided, where that is known: between the two.
+    /// When the check was decided, if known.
     pub decided: Option<Nanos>,
-    /// What was said.
+    /// The result.
     pub said: Said,
-    /// Who decided.
+    /// The role of the deciding node.
     pub by: DecidedBy,
     /// The node that decided.
     pub node: NodeId,
-    /// Its boot.
+    /// The boot of that node.
     pub boot: BootId,
-    /// Whether the answer says that it may miss counts.
+    /// Whether the response was marked degraded.
     pub degraded: bool,
 }
 
@@ -108,13 +107,13 @@ impl Answer {
         self.decided.unwrap_or(self.asked)
     }
 
-    /// The latest.
+    /// The latest instant at which it may have been decided.
     #[must_use]
     pub fn latest(&self) -> Nanos {
         self.decided.or(self.answered).unwrap_or(Nanos::MAX)
     }
 
-    /// What the client may use of it: nothing, unless the check was admitted and the units are counted.
+    /// The units that were admitted and counted. The kill switch admits without counting.
     #[must_use]
     pub fn admitted(&self) -> u64 {
         match (self.said, self.by) {
@@ -125,60 +124,60 @@ impl Answer {
     }
 }
 
-/// What a client heard of one limit.
+/// The result of one limit, as the client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Said {
     /// The check is admitted, and this limit counts it.
     Admitted,
-    /// It was only asked, or costs nothing here.
+    /// The check was a peek, or costs nothing on this limit.
     Peeked,
-    /// This limit admitted, another refused: what was charged is given back.
+    /// This limit admitted and another refused, so the charge is rolled back.
     Given,
     /// This limit refused.
     Refused(Reason),
-    /// No answer.
+    /// No response arrived.
     Nothing,
 }
 
-/// A change of one counter that is no check.
+/// An adjustment of one counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Amend {
     /// The counter.
     pub key: String,
-    /// What was asked for.
+    /// The kind of adjustment.
     pub what: Amended,
-    /// When.
+    /// When the client sent it.
     pub asked: Nanos,
-    /// When it was acknowledged; `None` if never: it may be done at any time or not at all.
+    /// When it was acknowledged. Without an acknowledgement it may be applied at any time, or never.
     pub answered: Option<Nanos>,
 }
 
-/// What a change of a counter asks for.
+/// The kind of an adjustment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Amended {
     /// Returns units: a refund, the release of a permit, or a reported success.
     Refund {
-        /// How many.
+        /// The units to return.
         units: u64,
-        /// What a check was charged, if it names one.
+        /// The check whose charge is refunded, if the request names one.
         of: Option<u64>,
     },
-    /// All of them.
+    /// Clears the counter.
     Reset,
     /// Counts one failure towards a ban.
     Failure,
 }
 
-/// A member came or went as planned.
+/// A planned join or leave.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberChange {
-    /// The member; `None`: all of them at once.
+    /// The member, or `None` for all members at once.
     pub node: Option<NodeId>,
     /// When it began or ended.
     pub at: Nanos,
 }
 
-/// What went wrong.
+/// An injected fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A node lost its memory.
@@ -187,42 +186,42 @@ pub enum Fault {
         node: NodeId,
         /// The boot that ended.
         boot: BootId,
-        /// When.
+        /// The time of the crash.
         at: Nanos,
     },
-    /// What one node sends does not reach another, or a connection between them broke.
+    /// Packets from one node do not reach another, or their connection broke.
     Cut {
         /// The sender.
         from: NodeId,
         /// The receiver.
         to: NodeId,
-        /// Since when.
+        /// The start of the fault.
         since: Nanos,
-        /// Until when.
+        /// The end of the fault.
         until: Nanos,
     },
-    /// A node did not run, or so slowly that it misses deadlines.
+    /// A node was paused, or so slow that it missed deadlines.
     Pause {
         /// The node.
         node: NodeId,
-        /// Since when.
+        /// The start of the fault.
         since: Nanos,
-        /// Until when.
+        /// The end of the fault.
         until: Nanos,
     },
-    /// A node that works was taken for dead by another.
+    /// A peer declared a running node down.
     Accused {
         /// The node.
         node: NodeId,
-        /// Since when.
+        /// The start of the fault.
         since: Nanos,
-        /// Until when.
+        /// The end of the fault.
         until: Nanos,
     },
 }
 
 impl Fault {
-    /// Its kind, as summaries name it.
+    /// The name of its kind in summaries.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -233,7 +232,7 @@ impl Fault {
         }
     }
 
-    /// From when on it works.
+    /// The start of the fault.
     #[must_use]
     pub const fn since(&self) -> Nanos {
         match self {
@@ -244,7 +243,7 @@ impl Fault {
         }
     }
 
-    /// Until when.
+    /// The end of the fault.
     #[must_use]
     pub const fn until(&self) -> Nanos {
         match self {
@@ -255,13 +254,13 @@ impl Fault {
         }
     }
 
-    /// Whether it works at an instant or later.
+    /// Whether the fault is active at this instant or later.
     #[must_use]
     pub fn at_or_after(&self, at: Nanos) -> bool {
         self.until() >= at
     }
 
-    /// Whether it may lose what is on its way between nodes.
+    /// Whether the fault can lose messages in flight between nodes.
     #[must_use]
     pub const fn loses_messages(&self) -> bool {
         match self {
@@ -271,7 +270,7 @@ impl Fault {
     }
 }
 
-/// A node decided for a key as its owner.
+/// A period in which a node owned a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
     /// The key.
@@ -280,28 +279,28 @@ pub struct Held {
     pub node: NodeId,
     /// Its boot.
     pub boot: BootId,
-    /// Since when.
+    /// The start of the period.
     pub since: Nanos,
-    /// Until when.
+    /// The end of the period.
     pub until: Nanos,
 }
 
-/// Who decided for a key as its owner copied it to another.
+/// A period in which an owner replicated a key to one standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copied {
     /// The key.
     pub key: String,
-    /// The one that decided.
+    /// The owner.
     pub from: NodeId,
-    /// Its standby, as it saw it.
+    /// The standby, in the owner's view.
     pub to: NodeId,
-    /// Since when.
+    /// The start of the period.
     pub since: Nanos,
-    /// Until when.
+    /// The end of the period.
     pub until: Nanos,
 }
 
-/// What the cluster says of a key at the end. Of a key of which nothing has flowed out or expired.
+/// The final count of a key whose counts neither drain nor expire within the run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
     /// The key.

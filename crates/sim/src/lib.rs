@@ -1,12 +1,11 @@
-//! Whole clusters in virtual time: the shipped code over an in-memory network, one seed for each run.
+//! Runs whole clusters of production nodes in virtual time, over an in-memory network.
 //!
-//! Test only. Must not reach into a node: it hands in a socket, a clock and a seed, and looks at what
-//! the node answers and at the packets it sends.
+//! For tests only. The simulator gives each node a socket, a clock and a seed, and observes only its public API and its
+//! packets.
 //!
-//! Invariant: a run is a function of its seed. The same seed gives the same packet trace (time, sender,
-//! receiver, length), in one process and in two. What keeps it so: one thread, tokio's paused clock, one
-//! queue of datagrams ordered by (time, sequence number), every random number from the seed, and no
-//! iteration over a randomly hashed map. Scenarios must keep these rules too.
+//! Invariant: a seed determines the packet trace (time, sender, receiver, length), also across processes. This relies
+//! on one thread, tokio's paused clock, one queue of datagrams ordered by (time, sequence number), random numbers that
+//! all derive from the seed, and no iteration over a randomly hashed map. Scenarios must follow these rules too.
 
 mod checker;
 pub mod history;

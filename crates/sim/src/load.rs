@@ -1,8 +1,7 @@
-//! Clients of a rig: they ask its nodes at random times for a few keys, and write down what they hear.
+//! Simulated clients that send checks for a few keys at random times and record the responses.
 //!
-//! Must not know of faults. Invariants: what is asked, of whom and when is a function of the run's seed and of which nodes run;
-//! an answer of a node that was taken away meanwhile was heard by nobody; a client waits for its answer
-//! before it asks again.
+//! Clients are independent of fault injection. Their requests depend only on the seed and on which nodes are running. A
+//! client has one request in flight, and the response of a node that has crashed meanwhile is discarded.
 
 use std::{
     collections::BTreeMap,
@@ -25,25 +24,25 @@ use crate::{
     simulation::part_seed,
 };
 
-/// Parts of a run's randomness that belong to clients begin here.
+/// The first number that clients pass to [`part_seed`].
 const FIRST_PART: u64 = 1 << 32;
 
-/// What clients do.
+/// The behaviour of a group of clients.
 #[derive(Clone, Debug)]
 pub struct LoadSpec {
-    /// What they ask for, each as often as the others: attributes and their values.
+    /// The attribute sets that checks carry, chosen uniformly.
     pub topics: Vec<Vec<(String, String)>>,
     /// How many clients there are.
     pub clients: u64,
-    /// How many milliseconds a client waits between an answer and its next question.
+    /// The pause between a response and the client's next check, in milliseconds.
     pub pause_ms: Range<u64>,
     /// The cost of a check.
     pub cost: Range<u64>,
     /// Whether the checks consume or only peek.
     pub mode: Mode,
-    /// What follows an admitted check within half a second, and for how many of a thousand.
+    /// The requests that follow an admitted check within half a second, each with its probability per thousand.
     pub follow_ups: Vec<(FollowUp, u32)>,
-    /// Ask just these nodes; empty: any that runs.
+    /// The entry nodes to use. If empty, any ready node.
     pub entries: Vec<Seat>,
 }
 
@@ -74,17 +73,17 @@ impl LoadSpec {
 /// One check and its answer.
 #[derive(Clone, Debug)]
 pub struct Answered {
-    /// The node that was asked.
+    /// The entry node.
     pub entry: Seat,
-    /// Its number in [`LoadSpec::topics`].
+    /// The index into [`LoadSpec::topics`].
     pub topic: usize,
     /// What it cost.
     pub cost: u64,
-    /// When it was asked, in virtual time.
+    /// When it was sent, in virtual time.
     pub asked: Duration,
     /// When it was answered.
     pub answered: Duration,
-    /// What its limits said; empty: nobody heard.
+    /// The decisions of its limits. Empty if no response arrived.
     pub heard: Vec<LimitDecision>,
     /// The request that followed it, if any.
     pub follow_up: Option<SentFollowUp>,
@@ -95,9 +94,9 @@ pub struct Answered {
 pub struct SentFollowUp {
     /// The request.
     pub request: FollowUp,
-    /// When it was asked for.
+    /// When it was sent.
     pub asked: Duration,
-    /// When it was acknowledged; `None`: nobody did.
+    /// When it was acknowledged, if it was.
     pub answered: Option<Duration>,
 }
 
@@ -108,27 +107,27 @@ impl Answered {
         !self.heard.is_empty() && !self.heard.iter().any(LimitDecision::refuses)
     }
 
-    /// The units that were admitted and not given back.
+    /// The admitted units, net of an acknowledged refund, release or reset.
     #[must_use]
     pub fn kept(&self) -> u64 {
-        let is_back = self.follow_up.is_some_and(|sent| {
+        let is_returned = self.follow_up.is_some_and(|sent| {
             sent.answered.is_some() && sent.request != FollowUp::Report(Ending::Failure)
         });
-        if self.is_admitted() && !is_back {
+        if self.is_admitted() && !is_returned {
             self.cost
         } else {
             0
         }
     }
 
-    /// Whether it was answered without all counts.
+    /// Whether any of its limits was decided degraded.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
         self.heard.iter().any(|limit| limit.degraded)
     }
 }
 
-/// Clients that ask until they are stopped.
+/// Clients that send checks until they are stopped.
 #[derive(Debug)]
 pub struct Load {
     clients: JoinSet<()>,
@@ -141,12 +140,12 @@ struct Shared {
     spec: LoadSpec,
     stopped: AtomicBool,
     answers: Mutex<Vec<Answered>>,
-    /// [`admitted`] of each topic, kept up.
+    /// The running total of [`admitted`] for each topic.
     admitted: Mutex<BTreeMap<usize, u64>>,
 }
 
 impl Load {
-    /// Starts clients; `number` tells them from those of other loads of the run.
+    /// Starts the clients. Each load of a run needs its own `number`, from which its randomness derives.
     #[must_use]
     pub fn start(rig: &Rig, seed: u64, number: u64, spec: LoadSpec) -> Self {
         let shared = Arc::new(Shared {
@@ -160,12 +159,12 @@ impl Load {
         for client in 0..shared.spec.clients {
             let part = FIRST_PART | number << 16 | client;
             let random = StdRng::seed_from_u64(part_seed(seed, part));
-            clients.spawn(ask_until_stopped(Arc::clone(&shared), random));
+            clients.spawn(run_client(Arc::clone(&shared), random));
         }
         Self { clients, shared }
     }
 
-    /// The units that were admitted until now of what is asked for under this number.
+    /// The units admitted so far for a topic.
     #[must_use]
     pub fn admitted(&self, topic: usize) -> u64 {
         let admitted = self.shared.admitted.lock();
@@ -177,7 +176,7 @@ impl Load {
         self.shared.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Lets every client hear its last answer; all of them, in order of the answers.
+    /// Waits for each client's last response, and returns all responses in order of arrival.
     pub async fn stop(self) -> Vec<Answered> {
         self.signal_stop();
         let _ended: Vec<()> = self.clients.join_all().await;
@@ -185,36 +184,36 @@ impl Load {
     }
 }
 
-/// The units that were admitted of what was asked for under a number, and not given back.
+/// The units admitted for a topic, net of refunds.
 #[must_use]
 pub fn admitted(answers: &[Answered], topic: usize) -> u64 {
     let of_topic = answers.iter().filter(|one| one.topic == topic);
     of_topic.map(Answered::kept).sum()
 }
 
-async fn ask_until_stopped(shared: Arc<Shared>, mut random: StdRng) {
+async fn run_client(shared: Arc<Shared>, mut random: StdRng) {
     while !shared.stopped.load(Ordering::Relaxed) {
         let pause = random.random_range(shared.spec.pause_ms.clone());
         sleep(Duration::from_millis(pause)).await;
-        ask_once(&shared, &mut random).await;
+        send_one(&shared, &mut random).await;
     }
 }
 
-async fn ask_once(shared: &Shared, random: &mut StdRng) {
+async fn send_one(shared: &Shared, random: &mut StdRng) {
     let (rig, spec) = (&shared.rig, &shared.spec);
     let mut entries = rig.entries();
     entries.retain(|seat| spec.entries.is_empty() || spec.entries.contains(seat));
-    // Drawn whatever runs, so that a fault does not shift what is asked for later.
-    let (which, topic) = (
+    // Draw every number even if no node is running, so that a fault does not change later requests.
+    let (draw, topic) = (
         random.random::<u32>(),
         random.random_range(0..spec.topics.len()),
     );
-    let (cost, luck) = (
+    let (cost, follow_up_draw) = (
         random.random_range(spec.cost.clone()),
         random.random_range(0..1000),
     );
     let (wait, next) = (random.random_range(0..500), random.random::<u32>());
-    let Some(entry) = pick(&entries, which) else {
+    let Some(entry) = pick(&entries, draw) else {
         return;
     };
     let Some((node, values)) = rig.node(entry).zip(spec.topics.get(topic)) else {
@@ -225,7 +224,7 @@ async fn ask_once(shared: &Shared, random: &mut StdRng) {
         .map(|(name, value)| (&**name, &**value))
         .collect();
     let asked = rig.network().now();
-    let decision = ask_node(&node, &values, cost, spec.mode).await;
+    let decision = send_check(&node, &values, cost, spec.mode).await;
     let mut answered = Answered {
         entry,
         topic,
@@ -235,10 +234,13 @@ async fn ask_once(shared: &Shared, random: &mut StdRng) {
         heard: Vec::new(),
         follow_up: None,
     };
-    let is_there = rig.hears(entry, &node);
-    if let Some(decision) = decision.filter(|_| is_there) {
+    let is_live = rig.is_live_node(entry, &node);
+    if let Some(decision) = decision.filter(|_| is_live) {
         answered.heard = decision.limits.clone();
-        if let Some(request) = spec.follow_up(luck).filter(|_| answered.is_admitted()) {
+        if let Some(request) = spec
+            .follow_up(follow_up_draw)
+            .filter(|_| answered.is_admitted())
+        {
             let receipt = ask::receipt(&node, &decision);
             // Holding the node would keep it running after a crash.
             drop(node);
@@ -255,8 +257,8 @@ async fn ask_once(shared: &Shared, random: &mut StdRng) {
     shared.answers.lock().push(answered);
 }
 
-/// The answer to a check; `None`: it is wrong.
-async fn ask_node(
+/// Sends a check. Returns `None` if it is invalid.
+async fn send_check(
     node: &Arc<Node>,
     values: ask::Values<'_>,
     cost: u64,
@@ -299,7 +301,7 @@ async fn follow_up(
     })
 }
 
-fn pick(entries: &[Seat], which: u32) -> Option<Seat> {
-    let index = usize::try_from(which).ok()?.checked_rem(entries.len())?;
+fn pick(entries: &[Seat], draw: u32) -> Option<Seat> {
+    let index = usize::try_from(draw).ok()?.checked_rem(entries.len())?;
     entries.get(index).copied()
 }

@@ -1,6 +1,6 @@
-//! Runs the simulator over many seeds; fails if a promise was broken.
+//! Runs the simulator over many seeds, and fails if a guarantee is violated.
 //!
-//! Each failure is told with the one command that repeats it.
+//! Each failure prints the command that repeats it.
 
 use std::{
     io::{self, Write},
@@ -18,13 +18,13 @@ use tollgate_sim::{
     shipped::{self, Profile, Progress},
 };
 
-/// Violations that are told of one run.
-const TOLD: usize = 3;
+/// The most violations that are printed for one run.
+const MAX_PRINTED: usize = 3;
 
-/// How far it is is told after so many seeds.
-const TOLD_EVERY: u64 = 100;
+/// Progress is printed after this many seeds.
+const PROGRESS_INTERVAL: u64 = 100;
 
-/// Whole clusters in virtual time, with faults by seed.
+/// Runs whole clusters in virtual time, with faults drawn from a seed.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "tollgate-sim")]
 struct Arguments {
@@ -40,22 +40,22 @@ struct Arguments {
     /// Use this fault profile for every seed.
     #[arg(long)]
     profile: Option<Profile>,
-    /// The first seed, where a long run is done in parts.
+    /// The first seed, for splitting a long run into parts.
     #[arg(long, default_value_t = 0, conflicts_with = "seed")]
     first: u64,
-    /// Run just this seed.
+    /// Run only this seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Tell all that was said of this key (with `--seed`).
+    /// Print the timeline of this key (requires `--seed`).
     #[arg(long, requires = "seed")]
     key: Option<String>,
-    /// Threads; each runs one seed at a time. All cores unless told.
+    /// Number of seeds to run in parallel. Defaults to the number of cores.
     #[arg(long)]
     threads: Option<NonZeroUsize>,
-    /// Instead: start so many nodes, and kill a part of them at once.
+    /// Instead of running seeds, start this many nodes and crash a share of them at once.
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=200))]
     nodes: Option<u8>,
-    /// How many of a hundred are killed.
+    /// Percentage of `--nodes` to crash.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u8).range(1..=90))]
     kill: u8,
 }
@@ -70,7 +70,7 @@ fn main() -> io::Result<ExitCode> {
     match is_good {
         Ok(true) => Ok(ExitCode::SUCCESS),
         Ok(false) => Ok(ExitCode::FAILURE),
-        // Whoever read has seen enough.
+        // The reader closed the pipe, as `head` does.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(ExitCode::FAILURE),
         Err(error) => Err(error),
     }
@@ -89,45 +89,45 @@ fn run_seeds(out: &mut impl Write, arguments: &Arguments) -> io::Result<bool> {
     let range = arguments
         .seed
         .map_or((arguments.first, seeds), |seed| (seed, 1));
-    let mut told = Ok(());
+    let mut printed = Ok(());
     let (mut done, mut failed) = (0_u64, 0_u64);
     let summary = seeds::run(range, threads, run, |report| {
         done += 1;
         failed += u64::from(!report.is_good());
-        if done.is_multiple_of(TOLD_EVERY) {
-            // When standard error is closed, nobody wants to know.
+        if done.is_multiple_of(PROGRESS_INTERVAL) {
+            // Progress is optional, so a closed standard error is ignored.
             drop(writeln!(
                 io::stderr(),
-                "{done} of {seeds} seeds, {failed} broke a promise"
+                "{done} of {seeds} seeds, {failed} failed"
             ));
         }
-        if told.is_ok() && !report.is_good() {
-            told = failure(out, report);
+        if printed.is_ok() && !report.is_good() {
+            printed = print_failure(out, report);
         }
-        if let (Ok(()), Some(key), Some(history)) = (&told, &arguments.key, &report.history) {
-            told = tell_key(out, key, history);
+        if let (Ok(()), Some(key), Some(history)) = (&printed, &arguments.key, &report.history) {
+            printed = print_timeline(out, key, history);
         }
     });
-    told?;
+    printed?;
     summarize(out, &summary)?;
     Ok(summary.failed.is_empty())
 }
 
-/// What a run broke, and how to see it again.
-fn failure(out: &mut impl Write, report: &Report) -> io::Result<()> {
+/// Prints a run's violations and the command that repeats it.
+fn print_failure(out: &mut impl Write, report: &Report) -> io::Result<()> {
     let seed = report.seed;
     writeln!(out, "seed {seed} FAILED with faults {:?}", report.faults)?;
-    for trouble in report.trouble.iter().take(TOLD) {
+    for trouble in report.trouble.iter().take(MAX_PRINTED) {
         writeln!(out, "  {trouble}")?;
     }
-    for violation in report.violations.iter().take(TOLD) {
+    for violation in report.violations.iter().take(MAX_PRINTED) {
         writeln!(out, "  {violation}")?;
     }
     writeln!(out, "  repeat: {}", report.command)
 }
 
-/// All that a history has of a key, in order.
-fn tell_key(out: &mut impl Write, key: &str, history: &History) -> io::Result<()> {
+/// Prints the events of a key in chronological order.
+fn print_timeline(out: &mut impl Write, key: &str, history: &History) -> io::Result<()> {
     let mut lines = Vec::new();
     for it in history.answers.iter().filter(|it| it.key == key) {
         let at = it.answered.unwrap_or(it.asked);
@@ -135,7 +135,7 @@ fn tell_key(out: &mut impl Write, key: &str, history: &History) -> io::Result<()
         let degraded = if it.degraded { " degraded" } else { "" };
         let (asked, entry, node) = (millis(it.asked), &it.entry, &it.node);
         let boot = it.boot.0 % 0x1000;
-        lines.push((at, format!("{said:?} {cost}, check {check} asked at {asked} of {entry}, by {by} {node}/{boot:03x}{degraded}")));
+        lines.push((at, format!("{said:?} {cost}, check {check} sent at {asked} to {entry}, by {by} {node}/{boot:03x}{degraded}")));
     }
     for it in history.amends.iter().filter(|it| it.key == key) {
         lines.push((
@@ -147,12 +147,12 @@ fn tell_key(out: &mut impl Write, key: &str, history: &History) -> io::Result<()
         let boot = it.boot.0 % 0x1000;
         lines.push((
             it.since,
-            format!("held by {}/{boot:03x} until {}", it.node, millis(it.until)),
+            format!("owned by {}/{boot:03x} until {}", it.node, millis(it.until)),
         ));
     }
     for it in history.copies.iter().filter(|it| it.key == key) {
         let until = millis(it.until);
-        let line = format!("{} copies it to {} until {until}", it.from, it.to);
+        let line = format!("{} replicates to {} until {until}", it.from, it.to);
         lines.push((it.since, line));
     }
     for fault in &history.faults {
@@ -166,7 +166,7 @@ fn tell_key(out: &mut impl Write, key: &str, history: &History) -> io::Result<()
         writeln!(out, "{:>8} {line}", millis(at))?;
     }
     for end in history.ends.iter().filter(|it| it.key == key) {
-        writeln!(out, "in the end {} are counted", end.counted)?;
+        writeln!(out, "final count: {}", end.counted)?;
     }
     Ok(())
 }
@@ -195,30 +195,35 @@ fn summarize(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
     }
     writeln!(
         out,
-        "  longest from the last fault to one placement: {slowest:?}"
+        "  longest time to settle after the last fault: {slowest:?}"
     )?;
     if let Some(worst) = worst {
         writeln!(out, "  worst over-admission: {worst}")?;
     }
-    writeln!(out, "  seeds that broke a promise: {}", failed.len())
+    writeln!(out, "  failed seeds: {}", failed.len())
 }
 
 fn kill(out: &mut impl Write, nodes: u8, arguments: &Arguments) -> io::Result<bool> {
     let bound = shipped::agreement_bound(nodes);
-    let told = |progress: Progress| {
+    let on_progress = |progress: Progress| {
         let Progress { at, nodes, agree } = progress;
-        // When standard error is closed, nobody wants to know.
+        // Progress is optional, so a closed standard error is ignored.
         drop(writeln!(
             io::stderr(),
-            "virtual time {at:?}: {agree} of {nodes} nodes know just each other"
+            "virtual time {at:?}: {agree} of {nodes} nodes agree on the membership"
         ));
     };
-    match shipped::kill(arguments.seed.unwrap_or(0), nodes, arguments.kill, told) {
+    match shipped::kill(
+        arguments.seed.unwrap_or(0),
+        nodes,
+        arguments.kill,
+        on_progress,
+    ) {
         Ok(killed) => {
             writeln!(
                 out,
-                "{nodes} nodes formed a cluster within {:?}; {} died at once; the others agreed on \
-                 who is left {:?} later (bound: {bound:?}); {} datagrams",
+                "{nodes} nodes formed a cluster within {:?}; {} crashed at once; the others agreed on \
+                 the membership {:?} later (bound: {bound:?}); {} datagrams",
                 killed.formed, killed.killed, killed.agreed, killed.datagrams
             )?;
             Ok(killed.agreed <= bound)

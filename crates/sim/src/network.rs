@@ -1,12 +1,10 @@
-//! The network between the nodes of one simulation: datagrams that are late, lost, or cut off, by the
-//! seed and by what the scenario orders.
+//! The simulated network, which delays, loses, duplicates and blocks datagrams.
 //!
-//! A datagram's fate is settled when it is sent; a block that comes later does not catch it. What is on
-//! its way waits in one queue ordered by (due time, sequence number), which one task empties
-//! ([`Network::deliver`]).
+//! A datagram's fate is decided when it is sent, so a later block does not affect it. Datagrams in flight wait in one
+//! queue, ordered by (due time, sequence number), which one task drains ([`Network::deliver`]).
 //!
-//! Invariants: a fate depends on the seed, the orders and the datagrams sent before, on nothing else;
-//! every datagram sent is in the trace once; wakers are called without the lock.
+//! Invariants: a fate depends only on the seed, the injected faults and the earlier datagrams; every datagram appears
+//! in the trace once; wakers are called without the lock.
 //!
 //! Tokio's timers tick in milliseconds, so a datagram arrives at the first tick at or after its due
 //! time; datagrams of one tick arrive in the order of their due times.
@@ -42,11 +40,11 @@ pub struct Network {
 struct Shared {
     origin: Instant,
     fabric: Mutex<Fabric>,
-    /// Told when the head of the queue may have changed.
+    /// Notified when the head of the queue may have changed.
     queued: Notify,
 }
 
-/// What a drop predicate is shown of a datagram.
+/// A datagram, as a drop predicate sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Datagram<'a> {
     /// Its number among all datagrams of the network, from 0.
@@ -59,11 +57,11 @@ pub struct Datagram<'a> {
     pub from: SocketAddr,
     /// The receiver.
     pub to: SocketAddr,
-    /// The bytes, encrypted as they are on a wire.
+    /// The encrypted payload.
     pub contents: &'a [u8],
 }
 
-/// A socket could not be made. The scenario's fault; nothing was changed.
+/// A socket could not be bound. This is a bug in the scenario; the network is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum BindError {
     /// The address has a socket. Unplug it first.
@@ -95,30 +93,29 @@ impl Network {
         Instant::now().saturating_duration_since(self.shared.origin)
     }
 
-    /// A socket with that address, which ends with the last clone of its `Arc`.
+    /// Binds a socket. The address is released when the last clone of the `Arc` is dropped.
     ///
     /// # Errors
     /// [`BindError`] if the address has a socket that is not unplugged.
     pub fn bind(&self, address: SocketAddr) -> Result<Arc<SimSocket>, BindError> {
-        let plug = self.shared.fabric.lock().plug_in(address);
-        let plug = plug.ok_or(BindError::InUse(address))?;
-        Ok(Arc::new(SimSocket::new(self.clone(), plug)))
+        let id = self.shared.fabric.lock().bind(address);
+        let id = id.ok_or(BindError::InUse(address))?;
+        Ok(Arc::new(SimSocket::new(self.clone(), id)))
     }
 
-    /// Takes the socket of that address off the network for ever, without a word to its holder: what it
-    /// sends is lost, and nothing arrives. The address is free at once. So it looks when a machine dies.
+    /// Disconnects the socket at an address permanently and silently, as when a machine dies. It neither sends nor
+    /// receives, and the address can be bound again at once.
     pub fn unplug(&self, address: SocketAddr) {
         self.shared.fabric.lock().unplug(address);
     }
 
-    /// Keeps what arrives at an address for later and loses what it sends, as if its holder did not run;
-    /// its holder does not notice.
+    /// Simulates a paused process: datagrams to the address are held back, and datagrams from it are silently lost.
     pub fn suspend(&self, address: SocketAddr) {
         let waker = self.shared.fabric.lock().set_suspended(address, true);
-        debug_assert!(waker.is_none(), "nobody is woken by a suspension");
+        debug_assert!(waker.is_none(), "suspending wakes no reader");
     }
 
-    /// Ends [`suspend`](Self::suspend): what waited arrives now.
+    /// Ends [`suspend`](Self::suspend) and delivers the datagrams that were held back.
     pub fn resume(&self, address: SocketAddr) {
         let waker = self.shared.fabric.lock().set_suspended(address, false);
         if let Some(waker) = waker {
@@ -126,32 +123,32 @@ impl Network {
         }
     }
 
-    /// The conditions of every link without conditions of its own.
+    /// Sets the conditions of every link that has no override.
     pub fn set_conditions(&self, conditions: LinkConditions) {
-        self.shared.fabric.lock().links.common = conditions;
+        self.shared.fabric.lock().links.default = conditions;
     }
 
-    /// The conditions of one direction between two addresses, instead of the common ones.
+    /// Overrides the conditions of one direction between two addresses.
     pub fn set_link(&self, from: SocketAddr, to: SocketAddr, conditions: LinkConditions) {
         self.shared
             .fabric
             .lock()
             .links
-            .own
+            .overrides
             .insert((from, to), conditions);
     }
 
-    /// Ends the conditions of their own of all links.
+    /// Removes all overrides.
     pub fn reset_links(&self) {
-        self.shared.fabric.lock().links.own.clear();
+        self.shared.fabric.lock().links.overrides.clear();
     }
 
-    /// Loses everything from now on in one direction between two addresses.
+    /// Drops all further datagrams in one direction between two addresses.
     pub fn block(&self, from: SocketAddr, to: SocketAddr) {
         self.shared.fabric.lock().links.blocked.insert((from, to));
     }
 
-    /// Loses everything from now on between two addresses, in both directions.
+    /// Drops all further datagrams between two addresses, in both directions.
     pub fn block_both(&self, one: SocketAddr, other: SocketAddr) {
         self.block(one, other);
         self.block(other, one);
@@ -167,8 +164,8 @@ impl Network {
         self.shared.fabric.lock().links.blocked.clear();
     }
 
-    /// Loses every datagram that the predicate says yes to; replaces the predicate before it. It is
-    /// asked once for each datagram that nothing else lost. It must not call the network.
+    /// Drops every datagram for which the predicate returns true, replacing any earlier predicate. It is called once
+    /// for each datagram that is not lost otherwise, and must not call the network.
     pub fn drop_where(&self, predicate: impl FnMut(Datagram<'_>) -> bool + Send + 'static) {
         self.shared.fabric.lock().predicate = Some(Box::new(predicate));
     }
@@ -191,7 +188,7 @@ impl Network {
         self.shared.queued.notify_one();
     }
 
-    /// Carries datagrams to their receivers, for ever.
+    /// Delivers datagrams when they are due. Never returns.
     pub(crate) async fn deliver(self) {
         loop {
             let (wakers, next_due) = self.shared.fabric.lock().arrivals(self.now());

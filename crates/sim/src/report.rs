@@ -1,38 +1,38 @@
-//! What a run of one seed came to.
+//! The result of running one seed.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{Over, Violation, history::History};
 
-/// One run.
+/// The result of one run.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// Its seed.
     pub seed: u64,
-    /// The command that does it again.
+    /// The command that repeats it.
     pub command: String,
-    /// Faults that struck and changes that were made, by kind.
+    /// The number of injected faults and membership changes, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Checks that were asked.
+    /// The number of checks.
     pub checks: u64,
-    /// Those that were answered degraded.
+    /// The number of degraded responses.
     pub degraded: u64,
-    /// What it broke.
+    /// The violations that the checker found.
     pub violations: Vec<Violation>,
-    /// What else is wrong, in words: it did not come to rest, or not to its end.
+    /// Other failures, such as a cluster that did not settle or a run that did not finish.
     pub trouble: Vec<String>,
-    /// Virtual time from the last fault to one placement; `None`: there was none, or it never came.
+    /// Virtual time from the last fault until all nodes used one placement, if they did.
     pub settled: Option<Duration>,
-    /// The window that held the most beyond what its algorithm allows; `None`: none did.
+    /// The window that exceeded its algorithm's limit by the most, if any did.
     pub worst: Option<Over>,
-    /// A hash of all that happened.
+    /// The hash of the packet trace.
     pub hash: u64,
-    /// All that its clients saw; `None`: it came to no end.
+    /// The history, if the run finished and recorded one.
     pub history: Option<History>,
 }
 
 impl Report {
-    /// A run that came to no end.
+    /// The report of a run that did not finish.
     #[must_use]
     pub fn failed((seed, command): (u64, String), trouble: Vec<String>) -> Self {
         Self {
@@ -50,7 +50,7 @@ impl Report {
         }
     }
 
-    /// Whether it kept all promises.
+    /// Whether the run passed.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.violations.is_empty() && self.trouble.is_empty()

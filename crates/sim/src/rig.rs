@@ -1,11 +1,11 @@
-//! Shipped nodes on the simulated network: `n1`, `n2`, … at 10.0.0.1, 10.0.0.2, …
+//! A test rig of production nodes on the simulated network: `n1`, `n2`, … at 10.0.0.1, 10.0.0.2, …
 //!
-//! Starts, stops and restarts them; asks them as any client would ([`ask`](self::ask::ask)), and tells
-//! what they say of themselves. Must not reach into a node.
+//! The rig starts, stops and inspects nodes, and sends them checks ([`ask`](self::ask::ask)), all through their public
+//! API.
 //!
-//! Invariants: a boot's randomness is a function of the run's seed, its seat and its number; wall time, too,
-//! is made up, so that certificates are of one length and valid in every run; a seat has at most one
-//! running node, and a seat's name and address never change.
+//! Invariants: a boot's randomness derives from the run's seed, the seat and the boot's number. Wall time is simulated
+//! too, so certificates have the same length and are valid in every run. A seat has at most one running node, and its
+//! name and address never change.
 
 pub mod ask;
 mod boot;
@@ -55,17 +55,17 @@ const CLUSTER: &str = "sim";
 pub struct Settings {
     /// The limits of [`POLICY`].
     pub limits: Vec<LimitSpec>,
-    /// How long things may take.
+    /// The timeouts of every node.
     pub timeouts: Timeouts,
-    /// Who takes the spans of all nodes.
+    /// Receives the trace spans of all nodes.
     pub spans: Option<mpsc::Sender<Span>>,
 }
 
-/// The place of a node: its name and address are made of it. From 1.
+/// A node's number, from 1. It determines the node's name and address across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seat(pub u8);
 
-/// Nodes that can be started and stopped. Clones are handles to the same ones.
+/// Nodes that can be started and stopped. Clones share the nodes.
 #[derive(Clone, Debug)]
 pub struct Rig {
     shared: Arc<Shared>,
@@ -79,64 +79,64 @@ struct Shared {
     settings: Settings,
     cluster: ClusterName,
     authority: Authority,
-    seats: Mutex<BTreeMap<Seat, Occupant>>,
+    seats: Mutex<BTreeMap<Seat, SeatState>>,
     disks: Mutex<BTreeMap<Seat, Disk>>,
     is_persistent: AtomicBool,
     clock_shift_ms: AtomicI64,
 }
 
-/// What a seat has had and has.
+/// The state of one seat.
 #[derive(Debug)]
-struct Occupant {
-    /// The same over restarts, as its keys on disk are.
+struct SeatState {
+    /// Kept across restarts, like keys on a disk.
     credentials: Credentials,
     boots: u64,
-    /// The one that runs.
+    /// The running node.
     node: Option<Arc<Node>>,
-    /// The one that leaves: it is asked no more, but may still be heard.
+    /// A node that is leaving. It gets no new checks, but its responses still reach clients.
     leaving: Option<Arc<Node>>,
     is_suspended: bool,
 }
 
-/// A rig that cannot do what it was told. The scenario's fault, or the tested code's.
+/// A failed operation on a rig: a bug in the scenario or in the code under test.
 #[derive(Debug, Error)]
 pub enum RigError {
-    /// A name is no name.
-    #[error("'{0}' is no name")]
+    /// A node or cluster name is invalid.
+    #[error("'{0}' is not a valid name")]
     Name(String),
-    /// A certificate cannot be made.
+    /// A certificate cannot be issued.
     #[error(transparent)]
     Issue(#[from] IssueError),
-    /// A certificate is not taken.
+    /// A certificate was rejected.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// A limit is wrong.
+    /// A limit is invalid.
     #[error(transparent)]
     Limit(#[from] SpecError),
-    /// The limits do not go together.
+    /// The limits do not form a valid policy.
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    /// The address is taken.
+    /// The address is in use.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The node does not start.
+    /// The node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The seat has a node that runs.
-    #[error("{0} runs already")]
+    /// The seat's node is already running.
+    #[error("{0} is already running")]
     Running(Seat),
-    /// Something did not come true.
-    #[error("not within {patience:?}: {what}")]
+    /// A wait timed out.
+    #[error("timed out after {patience:?} waiting for: {what}")]
     NotInTime {
-        /// What was waited for.
+        /// The awaited condition.
         what: String,
-        /// How long.
+        /// The timeout.
         patience: Duration,
     },
 }
 
 impl Seat {
-    /// Where its node is.
+    /// The peer address of its node.
     #[must_use]
     pub fn address(self) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, self.0], 7601))
@@ -166,10 +166,10 @@ impl std::fmt::Display for Seat {
 }
 
 impl Rig {
-    /// A rig without nodes. Randomness is the simulation's.
+    /// Creates a rig without nodes, seeded by the simulation.
     ///
     /// # Errors
-    /// [`RigError`]: a limit is wrong.
+    /// [`RigError`] if a limit is invalid.
     pub fn new(simulation: &Simulation, settings: Settings) -> Result<Self, RigError> {
         policies(&settings.limits)?;
         let cluster =
@@ -192,7 +192,7 @@ impl Rig {
         })
     }
 
-    /// Starts the seats from 1 to `last`, the others with the first as their seed.
+    /// Starts the seats from 1 to `last`, in order.
     ///
     /// # Errors
     /// [`RigError`].
@@ -203,8 +203,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Starts a seat's node: for the first time, or as a new boot with the seat's name, address and keys.
-    /// It looks for members at the addresses of nodes that run.
+    /// Starts or restarts a seat's node, with the seat's name, address and keys. Its seeds are the first running nodes.
     ///
     /// # Errors
     /// [`RigError`].
@@ -212,7 +211,7 @@ impl Rig {
         self.start_with(seat, Launch::default())
     }
 
-    /// As [`start`](Self::start), with settings of its own.
+    /// Like [`start`](Self::start), with settings for this node.
     ///
     /// # Errors
     /// [`RigError`].
@@ -221,9 +220,9 @@ impl Rig {
         launch
             .seeds
             .get_or_insert_with(|| boot::seeds(&seats, seat));
-        let occupant = match seats.entry(seat) {
+        let state = match seats.entry(seat) {
             std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
-            std::collections::btree_map::Entry::Vacant(entry) => entry.insert(Occupant {
+            std::collections::btree_map::Entry::Vacant(entry) => entry.insert(SeatState {
                 credentials: self.credentials(launch.clone_of.unwrap_or(seat), LEAF_SPAN)?,
                 boots: 0,
                 node: None,
@@ -231,23 +230,23 @@ impl Rig {
                 is_suspended: false,
             }),
         };
-        if occupant.node.is_some() || occupant.leaving.is_some() {
+        if state.node.is_some() || state.leaving.is_some() {
             return Err(RigError::Running(seat));
         }
-        occupant.boots += 1;
-        let node = self.boot(seat, occupant, launch)?;
-        occupant.node = Some(Arc::clone(&node));
+        state.boots += 1;
+        let node = self.boot(seat, state, launch)?;
+        state.node = Some(Arc::clone(&node));
         Ok(node)
     }
 
-    /// Takes a seat's node off the network without a word, as if its machine had died; returns it.
+    /// Disconnects a seat's node silently, as if its machine had died, and returns it.
     pub fn crash(&self, seat: Seat) -> Option<Arc<Node>> {
         self.shared.network.unplug(seat.address());
         self.disk(seat).unmount();
         self.take(seat)
     }
 
-    /// Lets a seat's node leave as it does when it is told to stop.
+    /// Stops a seat's node gracefully.
     pub async fn leave(&self, seat: Seat) {
         let Some(node) = self.take(seat) else {
             return;
@@ -278,7 +277,8 @@ impl Rig {
         self.shared.disks.lock().entry(seat).or_default().clone()
     }
 
-    /// Suspends a seat's node, as far as the network shows: what arrives waits, what it sends is lost.
+    /// Suspends a seat's socket: incoming datagrams are held back and outgoing ones lost. The node's timers keep
+    /// running.
     pub fn suspend(&self, seat: Seat) {
         self.set_suspended(seat, true);
         self.shared.network.suspend(seat.address());
@@ -314,74 +314,74 @@ impl Rig {
         &self.shared.settings
     }
 
-    /// The nodes that run, suspended ones included, by seat.
+    /// The running nodes, including suspended ones, in order of their seats.
     #[must_use]
     pub fn nodes(&self) -> Vec<(Seat, Arc<Node>)> {
         let seats = self.shared.seats.lock();
-        let running = |(seat, occupant): (&Seat, &Occupant)| Some((*seat, occupant.node.clone()?));
+        let running = |(seat, state): (&Seat, &SeatState)| Some((*seat, state.node.clone()?));
         seats.iter().filter_map(running).collect()
     }
 
-    /// The node of a seat, if it runs.
+    /// The node of a seat, if it is running.
     #[must_use]
     pub fn node(&self, seat: Seat) -> Option<Arc<Node>> {
         let seats = self.shared.seats.lock();
-        seats.get(&seat).and_then(|occupant| occupant.node.clone())
+        seats.get(&seat).and_then(|state| state.node.clone())
     }
 
-    /// The nodes that run and those that leave.
+    /// The nodes that are running or leaving.
     #[must_use]
-    pub(crate) fn heard(&self) -> Vec<(Seat, Arc<Node>)> {
+    pub(crate) fn live_nodes(&self) -> Vec<(Seat, Arc<Node>)> {
         let seats = self.shared.seats.lock();
-        let nodes = seats.iter().flat_map(|(seat, occupant)| {
-            let nodes = occupant.node.iter().chain(&occupant.leaving);
+        let nodes = seats.iter().flat_map(|(seat, state)| {
+            let nodes = state.node.iter().chain(&state.leaving);
             nodes.map(|node| (*seat, Arc::clone(node)))
         });
         nodes.collect()
     }
 
-    /// The seats whose nodes are ready and not suspended: a client may ask them.
+    /// The seats whose nodes can take checks: ready and not suspended.
     #[must_use]
     pub fn entries(&self) -> Vec<Seat> {
         let seats = self.shared.seats.lock();
-        let is_ready = |occupant: &Occupant| {
-            let node = occupant.node.as_ref();
-            node.is_some_and(|node| node.is_active()) && !occupant.is_suspended
+        let is_ready = |state: &SeatState| {
+            let node = state.node.as_ref();
+            node.is_some_and(|node| node.is_active()) && !state.is_suspended
         };
-        let seats = seats.iter().filter(|(_, occupant)| is_ready(occupant));
+        let seats = seats.iter().filter(|(_, state)| is_ready(state));
         seats.map(|(seat, _)| *seat).collect()
     }
 
-    /// Whether this is the node that a seat has, and may be heard.
-    pub(crate) fn hears(&self, seat: Seat, node: &Arc<Node>) -> bool {
+    /// Whether this node is still the seat's running or leaving node, so that its responses reach clients.
+    pub(crate) fn is_live_node(&self, seat: Seat, node: &Arc<Node>) -> bool {
         let seats = self.shared.seats.lock();
-        seats.get(&seat).is_some_and(|occupant| {
-            let mut heard = occupant.node.iter().chain(&occupant.leaving);
-            heard.any(|heard| Arc::ptr_eq(heard, node))
+        seats.get(&seat).is_some_and(|state| {
+            let mut live = state.node.iter().chain(&state.leaving);
+            live.any(|it| Arc::ptr_eq(it, node))
         })
     }
 
     fn take(&self, seat: Seat) -> Option<Arc<Node>> {
         let mut seats = self.shared.seats.lock();
-        let occupant = seats.get_mut(&seat)?;
-        occupant.is_suspended = false;
-        occupant.node.take()
+        let state = seats.get_mut(&seat)?;
+        state.is_suspended = false;
+        state.node.take()
     }
 
     fn set_leaving(&self, seat: Seat, node: Option<Arc<Node>>) {
-        if let Some(occupant) = self.shared.seats.lock().get_mut(&seat) {
-            occupant.leaving = node;
+        if let Some(state) = self.shared.seats.lock().get_mut(&seat) {
+            state.leaving = node;
         }
     }
 
     fn set_suspended(&self, seat: Seat, is_suspended: bool) {
-        if let Some(occupant) = self.shared.seats.lock().get_mut(&seat) {
-            occupant.is_suspended = is_suspended;
+        if let Some(state) = self.shared.seats.lock().get_mut(&seat) {
+            state.is_suspended = is_suspended;
         }
     }
 }
 
-/// These limits as [`POLICY`].
+/// Compiles these limits into the policy [`POLICY`].
 fn policies(limits: &[LimitSpec]) -> Result<Policies, RigError> {
     let mut policies = Policies::new();
     for spec in limits {

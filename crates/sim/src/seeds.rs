@@ -1,4 +1,4 @@
-//! Many seeds at once, each on a thread of its own pool, and the sum of what they came to.
+//! Runs many seeds on a pool of threads and sums up their reports.
 
 use std::{
     collections::BTreeMap,
@@ -13,22 +13,22 @@ use std::{
 
 use crate::{Over, Report};
 
-/// What many runs came to.
+/// The totals of many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// Runs.
+    /// The number of runs.
     pub seeds: u64,
-    /// Faults that struck and changes that were made, by kind.
+    /// The number of injected faults and membership changes, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Checks that were asked.
+    /// The number of checks.
     pub checks: u64,
-    /// Those that were answered degraded.
+    /// The number of degraded responses.
     pub degraded: u64,
-    /// Runs that broke something, by seed.
+    /// The seeds that failed, in ascending order.
     pub failed: Vec<u64>,
     /// The longest time from the last fault to one placement.
     pub slowest: Duration,
-    /// The window of all runs that held the most beyond what its algorithm allows; `None`: none did.
+    /// The window of all runs that exceeded its algorithm's limit by the most, if any did.
     pub worst: Option<Over>,
 }
 
@@ -51,12 +51,12 @@ impl Summary {
     }
 }
 
-/// Runs seeds `first` and the `count − 1` after it on so many threads; tells each run as it ends.
+/// Runs `count` seeds from `first` on a pool of threads. Calls `on_report` as each run ends.
 pub fn run(
     (first, count): (u64, u64),
     threads: NonZeroUsize,
     run: impl Fn(u64) -> Report + Sync,
-    mut tell: impl FnMut(&Report),
+    mut on_report: impl FnMut(&Report),
 ) -> Summary {
     let next = AtomicU64::new(0);
     let (sender, reports) = mpsc::channel();
@@ -76,7 +76,7 @@ pub fn run(
         drop(sender);
         for report in reports {
             summary.add(&report);
-            tell(&report);
+            on_report(&report);
         }
     });
     summary

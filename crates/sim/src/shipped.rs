@@ -1,10 +1,8 @@
-//! Whole runs of shipped nodes: real QUIC and real gossip, faults by seed, and the checker's word on what
-//! came of them.
+//! Seeded runs of production nodes, with real QUIC and gossip, judged by the checker.
 //!
-//! A run forms a cluster, lets clients ask while the plan of the seed strikes, then lets all faults stop and
-//! waits for one placement. Safety is looked at over the whole run, liveness after the last fault: within
-//! [`SETTLE`] all nodes go by one placement, a second later nothing is answered degraded, and every node
-//! tells the same count of each key.
+//! A run forms a cluster, injects the seed's faults under load, and then waits for the cluster to settle. Safety is
+//! checked over the whole run. Liveness is checked after the last fault: all nodes use one placement within [`SETTLE`],
+//! no response is degraded a second later, and all nodes report the same count for each key.
 
 mod injector;
 mod kill;
@@ -23,8 +21,8 @@ use tollgate_limit::Nanos;
 use tollgate_node::Timeouts;
 
 use self::{
-    injector::{Done, Striker},
-    owner_sampler::Holders,
+    injector::{FaultLog, Injector},
+    owner_sampler::OwnerSampler,
     plan::Plan,
 };
 pub use self::{
@@ -40,29 +38,29 @@ use crate::{
     worst,
 };
 
-/// In virtual time, after the last fault: one placement again.
+/// The virtual time after the last fault within which all nodes must use one placement.
 pub const SETTLE: Duration = Duration::from_secs(20);
 /// How long a cluster may take to form.
-const FORM: Duration = Duration::from_secs(30);
-/// From one placement to where nothing is degraded any more.
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long responses may stay degraded after the cluster has settled.
 const CALM: Duration = Duration::from_secs(1);
-/// Longer than a suspicion: who is settled for so long stays so.
+/// How long a cluster must stay converged to count as settled. Longer than the suspicion timeout.
 const STEADY: Duration = Duration::from_secs(4);
-/// How often it is looked whether they are.
-const GLANCE: Duration = Duration::from_millis(50);
-/// How long it is looked whether anything is.
-const LOOK: Duration = Duration::from_secs(2);
-/// The longest that a run takes.
-const LONGEST: Duration = Duration::from_secs(180);
-/// How long after a fault copies may be incomplete: detection, grace, and copying anew.
+/// How often convergence is polled during [`STEADY`].
+const CONVERGENCE_POLL: Duration = Duration::from_millis(50);
+/// How long the load continues after [`CALM`], to show that no response is degraded.
+const LIVENESS_LOAD: Duration = Duration::from_secs(2);
+/// The most virtual time that a run may take.
+const RUN_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long replicas may be incomplete after a fault: failure detection, grace period and replication.
 const RECOVERY: Nanos = Nanos::from_millis(8_000);
-/// The longest that a datagram travels on a link that is not said to be cut.
+/// The longest delay on a link that the history does not record as cut.
 const LONGEST_DELAY: Nanos = Nanos::from_millis(10);
 
-/// What the clients of a run and its watchers saw.
-struct Seen {
+/// The observations of one run.
+struct Observations {
     history: History,
-    done: Done,
+    log: FaultLog,
     answers: Vec<Answered>,
     settled: Option<Duration>,
     trouble: Vec<String>,
@@ -87,7 +85,7 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
     if profile == Profile::Scheduler {
         return run_scenario(seed, command, scheduler::scenario);
     }
-    let run = Simulation::run_for(seed, LONGEST, async |simulation| {
+    let run = Simulation::run_for(seed, RUN_TIMEOUT, async |simulation| {
         scenario(simulation, &plan).await
     });
     let (finished, hash) = match run {
@@ -98,18 +96,24 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
         Err(error) => (Err(error.to_string()), 0),
     };
     match finished {
-        Ok(seen) => Report {
+        Ok(observed) => Report {
             seed,
             command,
-            faults: seen.done.kinds,
-            checks: count(seen.answers.len()),
-            degraded: count(seen.answers.iter().filter(|it| it.is_degraded()).count()),
-            violations: check(&seen.history),
-            trouble: seen.trouble,
-            settled: seen.settled,
-            worst: worst(&seen.history),
+            faults: observed.log.kinds,
+            checks: count(observed.answers.len()),
+            degraded: count(
+                observed
+                    .answers
+                    .iter()
+                    .filter(|it| it.is_degraded())
+                    .count(),
+            ),
+            violations: check(&observed.history),
+            trouble: observed.trouble,
+            settled: observed.settled,
+            worst: worst(&observed.history),
             hash,
-            history: Some(seen.history),
+            history: Some(observed.history),
         },
         Err(trouble) => Report::failed((seed, command), vec![trouble]),
     }
@@ -136,7 +140,7 @@ fn run_scenario(
     }
 }
 
-async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError> {
+async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Observations, RigError> {
     let settings = Settings {
         limits: load::limits(simulation.seed_of_part(0)),
         timeouts: Timeouts::adaptive(),
@@ -144,7 +148,7 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
     };
     let rig = Rig::new(simulation, settings)?;
     rig.start_all(plan.nodes)?;
-    rig.settle(FORM).await?;
+    rig.settle(FORM_TIMEOUT).await?;
 
     let specs = load::specs();
     let counters = load::counters(&specs);
@@ -152,21 +156,21 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
         let (key, _rule) = rig.counter(limit, value)?;
         Some((record::name(limit, value), key.slot()))
     });
-    let holders = Holders::watch(&rig, keys.collect());
+    let sampler = OwnerSampler::watch(&rig, keys.collect());
     let start =
         |(number, spec): (u64, LoadSpec)| Load::start(&rig, simulation.seed(), number, spec);
     let loads: Vec<Load> = (0..).zip(specs.clone()).map(start).collect();
-    let striker = Striker::new(&rig, plan);
-    striker.run(plan).await;
+    let injector = Injector::new(&rig, plan);
+    injector.run(plan).await;
 
     let mut trouble = Vec::new();
     let settled = settle(&rig).await;
     if settled.is_none() {
-        trouble.push(format!("not at rest {SETTLE:?} after the last fault"));
+        trouble.push(format!("not settled {SETTLE:?} after the last fault"));
     }
     sleep(CALM).await;
     let calm_from = rig.network().now();
-    sleep(LOOK).await;
+    sleep(LIVENESS_LOAD).await;
     let mut history = History::new(terms(&rig));
     let mut answers: Vec<Answered> = Vec::new();
     loads.iter().for_each(Load::signal_stop);
@@ -175,41 +179,43 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Seen, RigError
         record::write(&mut history, spec, &of_load);
         answers.extend(of_load);
     }
-    let done = striker.done();
+    let log = injector.take_log();
     let late = answers
         .iter()
         .filter(|it| it.asked >= calm_from && it.is_degraded());
     match late.count() {
         0 => {}
-        _ if has_lost_slots(&rig, &done.faults) => {}
-        late => trouble.push(format!("{late} checks are degraded after the calm")),
+        _ if has_lost_slots(&rig, &log.faults) => {}
+        late => trouble.push(format!(
+            "{late} checks were degraded after the cluster settled"
+        )),
     }
     sleep(CALM).await;
 
     record::rules(&mut history, &rig, &counters);
-    history.ends = ends(&rig, &counters, &mut trouble).await;
-    (history.holds, history.copies) = holders.stop();
-    history.slowdowns.clone_from(&done.slowdowns);
-    history.faults.clone_from(&done.faults);
+    history.ends = final_counts(&rig, &counters, &mut trouble).await;
+    (history.holds, history.copies) = sampler.stop();
+    history.slowdowns.clone_from(&log.slowdowns);
+    history.faults.clone_from(&log.faults);
     let start = MemberChange {
         node: None,
         at: Nanos::ZERO,
     };
     history.changes = std::iter::once(start)
-        .chain(done.changes.iter().cloned())
+        .chain(log.changes.iter().cloned())
         .collect();
-    trouble.extend(done.trouble.iter().cloned());
-    Ok(Seen {
+    trouble.extend(log.trouble.iter().cloned());
+    Ok(Observations {
         history,
-        done,
+        log,
         answers,
         settled,
         trouble,
     })
 }
 
-/// Waits until the nodes are settled and stay so; how long it took until then. What was suspected while there
-/// were faults is given up up to a suspicion's length later.
+/// Waits until the cluster settles and stays settled, and returns the time until it settled. A node that was suspected
+/// during a fault can still be declared down one suspicion timeout later.
 async fn settle(rig: &Rig) -> Option<Duration> {
     let begun = rig.network().now();
     let passed = || rig.network().now().saturating_sub(begun);
@@ -218,7 +224,7 @@ async fn settle(rig: &Rig) -> Option<Duration> {
         let settled = passed();
         let steady = async {
             while rig.is_converged() {
-                sleep(GLANCE).await;
+                sleep(CONVERGENCE_POLL).await;
             }
         };
         if timeout(STEADY, steady).await.is_err() && rig.is_settled() {
@@ -255,27 +261,31 @@ fn terms(rig: &Rig) -> Terms {
     }
 }
 
-/// What is counted of the keys of which nothing has expired; all nodes must tell the same.
-async fn ends(rig: &Rig, counters: &[(String, String)], trouble: &mut Vec<String>) -> Vec<End> {
-    let mut ends = Vec::new();
+/// Reads the final counts of the keys that never expire. All nodes must report the same.
+async fn final_counts(
+    rig: &Rig,
+    counters: &[(String, String)],
+    trouble: &mut Vec<String>,
+) -> Vec<End> {
+    let mut final_counts = Vec::new();
     for (limit, value) in counters.iter().filter(|it| it.0.starts_with(load::LASTING)) {
-        let mut told = Vec::new();
+        let mut counts = Vec::new();
         for seat in rig.entries() {
             let used = rig
                 .read(seat, limit, value)
                 .await
                 .map(|verdict| verdict.used);
-            told.extend(used.map_err(|error| trouble.push(format!("{seat}: {error}"))));
+            counts.extend(used.map_err(|error| trouble.push(format!("{seat}: {error}"))));
         }
         let key = record::name(limit, value);
-        if let Some(counted) = told.first().copied() {
-            if told.iter().any(|other| *other != counted) {
-                trouble.push(format!("{key}: nodes tell different counts: {told:?}"));
+        if let Some(counted) = counts.first().copied() {
+            if counts.iter().any(|other| *other != counted) {
+                trouble.push(format!("{key}: nodes report different counts: {counts:?}"));
             }
-            ends.push(End { key, counted });
+            final_counts.push(End { key, counted });
         }
     }
-    ends
+    final_counts
 }
 
 fn count(number: usize) -> u64 {

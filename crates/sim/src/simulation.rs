@@ -1,4 +1,4 @@
-//! Runs one scenario: a paused runtime on this thread, a network, and the seed that both live by.
+//! Runs one scenario on this thread, with a paused runtime and a seeded network.
 
 use std::{hash::Hasher, io, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::{runtime::Builder, time::timeout};
 
 use crate::network::{Network, Trace};
 
-/// The most virtual time that a scenario may take unless it says. One that waits for what never comes ends here.
+/// The default timeout of a scenario, in virtual time.
 pub const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(600);
 
 /// One run of one scenario.
@@ -18,7 +18,7 @@ pub struct Simulation {
     network: Network,
 }
 
-/// What a run left behind.
+/// The result of a scenario that finished.
 #[derive(Clone, Debug)]
 pub struct Finished<T> {
     /// What the scenario returned.
@@ -27,25 +27,25 @@ pub struct Finished<T> {
     pub trace: Trace,
 }
 
-/// A run came to no end.
+/// A run did not finish.
 #[derive(Debug, Error)]
 pub enum RunError {
-    /// The runtime could not be built. The machine's fault.
+    /// The operating system failed to provide a runtime.
     #[error("the runtime could not be built")]
     Runtime(#[source] io::Error),
-    /// The scenario took too long. The scenario's fault, or the tested code's.
+    /// The scenario timed out: a bug in the scenario or in the code under test.
     #[error("seed {seed}: not finished after {longest:?} of virtual time")]
     Stuck {
-        /// The virtual time that it had.
+        /// The timeout, in virtual time.
         longest: Duration,
-        /// The seed that it happens with.
+        /// The seed of the run.
         seed: u64,
     },
 }
 
 impl Simulation {
-    /// Runs a scenario from virtual time 0 to its end, on a runtime of its own on this thread. When it
-    /// returns, all tasks that it left are ended.
+    /// Runs a scenario from virtual time 0, on a new runtime on this thread. Tasks that outlive the scenario are
+    /// dropped.
     ///
     /// # Errors
     /// [`RunError`].
@@ -56,7 +56,7 @@ impl Simulation {
         Self::run_for(seed, MAX_VIRTUAL_TIME, scenario)
     }
 
-    /// The same, for a scenario that may take `longest` of virtual time.
+    /// Like [`run`](Self::run), with a timeout of `longest` in virtual time.
     ///
     /// # Errors
     /// [`RunError`].
@@ -94,15 +94,14 @@ impl Simulation {
         self.seed
     }
 
-    /// A seed for one part of the scenario (a node, a load), by its number: the same in each run, and
-    /// unrelated to that of other parts.
+    /// Derives an independent seed for a numbered part of the scenario, such as a node or a client.
     #[must_use]
     pub fn seed_of_part(&self, part: u64) -> u64 {
         part_seed(self.seed, part)
     }
 }
 
-/// [`Simulation::seed_of_part`], for what outlives the borrow of the simulation.
+/// [`Simulation::seed_of_part`] for callers that cannot borrow the simulation.
 pub(crate) fn part_seed(seed: u64, part: u64) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(seed, part);
     hasher.write_u64(part);

@@ -20,5 +20,5 @@ fn the_flags_of_0_1_0_select_the_same_run() {
 
 #[test]
 fn a_share_of_the_nodes_can_be_killed() {
-    assert!(simulate("--nodes 5 --kill 20").contains("1 died at once"));
+    assert!(simulate("--nodes 5 --kill 20").contains("1 crashed at once"));
 }

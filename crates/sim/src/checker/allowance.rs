@@ -1,8 +1,8 @@
-//! What the formula adds for faults: `X_crash`, `X_dual` and `X_open` of one window.
+//! The over-admission that P2 allows in one window: `X_crash + X_dual + X_open`.
 //!
-//! `X_open` is what was answered degraded. `X_crash` is what [`crash`] says. `X_dual` is what was admitted by owners of
-//! which the one that admitted last need not have known: those that were owners at the same time, and standbys. An owner
-//! that was cut off had told nothing since. It is at most what arrives within [`DETECTION`] for each fault.
+//! `X_crash` is what crashes may have lost; see [`crash`]. `X_open` is the sum of degraded admissions. `X_dual` is what
+//! concurrent owners and standbys admitted without the window's last deciding node knowing. It is capped, for each
+//! fault, at the units that arrive within [`DETECTION`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,21 +10,21 @@ use tollgate_limit::{DecidedBy, Nanos, NodeId, SEND_AFTER};
 
 use super::{
     crash::{concerns, crash},
-    key_history::OfKey,
+    key_history::KeyHistory,
 };
 use crate::history::{Answer, Fault, Held};
 
-/// How often nodes look for what is due to be copied.
-pub(super) const PUMP: Nanos = Nanos::from_millis(5);
-/// Shorter windows are not copied.
-pub(super) const MIN_COPIED_WINDOW: Nanos = Nanos::from_millis(2_000);
-/// Within so long, and the delay of a message, who is handed a key decides for it.
-const HAND_OVER: Nanos = Nanos::from_millis(20);
+/// How often a node polls for counters that are due for replication.
+pub(super) const REPLICATION_POLL: Nanos = Nanos::from_millis(5);
+/// Shorter windows are not replicated.
+pub(super) const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2_000);
+/// The longest that a handoff takes, apart from the delay of one message.
+const HANDOFF_TIME: Nanos = Nanos::from_millis(20);
 
 /// Within this time of a fault, all but one of the nodes that decide a key mark their responses degraded.
 const DETECTION: Nanos = Nanos::from_millis(2_000);
 
-/// The terms of the formula for one window.
+/// The terms of the P2 formula for one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Allowance {
     pub(super) crash: u64,
@@ -33,17 +33,17 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// Of a window that holds these admissions, ends with `to` and may hold `most`.
-    pub(super) fn of(key: &OfKey<'_>, admissions: &[&Answer], to: Nanos, most: u64) -> Self {
-        let known: Vec<_> = admissions
+    /// Computes the terms for a window that holds `admissions`, ends at `to` and has the limit `most`.
+    pub(super) fn of(key: &KeyHistory<'_>, admissions: &[&Answer], to: Nanos, most: u64) -> Self {
+        let unmarked: Vec<_> = admissions
             .iter()
             .filter(|it| !it.degraded)
             .copied()
             .collect();
         let open = admissions.iter().filter(|answer| answer.degraded);
         Self {
-            crash: crash(key, &known, to, most),
-            dual: dual(key, &known).min(undetected(key, to)),
+            crash: crash(key, &unmarked, to, most),
+            dual: dual(key, &unmarked).min(undetected(key, to)),
             open: sum(open.copied()),
         }
     }
@@ -61,7 +61,7 @@ pub(super) fn sum<'a>(answers: impl Iterator<Item = &'a Answer>) -> u64 {
 }
 
 /// The most units that can have arrived before the faults up to `to` were detected.
-fn undetected(key: &OfKey<'_>, to: Nanos) -> u64 {
+fn undetected(key: &KeyHistory<'_>, to: Nanos) -> u64 {
     let onsets: BTreeSet<_> = key.history.faults.iter().map(Fault::since).collect();
     onsets
         .range(..=to)
@@ -84,48 +84,54 @@ pub(super) fn peak_arrivals(answers: &[&Answer]) -> u64 {
     peak
 }
 
-/// What the last to admit need not have known of.
-fn dual(key: &OfKey<'_>, known: &[&Answer]) -> u64 {
-    let Some(last) = known.iter().max_by_key(|answer| answer.latest()) else {
+/// The admissions of other nodes that the window's last deciding node may not have received.
+fn dual(key: &KeyHistory<'_>, unmarked: &[&Answer]) -> u64 {
+    let Some(last) = unmarked.iter().max_by_key(|answer| answer.latest()) else {
         return 0;
     };
-    // What a standby was not told when it began to decide.
-    let stands_in = |it: &&&Answer| it.boot == last.boot && it.by == DecidedBy::Standby;
-    let since = known.iter().filter(stands_in).map(|it| it.earliest()).min();
+    // A standby lacks whatever had not been replicated to it at its first decision.
+    let is_failover = |it: &&&Answer| it.boot == last.boot && it.by == DecidedBy::Standby;
+    let since = unmarked
+        .iter()
+        .filter(is_failover)
+        .map(|it| it.earliest())
+        .min();
     let mut by_node: BTreeMap<NodeId, Nanos> = BTreeMap::new();
-    let mut is_unheard = |answer: &Answer| {
+    let mut is_missing_on_standby = |answer: &Answer| {
         since.is_some_and(|since| {
-            let until = || told_until(key, (&answer.node, &last.node), since);
+            let until = || replicated_until(key, (&answer.node, &last.node), since);
             answer.latest() >= *by_node.entry(answer.node.clone()).or_insert_with(until)
         })
     };
-    let others = known.iter().copied().filter(|it| it.boot != last.boot);
-    if began_apart(key, last) {
+    let others = unmarked.iter().copied().filter(|it| it.boot != last.boot);
+    if took_over_in_isolation(key, last) {
         return sum(others);
     }
-    sum(others.filter(|answer| key.unreplicated.contains(&answer.check) || is_unheard(answer)))
+    sum(others
+        .filter(|answer| key.unreplicated.contains(&answer.check) || is_missing_on_standby(answer)))
 }
 
-/// Whether another may have decided for the key without knowing of this admission.
-pub(super) fn is_untold(key: &OfKey<'_>, answer: &Answer) -> bool {
+/// Whether another node may have decided for the key without having received this admission.
+pub(super) fn is_unreplicated(key: &KeyHistory<'_>, answer: &Answer) -> bool {
     if answer.by == DecidedBy::Standby {
         return true;
     }
-    // What it admitted when it held the key before counts too: that may be all that it has not told.
+    // Later periods of ownership count too: the node may have regained the key without ever replicating this admission.
     let holds = |held: &&&Held| held.boot == answer.boot && answer.earliest() <= held.until;
     key.holds.iter().filter(holds).any(|own| {
         let others = key.holds.iter().filter(|held| held.boot != answer.boot);
-        let since = others.filter_map(|other| apart_since(key, own, other).map(|at| (other, at)));
+        let since =
+            others.filter_map(|other| diverged_since(key, own, other).map(|at| (other, at)));
         since.into_iter().any(|(other, since)| {
-            answer.latest() >= told_until(key, (&own.node, &other.node), since)
+            answer.latest() >= replicated_until(key, (&own.node, &other.node), since)
         })
     })
 }
 
-/// Since when two held a key without the one's last word to the other: both at once, or one after the other by
-/// way of nobody, since who was to hold it in between was taken for dead, or one of the two was. Who is taken for
-/// dead puts down what it holds, and the next does not wait for it.
-fn apart_since(key: &OfKey<'_>, own: &Held, other: &Held) -> Option<Nanos> {
+/// The instant from which two owners may have counted separately. Either both held the key at once, or `other` followed
+/// `own` without a handoff. That happens if a node between them was declared down, or one of the two was: such a node
+/// drops its slots, and the next owner does not wait for it.
+fn diverged_since(key: &KeyHistory<'_>, own: &Held, other: &Held) -> Option<Nanos> {
     if other.since < own.until && own.since < other.until {
         return Some(own.since.max(other.since));
     }
@@ -136,40 +142,40 @@ fn apart_since(key: &OfKey<'_>, own: &Held, other: &Held) -> Option<Nanos> {
             .holds
             .iter()
             .any(|held| held.since < other.since && own.until < held.until);
-    let handed_over = own.until.saturating_add(HAND_OVER);
-    let late = handed_over.saturating_add(terms.longest_delay) < other.since;
-    let is_one = |node: &NodeId| *node == own.node || *node == other.node;
-    let mut felt = key
+    let handed_off = own.until.saturating_add(HANDOFF_TIME);
+    let late = handed_off.saturating_add(terms.longest_delay) < other.since;
+    let is_either = |node: &NodeId| *node == own.node || *node == other.node;
+    let mut in_effect = key
         .history
         .faults
         .iter()
-        .filter(|fault| key.is_felt(fault, own.until));
-    let disturbed = felt.any(|fault| match fault {
+        .filter(|fault| key.is_in_effect(fault, own.until));
+    let disturbed = in_effect.any(|fault| match fault {
         Fault::Crash { .. } => late,
-        Fault::Pause { node, .. } | Fault::Accused { node, .. } => late || is_one(node),
-        Fault::Cut { from, to, .. } => late || is_one(from) || is_one(to),
+        Fault::Pause { node, .. } | Fault::Accused { node, .. } => late || is_either(node),
+        Fault::Cut { from, to, .. } => late || is_either(from) || is_either(to),
     });
     (is_next && disturbed).then_some(own.until)
 }
 
-/// Whether the one that decided took over while it was cut off from several.
-fn began_apart(key: &OfKey<'_>, answer: &Answer) -> bool {
-    // Who holds a key may have been looked at a little later.
-    let latest = answer.latest().saturating_add(HAND_OVER);
+/// Whether the deciding node became the owner while it was cut off from several peers.
+fn took_over_in_isolation(key: &KeyHistory<'_>, answer: &Answer) -> bool {
+    // Ownership is sampled, so its recorded start can be slightly later than the decision.
+    let latest = answer.latest().saturating_add(HANDOFF_TIME);
     let holds = |held: &&&Held| {
         held.boot == answer.boot && held.since <= latest && answer.earliest() <= held.until
     };
     let mut own = key.holds.iter().filter(holds);
-    own.any(|held| is_apart(key, &held.node, held.since))
+    own.any(|held| is_isolated(key, &held.node, held.since))
 }
 
-/// Whether a node was cut off from several: then neither owner nor standby need be on its side, and it may have
-/// begun to decide with no copy at all.
-fn is_apart(key: &OfKey<'_>, node: &NodeId, at: Nanos) -> bool {
+/// Whether a node was cut off from several peers. Owner and standby may then both be on the other side, so that the
+/// node starts to decide without a replica.
+fn is_isolated(key: &KeyHistory<'_>, node: &NodeId, at: Nanos) -> bool {
     let faults = key.history.faults.iter();
     let mut others = faults.filter_map(|fault| match fault {
-        Fault::Cut { from, to, .. } if key.is_felt(fault, at) && from == node => Some(to),
-        Fault::Cut { from, to, .. } if key.is_felt(fault, at) && to == node => Some(from),
+        Fault::Cut { from, to, .. } if key.is_in_effect(fault, at) && from == node => Some(to),
+        Fault::Cut { from, to, .. } if key.is_in_effect(fault, at) && to == node => Some(from),
         Fault::Cut { .. } | Fault::Crash { .. } | Fault::Pause { .. } | Fault::Accused { .. } => {
             None
         }
@@ -179,34 +185,39 @@ fn is_apart(key: &OfKey<'_>, node: &NodeId, at: Nanos) -> bool {
         .is_some_and(|first| others.any(|other| other != first))
 }
 
-/// Up to when one node had told the other all, when at `at` both began to decide.
-fn told_until(key: &OfKey<'_>, nodes: (&NodeId, &NodeId), at: Nanos) -> Nanos {
+/// The instant up to which two nodes had replicated everything to each other, if they diverged at `at`.
+fn replicated_until(key: &KeyHistory<'_>, nodes: (&NodeId, &NodeId), at: Nanos) -> Nanos {
     let (one, other) = nodes;
-    let is_short = key.rule.window().span() < MIN_COPIED_WINDOW;
-    if is_short || [one, other].iter().any(|node| is_apart(key, node, at)) {
+    let is_short = key.rule.window().span() < MIN_REPLICATED_WINDOW;
+    if is_short || [one, other].iter().any(|node| is_isolated(key, node, at)) {
         return Nanos::ZERO;
     }
-    // Who died shortly before may have had the only copy, and nobody has been told anew.
-    let had_the_copy = |fault: &Fault| match fault {
-        Fault::Crash { node, at: died, .. } => {
-            let copied = key.copied_by(one, *died);
+    // A node that crashed shortly before may have held the only replica, and no new one exists yet.
+    let held_the_replica = |fault: &Fault| match fault {
+        Fault::Crash {
+            node,
+            at: crashed_at,
+            ..
+        } => {
+            let copied = key.replication_from(one, *crashed_at);
             let is_known = !key.history.copies.is_empty();
-            key.is_felt(fault, at) && (!is_known || copied.is_some_and(|it| it.to == *node))
+            key.is_in_effect(fault, at) && (!is_known || copied.is_some_and(|it| it.to == *node))
         }
         Fault::Cut { .. } | Fault::Pause { .. } | Fault::Accused { .. } => false,
     };
-    if key.history.faults.iter().any(had_the_copy) {
+    if key.history.faults.iter().any(held_the_replica) {
         return Nanos::ZERO;
     }
-    let mut told = at;
+    let mut replicated = at;
     loop {
-        let felt = key.history.faults.iter();
-        let felt = felt.filter(|fault| concerns(fault, one, other) && key.is_felt(fault, told));
-        match felt.map(Fault::since).min() {
-            Some(since) if since < told => told = since,
+        let in_effect = key.history.faults.iter();
+        let in_effect = in_effect
+            .filter(|fault| concerns(fault, one, other) && key.is_in_effect(fault, replicated));
+        match in_effect.map(Fault::since).min() {
+            Some(since) if since < replicated => replicated = since,
             Some(_) | None => break,
         }
     }
-    let lag = SEND_AFTER.saturating_add(PUMP);
-    told.saturating_sub(lag.saturating_add(key.history.terms.longest_delay))
+    let lag = SEND_AFTER.saturating_add(REPLICATION_POLL);
+    replicated.saturating_sub(lag.saturating_add(key.history.terms.longest_delay))
 }

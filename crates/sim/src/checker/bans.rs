@@ -5,19 +5,21 @@
 
 use tollgate_limit::{Nanos, Reason};
 
-use super::{crash::may_lose, key_history::OfKey, refusals::IN_FORCE, violation::Violation};
+use super::{
+    crash::may_lose, key_history::KeyHistory, refusals::PROPAGATION, violation::Violation,
+};
 use crate::history::{Amend, Amended, Answer, Said};
 
 const BANNED: Said = Said::Refused(Reason::Banned);
 
 /// Checks the answers of a key whose rule has a ban.
-pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
+pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let Some(ban) = key.rule.ban else { return };
     let amends = key.amends.iter().copied();
     let failures: Vec<&Amend> = amends.filter(|it| it.what == Amended::Failure).collect();
     let banned = key.answers.iter().copied().filter(|it| it.said == BANNED);
     let first_refusal = banned.min_by_key(|it| it.latest());
-    broken.extend(first_refusal.and_then(|answer| banned_early(key, &failures, answer)));
+    violations.extend(first_refusal.and_then(|answer| banned_early(key, &failures, answer)));
 
     let observed = first_refusal.map(Answer::latest);
     let since = observed.into_iter().chain(due(key, &failures)).min();
@@ -26,7 +28,7 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
     };
     let ignored = key.answers.iter().find(|it| {
         it.said != BANNED
-            && since.saturating_add(IN_FORCE) < it.asked
+            && since.saturating_add(PROPAGATION) < it.asked
             && it.latest() < first.asked.saturating_add(ban.length)
             && !it.degraded
             && !key.is_disturbed(it.asked)
@@ -34,7 +36,7 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
             && key.reset_by(it.latest()).is_none()
             && !may_lose(key, since, it.latest())
     });
-    broken.extend(ignored.map(|answer| Violation::BanIgnored {
+    violations.extend(ignored.map(|answer| Violation::BanIgnored {
         key: key.name.to_owned(),
         check: answer.check,
         at: answer.asked,
@@ -42,10 +44,10 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
     }));
 }
 
-fn banned_early(key: &OfKey<'_>, failures: &[&Amend], refusal: &Answer) -> Option<Violation> {
+fn banned_early(key: &KeyHistory<'_>, failures: &[&Amend], refusal: &Answer) -> Option<Violation> {
     let before = failures.iter().filter(|it| it.asked <= refusal.latest());
     let failures: u64 = before
-        .map(|it| 1 + u64::from(key.may_be_done_twice(it)))
+        .map(|it| 1 + u64::from(key.may_be_applied_twice(it)))
         .sum();
     (failures < key.rule.capacity()).then(|| Violation::BannedEarly {
         key: key.name.to_owned(),
@@ -55,7 +57,7 @@ fn banned_early(key: &OfKey<'_>, failures: &[&Amend], refusal: &Answer) -> Optio
 }
 
 /// When enough failures were acknowledged, within one window and before any fault, to force a ban.
-fn due(key: &OfKey<'_>, failures: &[&Amend]) -> Option<Nanos> {
+fn due(key: &KeyHistory<'_>, failures: &[&Amend]) -> Option<Nanos> {
     let mut acknowledged: Vec<Nanos> = failures.iter().filter_map(|it| it.answered).collect();
     acknowledged.sort_unstable();
     let needed = usize::try_from(key.rule.capacity()).ok()?;

@@ -1,8 +1,8 @@
-//! P1 and P2: no window holds more than the formula allows.
+//! P1 and P2: no window holds more admissions than the formula allows.
 //!
-//! `admitted <= a*L + X_crash + X_dual + X_open`, for every window that ends with an admission: a
-//! window that holds too much can be moved until it does. Of an admission whose instant is not known only
-//! windows that hold all of its time count it.
+//! The formula is `admitted <= a*L + X_crash + X_dual + X_open`, where `a*L` is the algorithm's own bound. Only windows
+//! that end with an admission are checked, because any overfull window can be shifted until it does. An admission whose
+//! exact time is unknown counts only in windows that contain both its request and its response.
 
 use std::fmt;
 
@@ -10,12 +10,12 @@ use tollgate_limit::{Algorithm, Alignment, Nanos, OldestSlice, SlidingWindow};
 
 use super::{
     allowance::{Allowance, sum},
-    key_history::OfKey,
+    key_history::KeyHistory,
     violation::Violation,
 };
 use crate::history::Answer;
 
-/// A window that held more than its algorithm allows, and what the formula adds.
+/// A window that exceeds its algorithm's limit, with the excess that P2 allows for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Over {
     key: String,
@@ -27,7 +27,7 @@ pub struct Over {
 }
 
 impl Over {
-    /// By how much.
+    /// The units above the limit.
     #[must_use]
     pub const fn units(&self) -> u64 {
         self.admitted.saturating_sub(self.most)
@@ -47,24 +47,24 @@ impl fmt::Display for Over {
     }
 }
 
-/// All windows of a key that hold more than the formula allows.
-pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
-    look(key, &mut |window: &Window<'_>, most: u64| {
+/// Reports every window of a key that holds more than the formula allows.
+pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
+    visit_windows(key, &mut |window: &Window<'_>, most: u64| {
         // Most windows are explained by the term that is cheapest to compute.
         let certain = window.admissions.iter().copied().filter(|it| !it.degraded);
         if sum(certain) > most
             && let Some(over) = window.over(most, 0)
             && over.units() > over.allowance.sum()
         {
-            broken.push(over.into());
+            violations.push(over.into());
         }
     });
 }
 
-/// The window of a key that holds the most beyond what its algorithm allows.
-pub(super) fn worst(key: &OfKey<'_>) -> Option<Over> {
+/// Returns the window of a key that exceeds its algorithm's limit by the most.
+pub(super) fn worst(key: &KeyHistory<'_>) -> Option<Over> {
     let mut worst: Option<Over> = None;
-    look(key, &mut |window: &Window<'_>, most: u64| {
+    visit_windows(key, &mut |window: &Window<'_>, most: u64| {
         if let Some(over) = window.over(most, worst.as_ref().map_or(0, Over::units)) {
             worst = Some(over);
         }
@@ -88,33 +88,33 @@ impl From<Over> for Violation {
     }
 }
 
-/// Visits each window of a key that may hold too much, with the most that its algorithm allows.
-fn look(key: &OfKey<'_>, found: &mut dyn FnMut(&Window<'_>, u64)) {
+/// Visits each window of a key that may be overfull, together with the algorithm's limit for it.
+fn visit_windows(key: &KeyHistory<'_>, visit: &mut dyn FnMut(&Window<'_>, u64)) {
     match key.rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             for (length, most) in spans(&rule) {
-                sliding(key, length, most, found);
+                sliding(key, length, most, visit);
             }
         }
-        Algorithm::SlidingLog(rule) => sliding(key, rule.window.span(), rule.limit, found),
+        Algorithm::SlidingLog(rule) => sliding(key, rule.window.span(), rule.limit, visit),
         Algorithm::FixedWindow(rule) => match rule.alignment {
-            Alignment::Epoch(window) => fixed(key, window.span(), rule.limit, found),
-            // Nothing but the promise of any fixed window.
+            Alignment::Epoch(window) => fixed(key, window.span(), rule.limit, visit),
+            // Calendar windows are not checked.
             Alignment::Calendar(..) => {}
         },
         Algorithm::TokenBucket(rule) => {
-            bucket(key, rule.burst, (rule.limit, rule.window.span()), found);
+            bucket(key, rule.burst, (rule.limit, rule.window.span()), visit);
         }
         Algorithm::LeakyBucket(rule) => {
             let rate = (rule.limit, rule.window.span());
-            bucket(key, rule.capacity(), rate, found);
+            bucket(key, rule.capacity(), rate, visit);
         }
         // A permit counts until it is released or expires, like an entry of a log.
-        Algorithm::Concurrency(rule) => sliding(key, rule.ttl.span(), rule.limit, found),
+        Algorithm::Concurrency(rule) => sliding(key, rule.ttl.span(), rule.limit, visit),
     }
 }
 
-/// The windows that a sliding window promises something of, and the most that they hold.
+/// The interval lengths that a sliding window bounds, each with its bound.
 fn spans(rule: &SlidingWindow) -> Vec<(Nanos, u64)> {
     let window = rule.window.span();
     match rule.oldest {
@@ -132,26 +132,31 @@ fn spans(rule: &SlidingWindow) -> Vec<(Nanos, u64)> {
     }
 }
 
-/// Windows of one length, wherever they end.
-fn sliding(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(&Window<'_>, u64)) {
+/// Visits the window of this length that ends at each admission.
+fn sliding(
+    key: &KeyHistory<'_>,
+    length: Nanos,
+    most: u64,
+    visit: &mut dyn FnMut(&Window<'_>, u64),
+) {
     if length == Nanos::ZERO {
         return;
     }
     for (at, last) in key.admissions.iter().enumerate() {
         let to = last.latest();
         let Some(from) = to.as_nanos().checked_sub(length.as_nanos()) else {
-            // All that came so far.
+            // The window reaches back to the start of the run.
             let window = Window::before(key, at, None, to);
-            found(&window, most);
+            visit(&window, most);
             continue;
         };
         let window = Window::before(key, at, Some(Nanos::new(from)), to);
-        found(&window, most);
+        visit(&window, most);
     }
 }
 
-/// Windows that start at whole multiples of their length.
-fn fixed(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(&Window<'_>, u64)) {
+/// Visits the windows that are aligned to multiples of their length in Unix time.
+fn fixed(key: &KeyHistory<'_>, length: Nanos, most: u64, visit: &mut dyn FnMut(&Window<'_>, u64)) {
     let origin = key.history.terms.unix_origin;
     let number = |at: Nanos| {
         let unix = origin.saturating_add(at).as_nanos();
@@ -160,18 +165,18 @@ fn fixed(key: &OfKey<'_>, length: Nanos, most: u64, found: &mut dyn FnMut(&Windo
     for (at, last) in key.admissions.iter().enumerate() {
         let to = last.latest();
         let start = number(to).saturating_mul(length.as_nanos());
-        // The instant before its first.
+        // `from` is exclusive.
         let from = start.checked_sub(origin.as_nanos().saturating_add(1));
-        found(&Window::before(key, at, from.map(Nanos::new), to), most);
+        visit(&Window::before(key, at, from.map(Nanos::new), to), most);
     }
 }
 
-/// A level that drains: at most the burst and what has drained since, in any time.
+/// Visits the intervals that hold more than the burst plus what drained during them.
 fn bucket(
-    key: &OfKey<'_>,
+    key: &KeyHistory<'_>,
     burst: u64,
     rate: (u64, Nanos),
-    found: &mut dyn FnMut(&Window<'_>, u64),
+    visit: &mut dyn FnMut(&Window<'_>, u64),
 ) {
     let (limit, window) = rate;
     let drained = |span: Nanos| {
@@ -188,24 +193,24 @@ fn bucket(
             let most = burst.saturating_add(drained(to.saturating_sub(from)));
             if sum > most {
                 let from = from.as_nanos().checked_sub(1).map(Nanos::new);
-                found(&Window::before(key, at, from, to), most);
+                visit(&Window::before(key, at, from, to), most);
             }
         }
     }
 }
 
-/// One window: what was admitted after `from` and up to `to`.
+/// The admissions after `from` and up to `to`.
 #[derive(Debug)]
 pub(super) struct Window<'a> {
-    key: &'a OfKey<'a>,
+    key: &'a KeyHistory<'a>,
     from: Option<Nanos>,
     to: Nanos,
     admissions: Vec<&'a Answer>,
 }
 
 impl<'a> Window<'a> {
-    /// Of the admissions up to the one at `last`; without `from` since ever.
-    fn before(key: &'a OfKey<'a>, last: usize, from: Option<Nanos>, to: Nanos) -> Self {
+    /// Collects admissions up to the index `last`. Without `from`, the window starts with the run.
+    fn before(key: &'a KeyHistory<'a>, last: usize, from: Option<Nanos>, to: Nanos) -> Self {
         let after = |at: Nanos| from.is_none_or(|from| at > from);
         let up_to = key.admissions.iter().take(last.saturating_add(1));
         let reset = key.reset_by(to);
@@ -229,10 +234,9 @@ impl<'a> Window<'a> {
         if admitted <= threshold {
             return None;
         }
-        // Without a start all is inside: an amendment at the origin's instant too.
+        // A window without a start includes adjustments at time zero.
         let from = self.from.unwrap_or(Nanos::ZERO);
-        let admitted =
-            admitted.saturating_sub(self.key.given_back(&self.admissions, from, self.to));
+        let admitted = admitted.saturating_sub(self.key.refunded(&self.admissions, from, self.to));
         (admitted > threshold).then(|| Over {
             key: self.key.name.to_owned(),
             from,

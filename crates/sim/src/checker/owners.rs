@@ -1,21 +1,21 @@
-//! Who decides: one owner at a time unless something went wrong, and a standby only where it must.
+//! Ownership: without a fault a key has one owner at a time, and a standby decides only if it cannot reach the owner.
 
 use std::ops::RangeInclusive;
 
 use tollgate_limit::{DecidedBy, Nanos, NodeId};
 
-use super::{key_history::OfKey, violation::Violation};
+use super::{key_history::KeyHistory, violation::Violation};
 use crate::history::{Answer, Fault, Held, SAMPLE_INTERVAL};
 
 /// This close to a change of owner, a key can pass through a node between two samples.
 const HANDOFF: Nanos = Nanos::from_millis(100);
 
-/// Who held a key, and who decided; says nothing where the history tells no holders.
-pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
+/// Compares the deciding nodes with the recorded owners. Does nothing if the history records no owners.
+pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     if key.holds.is_empty() {
         return;
     }
-    two_owners(key, broken);
+    two_owners(key, violations);
     for answer in &key.answers {
         let Some(during) = decided_during(key, answer) else {
             continue;
@@ -24,20 +24,20 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
             continue;
         }
         match answer.by {
-            DecidedBy::Owner => no_owner(key, answer, &during, broken),
-            DecidedBy::Standby => needless_standby(key, answer, &during, broken),
+            DecidedBy::Owner => no_owner(key, answer, &during, violations),
+            DecidedBy::Standby => needless_standby(key, answer, &during, violations),
             DecidedBy::Cached | DecidedBy::Fallback | DecidedBy::Switch => {}
         }
     }
 }
 
-fn two_owners(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
+fn two_owners(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     for (at, one) in key.holds.iter().enumerate() {
         for other in key.holds.iter().skip(at.saturating_add(1)) {
             let since = one.since.max(other.since);
             let both = one.boot != other.boot && since < one.until.min(other.until);
             if both && !key.is_disturbed(since) {
-                broken.push(Violation::TwoOwners {
+                violations.push(Violation::TwoOwners {
                     key: key.name.to_owned(),
                     one: one.node.clone(),
                     other: other.node.clone(),
@@ -50,7 +50,7 @@ fn two_owners(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
 
 /// When a check was decided, on the clock of the holds. `None` if the holds were inferred from the
 /// answers, as in a history without copies, and so cannot contradict them.
-fn decided_during(key: &OfKey<'_>, answer: &Answer) -> Option<RangeInclusive<Nanos>> {
+fn decided_during(key: &KeyHistory<'_>, answer: &Answer) -> Option<RangeInclusive<Nanos>> {
     if let Some(at) = answer.decided {
         return Some(at..=at);
     }
@@ -63,10 +63,10 @@ fn overlaps(held: &Held, during: &RangeInclusive<Nanos>) -> bool {
 }
 
 fn no_owner(
-    key: &OfKey<'_>,
+    key: &KeyHistory<'_>,
     answer: &Answer,
     during: &RangeInclusive<Nanos>,
-    broken: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) {
     let at = *during.start();
     // By name: until gossip reports a restart, an entry node labels replies with the previous boot.
@@ -75,7 +75,7 @@ fn no_owner(
     let near = at.saturating_sub(HANDOFF)..=during.end().saturating_add(HANDOFF);
     let mut may_be_unsampled = || answer.decided.is_none() && changes.any(|it| near.contains(&it));
     if !own.any(|held| overlaps(held, during)) && !may_be_unsampled() {
-        broken.push(Violation::NoOwner {
+        violations.push(Violation::NoOwner {
             key: key.name.to_owned(),
             check: answer.check,
             node: answer.node.clone(),
@@ -85,21 +85,20 @@ fn no_owner(
 }
 
 fn needless_standby(
-    key: &OfKey<'_>,
+    key: &KeyHistory<'_>,
     answer: &Answer,
     during: &RangeInclusive<Nanos>,
-    broken: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) {
     let (at, end) = (*during.start(), *during.end());
     let holders = key.holds.iter().filter(|held| overlaps(held, during));
     let holders: Vec<_> = holders.collect();
-    // Of two it goes by either.
+    // With two owners, a fault between the standby and either of them justifies the failover.
     let Some(owner) = holders.first() else { return };
-    let mut beside = holders.iter();
-    if beside.all(|held| {
-        is_needless_beside(key, answer, at, held) && is_needless_beside(key, answer, end, held)
-    }) {
-        broken.push(Violation::NeedlessStandby {
+    let mut owners = holders.iter();
+    if owners.all(|held| could_reach(key, answer, at, held) && could_reach(key, answer, end, held))
+    {
+        violations.push(Violation::NeedlessStandby {
             key: key.name.to_owned(),
             check: answer.check,
             standby: answer.node.clone(),
@@ -109,9 +108,9 @@ fn needless_standby(
     }
 }
 
-fn is_needless_beside(key: &OfKey<'_>, answer: &Answer, at: Nanos, owner: &Held) -> bool {
+fn could_reach(key: &KeyHistory<'_>, answer: &Answer, at: Nanos, owner: &Held) -> bool {
     let concerned = |node: &NodeId| *node == owner.node || *node == answer.node;
-    // Who held it before is the owner for all that were not told of another.
+    // A node with an outdated view still routes to a previous owner.
     let held_before = |node: &NodeId| {
         let mut before = key.holds.iter().filter(|held| held.since <= at);
         before.any(|held| held.node == *node)
@@ -122,7 +121,7 @@ fn is_needless_beside(key: &OfKey<'_>, answer: &Answer, at: Nanos, owner: &Held)
         Fault::Cut { from, to, .. } => concerned(from) && concerned(to),
     };
     let faults = key.history.faults.iter().filter(between);
-    let excused = faults.into_iter().any(|fault| key.is_felt(fault, at));
+    let excused = faults.into_iter().any(|fault| key.is_in_effect(fault, at));
     let recovery = key.history.terms.recovery;
     let moved = at.saturating_sub(owner.since) <= recovery;
     let mut slowdowns = key.history.slowdowns.iter();

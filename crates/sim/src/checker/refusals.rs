@@ -1,24 +1,23 @@
-//! P9: what fits is not refused, and a refund is in force within a second of its answer.
+//! P9: a check that fits is admitted, and a refund takes effect within a second of its acknowledgement.
 //!
-//! Looked at in runs without faults and changes only. What may have been used when a check was refused is
-//! reckoned from above: of a window a slice more than its length, and all charges that may not have been given
-//! back yet.
+//! Applies only to runs without faults and membership changes. Usage at the time of a refusal is estimated from above:
+//! a sliding window gets one extra slice, and a charge counts until its refund must have taken effect.
 
 use tollgate_cluster::PROVISIONAL_FOR;
 use tollgate_limit::{Algorithm, Alignment, Nanos, Reason};
 
-use super::{key_history::OfKey, violation::Violation};
+use super::{key_history::KeyHistory, violation::Violation};
 use crate::history::{Amended, Answer, Said};
 
-/// Within which a refund or a reset is in force everywhere, and a known denial forgotten.
-pub(super) const IN_FORCE: Nanos = Nanos::from_millis(1_000);
+/// The time within which a refund or reset takes effect on every node, and a cached refusal expires.
+pub(super) const PROPAGATION: Nanos = Nanos::from_millis(1_000);
 
-/// Within which what a refused check has charged is back, and nobody is refused for it from memory.
-const SETTLED: Nanos = PROVISIONAL_FOR.saturating_add(PROVISIONAL_FOR);
+/// The time within which a refused check's charges are rolled back, and the cached refusals that they caused expire.
+const ROLLBACK_TIME: Nanos = PROVISIONAL_FOR.saturating_add(PROVISIONAL_FOR);
 
-/// All refusals of a key.
-pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
-    if !key.is_calm() || key.rule.set_aside > 0 {
+/// Reports every refusal of a key that would have fitted.
+pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
+    if !key.is_fault_free() || key.rule.set_aside > 0 {
         return;
     }
     let capacity = key.rule.open_capacity();
@@ -32,7 +31,7 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
             continue;
         };
         if used.saturating_add(answer.cost) <= capacity {
-            broken.push(Violation::RefusedThoughItFits {
+            violations.push(Violation::RefusedThoughItFits {
                 check: answer.check,
                 key: key.name.to_owned(),
                 cost: answer.cost,
@@ -44,9 +43,9 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
     }
 }
 
-/// The most that may have been used when a check was refused; `None` where it is not told.
-fn most_used(key: &OfKey<'_>, refused: &Answer) -> Option<u64> {
-    let back = match key.rule.algorithm {
+/// An upper bound on the usage when a check was refused. `None` for calendar windows.
+fn most_used(key: &KeyHistory<'_>, refused: &Answer) -> Option<u64> {
+    let lookback = match key.rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             let window = rule.window.span();
             let slice = window.as_nanos().div_ceil(u64::from(rule.slices.max(1)));
@@ -65,22 +64,28 @@ fn most_used(key: &OfKey<'_>, refused: &Answer) -> Option<u64> {
         }
         Algorithm::Concurrency(rule) => rule.ttl.span(),
     };
-    let from = refused.earliest().as_nanos().checked_sub(back.as_nanos());
+    let from = refused
+        .earliest()
+        .as_nanos()
+        .checked_sub(lookback.as_nanos());
     let charged = charged_before(key, refused);
     let inside = charged.filter(|it| from.is_none_or(|from| it.latest().as_nanos() >= from));
     let inside: Vec<_> = inside.collect();
     let used = inside
         .iter()
         .fold(0_u64, |sum, it| sum.saturating_add(it.cost));
-    Some(used.saturating_sub(surely_back(key, refused, &inside)))
+    Some(used.saturating_sub(certainly_refunded(key, refused, &inside)))
 }
 
-/// What may have been charged when a check was refused. A charge that was given back may still have stood.
-fn charged_before<'a>(key: &'a OfKey<'_>, refused: &'a Answer) -> impl Iterator<Item = &'a Answer> {
+/// The checks that may have been charged at the time of a refusal, including those whose rollback was pending.
+fn charged_before<'a>(
+    key: &'a KeyHistory<'_>,
+    refused: &'a Answer,
+) -> impl Iterator<Item = &'a Answer> {
     let up_to = refused.latest();
     let reset = key.amends.iter().filter(|amend| {
-        let in_force = amend.answered.map(|at| at.saturating_add(IN_FORCE));
-        amend.what == Amended::Reset && in_force.is_some_and(|at| at <= refused.asked)
+        let effective = amend.answered.map(|at| at.saturating_add(PROPAGATION));
+        amend.what == Amended::Reset && effective.is_some_and(|at| at <= refused.asked)
     });
     let reset = reset.map(|amend| amend.asked).max();
     let charged = move |answer: &&Answer| {
@@ -88,8 +93,8 @@ fn charged_before<'a>(key: &'a OfKey<'_>, refused: &'a Answer) -> impl Iterator<
             Said::Admitted => answer.admitted() > 0,
             Said::Nothing => true,
             Said::Given => {
-                let back = answer.latest().saturating_add(SETTLED);
-                back >= refused.earliest()
+                let rolled_back = answer.latest().saturating_add(ROLLBACK_TIME);
+                rolled_back >= refused.earliest()
             }
             Said::Refused(_) | Said::Peeked => false,
         };
@@ -98,9 +103,9 @@ fn charged_before<'a>(key: &'a OfKey<'_>, refused: &'a Answer) -> impl Iterator<
     key.answers.iter().copied().filter(charged)
 }
 
-/// What was given back of that and is in force.
-fn surely_back(key: &OfKey<'_>, refused: &Answer, charged: &[&Answer]) -> u64 {
-    let mut back = 0_u64;
+/// The units of `charged` whose refund must have taken effect before the refusal.
+fn certainly_refunded(key: &KeyHistory<'_>, refused: &Answer, charged: &[&Answer]) -> u64 {
+    let mut refunded = 0_u64;
     for amend in &key.amends {
         let Amended::Refund {
             units,
@@ -109,17 +114,17 @@ fn surely_back(key: &OfKey<'_>, refused: &Answer, charged: &[&Answer]) -> u64 {
         else {
             continue;
         };
-        let in_force = amend.answered.map(|at| at.saturating_add(IN_FORCE));
-        let in_force = in_force.is_some_and(|at| at <= refused.asked);
-        if in_force && charged.iter().any(|answer| answer.check == check) {
-            back = back.saturating_add(units);
+        let effective = amend.answered.map(|at| at.saturating_add(PROPAGATION));
+        let effective = effective.is_some_and(|at| at <= refused.asked);
+        if effective && charged.iter().any(|answer| answer.check == check) {
+            refunded = refunded.saturating_add(units);
         }
     }
-    back
+    refunded
 }
 
-/// The highest level that a bucket may have had when a check was refused, with no refund.
-fn level(key: &OfKey<'_>, refused: &Answer, rate: (u64, Nanos)) -> u64 {
+/// An upper bound on a bucket's level when a check was refused, ignoring refunds.
+fn level(key: &KeyHistory<'_>, refused: &Answer, rate: (u64, Nanos)) -> u64 {
     let (limit, window) = rate;
     let at = refused.earliest();
     let (mut highest, mut sum) = (0_u64, 0_u64);

@@ -1,40 +1,40 @@
-//! P6: what is counted at the end is what was admitted, but for what a crash lost and what nobody knows.
+//! P6: the final count equals the admitted units, apart from losses in crashes and requests whose outcome is unknown.
 //!
-//! Looked at for keys of which nothing expires within the run.
+//! Applies to keys whose counts do not expire within the run.
 
 use tollgate_limit::{Algorithm, DecidedBy, Nanos};
 use tollgate_wire::identity::BootId;
 
-use super::{crash::crash, key_history::OfKey, violation::Violation};
+use super::{crash::crash, key_history::KeyHistory, violation::Violation};
 use crate::history::{Amended, Answer, Fault, Said};
 
-/// The end of a key, if the history tells it.
-pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
+/// Checks a key's final count, if the history has one.
+pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let Some(end) = key.history.ends.iter().find(|end| end.key == key.name) else {
         return;
     };
     let reset = key.amends.iter().any(|amend| amend.what == Amended::Reset);
     let admitted = key.admissions.iter().map(|it| it.admitted());
     let admitted = admitted.fold(0_u64, u64::saturating_add);
-    let (surely, maybe) = back(key);
+    let (least_refunded, most_refunded) = refunded(key);
     let (lost, unknown) = (lost(key), unknown(key));
     let least = if reset {
         0
     } else {
-        admitted.saturating_sub(maybe).saturating_sub(lost)
+        admitted.saturating_sub(most_refunded).saturating_sub(lost)
     };
-    let most = admitted.saturating_sub(if reset { 0 } else { surely });
+    let most = admitted.saturating_sub(if reset { 0 } else { least_refunded });
     let most = most.saturating_add(unknown);
-    let most = most.saturating_add(stays_in_a_bucket(key));
+    let most = most.saturating_add(bucket_residue(key));
     if end.counted < least {
-        broken.push(Violation::Lost {
+        violations.push(Violation::Lost {
             key: key.name.to_owned(),
             counted: end.counted,
             least,
         });
     }
     if end.counted > most {
-        broken.push(Violation::Invented {
+        violations.push(Violation::Invented {
             key: key.name.to_owned(),
             counted: end.counted,
             most,
@@ -42,9 +42,9 @@ pub(super) fn check(key: &OfKey<'_>, broken: &mut Vec<Violation>) {
     }
 }
 
-/// What was surely given back of what was admitted, and what was at most.
-fn back(key: &OfKey<'_>) -> (u64, u64) {
-    let (mut surely, mut maybe) = (0_u64, 0_u64);
+/// The least and the most admitted units that refunds and rollbacks may have removed.
+fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
+    let (mut least_refunded, mut most_refunded) = (0_u64, 0_u64);
     for amend in &key.amends {
         let Amended::Refund { units, of } = amend.what else {
             continue;
@@ -53,33 +53,33 @@ fn back(key: &OfKey<'_>) -> (u64, u64) {
         if named.is_some_and(|found| found.is_none()) {
             continue;
         }
-        maybe = maybe.saturating_add(units);
-        if may_be_done_twice(key, amend.asked) {
-            maybe = maybe.saturating_add(units);
+        most_refunded = most_refunded.saturating_add(units);
+        if may_be_applied_twice(key, amend.asked) {
+            most_refunded = most_refunded.saturating_add(units);
         }
-        // One that names no check takes no more than there is then; one that a crash follows may be lost. Of two
-        // that hold the key each may take back what the other takes back too.
+        // A refund may remove less than its units if it names no check (the counter may hold less), if a later crash
+        // loses it, or if two concurrent owners remove the same units.
         let kept = of.is_some()
             && !may_be_lost(key, amend.asked)
             && amend
                 .answered
-                .is_some_and(|answered| key.holders_within(amend.asked, answered) < 2);
+                .is_some_and(|answered| key.owners_within(amend.asked, answered) < 2);
         if kept {
-            surely = surely.saturating_add(units);
+            least_refunded = least_refunded.saturating_add(units);
         }
     }
-    let given = key.answers.iter().filter(|it| it.said == Said::Given);
-    let given = given.filter(|it| may_be_done_twice(key, it.asked));
+    let rollbacks = key.answers.iter().filter(|it| it.said == Said::Given);
+    let rollbacks = rollbacks.filter(|it| may_be_applied_twice(key, it.asked));
     let late = key.answers.iter().filter(|it| is_rollback_cut_off(key, it));
-    for answer in given.chain(late) {
-        maybe = maybe.saturating_add(answer.cost);
+    for answer in rollbacks.chain(late) {
+        most_refunded = most_refunded.saturating_add(answer.cost);
     }
-    (surely, maybe)
+    (least_refunded, most_refunded)
 }
 
-/// What stays of a bucket's charges that were given back elsewhere: parts of a unit, each less than a thousandth; and what a
-/// standby charged and gave back before any other had heard of it (docs/decisions/0008).
-fn stays_in_a_bucket(key: &OfKey<'_>) -> u64 {
+/// The units that may remain in a bucket after a refund on another node: one for rounding, plus what a standby charged
+/// and refunded before it had reported the charge (docs/decisions/0008).
+fn bucket_residue(key: &KeyHistory<'_>) -> u64 {
     let is_bucket = matches!(
         key.rule.algorithm,
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
@@ -88,20 +88,19 @@ fn stays_in_a_bucket(key: &OfKey<'_>) -> u64 {
         return 0;
     }
     let by_standby = || key.answers.iter().filter(|it| it.by == DecidedBy::Standby);
-    let given = by_standby().filter(|it| it.said == Said::Given);
-    let given = given.fold(1_u64, |sum, it| sum.saturating_add(it.cost));
+    let rollbacks = by_standby().filter(|it| it.said == Said::Given);
+    let rollbacks = rollbacks.fold(1_u64, |sum, it| sum.saturating_add(it.cost));
     let refunded = key.amends.iter().filter_map(|amend| match amend.what {
         Amended::Refund { units, of } => {
             by_standby().any(|it| Some(it.check) == of).then_some(units)
         }
         Amended::Reset | Amended::Failure => None,
     });
-    refunded.fold(given, u64::saturating_add)
+    refunded.fold(rollbacks, u64::saturating_add)
 }
 
-/// Whether what was given back then may have been done by an owner that was lost before it could say so, and
-/// again by the next.
-fn may_be_done_twice(key: &OfKey<'_>, asked: Nanos) -> bool {
+/// Whether a fault may have lost the acknowledgement of a refund, so that the next owner applied it again.
+fn may_be_applied_twice(key: &KeyHistory<'_>, asked: Nanos) -> bool {
     let sent = asked.saturating_add(key.history.terms.deadline);
     let loses =
         |fault: &Fault| fault.loses_messages() && fault.since() <= sent && asked <= fault.until();
@@ -111,7 +110,7 @@ fn may_be_done_twice(key: &OfKey<'_>, asked: Nanos) -> bool {
 /// Whether the rollback of a late charge may be applied twice (docs/decisions/0010). The check timed
 /// out at its owner during one fault and is charged there when that ends. A second fault within one
 /// deadline can lose the rollback's acknowledgement, so that the next owner repeats it.
-fn is_rollback_cut_off(key: &OfKey<'_>, answer: &Answer) -> bool {
+fn is_rollback_cut_off(key: &KeyHistory<'_>, answer: &Answer) -> bool {
     let deadline = key.history.terms.deadline;
     let waited = answer.answered.unwrap_or_default();
     let has_timed_out = answer.said == Said::Admitted
@@ -128,32 +127,32 @@ fn is_rollback_cut_off(key: &OfKey<'_>, answer: &Answer) -> bool {
             .any(is_followed)
 }
 
-/// Whether what happened at an instant may be forgotten again.
-fn may_be_lost(key: &OfKey<'_>, at: Nanos) -> bool {
+/// Whether a later crash may lose a change made at this instant.
+fn may_be_lost(key: &KeyHistory<'_>, at: Nanos) -> bool {
     let crash = |fault: &&Fault| matches!(fault, Fault::Crash { .. });
     let crashes = key.history.faults.iter().filter(crash);
     crashes.into_iter().any(|crash| crash.at_or_after(at))
 }
 
-/// What crashes may have lost.
-fn lost(key: &OfKey<'_>) -> u64 {
-    // Also what others had admitted without the owner and told it before.
+/// The most units that faults may have lost.
+fn lost(key: &KeyHistory<'_>) -> u64 {
+    // Includes failover admissions that other nodes had reported to the crashed owner.
     let owners = crash(key, &key.admissions, Nanos::MAX, u64::MAX);
-    // What a node admitted in another's stead, and had not told the owner yet.
-    let untold = key.admissions.iter().filter(|answer| {
-        let stead = answer.degraded || answer.by == DecidedBy::Standby;
-        stead
+    // Failover admissions that a crashed node had not yet reported to the owner.
+    let unreported = key.admissions.iter().filter(|answer| {
+        let is_failover = answer.degraded || answer.by == DecidedBy::Standby;
+        is_failover
             && key.history.faults.iter().any(|fault| match fault {
                 Fault::Crash { boot, .. } => *boot == answer.boot,
                 Fault::Cut { .. } | Fault::Pause { .. } | Fault::Accused { .. } => false,
             })
     });
-    let sum = untold.fold(owners, |sum, answer| sum.saturating_add(answer.admitted()));
-    sum.saturating_add(gone_unheard(key))
+    let sum = unreported.fold(owners, |sum, answer| sum.saturating_add(answer.admitted()));
+    sum.saturating_add(left_without_handoff(key))
 }
 
-/// What an owner had admitted that left while the others took it for dead: it tells nobody.
-fn gone_unheard(key: &OfKey<'_>) -> u64 {
+/// The admissions of an owner that left while its peers considered it down, and so handed nothing off.
+fn left_without_handoff(key: &KeyHistory<'_>) -> u64 {
     let is_gone = |boot: BootId| {
         let holds = key.history.holds.iter().filter(|held| held.boot == boot);
         let last = holds.max_by_key(|held| held.until);
@@ -168,8 +167,8 @@ fn gone_unheard(key: &OfKey<'_>) -> u64 {
     gone.fold(0, |sum, it| sum.saturating_add(it.admitted()))
 }
 
-/// When a check was on its way at the latest: a node that stands still asks others when it runs again.
-fn asked_until(key: &OfKey<'_>, answer: &Answer) -> Nanos {
+/// The latest instant at which a check may have been forwarded. A paused entry node forwards it when it resumes.
+fn latest_forward(key: &KeyHistory<'_>, answer: &Answer) -> Nanos {
     let mut until = answer.asked;
     let mut pauses: Vec<_> = key.history.faults.iter().collect();
     pauses.sort_by_key(|fault| fault.since());
@@ -184,21 +183,22 @@ fn asked_until(key: &OfKey<'_>, answer: &Answer) -> Nanos {
     until
 }
 
-/// What may have been counted without an answer, or twice: what was under way while messages were lost.
-fn unknown(key: &OfKey<'_>) -> u64 {
-    let under_way = |answer: &Answer| {
+/// The cost of checks that were in flight while messages were lost. They may have been counted twice, or without a
+/// response.
+fn unknown(key: &KeyHistory<'_>) -> u64 {
+    let is_in_flight = |answer: &Answer| {
         let charges = match answer.said {
             Said::Admitted | Said::Given | Said::Refused(_) | Said::Nothing => true,
             Said::Peeked => false,
         };
         let twice = key.history.terms.deadline;
         let twice = twice.saturating_add(twice);
-        let over = asked_until(key, answer).saturating_add(twice);
+        let over = latest_forward(key, answer).saturating_add(twice);
         let loses = |fault: &Fault| {
             fault.loses_messages() && fault.since() <= over && answer.asked <= fault.until()
         };
         charges && key.history.faults.iter().any(loses)
     };
-    let costs = key.answers.iter().filter(|it| under_way(it));
+    let costs = key.answers.iter().filter(|it| is_in_flight(it));
     costs.fold(0, |sum, it| sum.saturating_add(it.cost))
 }

@@ -1,9 +1,9 @@
-//! What a history breaks.
+//! The violations that the checker reports.
 
 use thiserror::Error;
 use tollgate_limit::{Nanos, NodeId};
 
-/// A promise that was broken, with the numbers that show it. Instants in nanoseconds of the run.
+/// A broken guarantee, with the numbers that show it. Instants are relative to the start of the run.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Violation {
     /// P1, P2: more was admitted than the formula allows.
@@ -16,32 +16,32 @@ pub enum Violation {
         key: String,
         /// The window starts after this instant.
         from: Nanos,
-        /// And ends with this one.
+        /// The window ends at this instant, inclusive.
         to: Nanos,
-        /// What was admitted in it, less what was given back.
+        /// The units admitted in the window, net of refunds.
         admitted: u64,
-        /// What the algorithm allows.
+        /// The algorithm's limit for the window.
         most: u64,
         /// What crashed owners may have lost.
         crash: u64,
-        /// What owners may have admitted that did not know of each other.
+        /// What concurrent owners may have admitted.
         dual: u64,
-        /// What was answered degraded.
+        /// Degraded admissions.
         open: u64,
     },
     /// P3: a check was not answered in time.
-    #[error("P3: {key}: check {check} asked at {asked:?}, answered at {answered:?}")]
+    #[error("P3: {key}: check {check} sent at {asked:?}, answered at {answered:?}")]
     Late {
         /// The check.
         check: u64,
         /// The key.
         key: String,
-        /// When it was asked.
+        /// When the request was sent.
         asked: Nanos,
         /// When it was answered, if ever.
         answered: Option<Nanos>,
     },
-    /// P9: something was refused that fits.
+    /// P9: a check that fits was refused.
     #[error(
         "P9: {key}: check {check} for {cost} refused at {at:?}, with at most {used} used of {capacity}"
     )]
@@ -50,36 +50,36 @@ pub enum Violation {
         check: u64,
         /// The key.
         key: String,
-        /// What was asked for.
+        /// The check's cost.
         cost: u64,
-        /// When it was asked.
+        /// When the request was sent.
         at: Nanos,
         /// The most that may have been used.
         used: u64,
-        /// What may be used.
+        /// The limit's capacity.
         capacity: u64,
     },
     /// P6: counts were lost.
-    #[error("P6: {key}: {counted} counted at the end, at least {least} were admitted and kept")]
+    #[error("P6: {key}: {counted} counted at the end, expected at least {least}")]
     Lost {
         /// The key.
         key: String,
-        /// What is counted.
+        /// The final count.
         counted: u64,
-        /// What must be.
+        /// The lowest correct count.
         least: u64,
     },
-    /// P6, P9: something was counted that was not admitted, or twice.
-    #[error("P6: {key}: {counted} counted at the end, at most {most} were admitted")]
+    /// P6, P9: units were counted twice, or without being admitted.
+    #[error("P6: {key}: {counted} counted at the end, expected at most {most}")]
     Invented {
         /// The key.
         key: String,
-        /// What is counted.
+        /// The final count.
         counted: u64,
-        /// What may be.
+        /// The highest correct count.
         most: u64,
     },
-    /// P6: two nodes decided for a key at once, though nothing had gone wrong.
+    /// P6: two nodes owned a key at once, without a fault.
     #[error("P6: {key}: {one} and {other} both decide at {at:?} without a fault")]
     TwoOwners {
         /// The key.
@@ -88,7 +88,7 @@ pub enum Violation {
         one: NodeId,
         /// The other.
         other: NodeId,
-        /// Since when.
+        /// The start of the overlap.
         at: Nanos,
     },
     /// A banned key was not refused as banned.
@@ -113,30 +113,32 @@ pub enum Violation {
         /// The most failures that may have been counted.
         failures: u64,
     },
-    /// A standby decided although it could have asked the owner.
-    #[error("{key}: standby {standby} decided check {check} at {at:?}, owner {owner} in its reach")]
+    /// A standby decided although it could reach the owner.
+    #[error(
+        "{key}: standby {standby} decided check {check} at {at:?} although it could reach owner {owner}"
+    )]
     NeedlessStandby {
         /// The key.
         key: String,
         /// The check.
         check: u64,
-        /// Who decided.
+        /// The standby that decided.
         standby: NodeId,
-        /// Who should have.
+        /// The owner that it should have relayed the check to.
         owner: NodeId,
-        /// When.
+        /// The time of the decision.
         at: Nanos,
     },
-    /// A node decided as owner that was none.
-    #[error("{key}: {node} decided check {check} as owner at {at:?} and was none")]
+    /// A node decided as the owner of a key that it did not own.
+    #[error("{key}: {node} decided check {check} as owner at {at:?} without owning the key")]
     NoOwner {
         /// The key.
         key: String,
         /// The check.
         check: u64,
-        /// Who decided.
+        /// The deciding node.
         node: NodeId,
-        /// When.
+        /// The time of the decision.
         at: Nanos,
     },
 }

@@ -1,6 +1,6 @@
-//! The state behind the network's lock: sockets' inboxes, the queue of what is on its way, the orders.
+//! The state behind the network's lock: inboxes, datagrams in flight and injected faults.
 //!
-//! No clock and no waiting here: `now` comes in, wakers go out.
+//! It has no clock and never waits. The caller passes `now` and wakes the returned wakers.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,12 +18,12 @@ use super::{
     link::{Links, Travel},
 };
 
-/// The most datagrams on their way at once; more are lost, like in a switch.
+/// The most datagrams in flight. Further ones are dropped, as by a switch.
 const MAX_IN_FLIGHT: usize = 1 << 17;
-/// The most datagrams that wait at one socket; more are lost, like in a kernel's buffer.
+/// The most datagrams queued at one socket. Further ones are dropped, as by a kernel.
 const MAX_INBOX: usize = 1 << 13;
 
-/// A question of the scenario to each datagram: lose it?
+/// Returns true for the datagrams that the scenario drops.
 type Predicate = Box<dyn FnMut(Datagram<'_>) -> bool + Send>;
 
 /// The network's state.
@@ -33,15 +33,15 @@ pub(super) struct Fabric {
     pub(super) trace: Trace,
     random: StdRng,
     inboxes: BTreeMap<SocketAddr, Inbox>,
-    /// What is on its way, by (due time, sequence number, number of the copy).
+    /// Keyed by (due time, sequence number, number of the copy).
     in_flight: BTreeMap<(Duration, u64, u8), InFlight>,
     sent_on_link: BTreeMap<(SocketAddr, SocketAddr), u64>,
-    plugged: u64,
+    sockets_bound: u64,
 }
 
-/// One plugging-in of a socket: tells a socket from an earlier one of the same address.
+/// Identifies a socket. The number distinguishes it from earlier sockets at the same address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Plug {
+pub(super) struct SocketId {
     pub(super) address: SocketAddr,
     number: u64,
 }
@@ -49,7 +49,7 @@ pub(super) struct Plug {
 /// A datagram to be sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Outgoing<'a> {
-    pub(super) plug: Plug,
+    pub(super) id: SocketId,
     pub(super) to: SocketAddr,
     pub(super) ecn: Option<EcnCodepoint>,
     pub(super) contents: &'a [u8],
@@ -63,19 +63,19 @@ pub(super) struct Arrived {
     pub(super) contents: Vec<u8>,
 }
 
-/// Of a datagram, and of its copy if it has one.
+/// The delays of a datagram and of its duplicate, if it has one.
 type TravelTimes = [Option<Duration>; 2];
 
 struct InFlight {
-    to: Plug,
+    to: SocketId,
     datagram: Arrived,
 }
 
 struct Inbox {
-    plug: Plug,
+    id: SocketId,
     arrived: VecDeque<Arrived>,
     reader: Option<Waker>,
-    /// Its holder does not run: what arrives waits, what it sends is lost.
+    /// While set, incoming datagrams are held back and outgoing ones are lost.
     is_suspended: bool,
 }
 
@@ -89,36 +89,36 @@ impl Fabric {
             inboxes: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             sent_on_link: BTreeMap::new(),
-            plugged: 0,
+            sockets_bound: 0,
         }
     }
 
-    /// Gives an address a socket; `None` if it has one.
-    pub(super) fn plug_in(&mut self, address: SocketAddr) -> Option<Plug> {
+    /// Binds an address. Returns `None` if it is in use.
+    pub(super) fn bind(&mut self, address: SocketAddr) -> Option<SocketId> {
         if self.inboxes.contains_key(&address) {
             return None;
         }
-        let plug = Plug {
+        let id = SocketId {
             address,
-            number: self.plugged,
+            number: self.sockets_bound,
         };
-        self.plugged += 1;
+        self.sockets_bound += 1;
         let inbox = Inbox {
-            plug,
+            id,
             arrived: VecDeque::new(),
             reader: None,
             is_suspended: false,
         };
         self.inboxes.insert(address, inbox);
-        Some(plug)
+        Some(id)
     }
 
-    /// Takes whatever socket an address has.
+    /// Removes the socket at an address.
     pub(super) fn unplug(&mut self, address: SocketAddr) {
         self.inboxes.remove(&address);
     }
 
-    /// Suspends or resumes an address's socket: whom to wake.
+    /// Suspends or resumes the socket at an address. Returns the reader to wake.
     pub(super) fn set_suspended(
         &mut self,
         address: SocketAddr,
@@ -133,25 +133,25 @@ impl Fabric {
         }
     }
 
-    /// Takes this socket, if it is still the one of its address.
-    pub(super) fn remove(&mut self, plug: Plug) {
-        if self.inbox(plug).is_some() {
-            self.inboxes.remove(&plug.address);
+    /// Removes this socket, unless another has taken its address.
+    pub(super) fn remove(&mut self, id: SocketId) {
+        if self.inbox(id).is_some() {
+            self.inboxes.remove(&id.address);
         }
     }
 
     pub(super) fn send(&mut self, now: Duration, outgoing: Outgoing<'_>) {
         let Outgoing {
-            plug,
+            id,
             to,
             ecn,
             contents,
         } = outgoing;
         let sequence = self.trace.sent();
-        let (fate, travel) = self.settle_fate(now, sequence, outgoing);
+        let (fate, travel) = self.decide_fate(now, sequence, outgoing);
         self.trace.push(Record {
             sent_at: now,
-            from: plug.address,
+            from: id.address,
             to,
             length: contents.len(),
             fate,
@@ -161,7 +161,7 @@ impl Fabric {
         };
         for (copy, travel_time) in (0..).zip(times.into_iter().flatten()) {
             let datagram = Arrived {
-                from: plug.address,
+                from: id.address,
                 ecn,
                 contents: contents.to_vec(),
             };
@@ -174,22 +174,22 @@ impl Fabric {
         }
     }
 
-    /// A datagram's fate; if it is carried, who gets it and how long it and its copy take.
-    fn settle_fate(
+    /// Decides a datagram's fate. If it is delivered, also returns its receiver and its delays.
+    fn decide_fate(
         &mut self,
         now: Duration,
         sequence: u64,
         outgoing: Outgoing<'_>,
-    ) -> (Fate, Option<(Plug, TravelTimes)>) {
-        let (from, to) = (outgoing.plug.address, outgoing.to);
+    ) -> (Fate, Option<(SocketId, TravelTimes)>) {
+        let (from, to) = (outgoing.id.address, outgoing.to);
         let counter = self.sent_on_link.entry((from, to)).or_default();
         let sequence_on_link = *counter;
         *counter += 1;
-        // Always drawn, so that an order of the scenario does not shift the fates of other datagrams.
+        // Always draw, so that an injected fault does not change the fates of other datagrams.
         let conditions = self.links.conditions(from, to);
         let travel = conditions.travel(&mut self.random);
-        let sender = self.inbox(outgoing.plug).map(|inbox| inbox.is_suspended);
-        let Some(receiver) = self.inboxes.get(&to).map(|inbox| inbox.plug) else {
+        let sender = self.inbox(outgoing.id).map(|inbox| inbox.is_suspended);
+        let Some(receiver) = self.inboxes.get(&to).map(|inbox| inbox.id) else {
             return (Fate::Unplugged, None);
         };
         match sender {
@@ -222,7 +222,7 @@ impl Fabric {
         (fate, Some((receiver, times)))
     }
 
-    /// Puts what is due into the inboxes: whom to wake, in order, and when the next one is due.
+    /// Moves due datagrams into their inboxes. Returns the readers to wake, in order, and the next due time.
     pub(super) fn arrivals(&mut self, now: Duration) -> (Vec<Waker>, Option<Duration>) {
         let mut wakers = Vec::new();
         while let Some(entry) = self.in_flight.first_entry() {
@@ -244,9 +244,9 @@ impl Fabric {
         (wakers, None)
     }
 
-    /// The next datagram at a socket; if there is none, `reader` is woken when there is.
-    pub(super) fn receive(&mut self, plug: Plug, reader: &Waker) -> Option<Arrived> {
-        let inbox = self.inbox(plug)?;
+    /// Takes a socket's next datagram, or registers `reader` to be woken when one arrives.
+    pub(super) fn receive(&mut self, id: SocketId, reader: &Waker) -> Option<Arrived> {
+        let inbox = self.inbox(id)?;
         let arrived = if inbox.is_suspended {
             None
         } else {
@@ -258,9 +258,9 @@ impl Fabric {
         arrived
     }
 
-    fn inbox(&mut self, plug: Plug) -> Option<&mut Inbox> {
-        let inbox = self.inboxes.get_mut(&plug.address)?;
-        (inbox.plug == plug).then_some(inbox)
+    fn inbox(&mut self, id: SocketId) -> Option<&mut Inbox> {
+        let inbox = self.inboxes.get_mut(&id.address)?;
+        (inbox.id == id).then_some(inbox)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the links between addresses are like: delay, jitter, loss, copies, blocks.
+//! The conditions of links: delay, jitter, loss, duplication and blocks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,16 +8,16 @@ use std::{
 
 use rand::{RngExt, rngs::StdRng};
 
-/// What one direction between two addresses is like.
+/// The conditions of one direction between two addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkConditions {
-    /// Every datagram takes this long.
+    /// The minimum delay of a datagram.
     pub delay: Duration,
-    /// And up to this much more, uniformly; datagrams overtake each other.
+    /// The most extra delay, drawn uniformly. It reorders datagrams.
     pub jitter: Duration,
-    /// So many of a thousand datagrams are lost; 1000 and more: all.
+    /// Lost datagrams per thousand. 1000 or more loses all.
     pub loss_per_mille: u16,
-    /// So many of a thousand datagrams arrive twice, each copy in its own time.
+    /// Duplicated datagrams per thousand. Each copy has its own delay.
     pub copies_per_mille: u16,
 }
 
@@ -26,7 +26,7 @@ pub struct LinkConditions {
 pub(super) enum Travel {
     /// It is lost.
     Lost,
-    /// It takes so long.
+    /// It arrives after this delay.
     Once(Duration),
     /// It arrives twice, after these times.
     Twice(Duration, Duration),
@@ -45,7 +45,7 @@ impl Default for LinkConditions {
 }
 
 impl LinkConditions {
-    /// These conditions with that much loss.
+    /// Sets the loss rate.
     #[must_use]
     pub const fn with_loss_per_mille(self, loss_per_mille: u16) -> Self {
         Self {
@@ -54,7 +54,7 @@ impl LinkConditions {
         }
     }
 
-    /// These conditions with that many copies.
+    /// Sets the duplication rate.
     #[must_use]
     pub const fn with_copies_per_mille(self, copies_per_mille: u16) -> Self {
         Self {
@@ -63,7 +63,7 @@ impl LinkConditions {
         }
     }
 
-    /// What becomes of a datagram. Takes four random numbers, whatever the conditions.
+    /// Draws the outcome for one datagram. Always consumes four random numbers.
     pub(super) fn travel(self, random: &mut StdRng) -> Travel {
         let lost = random.random_range(0..1000) < self.loss_per_mille;
         let copied = random.random_range(0..1000) < self.copies_per_mille;
@@ -77,11 +77,11 @@ impl LinkConditions {
     }
 }
 
-/// All links.
+/// The default conditions, and the overrides and blocks of single links.
 #[derive(Debug, Default)]
 pub(super) struct Links {
-    pub(super) common: LinkConditions,
-    pub(super) own: BTreeMap<(SocketAddr, SocketAddr), LinkConditions>,
+    pub(super) default: LinkConditions,
+    pub(super) overrides: BTreeMap<(SocketAddr, SocketAddr), LinkConditions>,
     pub(super) blocked: BTreeSet<(SocketAddr, SocketAddr)>,
 }
 
@@ -91,6 +91,9 @@ impl Links {
     }
 
     pub(super) fn conditions(&self, from: SocketAddr, to: SocketAddr) -> LinkConditions {
-        self.own.get(&(from, to)).copied().unwrap_or(self.common)
+        self.overrides
+            .get(&(from, to))
+            .copied()
+            .unwrap_or(self.default)
     }
 }

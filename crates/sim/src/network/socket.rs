@@ -1,4 +1,4 @@
-//! A UDP socket on the simulated network, as quinn wants one. Always writable, one datagram at a time.
+//! quinn's UDP socket on the simulated network. It is always writable and sends one datagram at a time.
 
 use std::{
     fmt, io,
@@ -15,18 +15,18 @@ use quinn::{
 
 use super::{
     Network,
-    fabric::{Outgoing, Plug},
+    fabric::{Outgoing, SocketId},
 };
 
-/// A socket of a [`Network`]; leaves it when dropped.
+/// A socket of a [`Network`]. Dropping it releases its address.
 pub struct SimSocket {
     network: Network,
-    plug: Plug,
+    id: SocketId,
 }
 
 impl SimSocket {
-    pub(super) const fn new(network: Network, plug: Plug) -> Self {
-        Self { network, plug }
+    pub(super) const fn new(network: Network, id: SocketId) -> Self {
+        Self { network, id }
     }
 }
 
@@ -42,7 +42,7 @@ impl AsyncUdpSocket for SimSocket {
             .chunks(transmit.segment_size.unwrap_or(whole))
         {
             self.network.send(Outgoing {
-                plug: self.plug,
+                id: self.id,
                 to: transmit.destination,
                 ecn: transmit.ecn,
                 contents,
@@ -60,10 +60,10 @@ impl AsyncUdpSocket for SimSocket {
         let mut fabric = self.network.shared.fabric.lock();
         let mut received = 0;
         for (buffer, meta) in buffers.iter_mut().zip(metas) {
-            let Some(arrived) = fabric.receive(self.plug, context.waker()) else {
+            let Some(arrived) = fabric.receive(self.id, context.waker()) else {
                 break;
             };
-            // A datagram longer than the buffer loses its end, as on a real socket.
+            // A datagram longer than the buffer is truncated, as on a real socket.
             let length = arrived.contents.len().min(buffer.len());
             buffer[..length].copy_from_slice(&arrived.contents[..length]);
             *meta = RecvMeta {
@@ -71,7 +71,7 @@ impl AsyncUdpSocket for SimSocket {
                 len: length,
                 stride: length,
                 ecn: arrived.ecn,
-                dst_ip: Some(self.plug.address.ip()),
+                dst_ip: Some(self.id.address.ip()),
             };
             received += 1;
         }
@@ -83,7 +83,7 @@ impl AsyncUdpSocket for SimSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.plug.address)
+        Ok(self.id.address)
     }
 
     fn max_transmit_segments(&self) -> usize {
@@ -94,7 +94,7 @@ impl AsyncUdpSocket for SimSocket {
         1
     }
 
-    /// No: quinn may then look for the path's largest datagram.
+    /// Returning false enables quinn's path MTU discovery.
     fn may_fragment(&self) -> bool {
         false
     }
@@ -102,14 +102,14 @@ impl AsyncUdpSocket for SimSocket {
 
 impl Drop for SimSocket {
     fn drop(&mut self) {
-        self.network.shared.fabric.lock().remove(self.plug);
+        self.network.shared.fabric.lock().remove(self.id);
     }
 }
 
 impl fmt::Debug for SimSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SimSocket")
-            .field("plug", &self.plug)
+            .field("plug", &self.id)
             .finish_non_exhaustive()
     }
 }

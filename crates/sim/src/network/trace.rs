@@ -1,18 +1,18 @@
-//! Every datagram that was sent, and a hash over all of them: what two runs are compared by.
+//! The packet trace of a run and its hash, by which two runs are compared.
 
 use std::{hash::Hasher, net::SocketAddr, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
-/// The most records that are kept to be looked at; the hash goes on.
+/// The most records that are kept. The hash also covers later datagrams.
 const MAX_RECORDS: usize = 1 << 19;
 
-/// What became of a datagram.
+/// What happened to a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It was sent on its way.
+    /// It was delivered or is in flight.
     Carried,
-    /// It was sent on its way, and a copy of it.
+    /// It was duplicated.
     Copied,
     /// The link lost it.
     Lost,
@@ -20,9 +20,9 @@ pub enum Fate {
     Blocked,
     /// The scenario's predicate dropped it.
     Dropped,
-    /// Nobody has the receiver's address, or the sender was unplugged.
+    /// No socket has the receiver's address, or the sender was unplugged.
     Unplugged,
-    /// Too much is on its way.
+    /// Too many datagrams were in flight.
     Overflowed,
     /// The sender is suspended.
     Suspended,
@@ -39,11 +39,11 @@ pub struct Record {
     pub to: SocketAddr,
     /// Bytes of payload.
     pub length: usize,
-    /// What became of it.
+    /// What happened to it.
     pub fate: Fate,
 }
 
-/// Every datagram that was sent. Equal traces had equal datagrams, the unkept ones included.
+/// Every datagram that was sent. Equality also covers, by hash, the datagrams whose records were not kept.
 #[derive(Clone, Debug)]
 pub struct Trace {
     records: Vec<Record>,
@@ -60,25 +60,25 @@ impl Trace {
         }
     }
 
-    /// The first half million or so.
+    /// The first 524,288 records.
     #[must_use]
     pub fn records(&self) -> &[Record] {
         &self.records
     }
 
-    /// How many there were.
+    /// The number of datagrams sent.
     #[must_use]
     pub const fn sent(&self) -> u64 {
         self.sent
     }
 
-    /// A hash of all of them, the same in every process.
+    /// A hash of all datagrams, which is the same in every process.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hasher.finish()
     }
 
-    /// Where two traces part, if they do within the records kept.
+    /// The first kept record in which two traces differ.
     #[must_use]
     pub fn first_difference<'a>(&'a self, other: &'a Self) -> Option<Difference<'a>> {
         let pairs = self.records.iter().zip(&other.records);
@@ -119,14 +119,14 @@ impl PartialEq for Trace {
     }
 }
 
-/// Where two traces part.
+/// The first record in which two traces differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Difference<'a> {
     /// The number of the datagram.
     pub index: usize,
-    /// It in one trace; `None`: the trace ends before.
+    /// The record in the first trace, or `None` if that trace ends earlier.
     pub one: Option<&'a Record>,
-    /// It in the other.
+    /// The record in the second trace.
     pub two: Option<&'a Record>,
 }
 

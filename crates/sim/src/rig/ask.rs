@@ -1,4 +1,4 @@
-//! Questions to nodes, as any client of a node would ask them.
+//! Builds limits and checks, and sends checks to a node.
 
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ pub fn every_algorithm(units: u64, span: Nanos) -> Vec<LimitSpec> {
         .into()
 }
 
-/// Those attributes.
+/// Converts pairs of names and values.
 ///
 /// # Errors
 /// [`AttributeError`].
@@ -73,7 +73,7 @@ pub fn attributes<'a>(values: Values<'a>) -> Result<Attributes<'a>, AttributeErr
     Ok(attributes)
 }
 
-/// A question of that cost under [`POLICY`].
+/// Builds a request of this cost for [`POLICY`].
 ///
 /// # Errors
 /// [`AttributeError`].
@@ -94,16 +94,16 @@ pub fn question(
     })
 }
 
-/// A check of that cost.
+/// Sends a check and waits for the decision.
 ///
 /// # Errors
-/// [`CheckError`]: the scenario's fault.
+/// [`CheckError`] if the scenario built an invalid check.
 pub async fn ask(node: &Arc<Node>, values: Values<'_>, cost: Cost) -> Result<Decision, CheckError> {
     let checked = node.check(node.now(), &question(Call::Check, values, cost)?)?;
     Ok(checked.decision().await)
 }
 
-/// What a decision of that node is known by to all nodes.
+/// The receipt of a decision, which any node accepts.
 #[must_use]
 pub fn receipt(entry: &Arc<Node>, decision: &Decision) -> Receipt {
     Receipt::of(decision, entry.clock().unix_seconds(entry.now()))

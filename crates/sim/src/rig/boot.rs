@@ -1,4 +1,4 @@
-//! One boot of a node: what it is told, and what it gets from outside.
+//! Starts a node with its configuration, credentials, simulated clock and socket.
 
 use std::{
     collections::BTreeMap,
@@ -18,16 +18,16 @@ use tollgate_node::{
     credentials::{CredentialPem, Credentials, Holder},
 };
 
-use super::{Dns, Occupant, Rig, RigError, Seat, policies};
+use super::{Dns, Rig, RigError, Seat, SeatState, policies};
 use crate::simulation::part_seed;
 
 /// Unix time at virtual time 0, in seconds.
 pub(super) const UNIX_SECONDS: u64 = 1_800_000_000;
 /// The cluster's secret.
 pub(super) const HASH_KEY: HashKey = HashKey::new(*b"sixteen of bytes");
-/// Addresses that a node is given to find others at.
+/// The most seeds that a node gets by default.
 const MAX_SEEDS: usize = 3;
-/// Each node's memory for counters: enough that no shard evicts a log of some hundred entries.
+/// Each node's memory for counters. Large enough that no shard evicts a log of a few hundred entries.
 const MEMORY_BYTES: u64 = 256 << 20;
 
 /// The settings that differ between nodes.
@@ -62,7 +62,7 @@ impl Launch {
         launch
     }
 
-    /// The same in a zone.
+    /// Places the node in a zone.
     #[must_use]
     pub fn in_zone(mut self, number: u8) -> Self {
         self.options.zone = Zone::new(&format!("zone-{number}"));
@@ -71,11 +71,11 @@ impl Launch {
 }
 
 impl Rig {
-    /// Starts the boot of a seat.
+    /// Starts a new boot of a seat's node.
     pub(super) fn boot(
         &self,
         seat: Seat,
-        occupant: &Occupant,
+        state: &SeatState,
         launch: Launch,
     ) -> Result<Arc<Node>, RigError> {
         let shared = &*self.shared;
@@ -97,13 +97,13 @@ impl Rig {
             clock: TokioClock::new(self.unix_millis()),
             socket: shared.network.bind(seat.address())?,
             runtime: Arc::new(TokioRuntime),
-            seed: part_seed(shared.seed, u64::from(seat.0) | occupant.boots << 8),
+            seed: part_seed(shared.seed, u64::from(seat.0) | state.boots << 8),
             control: ControlHost::Shared,
             resolver: shared.dns.resolver(seat),
             spans: shared.settings.spans.clone(),
         };
         let policies = Arc::new(policies(&shared.settings.limits)?);
-        let credentials = occupant.credentials.clone();
+        let credentials = state.credentials.clone();
         let is_persistent = shared.is_persistent.load(Ordering::Relaxed);
         let persistence = is_persistent.then(|| self.disk(seat).mount(MEMORY_BYTES));
         Ok(Node::start_with_options(
@@ -154,11 +154,11 @@ impl Rig {
     }
 }
 
-/// Where a seat's node looks for others: at the first that run.
-pub(super) fn seeds(seats: &BTreeMap<Seat, Occupant>, seat: Seat) -> Vec<Seed> {
+/// The default seeds of a seat: the first other nodes that are running.
+pub(super) fn seeds(seats: &BTreeMap<Seat, SeatState>, seat: Seat) -> Vec<Seed> {
     let others = seats
         .iter()
-        .filter(|(other, occupant)| **other != seat && occupant.node.is_some());
+        .filter(|(other, state)| **other != seat && state.node.is_some());
     let addresses = others.map(|(other, _)| Seed::Address(other.address()));
     addresses.take(MAX_SEEDS).collect()
 }

@@ -1,4 +1,4 @@
-//! What the nodes of a rig say of themselves, and waiting until they say it.
+//! Inspects the placement and counters of a rig's nodes, and waits for conditions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,12 +8,12 @@ use tollgate_node::{CounterUnreachable, Node};
 
 use super::{POLICY, Rig, RigError, Seat, ask};
 
-/// How often a condition is looked at.
+/// How often a condition is polled.
 const POLL: Duration = Duration::from_millis(5);
 
 impl Rig {
-    /// Whether all nodes that run are active, go by one placement, reach each other, and each decides in just
-    /// the slots that it owns.
+    /// Whether all running nodes are active, use one placement and reach each other, and each holds exactly the slots
+    /// that it owns.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.is_converged() && self.nodes().iter().all(|(_, node)| node.is_settled())
@@ -39,7 +39,7 @@ impl Rig {
         nodes.iter().all(|(_, node)| knows_all(node)) && nodes.iter().all(|(_, node)| agrees(node))
     }
 
-    /// Waits until [`is_settled`](Self::is_settled); how long it took.
+    /// Waits until [`is_settled`](Self::is_settled) holds, and returns the time that it took.
     ///
     /// # Errors
     /// [`RigError::NotInTime`].
@@ -48,7 +48,7 @@ impl Rig {
             .await
     }
 
-    /// Waits, in virtual time, until something is true; how long it took.
+    /// Waits in virtual time until a condition holds, and returns the time that it took.
     ///
     /// # Errors
     /// [`RigError::NotInTime`].
@@ -90,7 +90,7 @@ impl Rig {
         Some((key, *limit.usual_rule()?))
     }
 
-    /// The seat that owns a slot by the view of some node.
+    /// The owner of a slot in one node's view.
     #[must_use]
     pub fn owner(&self, viewer: Seat, slot: SlotId) -> Option<Seat> {
         let view = self.node(viewer)?.view();
@@ -98,7 +98,7 @@ impl Rig {
         Seat::of(view.placement.member(owner)?)
     }
 
-    /// The same for its standby.
+    /// The standby of a slot in one node's view.
     #[must_use]
     pub fn standby(&self, viewer: Seat, slot: SlotId) -> Option<Seat> {
         let view = self.node(viewer)?.view();
@@ -106,8 +106,7 @@ impl Rig {
         Seat::of(view.placement.member(standby)?)
     }
 
-    /// The first value of the limit's attribute, from that number on, whose key that seat owns by the
-    /// view of its own node.
+    /// Finds an attribute value whose key `owner` owns in its own view. The search starts at `v{from}`.
     #[must_use]
     pub fn value_at(&self, owner: Seat, limit: &str, from: usize) -> Option<String> {
         (from..from.saturating_add(MAX_VALUES))
@@ -118,7 +117,7 @@ impl Rig {
             })
     }
 
-    /// What a peek would say, as the key's owner tells that seat's node.
+    /// Reads a counter from its owner, through the node at `reader`.
     ///
     /// # Errors
     /// [`CounterUnreachable`].
@@ -134,5 +133,5 @@ impl Rig {
     }
 }
 
-/// The most values that are tried for one of a seat: with a hundred seats one in a hundred fits.
+/// The most values that [`Rig::value_at`] tries. With a hundred nodes, one in a hundred matches.
 const MAX_VALUES: usize = 100_000;

@@ -1,7 +1,7 @@
-//! Carries a plan out on a rig, and writes down what was done and when.
+//! Injects the faults of a plan into a rig, and records them for the history.
 //!
-//! A step that would leave fewer than two nodes, or that finds its node gone, is passed over. Planned
-//! changes are carried out by tasks of their own: faults may strike them.
+//! A step is skipped if it would leave fewer than two nodes or if its node is gone. Each step runs in its own task, so
+//! a fault can interrupt a planned change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,68 +17,66 @@ use tokio::{
 };
 use tollgate_limit::{Nanos, NodeId};
 
-use super::plan::{FAULTS_UNTIL, Plan, SPARE_SEATS, Step, What};
+use super::plan::{FAULTS_UNTIL, Plan, SPARE_SEATS, Step, StepKind};
 use crate::{
     LinkConditions,
     history::{Fault, MemberChange},
     rig::{Rig, RigError, Seat},
 };
 
-/// Fewer nodes are never left over.
-const FEWEST: usize = 2;
-/// How long a rolling restart waits for one placement before it goes on to the next node.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Up to this one-way delay a link is as good as any other: replies come before the forward timeout.
+/// No step takes the cluster below this size.
+const MIN_NODES: usize = 2;
+/// How long a rolling restart waits for the cluster to settle before it restarts the next node.
+const ROLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest one-way delay at which replies still beat the forward timeout. A slower link is recorded as cut.
 const SHORT_DELAY: Duration = Duration::from_millis(8);
-/// By how much datagrams overtake each other.
+/// The jitter that reorders datagrams.
 const REORDERING: Duration = Duration::from_millis(4);
-/// So many of a thousand are doubled.
-const COPIES: u16 = 200;
+/// Duplicated datagrams per thousand.
+const DUPLICATES_PER_MILLE: u16 = 200;
 
-/// What was done.
+/// The record of the executed steps.
 #[derive(Debug, Default)]
-pub(super) struct Done {
-    /// How often, by kind.
+pub(super) struct FaultLog {
+    /// The number of steps, by kind.
     pub(super) kinds: BTreeMap<&'static str, u64>,
-    /// What went wrong.
     pub(super) faults: Vec<Fault>,
     /// When a link was slowed by too little to count as cut.
     pub(super) slowdowns: Vec<RangeInclusive<Nanos>>,
     /// When planned changes began and ended.
     pub(super) changes: Vec<MemberChange>,
-    /// What could not be done.
+    /// Errors of steps that failed.
     pub(super) trouble: Vec<String>,
 }
 
-/// Carries plans out.
+/// Executes the steps of a plan.
 #[derive(Clone, Debug)]
-pub(super) struct Striker {
+pub(super) struct Injector {
     rig: Rig,
     last_seat: u8,
-    done: Arc<Mutex<Done>>,
+    log: Arc<Mutex<FaultLog>>,
     conditions: Arc<Mutex<LinkConditions>>,
 }
 
-impl Striker {
-    /// For that plan's rig.
+impl Injector {
     pub(super) fn new(rig: &Rig, plan: &Plan) -> Self {
         Self {
             rig: rig.clone(),
             // Joining seats come after the first ones.
             last_seat: plan.nodes + SPARE_SEATS,
-            done: Arc::default(),
+            log: Arc::default(),
             conditions: Arc::default(),
         }
     }
 
-    /// Carries out a plan from now on; ends when all is over.
+    /// Executes a plan, and returns when its last fault has ended.
     pub(super) async fn run(&self, plan: &Plan) {
         let mut steps = JoinSet::new();
-        // A run without faults is as long.
+        // A run without faults lasts just as long.
         steps.spawn(sleep(FAULTS_UNTIL));
         for step in plan.steps.clone() {
-            let striker = self.clone();
-            steps.spawn(async move { striker.step(step).await });
+            let injector = self.clone();
+            steps.spawn(async move { injector.step(step).await });
         }
         let _ended: Vec<()> = steps.join_all().await;
         self.rig.network().heal_all();
@@ -86,104 +84,108 @@ impl Striker {
         self.rig.network().set_conditions(LinkConditions::default());
     }
 
-    /// What was done until now.
-    pub(super) fn done(&self) -> Done {
-        std::mem::take(&mut *self.done.lock())
+    /// Takes the record of the steps so far.
+    pub(super) fn take_log(&self) -> FaultLog {
+        std::mem::take(&mut *self.log.lock())
     }
 
     async fn step(&self, step: Step) {
         sleep(step.at).await;
-        if !self.can(step.what) {
+        if !self.is_possible(step.kind) {
             return;
         }
-        *self.done.lock().kinds.entry(step.what.kind()).or_default() += 1;
-        let length = step.over.saturating_sub(step.at);
-        match step.what {
-            What::Reorder => {
+        *self.log.lock().kinds.entry(step.kind.name()).or_default() += 1;
+        let length = step.until.saturating_sub(step.at);
+        match step.kind {
+            StepKind::Reorder => {
                 let since = self.now();
                 let usual = LinkConditions::default().jitter;
                 let jitter = |is_on| if is_on { REORDERING } else { usual };
-                self.with(length, |it, is_on| it.jitter = jitter(is_on))
+                self.with_conditions(length, |it, is_on| it.jitter = jitter(is_on))
                     .await;
-                self.done.lock().slowdowns.push(since..=self.now());
+                self.log.lock().slowdowns.push(since..=self.now());
             }
-            What::Copy => {
-                let copies = |is_on| if is_on { COPIES } else { 0 };
-                self.with(length, |it, is_on| it.copies_per_mille = copies(is_on))
+            StepKind::Duplicate => {
+                let copies = |is_on| if is_on { DUPLICATES_PER_MILLE } else { 0 };
+                self.with_conditions(length, |it, is_on| it.copies_per_mille = copies(is_on))
                     .await;
             }
-            What::Lose(loss) => {
+            StepKind::Lose(loss) => {
                 let since = self.now();
                 let loss = |is_on| if is_on { loss } else { 0 };
-                self.with(length, |it, is_on| it.loss_per_mille = loss(is_on))
+                self.with_conditions(length, |it, is_on| it.loss_per_mille = loss(is_on))
                     .await;
-                self.cuts(&self.links(|_, _| true), since);
+                self.record_cuts(&self.links(|_, _| true), since);
             }
-            What::Slow(from, to, millis) => {
+            StepKind::Slow(from, to, millis) => {
                 self.slow((from, to), Duration::from_millis(millis), length)
                     .await;
             }
-            What::CutOneWay(from, to) => self.cut(vec![(from, to)], length).await,
-            What::Cut(one, other) => self.cut(vec![(one, other), (other, one)], length).await,
-            What::Partition(last) => {
+            StepKind::CutOneWay(from, to) => self.cut(vec![(from, to)], length).await,
+            StepKind::Cut(one, other) => self.cut(vec![(one, other), (other, one)], length).await,
+            StepKind::Partition(last) => {
                 let mut pairs = self.across(last);
                 pairs.extend(self.across(last).iter().map(|(from, to)| (*to, *from)));
                 self.cut(pairs, length).await;
             }
-            What::PartitionOneWay(last) => self.cut(self.across(last), length).await,
-            What::DropOutbound(seat) => self.cut(self.links(|from, _| from == seat), length).await,
-            What::DropInbound(seat) => self.cut(self.links(|_, to| to == seat), length).await,
-            What::Isolate(seat) => self.cut(self.links_of(seat), length).await,
-            What::Suspend(seat) => self.suspend(seat, length).await,
-            What::Crash(seat) => {
+            StepKind::PartitionOneWay(last) => self.cut(self.across(last), length).await,
+            StepKind::DropOutbound(seat) => {
+                self.cut(self.links(|from, _| from == seat), length).await
+            }
+            StepKind::DropInbound(seat) => self.cut(self.links(|_, to| to == seat), length).await,
+            StepKind::Isolate(seat) => self.cut(self.links_of(seat), length).await,
+            StepKind::Suspend(seat) => self.suspend(seat, length).await,
+            StepKind::Crash(seat) => {
                 self.crash(seat);
                 sleep(length).await;
                 self.start(seat);
             }
-            What::Leave(seat) => self.leave(seat).await,
-            What::Join(seat) => self.start(seat),
-            What::Restart(seat) => {
+            StepKind::Leave(seat) => self.leave(seat).await,
+            StepKind::Join(seat) => self.start(seat),
+            StepKind::Restart(seat) => {
                 self.leave(seat).await;
                 sleep(length).await;
                 self.start(seat);
             }
-            What::RollingRestart => self.roll().await,
-            What::StandStill => self.stand_still(length).await,
+            StepKind::RollingRestart => self.roll().await,
+            StepKind::HostPause => self.host_pause(length).await,
         }
     }
 
-    /// Whether a step makes sense now.
-    fn can(&self, what: What) -> bool {
+    /// Whether a step can be executed in the current state of the cluster.
+    fn is_possible(&self, kind: StepKind) -> bool {
         let running = self.rig.entries();
-        match what {
-            What::Crash(seat) | What::Restart(seat) | What::Leave(seat) | What::Suspend(seat) => {
-                running.contains(&seat) && running.len() > FEWEST
-            }
-            What::Join(seat) => self.rig.node(seat).is_none(),
-            What::RollingRestart => running.len() > FEWEST,
-            What::Reorder
-            | What::Copy
-            | What::Lose(_)
-            | What::Slow(..)
-            | What::CutOneWay(..)
-            | What::Cut(..)
-            | What::Partition(_)
-            | What::PartitionOneWay(_)
-            | What::DropOutbound(_)
-            | What::DropInbound(_)
-            | What::Isolate(_)
-            | What::StandStill => true,
+        match kind {
+            StepKind::Crash(seat)
+            | StepKind::Restart(seat)
+            | StepKind::Leave(seat)
+            | StepKind::Suspend(seat) => running.contains(&seat) && running.len() > MIN_NODES,
+            StepKind::Join(seat) => self.rig.node(seat).is_none(),
+            StepKind::RollingRestart => running.len() > MIN_NODES,
+            StepKind::Reorder
+            | StepKind::Duplicate
+            | StepKind::Lose(_)
+            | StepKind::Slow(..)
+            | StepKind::CutOneWay(..)
+            | StepKind::Cut(..)
+            | StepKind::Partition(_)
+            | StepKind::PartitionOneWay(_)
+            | StepKind::DropOutbound(_)
+            | StepKind::DropInbound(_)
+            | StepKind::Isolate(_)
+            | StepKind::HostPause => true,
         }
     }
 
-    /// Changes all links' conditions for a while. The first of several of a kind that is over ends all.
-    async fn with(&self, length: Duration, set: impl Fn(&mut LinkConditions, bool)) {
-        self.condition(|conditions| set(conditions, true));
+    /// Changes the conditions of all links for a while. If steps of one kind overlap, the first to end restores the
+    /// default.
+    async fn with_conditions(&self, length: Duration, set: impl Fn(&mut LinkConditions, bool)) {
+        self.change_conditions(|conditions| set(conditions, true));
         sleep(length).await;
-        self.condition(|conditions| set(conditions, false));
+        self.change_conditions(|conditions| set(conditions, false));
     }
 
-    fn condition(&self, change: impl FnOnce(&mut LinkConditions)) {
+    fn change_conditions(&self, change: impl FnOnce(&mut LinkConditions)) {
         let mut conditions = self.conditions.lock();
         change(&mut conditions);
         self.rig.network().set_conditions(*conditions);
@@ -201,9 +203,9 @@ impl Striker {
         let quick = LinkConditions::default();
         self.rig.network().set_link(sender, receiver, quick);
         if delay > SHORT_DELAY {
-            self.cuts(&[(from, to)], since);
+            self.record_cuts(&[(from, to)], since);
         } else {
-            self.done.lock().slowdowns.push(since..=self.now());
+            self.log.lock().slowdowns.push(since..=self.now());
         }
     }
 
@@ -216,7 +218,7 @@ impl Striker {
         for (from, to) in &pairs {
             self.rig.network().heal(from.address(), to.address());
         }
-        self.cuts(&pairs, since);
+        self.record_cuts(&pairs, since);
     }
 
     async fn suspend(&self, seat: Seat, length: Duration) {
@@ -225,19 +227,19 @@ impl Striker {
         sleep(length).await;
         self.rig.resume(seat);
         let until = self.now();
-        self.cuts(&self.links_of(seat), since);
-        self.fault(seat, |node| Fault::Pause { node, since, until });
+        self.record_cuts(&self.links_of(seat), since);
+        self.record_fault(seat, |node| Fault::Pause { node, since, until });
     }
 
-    /// Time goes on, and nobody does anything: who is just starting or leaving neither.
-    async fn stand_still(&self, length: Duration) {
+    /// Advances the clock without running any task, so nodes that are starting or leaving pause too.
+    async fn host_pause(&self, length: Duration) {
         let since = self.now();
-        let heard = self.rig.heard();
-        let running: BTreeSet<_> = heard.into_iter().map(|(seat, _)| seat).collect();
+        let live = self.rig.live_nodes();
+        let running: BTreeSet<_> = live.into_iter().map(|(seat, _)| seat).collect();
         advance(length).await;
         let until = self.now();
         for seat in running {
-            self.fault(seat, |node| Fault::Pause { node, since, until });
+            self.record_fault(seat, |node| Fault::Pause { node, since, until });
         }
     }
 
@@ -245,39 +247,39 @@ impl Striker {
         let at = self.now();
         if let Some(node) = self.rig.crash(seat) {
             let boot = node.view().identity.boot;
-            self.fault(seat, |node| Fault::Crash { node, boot, at });
+            self.record_fault(seat, |node| Fault::Crash { node, boot, at });
         }
     }
 
     fn start(&self, seat: Seat) {
         match self.rig.start(seat) {
-            // It was started meanwhile, or still leaves.
+            // Another step has started the node, or it is still leaving.
             Ok(_) | Err(RigError::Running(_) | RigError::Bind(_)) => {}
-            Err(error) => self.done.lock().trouble.push(format!("{seat}: {error}")),
+            Err(error) => self.log.lock().trouble.push(format!("{seat}: {error}")),
         }
-        self.change(seat);
+        self.record_change(seat);
     }
 
     async fn leave(&self, seat: Seat) {
-        self.change(seat);
+        self.record_change(seat);
         self.rig.leave(seat).await;
-        self.change(seat);
+        self.record_change(seat);
     }
 
     async fn roll(&self) {
         for seat in self.rig.entries() {
-            if !self.can(What::Restart(seat)) {
+            if !self.is_possible(StepKind::Restart(seat)) {
                 continue;
             }
             self.leave(seat).await;
             self.start(seat);
-            // A fault may keep it from settling.
-            let settled = timeout(PATIENCE, self.rig.settle(PATIENCE)).await;
-            let _may_go_on = settled.is_ok();
+            // A fault may keep the cluster from settling.
+            let settled = timeout(ROLL_TIMEOUT, self.rig.settle(ROLL_TIMEOUT)).await;
+            let _has_settled = settled.is_ok();
         }
     }
 
-    /// All that is sent from one side to the other.
+    /// The directed links from the seats up to `last` to the rest.
     fn across(&self, last: Seat) -> Vec<(Seat, Seat)> {
         self.links(|from, to| from <= last && to > last)
     }
@@ -299,16 +301,16 @@ impl Striker {
         self.rig.network().now().into()
     }
 
-    fn change(&self, seat: Seat) {
+    fn record_change(&self, seat: Seat) {
         let (node, at) = (NodeId::new(&seat.name()), self.now());
-        self.done.lock().changes.push(MemberChange { node, at });
+        self.log.lock().changes.push(MemberChange { node, at });
     }
 
-    fn cuts(&self, pairs: &[(Seat, Seat)], since: Nanos) {
+    fn record_cuts(&self, pairs: &[(Seat, Seat)], since: Nanos) {
         let until = self.now();
         for (from, to) in pairs {
             if let Some(to) = NodeId::new(&to.name()) {
-                self.fault(*from, |from| Fault::Cut {
+                self.record_fault(*from, |from| Fault::Cut {
                     from,
                     to,
                     since,
@@ -318,9 +320,9 @@ impl Striker {
         }
     }
 
-    fn fault(&self, seat: Seat, fault: impl FnOnce(NodeId) -> Fault) {
+    fn record_fault(&self, seat: Seat, fault: impl FnOnce(NodeId) -> Fault) {
         if let Some(node) = NodeId::new(&seat.name()) {
-            self.done.lock().faults.push(fault(node));
+            self.log.lock().faults.push(fault(node));
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Many nodes, and what a crash of a part of them all at once comes to: how long until the others agree
-//! on who is left.
+//! Mass failure: measures how long the survivors take to agree on the membership after many nodes crash at once.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -10,58 +9,62 @@ use crate::{
     rig::{Rig, RigError, Seat, Settings},
 };
 
-/// How long so many nodes may take to form a cluster.
-const FORM: Duration = Duration::from_secs(60);
-/// How long it is waited for agreement, whatever is promised.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The longest that a run takes in virtual time.
-const LONGEST: Duration = Duration::from_secs(600);
-/// How often progress is told in virtual time.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+/// How long a large cluster may take to form.
+const FORM_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for agreement. Well above [`agreement_bound`], so that a miss is still measured.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most virtual time that a run may take.
+const RUN_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often progress is reported, in virtual time.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a mass crash came to.
+/// The result of a mass failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Killed {
     /// Nodes that were killed.
     pub killed: u8,
     /// Virtual time that the cluster took to form.
     pub formed: Duration,
-    /// Virtual time from the crash until all that are left went by one placement of themselves.
+    /// Virtual time from the crash until every survivor's placement held only the survivors.
     pub agreed: Duration,
     /// Datagrams of the run.
     pub datagrams: u64,
 }
 
-/// How far a run is, told each second of its virtual time: hundreds of those take minutes.
+/// The state of a run, reported every virtual second because a large run takes minutes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// Virtual time since the start.
     pub at: Duration,
-    /// Nodes that run.
+    /// The number of running nodes.
     pub nodes: usize,
-    /// Of these, nodes that go by a placement of just these.
+    /// The number of running nodes whose placement has that many members.
     pub agree: usize,
 }
 
-/// Within which all views agree again after a part of so many nodes died at once.
+/// The time within which the survivors of a mass failure agree on the membership.
 ///
-/// Each dead node must be probed by someone (the probe's period is half a second, and the nodes left go over
-/// all others in a random order: twelve periods for the last of many), the probe must fail (one period), the
-/// suspicion must end (2 s · log10 N, at least 2 s), the news must spread (a second for a hundred
-/// nodes), and the grace (0.3 s) must pass.
+/// Each dead node must be probed (twelve periods of 0.5 s for the last of many, since survivors probe in random order),
+/// the probe must fail (one period), the suspicion must time out (2 s · log10 N, at least 2 s), the news must spread (1
+/// s for a hundred nodes), and the grace period of 0.3 s must pass.
 #[must_use]
 pub fn agreement_bound(nodes: u8) -> Duration {
     let decades = f64::from(nodes).log10().max(1.0);
     Duration::from_millis(12 * 500 + 500 + 1_000 + 300) + Duration::from_secs(2).mul_f64(decades)
 }
 
-/// Starts so many nodes and kills so many of a hundred of them.
+/// Starts `nodes` nodes and crashes `percent` percent of them.
 ///
 /// # Errors
-/// In words: they did not form a cluster, or did not agree in time.
-pub fn kill(seed: u64, nodes: u8, percent: u8, told: impl Fn(Progress)) -> Result<Killed, String> {
-    let run = Simulation::run_for(seed, LONGEST, async |simulation| {
-        scenario(simulation, (nodes, percent), &told).await
+/// A message if the nodes did not form a cluster, or did not agree in time.
+pub fn kill(
+    seed: u64,
+    nodes: u8,
+    percent: u8,
+    on_progress: impl Fn(Progress),
+) -> Result<Killed, String> {
+    let run = Simulation::run_for(seed, RUN_TIMEOUT, async |simulation| {
+        scenario(simulation, (nodes, percent), &on_progress).await
     });
     let finished = run.map_err(|error| error.to_string())?;
     let killed = finished.output.map_err(|error| error.to_string())?;
@@ -74,7 +77,7 @@ pub fn kill(seed: u64, nodes: u8, percent: u8, told: impl Fn(Progress)) -> Resul
 async fn scenario(
     simulation: &Simulation,
     (nodes, percent): (u8, u8),
-    told: &impl Fn(Progress),
+    on_progress: &impl Fn(Progress),
 ) -> Result<Killed, RigError> {
     let settings = Settings {
         limits: Vec::new(),
@@ -83,17 +86,19 @@ async fn scenario(
     };
     let rig = Rig::new(simulation, settings)?;
     tokio::select! {
-        killed = strike(simulation, &rig, (nodes, percent)) => killed,
-        never = tell(&rig, told) => match never {},
+        killed = crash_and_wait(simulation, &rig, (nodes, percent)) => killed,
+        never = report_progress(&rig, on_progress) => match never {},
     }
 }
 
-async fn tell(rig: &Rig, told: &impl Fn(Progress)) -> Infallible {
+async fn report_progress(rig: &Rig, on_progress: &impl Fn(Progress)) -> Infallible {
     loop {
-        tokio::time::sleep(TOLD_EVERY).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
         let nodes = rig.nodes();
-        let agree = nodes.iter().filter(|(_, node)| knows(node, nodes.len()));
-        told(Progress {
+        let agree = nodes
+            .iter()
+            .filter(|(_, node)| has_members(node, nodes.len()));
+        on_progress(Progress {
             at: rig.network().now(),
             nodes: nodes.len(),
             agree: agree.count(),
@@ -101,22 +106,26 @@ async fn tell(rig: &Rig, told: &impl Fn(Progress)) -> Infallible {
     }
 }
 
-async fn strike(
+async fn crash_and_wait(
     simulation: &Simulation,
     rig: &Rig,
     (nodes, percent): (u8, u8),
 ) -> Result<Killed, RigError> {
     rig.start_all(nodes)?;
-    let formed = rig.settle(FORM).await?;
+    let formed = rig.settle(FORM_TIMEOUT).await?;
     let killed = u16::from(nodes) * u16::from(percent.min(99)) / 100;
     let killed = u8::try_from(killed).unwrap_or(u8::MAX);
     for seat in victims(simulation, nodes, killed) {
         let _dead = rig.crash(seat);
     }
     let begun = rig.network().now();
-    let left = rig.nodes();
-    let agree = || left.iter().all(|(_, node)| knows(node, left.len()));
-    rig.wait_until("one placement of those left", PATIENCE, agree)
+    let survivors = rig.nodes();
+    let agree = || {
+        survivors
+            .iter()
+            .all(|(_, node)| has_members(node, survivors.len()))
+    };
+    rig.wait_until("one placement of the survivors", AGREEMENT_TIMEOUT, agree)
         .await?;
     Ok(Killed {
         killed,
@@ -126,7 +135,7 @@ async fn strike(
     })
 }
 
-/// Those that die: never the first, at which the others found each other.
+/// Picks the nodes to crash. The first node is spared because it is the others' seed.
 fn victims(simulation: &Simulation, nodes: u8, killed: u8) -> Vec<Seat> {
     let mut seats: Vec<u8> = (2..=nodes).collect();
     seats.sort_by_key(|seat| simulation.seed_of_part(u64::from(*seat) | 1 << 40));
@@ -134,7 +143,7 @@ fn victims(simulation: &Simulation, nodes: u8, killed: u8) -> Vec<Seat> {
     seats.into_iter().map(Seat).collect()
 }
 
-/// Whether a node's placement is of so many members. They are those left: nobody comes.
-fn knows(node: &Arc<Node>, members: usize) -> bool {
+/// Whether a node's placement has this many members. No node joins, so they are the survivors.
+fn has_members(node: &Arc<Node>, members: usize) -> bool {
     node.view().placement.members().len() == members
 }

@@ -16,7 +16,7 @@ use crate::{
 
 /// Samples a rig's nodes until it is stopped.
 #[derive(Debug)]
-pub(super) struct Holders {
+pub(super) struct OwnerSampler {
     intervals: Arc<Mutex<Intervals>>,
     sampler: JoinHandle<()>,
 }
@@ -34,7 +34,7 @@ struct Open {
     copy: Option<usize>,
 }
 
-impl Holders {
+impl OwnerSampler {
     /// Starts to sample these keys.
     pub(super) fn watch(rig: &Rig, keys: Vec<(String, SlotId)>) -> Self {
         let intervals = Arc::<Mutex<Intervals>>::default();
@@ -55,7 +55,7 @@ async fn sample(rig: Rig, keys: Vec<(String, SlotId)>, intervals: Arc<Mutex<Inte
     loop {
         let now = Nanos::from(rig.network().now());
         let mut stopped = std::mem::take(&mut by_boot);
-        for (_seat, node) in rig.heard() {
+        for (_seat, node) in rig.live_nodes() {
             let boot = node.view().identity.boot.0;
             let mut open = stopped.remove(&boot).unwrap_or_default();
             open.resize(keys.len(), Open::default());

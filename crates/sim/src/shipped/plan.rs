@@ -1,4 +1,4 @@
-//! What goes wrong in a run, by its seed.
+//! Draws the faults of a run from its seed.
 
 use std::time::Duration;
 
@@ -9,96 +9,95 @@ use crate::rig::Seat;
 
 /// When faults may begin, after the cluster has formed.
 pub(super) const FAULTS_FROM: Duration = Duration::from_secs(3);
-/// All but a long partition are over by then.
+/// Every fault except a long partition has ended by this time.
 pub(super) const FAULTS_UNTIL: Duration = Duration::from_secs(20);
-/// The most of one run.
+/// The most faults of one run, apart from host pauses.
 const MAX_STEPS: u64 = 4;
-/// From the beginning of one planned change to that of the next, in milliseconds.
-const PLANNED_GAP: u64 = 12_000;
+/// The interval between the starts of planned changes, in milliseconds.
+const PLANNED_GAP_MS: u64 = 12_000;
 /// Seats that are empty at first, for nodes that join.
 pub(super) const SPARE_SEATS: u8 = 2;
-/// No fault begins so shortly before the end.
-const SHORTEST: Duration = Duration::from_secs(1);
-/// The longest that one lasts, in milliseconds.
-const LONGEST: u64 = 6_000;
+/// No fault begins within this time of [`FAULTS_UNTIL`].
+const END_MARGIN: Duration = Duration::from_secs(1);
+/// The longest that an ordinary fault lasts, in milliseconds.
+const MAX_FAULT_MS: u64 = 6_000;
 /// Length of a long partition in milliseconds.
 const LONG_PARTITION_MS: std::ops::Range<u64> = 22_000..35_000;
 /// Length of an isolation in milliseconds: from being suspected to well after being declared down.
 const ISOLATION_MS: std::ops::Range<u64> = 1_500..10_000;
 /// Consecutive seeds cycle through the profiles with this period.
 const CYCLE: u64 = 12;
-/// How often the whole host pauses in every fifth cycle.
-const STAND_STILLS: usize = 8;
-/// For how long, in milliseconds: about a check's deadline, and shorter than a suspicion.
-const STILL_MS: std::ops::Range<u64> = 20..200;
+/// The number of host pauses in a run that has them.
+const HOST_PAUSES: usize = 8;
+/// Length of a host pause in milliseconds: around a check's deadline, and shorter than the suspicion timeout.
+const HOST_PAUSE_MS: std::ops::Range<u64> = 20..200;
 
 /// A run's nodes and faults.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
-    /// How many nodes there are at first.
+    /// The initial number of nodes.
     pub(super) nodes: u8,
-    /// In no order; they may overlap.
+    /// Unordered, and possibly overlapping.
     pub(super) steps: Vec<Step>,
 }
 
-/// One fault.
+/// One fault or membership change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
-    /// When, since the cluster has formed.
+    /// The start, relative to the forming of the cluster.
     pub(super) at: Duration,
-    /// When it is over.
-    pub(super) over: Duration,
-    /// What.
-    pub(super) what: What,
+    /// The end, on the same scale.
+    pub(super) until: Duration,
+    pub(super) kind: StepKind,
 }
 
-/// What goes wrong, or is changed.
+/// The kinds of faults and membership changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum What {
-    /// Datagrams overtake each other.
+pub(super) enum StepKind {
+    /// Datagrams are reordered.
     Reorder,
-    /// Datagrams arrive twice.
-    Copy,
-    /// So many of a thousand are lost, everywhere.
+    /// Datagrams are duplicated.
+    Duplicate,
+    /// Every link loses this many datagrams per thousand.
     Lose(u16),
-    /// One link takes so many milliseconds longer.
+    /// One link gets this delay, in milliseconds.
     Slow(Seat, Seat, u64),
     /// One direction of one link is cut.
     CutOneWay(Seat, Seat),
     /// A link is cut.
     Cut(Seat, Seat),
-    /// All links between those up to a seat and the others are cut.
+    /// The seats up to this one are cut off from the rest.
     Partition(Seat),
-    /// The same, but only what is sent to the others is lost.
+    /// Like `Partition`, but only datagrams from the lower seats are lost.
     PartitionOneWay(Seat),
     /// Every packet that a node sends is lost.
     DropOutbound(Seat),
     /// Every packet sent to a node is lost.
     DropInbound(Seat),
-    /// Both at once.
+    /// Every packet to or from a node is lost.
     Isolate(Seat),
-    /// A node dies, and comes back when it is over.
+    /// A node crashes, and restarts when the step ends.
     Crash(Seat),
-    /// A node does not run.
+    /// A node is suspended.
     Suspend(Seat),
-    /// A node leaves, and comes back when it is over.
+    /// A node leaves gracefully, and restarts when the step ends.
     Restart(Seat),
-    /// A node leaves for ever.
+    /// A node leaves permanently.
     Leave(Seat),
-    /// A node that was not there joins.
+    /// A new node joins.
     Join(Seat),
-    /// All nodes leave and come back, one after the other.
+    /// All nodes restart gracefully, one at a time.
     RollingRestart,
-    /// The machine that all nodes are on stands still.
-    StandStill,
+    /// The host of all nodes pauses.
+    HostPause,
 }
 
-impl What {
-    /// Its kind, as the summary of runs names it.
-    pub(super) const fn kind(self) -> &'static str {
+impl StepKind {
+    /// The name of its kind in summaries.
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Reorder => "reordering",
-            Self::Copy => "duplication",
+            Self::Duplicate => "duplication",
             Self::Lose(_) => "loss",
             Self::Slow(..) => "slow link",
             Self::CutOneWay(..) => "link cut one way",
@@ -113,7 +112,7 @@ impl What {
             Self::Leave(_) => "leave",
             Self::Join(_) => "join",
             Self::RollingRestart => "rolling restart",
-            Self::StandStill => "stand-still",
+            Self::HostPause => "host pause",
         }
     }
 }
@@ -168,12 +167,12 @@ impl Plan {
         let mut random = StdRng::seed_from_u64(seed);
         let nodes = random.random_range(3..=6);
         let mut at = |from: Duration| {
-            let last = FAULTS_UNTIL.saturating_sub(SHORTEST);
+            let last = FAULTS_UNTIL.saturating_sub(END_MARGIN);
             random.random_range(millis(from)..=millis(last))
         };
         let begins = match profile {
             Profile::Calm | Profile::FullRestart | Profile::Scheduler => Vec::new(),
-            Profile::Planned => vec![millis(FAULTS_FROM), millis(FAULTS_FROM) + PLANNED_GAP],
+            Profile::Planned => vec![millis(FAULTS_FROM), millis(FAULTS_FROM) + PLANNED_GAP_MS],
             Profile::Crash => vec![at(FAULTS_FROM)],
             Profile::LongPartition => vec![millis(FAULTS_FROM)],
             Profile::Crashes => (0..MAX_STEPS).map(|_| at(FAULTS_FROM)).collect(),
@@ -187,41 +186,41 @@ impl Plan {
             .map(|at| step(&mut random, profile, nodes, at))
             .collect();
         if profile == Profile::Pauses || seed / CYCLE % 5 == 4 {
-            steps.extend((0..STAND_STILLS).map(|_| stand_still(&mut random)));
+            steps.extend((0..HOST_PAUSES).map(|_| host_pause(&mut random)));
         }
         Self { nodes, steps }
     }
 }
 
-/// For a moment, at any time.
-fn stand_still(random: &mut StdRng) -> Step {
-    let latest = FAULTS_UNTIL.saturating_sub(SHORTEST);
+/// Draws a short host pause.
+fn host_pause(random: &mut StdRng) -> Step {
+    let latest = FAULTS_UNTIL.saturating_sub(END_MARGIN);
     let at = Duration::from_millis(random.random_range(millis(FAULTS_FROM)..=millis(latest)));
-    let length = Duration::from_millis(random.random_range(STILL_MS));
+    let length = Duration::from_millis(random.random_range(HOST_PAUSE_MS));
     Step {
         at,
-        over: at.saturating_add(length),
-        what: What::StandStill,
+        until: at.saturating_add(length),
+        kind: StepKind::HostPause,
     }
 }
 
 fn step(random: &mut StdRng, profile: Profile, nodes: u8, at: u64) -> Step {
-    let until = millis(FAULTS_UNTIL);
-    let over = if profile == Profile::LongPartition {
+    let latest = millis(FAULTS_UNTIL);
+    let until = if profile == Profile::LongPartition {
         at + random.random_range(LONG_PARTITION_MS)
     } else if profile == Profile::FalseSuspicion {
-        (at + random.random_range(ISOLATION_MS)).min(until)
+        (at + random.random_range(ISOLATION_MS)).min(latest)
     } else {
-        (at + random.random_range(200..LONGEST)).min(until)
+        (at + random.random_range(200..MAX_FAULT_MS)).min(latest)
     };
     Step {
         at: Duration::from_millis(at),
-        over: Duration::from_millis(over),
-        what: what(random, profile, nodes),
+        until: Duration::from_millis(until),
+        kind: draw_kind(random, profile, nodes),
     }
 }
 
-fn what(random: &mut StdRng, profile: Profile, nodes: u8) -> What {
+fn draw_kind(random: &mut StdRng, profile: Profile, nodes: u8) -> StepKind {
     let one = random.random_range(1..=nodes);
     let other = (one + random.random_range(1..nodes) - 1) % nodes + 1;
     let (one, other) = (Seat(one), Seat(other));
@@ -237,23 +236,23 @@ fn what(random: &mut StdRng, profile: Profile, nodes: u8) -> What {
         Profile::Planned => random.random_range(10..14),
     };
     match kind {
-        0 => What::Reorder,
-        1 => What::Copy,
-        2 => What::Lose(random.random_range(5..100)),
-        3 => What::Slow(one, other, random.random_range(3..200)),
-        4 => What::CutOneWay(one, other),
-        5 => What::Cut(one, other),
-        6 => What::Partition(Seat(random.random_range(1..nodes))),
-        7 => What::PartitionOneWay(Seat(random.random_range(1..nodes))),
-        8 => What::Suspend(one),
-        9 => What::Crash(one),
-        10 => What::Restart(one),
-        11 => What::Leave(one),
-        12 => What::Join(Seat(nodes + random.random_range(1..=SPARE_SEATS))),
-        13 => What::RollingRestart,
-        14 => What::DropOutbound(one),
-        15 => What::DropInbound(one),
-        _ => What::Isolate(one),
+        0 => StepKind::Reorder,
+        1 => StepKind::Duplicate,
+        2 => StepKind::Lose(random.random_range(5..100)),
+        3 => StepKind::Slow(one, other, random.random_range(3..200)),
+        4 => StepKind::CutOneWay(one, other),
+        5 => StepKind::Cut(one, other),
+        6 => StepKind::Partition(Seat(random.random_range(1..nodes))),
+        7 => StepKind::PartitionOneWay(Seat(random.random_range(1..nodes))),
+        8 => StepKind::Suspend(one),
+        9 => StepKind::Crash(one),
+        10 => StepKind::Restart(one),
+        11 => StepKind::Leave(one),
+        12 => StepKind::Join(Seat(nodes + random.random_range(1..=SPARE_SEATS))),
+        13 => StepKind::RollingRestart,
+        14 => StepKind::DropOutbound(one),
+        15 => StepKind::DropInbound(one),
+        _ => StepKind::Isolate(one),
     }
 }
 

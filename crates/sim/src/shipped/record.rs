@@ -1,4 +1,4 @@
-//! The answers of clients, as a history has them.
+//! Converts the clients' records into a history.
 
 use tollgate_limit::{Ending, LimitDecision, Mode, Nanos, NodeId, Outcome};
 use tollgate_wire::identity::BootId;
@@ -9,30 +9,33 @@ use crate::{
     rig::Rig,
 };
 
-/// What a counter is called in a history.
+/// The name of a counter in a history.
 pub(super) fn name(limit: &str, value: &str) -> String {
     format!("{limit}/{value}")
 }
 
-/// Writes down what clients heard.
-pub(super) fn write(history: &mut History, spec: &LoadSpec, all: &[Answered]) {
+/// Appends the checks and follow-ups of one load.
+pub(super) fn write(history: &mut History, spec: &LoadSpec, responses: &[Answered]) {
     let first = history.answers.last().map_or(0, |last| last.check + 1);
-    for (check, one) in (first..).zip(all) {
-        let Some(topic) = spec.topics.get(one.topic) else {
+    for (check, response) in (first..).zip(responses) {
+        let Some(topic) = spec.topics.get(response.topic) else {
             continue;
         };
         for (limit, value) in topic {
-            let heard = one.heard.iter().find(|heard| heard.limit.name() == limit);
-            // Some of the limits of a refused check are not asked.
-            if heard.is_none() && !one.heard.is_empty() {
+            let decision = response
+                .heard
+                .iter()
+                .find(|decision| decision.limit.name() == limit);
+            // A refused check may skip some of its limits.
+            if decision.is_none() && !response.heard.is_empty() {
                 continue;
             }
             let key = name(limit, value);
-            if let Some(sent) = one.follow_up {
+            if let Some(sent) = response.follow_up {
                 let what = match sent.request {
                     FollowUp::Refund | FollowUp::Release | FollowUp::Report(Ending::Success) => {
                         Amended::Refund {
-                            units: one.cost,
+                            units: response.cost,
                             of: Some(check),
                         }
                     }
@@ -48,45 +51,47 @@ pub(super) fn write(history: &mut History, spec: &LoadSpec, all: &[Answered]) {
             }
             history
                 .answers
-                .extend(answer((check, one), spec.mode, key, heard));
+                .extend(answer((check, response), spec.mode, key, decision));
         }
     }
 }
 
 fn answer(
-    (check, one): (u64, &Answered),
+    (check, response): (u64, &Answered),
     mode: Mode,
     key: String,
-    heard: Option<&LimitDecision>,
+    decision: Option<&LimitDecision>,
 ) -> Option<Answer> {
-    let entry = NodeId::new(&one.entry.name())?;
-    let said = heard.map_or(Said::Nothing, |heard| said(one, mode, heard));
+    let entry = NodeId::new(&response.entry.name())?;
+    let said = decision.map_or(Said::Nothing, |decision| outcome(response, mode, decision));
     Some(Answer {
         check,
         key,
-        cost: one.cost,
-        asked: one.asked.into(),
-        answered: heard.map(|_| one.answered.into()),
+        cost: response.cost,
+        asked: response.asked.into(),
+        answered: decision.map(|_| response.answered.into()),
         decided: None,
         said,
-        by: heard.map_or(tollgate_limit::DecidedBy::Owner, |heard| heard.decided_by),
-        node: heard.map_or_else(|| entry.clone(), |heard| heard.node.clone()),
-        boot: BootId(heard.map_or(0, |heard| heard.boot)),
-        degraded: heard.is_some_and(|heard| heard.degraded),
+        by: decision.map_or(tollgate_limit::DecidedBy::Owner, |decision| {
+            decision.decided_by
+        }),
+        node: decision.map_or_else(|| entry.clone(), |decision| decision.node.clone()),
+        boot: BootId(decision.map_or(0, |decision| decision.boot)),
+        degraded: decision.is_some_and(|decision| decision.degraded),
         entry,
     })
 }
 
-fn said(one: &Answered, mode: Mode, heard: &LimitDecision) -> Said {
-    match heard.verdict.outcome {
+fn outcome(response: &Answered, mode: Mode, decision: &LimitDecision) -> Said {
+    match decision.verdict.outcome {
         Outcome::Refuse(reason) => Said::Refused(reason),
         Outcome::Allow if mode == Mode::Peek => Said::Peeked,
-        Outcome::Allow if one.is_admitted() => Said::Admitted,
+        Outcome::Allow if response.is_admitted() => Said::Admitted,
         Outcome::Allow => Said::Given,
     }
 }
 
-/// The rules of these counters.
+/// Adds the rules of these counters.
 pub(super) fn rules(history: &mut History, rig: &Rig, counters: &[(String, String)]) {
     for (limit, value) in counters {
         if let Some((_key, rule)) = rig.counter(limit, value) {

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use tollgate_limit::{Call, CheckError, Cost, DecidedBy, Decision, Nanos};
 use tollgate_node::{Node, Persistence, Timeouts};
 
-use super::{FORM, SETTLE, count};
+use super::{FORM_TIMEOUT, SETTLE, count};
 use crate::{
     Report, Simulation,
     rig::{Disk, DiskFault, Rig, RigError, Seat, Settings, ask},
@@ -45,7 +45,7 @@ struct Run {
 struct Check {
     counter: usize,
     answered: Duration,
-    is_owed: bool,
+    must_be_counted: bool,
     /// A check that fails over may also have been counted by its owner.
     failed_over: bool,
 }
@@ -68,7 +68,7 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
         [0, 1].map(|part| StdRng::seed_from_u64(simulation.seed_of_part(part)));
     rig.enable_persistence();
     rig.start_all(faults.random_range(1..=5))?;
-    rig.settle(FORM).await?;
+    rig.settle(FORM_TIMEOUT).await?;
     let run = Run {
         rig,
         counters,
@@ -121,11 +121,11 @@ impl Run {
                     .push(format!("invalid check of {limit}"));
                 continue;
             };
-            let is_heard = self.rig.hears(seat, &node);
+            let is_delivered = self.rig.is_live_node(seat, &node);
             self.checks.borrow_mut().push(Check {
                 counter,
                 answered: self.rig.network().now(),
-                is_owed: is_heard && decision.is_allowed(),
+                must_be_counted: is_delivered && decision.is_allowed(),
                 failed_over: decision.limits[0].decided_by != DecidedBy::Owner,
             });
             let mut report = self.report.borrow_mut();
@@ -133,7 +133,7 @@ impl Run {
             report.degraded += u64::from(decision.is_degraded());
             let used = decision.limits[0].verdict.used;
             let floor = self.floors.borrow().get(&counter).copied().unwrap_or(0);
-            if is_heard && !decision.is_degraded() && used <= floor {
+            if is_delivered && !decision.is_degraded() && used <= floor {
                 let at = self.rig.network().now();
                 report.trouble.push(format!("{limit}/{value} at {at:?}: {used} used after {floor} were saved, and not degraded"));
             }
@@ -219,7 +219,7 @@ impl Run {
             .now()
             .saturating_sub(Persistence::INTERVAL + Disk::LATENCY + outage);
         for check in &mut *self.checks.borrow_mut() {
-            check.is_owed &= check.answered < saved_until;
+            check.must_be_counted &= check.answered < saved_until;
         }
     }
 
@@ -231,7 +231,7 @@ impl Run {
         let checks = self.checks.borrow();
         let checks = || checks.iter().filter(|it| it.counter == counter);
         (
-            count(checks().filter(|it| it.is_owed).count()),
+            count(checks().filter(|it| it.must_be_counted).count()),
             checks().map(|it| 1 + u64::from(it.failed_over)).sum(),
         )
     }

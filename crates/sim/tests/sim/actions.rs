@@ -1,4 +1,4 @@
-//! What is done with checks after their answer, for keys of another node than the one that is asked.
+//! Refunds, settles, releases and reports for keys that another node owns.
 
 use tollgate_limit::{
     Action, ActionError, BanSpec, Counted, Ending, LimitSpec, Nanos, Outcome, Reason,
@@ -43,7 +43,7 @@ fn log_ins() -> LimitSpec {
 }
 
 #[test]
-fn a_refund_by_id_gives_back_just_that_and_once_at_whatever_node() {
+fn a_receipt_is_refunded_exactly_and_once_at_any_node() {
     run(20, &[limit("user", 100, window(MINUTE))], async |cluster| {
         let [entry, owner, other] = &*cluster.nodes else {
             panic!("three nodes")
@@ -52,20 +52,20 @@ fn a_refund_by_id_gives_back_just_that_and_once_at_whatever_node() {
         let values = &[("user", &*user)];
         ask(other, values, 5).await;
         let decision = ask(entry, values, 7).await;
-        let bought = receipt(entry, &decision);
+        let charge = receipt(entry, &decision);
         assert_eq!(cluster.used(ENTRY, "user", &user).await, 12);
-        let done = act(other, &bought, Action::Refund).await;
+        let done = act(other, &charge, Action::Refund).await;
         assert_eq!(used_in(&done), 5);
         assert_eq!(done.unwrap()[0].node.as_ref(), Some(&owner.config().node));
         for again in [entry, owner, other] {
             for action in [Action::Refund, settling(9)] {
-                let again = act(again, &bought, action).await;
+                let again = act(again, &charge, action).await;
                 assert_eq!(again, Err(ActionError::Used));
             }
         }
         assert_eq!(cluster.used(ENTRY, "user", &user).await, 5);
 
-        // An id lives as long as its window; a second more, since it is told in whole seconds.
+        // A receipt lives as long as its window, plus a second because it records whole seconds.
         let kept = receipt(entry, &ask(entry, values, 1).await);
         let old = receipt(entry, &ask(entry, values, 1).await);
         pass(Nanos::from_millis(59_000)).await;
@@ -77,7 +77,7 @@ fn a_refund_by_id_gives_back_just_that_and_once_at_whatever_node() {
 }
 
 #[test]
-fn a_refused_check_has_nothing_to_refund_and_that_is_no_fault() {
+fn refunding_a_refused_check_succeeds_and_changes_nothing() {
     run(21, &[limit("user", 1, window(MINUTE))], async |cluster| {
         let entry = &cluster.nodes[ENTRY];
         let user = cluster.value_at(OWNER, "user", 0);
@@ -94,7 +94,7 @@ fn a_refused_check_has_nothing_to_refund_and_that_is_no_fault() {
 
 #[test]
 #[ignore = "long tier"]
-fn a_refund_by_question_takes_the_oldest_first_and_no_more_than_there_is() {
+fn a_refund_without_a_receipt_removes_the_oldest_counts_down_to_zero() {
     run(22, &[limit("user", 100, window(MINUTE))], async |cluster| {
         let [entry, _, other] = &*cluster.nodes else {
             panic!("three nodes")
@@ -105,11 +105,11 @@ fn a_refund_by_question_takes_the_oldest_first_and_no_more_than_there_is() {
         pass(Nanos::from_millis(30_000)).await;
         ask(entry, values, 2).await;
         assert_eq!(used_in(&refund(other, values, 4).await), 1);
-        // All that is left is of the younger ones: it is still there when the older ones would be gone.
+        // The remaining unit is from the later charge, so it outlives the earlier charge's window.
         pass(Nanos::from_millis(45_000)).await;
         assert_eq!(cluster.used(ENTRY, "user", &user).await, 1);
         assert_eq!(used_in(&refund(other, values, 1_000).await), 0);
-        // There is no credit.
+        // An excess refund leaves no credit.
         ask(entry, values, 2).await;
         assert_eq!(cluster.used(ENTRY, "user", &user).await, 2);
     });
@@ -139,7 +139,7 @@ fn a_reservation_is_settled_once_for_more_or_for_less() {
         let wait = ask(entry, values, 1).await.limits[0].verdict.retry_after;
         pass(wait.unwrap()).await;
         assert!(ask(entry, values, 1).await.is_allowed());
-        // One that nobody settles stands as charged.
+        // An unsettled reservation stays charged.
         let (before, nothing) = (cluster.used(ENTRY, "user", &user).await, Nanos::ZERO);
         ask(entry, values, 30).await;
         pass(nothing).await;
@@ -168,7 +168,7 @@ fn two_nodes_that_use_one_id_at_the_same_time_change_its_counter_once() {
 }
 
 #[test]
-fn permits_are_released_at_any_node_and_a_second_time_to_no_effect() {
+fn permits_are_released_at_any_node_and_only_once() {
     let limits = [limit("job", 2, permits(MINUTE))];
     run(25, &limits, async |cluster| {
         let [entry, owner, other] = &*cluster.nodes else {
@@ -186,10 +186,10 @@ fn permits_are_released_at_any_node_and_a_second_time_to_no_effect() {
         }
         assert!(acquire(other, values).await.is_allowed());
         assert!(!acquire(entry, values).await.is_allowed());
-        // To release what is released already takes nobody else's permit away.
+        // A repeated release frees no other permit.
         act(entry, &first, Action::Release).await.unwrap();
         assert!(!acquire(entry, values).await.is_allowed());
-        // A permit is no charge to refund.
+        // A refund does not release a permit.
         let second = receipt(other, &second);
         assert_eq!(act(entry, &second, Action::Refund).await, Ok(Vec::new()));
         assert_eq!(cluster.used(ENTRY, "job", &job).await, 2);
@@ -197,7 +197,7 @@ fn permits_are_released_at_any_node_and_a_second_time_to_no_effect() {
 }
 
 #[test]
-fn permits_of_a_client_that_died_are_free_again_after_their_time() {
+fn permits_of_a_crashed_client_expire_at_their_ttl() {
     let limits = [limit("job", 3, permits(MINUTE))];
     run(26, &limits, async |cluster| {
         let [entry, _, other] = &*cluster.nodes else {
@@ -206,7 +206,7 @@ fn permits_of_a_client_that_died_are_free_again_after_their_time() {
         let job = cluster.value_at(OWNER, "job", 0);
         let values = &[("job", &*job)];
         for _ in 0..3 {
-            // The client dies with its answer.
+            // The client never releases its permit.
             drop(acquire(entry, values).await);
         }
         pass(Nanos::from_millis(59_000)).await;
@@ -224,7 +224,7 @@ fn permits_of_a_client_that_died_are_free_again_after_their_time() {
 
 /// Provisional charges admit no more guesses than the limit before the first report.
 #[test]
-fn of_a_thousand_guesses_at_once_just_the_limit_passes() {
+fn a_thousand_concurrent_guesses_admit_exactly_the_limit() {
     run(27, &[log_ins()], async |cluster| {
         let account = cluster.value_at(OWNER, "account", 0);
         let mut guesses = tokio::task::JoinSet::new();
@@ -245,7 +245,7 @@ fn failures_reported_anywhere_ban_everywhere_and_a_reset_lifts_the_ban_within_a_
     run(28, &[log_ins()], async |cluster| {
         let account = cluster.value_at(OWNER, "account", 0);
         let values = &[("account", &*account)];
-        // Successes give back what was charged for them: they never add up.
+        // A reported success refunds its charge, so successes never accumulate.
         for attempt in 0..20 {
             let entry = &cluster.nodes[attempt % 3];
             let decision = ask(entry, values, 1).await;
@@ -284,16 +284,16 @@ fn failures_reported_anywhere_ban_everywhere_and_a_reset_lifts_the_ban_within_a_
 }
 
 #[test]
-fn what_a_receipt_has_nothing_of_is_told_and_keeps_the_id_good() {
+fn an_action_that_does_not_apply_is_an_error_and_leaves_the_receipt_usable() {
     let limits = [limit("user", 9, window(MINUTE))];
     run(29, &limits, async |cluster| {
         let entry = &cluster.nodes[ENTRY];
         let user = cluster.value_at(OWNER, "user", 0);
-        let bought = receipt(entry, &ask(entry, &[("user", &*user)], 4).await);
+        let charge = receipt(entry, &ask(entry, &[("user", &*user)], 4).await);
         for action in [Action::Release, Action::Report(Ending::Failure)] {
-            let nothing = act(entry, &bought, action).await;
+            let nothing = act(entry, &charge, action).await;
             assert!(matches!(nothing, Err(ActionError::Nothing { .. })));
         }
-        assert_eq!(used_in(&act(entry, &bought, Action::Refund).await), 0);
+        assert_eq!(used_in(&act(entry, &charge, Action::Refund).await), 0);
     });
 }

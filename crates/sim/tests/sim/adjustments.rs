@@ -1,5 +1,4 @@
-//! Changes of counters on links that are cut and at owners that are dead: answered in time, and applied
-//! just once.
+//! Adjustments across broken links and to crashed owners get a timely response and are applied once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,10 +11,10 @@ use tollgate_sim::{LinkConditions, Simulation};
 
 use crate::{
     asking::{
-        Done, HOUR, Values, acquire, act, ask, limit, permits, receipt, refund, settling, used_in,
-        window,
+        ActionResult, HOUR, Values, acquire, act, ask, limit, permits, receipt, refund, settling,
+        used_in, window,
     },
-    cluster::{Cluster, await_that},
+    cluster::{Cluster, wait_until},
 };
 
 pub(crate) const NODES: u8 = 3;
@@ -24,8 +23,8 @@ pub(crate) const OWNER: usize = 1;
 pub(crate) const OTHER: usize = 2;
 /// The check deadline of the default timeouts, and a tick of the simulated network.
 const IN_TIME: Duration = Duration::from_millis(52);
-/// What room can be reserved for: more than a link's queue takes.
-pub(crate) const MOST_OUTSTANDING: u64 = 4_096;
+/// The capacity of the adjustment queue, which exceeds that of a link's queue.
+pub(crate) const QUEUE_CAPACITY: u64 = 4_096;
 
 /// Runs a scenario on three nodes with these limits.
 pub(crate) fn run(
@@ -45,48 +44,48 @@ fn users() -> LimitSpec {
     limit("user", 1_000, window(HOUR))
 }
 
-/// Which way is cut.
+/// The direction in which the link between entry node and owner is cut.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Cut {
-    /// Amendments do not arrive.
-    There,
-    /// They do, but nobody learns of it.
-    Back,
-    /// Neither.
+    /// Adjustments are lost.
+    ToOwner,
+    /// Adjustments arrive, but their acknowledgements are lost.
+    FromOwner,
+    /// Nothing arrives in either direction.
     Both,
 }
 
 impl Cut {
-    pub(crate) fn strike(self, simulation: &Simulation, cluster: &Cluster) {
+    pub(crate) fn inject(self, simulation: &Simulation, cluster: &Cluster) {
         let (entry, owner) = (cluster.address(ENTRY), cluster.address(OWNER));
         match self {
-            Self::There => simulation.network().block(entry, owner),
-            Self::Back => simulation.network().block(owner, entry),
+            Self::ToOwner => simulation.network().block(entry, owner),
+            Self::FromOwner => simulation.network().block(owner, entry),
             Self::Both => simulation.network().block_both(entry, owner),
         }
     }
 }
 
-pub(crate) async fn settle_cut(node: &Arc<Node>, receipt: &Receipt, units: u64) {
+pub(crate) async fn settle_while_cut(node: &Arc<Node>, receipt: &Receipt, units: u64) {
     let done = timeout(IN_TIME, act(node, receipt, settling(units))).await;
     let done = done.expect("answered in time").unwrap();
     assert!(done.iter().all(|limit| limit.now.is_none()), "{done:?}");
 }
 
-/// Cuts the link of two nodes in the middle of three changes for so long, while a third keeps them
-/// members; what the owner counts in the end.
-fn amend_while_cut(cut: Cut, length: Duration) {
+/// Makes three adjustments while the link to the owner is cut, and checks the final count. The third node keeps both
+/// ends of the link in the cluster.
+fn adjust_while_cut(cut: Cut, length: Duration) {
     run(40, &[users()], async |simulation, cluster| {
         let entry = &cluster.nodes[ENTRY];
         let user = cluster.value_at(OWNER, "user", 0);
         let values = &[("user", &*user)];
         let more = receipt(entry, &ask(entry, values, 100).await);
         let less = receipt(entry, &ask(entry, values, 100).await);
-        cut.strike(simulation, cluster);
-        settle_cut(entry, &more, 130).await;
-        settle_cut(entry, &less, 60).await;
-        let by_question = timeout(IN_TIME, refund(entry, values, 7)).await;
-        assert_eq!(by_question.expect("in time").unwrap()[0].now, None);
+        cut.inject(simulation, cluster);
+        settle_while_cut(entry, &more, 130).await;
+        settle_while_cut(entry, &less, 60).await;
+        let without_receipt = timeout(IN_TIME, refund(entry, values, 7)).await;
+        assert_eq!(without_receipt.expect("in time").unwrap()[0].now, None);
         sleep(length).await;
         let members = |node: &Arc<Node>| node.report().members.len();
         assert!(cluster.nodes.iter().all(|node| members(node) == 3));
@@ -100,22 +99,22 @@ fn amend_while_cut(cut: Cut, length: Duration) {
 
 #[test]
 #[ignore = "long tier"]
-fn a_change_that_does_not_arrive_is_sent_again_and_applied_once() {
-    for cut in [Cut::There, Cut::Both] {
-        amend_while_cut(cut, Duration::from_millis(300));
-        amend_while_cut(cut, Duration::from_secs(60));
+fn a_lost_adjustment_is_resent_and_applied_once() {
+    for cut in [Cut::ToOwner, Cut::Both] {
+        adjust_while_cut(cut, Duration::from_millis(300));
+        adjust_while_cut(cut, Duration::from_secs(60));
     }
 }
 
 #[test]
-fn a_change_that_arrives_unacknowledged_is_applied_once_however_long_the_cut() {
+fn an_unacknowledged_adjustment_is_applied_once_however_long_the_cut() {
     for length in [300, 5_000, 60_000] {
-        amend_while_cut(Cut::Back, Duration::from_millis(length));
+        adjust_while_cut(Cut::FromOwner, Duration::from_millis(length));
     }
 }
 
 #[test]
-fn changes_under_loss_are_applied_once() {
+fn adjustments_under_packet_loss_are_applied_once() {
     run(41, &[users()], async |simulation, cluster| {
         let lossy = LinkConditions::default().with_loss_per_mille(200);
         simulation.network().set_conditions(lossy);
@@ -125,7 +124,7 @@ fn changes_under_loss_are_applied_once() {
         for round in 0..200 {
             let entry = &cluster.nodes[round % 3];
             let decision = ask(entry, values, 3).await;
-            // Without its owner a check is charged to nobody else.
+            // Only checks that were admitted normally are settled.
             if decision.is_degraded() || !decision.is_allowed() {
                 continue;
             }
@@ -142,12 +141,11 @@ fn changes_under_loss_are_applied_once() {
             .set_conditions(LinkConditions::default());
         cluster.settle().await;
         sleep(Duration::from_secs(2)).await;
-        // A claim whose answer is lost may be taken for used when it is asked for again elsewhere.
+        // If the response to a claim is lost, a retry elsewhere may find the receipt used.
         assert!(charged > 50 && done <= charged, "{charged} and {done}");
         assert!(charged - done <= charged / 20, "{charged} and {done}");
         let used = cluster.used(OTHER, "user", &user).await;
-        // A check whose replies were lost may be charged all the same, at the owner, at the standby and in the
-        // share: towards refusing.
+        // A check whose replies were lost may be over-counted: at the owner, at the standby and by the fallback.
         assert!(
             used >= 5 * done && used <= 5 * done + 3 * 3 * (200 - done),
             "{used} of {done} settled"
@@ -156,7 +154,7 @@ fn changes_under_loss_are_applied_once() {
 }
 
 #[test]
-fn with_its_owner_dead_a_change_is_answered_in_time_and_told_to_the_next() {
+fn an_adjustment_for_a_crashed_owner_is_answered_in_time_and_reaches_the_next_owner() {
     let failures = LimitSpec {
         count: Counted::Failures,
         ..users()
@@ -168,56 +166,56 @@ fn with_its_owner_dead_a_change_is_answered_in_time_and_told_to_the_next() {
         let more = receipt(entry, &ask(entry, values, 10).await);
         let less = receipt(entry, &ask(entry, values, 10).await);
         let bad = receipt(entry, &ask(entry, values, 10).await);
-        // The standby has it all by then.
+        // Wait for replication.
         sleep(Duration::from_secs(1)).await;
         simulation.network().unplug(cluster.address(OWNER));
-        settle_cut(entry, &more, 25).await;
-        settle_cut(entry, &less, 1).await;
+        settle_while_cut(entry, &more, 25).await;
+        settle_while_cut(entry, &less, 1).await;
         let failure = Action::Report(Ending::Failure);
         let reported = timeout(IN_TIME, act(entry, &bad, failure)).await;
         assert_eq!(reported.expect("in time").unwrap()[0].now, None);
         let reset = timeout(IN_TIME, cluster.reset(ENTRY, "user", &user)).await;
         assert!(reset.expect("in time").is_err());
-        await_that("the owner is given up", || {
+        wait_until("the owner is declared down", || {
             entry.report().members.len() == 2 && cluster.nodes[OTHER].report().members.len() == 2
         })
         .await;
         sleep(Duration::from_secs(2)).await;
-        // What the dead owner counted is not lost, and what was to be taken out of it is. The reset was not told
-        // as done, and does not strike late.
+        // The next owner has the crashed owner's counts and applies the pending adjustments. The reset was reported as
+        // failed, so it must not be applied later.
         assert_eq!(cluster.used(ENTRY, "user", &user).await, 25 + 1 + 10);
     });
 }
 
 #[test]
-fn where_no_more_can_wait_an_action_is_refused_and_its_id_stays_good() {
+fn a_full_queue_refuses_an_action_and_leaves_the_receipt_usable() {
     let many = limit("user", 100_000, window(HOUR));
     run(43, &[many], async |simulation, cluster| {
         let entry = &cluster.nodes[ENTRY];
         let user = cluster.value_at(OWNER, "user", 0);
         let values = &[("user", &*user)];
-        let bought = receipt(entry, &ask(entry, values, 10_000).await);
-        Cut::Both.strike(simulation, cluster);
-        for number in 0..MOST_OUTSTANDING {
-            let waits: Done = refund(entry, values, 1).await;
+        let charge = receipt(entry, &ask(entry, values, 10_000).await);
+        Cut::Both.inject(simulation, cluster);
+        for number in 0..QUEUE_CAPACITY {
+            let waits: ActionResult = refund(entry, values, 1).await;
             assert!(waits.is_ok(), "refund {number}");
         }
         let full = Err(ActionError::Unreachable);
         assert_eq!(refund(entry, values, 1).await, full);
-        assert_eq!(act(entry, &bought, settling(9_000)).await, full);
+        assert_eq!(act(entry, &charge, settling(9_000)).await, full);
         simulation.network().heal_all();
         cluster.settle().await;
         sleep(Duration::from_secs(3)).await;
         let used = cluster.used(OTHER, "user", &user).await;
-        assert_eq!(used, 10_000 - MOST_OUTSTANDING);
-        let settled = act(entry, &bought, settling(9_000)).await;
+        assert_eq!(used, 10_000 - QUEUE_CAPACITY);
+        let settled = act(entry, &charge, settling(9_000)).await;
         // The refunds took their units from the slice that the reservation went to.
-        assert_eq!(used_in(&settled), 9_000 - MOST_OUTSTANDING);
+        assert_eq!(used_in(&settled), 9_000 - QUEUE_CAPACITY);
     });
 }
 
 #[test]
-fn an_action_is_done_though_its_asker_goes_away() {
+fn an_action_completes_after_its_caller_cancels() {
     run(44, &[users()], async |simulation, cluster| {
         let entry = &cluster.nodes[ENTRY];
         let slow = LinkConditions {
@@ -228,23 +226,23 @@ fn an_action_is_done_though_its_asker_goes_away() {
         let user = cluster.value_at(OWNER, "user", 0);
         let values: Values<'_> = &[("user", &*user)];
         for round in 0..10 {
-            let bought = receipt(entry, &ask(entry, values, 4).await);
-            // Ids lie at all nodes: for most the asker goes while the id is being claimed.
+            let charge = receipt(entry, &ask(entry, values, 4).await);
+            // Receipts have owners on all nodes, so most rounds cancel while the receipt is being claimed.
             let left = timeout(
                 Duration::from_millis(2),
-                act(entry, &bought, Action::Refund),
+                act(entry, &charge, Action::Refund),
             );
             assert!(left.await.is_err(), "round {round}");
             sleep(Duration::from_millis(100)).await;
             assert_eq!(cluster.used(OTHER, "user", &user).await, 0, "round {round}");
-            let again = act(entry, &bought, Action::Refund).await;
+            let again = act(entry, &charge, Action::Refund).await;
             assert_eq!(again, Err(ActionError::Used));
         }
     });
 }
 
 #[test]
-fn permits_given_without_their_owner_are_released_where_they_were_given() {
+fn permits_granted_by_fallback_are_released_on_the_granting_node() {
     let jobs = limit("job", 2, permits(HOUR));
     run(45, &[jobs], async |simulation, cluster| {
         let (entry, other) = (&cluster.nodes[ENTRY], &cluster.nodes[OTHER]);
@@ -256,7 +254,7 @@ fn permits_given_without_their_owner_are_released_where_they_were_given() {
         let values = (0..).map(|from| cluster.value_at(OWNER, "job", from * 10));
         let job = values.into_iter().find(|value| !is_here(value)).unwrap();
         let values = &[("job", &*job)];
-        // Neither is the standby there, for the entry node.
+        // Cut the entry node off from both owner and standby.
         let network = simulation.network();
         network.block_both(cluster.address(ENTRY), cluster.address(OWNER));
         network.block_both(cluster.address(ENTRY), cluster.address(OTHER));
@@ -277,7 +275,7 @@ fn permits_given_without_their_owner_are_released_where_they_were_given() {
     });
 }
 
-/// A limit that takes its cost from an attribute, at one owner, and one of each check at another.
+/// One limit whose cost comes from an attribute, and one that counts checks.
 fn tokens_and_calls(calls: u64) -> [LimitSpec; 2] {
     let tokens = LimitSpec {
         cost: tollgate_limit::CostSource::Attribute("tokens".to_owned()),
@@ -287,7 +285,7 @@ fn tokens_and_calls(calls: u64) -> [LimitSpec; 2] {
 }
 
 #[test]
-fn what_a_refused_check_gives_back_is_each_limits_own_cost() {
+fn a_rollback_returns_each_limits_own_cost() {
     run(46, &tokens_and_calls(2), async |_simulation, cluster| {
         let entry = &cluster.nodes[ENTRY];
         let user = cluster.value_at(OWNER, "user", 0);
@@ -310,9 +308,9 @@ fn what_a_refused_check_gives_back_is_each_limits_own_cost() {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(cluster.used(ENTRY, "user", &user).await, 300);
         assert_eq!(cluster.used(ENTRY, "route", &route).await, 2);
-        // Back goes what each was charged.
-        let bought = receipt(entry, &first);
-        let done = act(&cluster.nodes[OTHER], &bought, Action::Refund).await;
+        // Each limit is refunded what it was charged.
+        let charge = receipt(entry, &first);
+        let done = act(&cluster.nodes[OTHER], &charge, Action::Refund).await;
         let left = done
             .unwrap()
             .into_iter()
@@ -322,7 +320,7 @@ fn what_a_refused_check_gives_back_is_each_limits_own_cost() {
 }
 
 #[test]
-fn a_shadow_limit_refuses_for_itself_alone_wherever_it_is() {
+fn a_shadow_limit_on_any_owner_does_not_refuse_the_check() {
     let shadow = LimitSpec {
         shadow: true,
         ..limit("user", 3, window(HOUR))
@@ -346,9 +344,9 @@ fn a_shadow_limit_refuses_for_itself_alone_wherever_it_is() {
         }
         assert_eq!(admitted, 5);
         sleep(Duration::from_secs(1)).await;
-        let told = cluster.read(ENTRY, "user", &user).await.unwrap();
+        let verdict = cluster.read(ENTRY, "user", &user).await.unwrap();
         assert_eq!(
-            (told.used, told.outcome),
+            (verdict.used, verdict.outcome),
             (3, Outcome::Refuse(Reason::LimitExceeded))
         );
         assert_eq!(cluster.used(ENTRY, "route", &route).await, 5);
@@ -357,7 +355,7 @@ fn a_shadow_limit_refuses_for_itself_alone_wherever_it_is() {
 }
 
 #[test]
-fn a_failure_reported_of_a_check_decided_without_its_owner_bans_at_the_owner() {
+fn a_failure_reported_for_a_failed_over_check_bans_at_the_owner() {
     let banned = LimitSpec {
         count: Counted::Failures,
         ban: Some(tollgate_limit::BanSpec {
@@ -372,7 +370,7 @@ fn a_failure_reported_of_a_check_decided_without_its_owner_bans_at_the_owner() {
         let entry = &cluster.nodes[ENTRY];
         let user = cluster.value_at(OWNER, "user", 0);
         let values = &[("user", &*user)];
-        Cut::Both.strike(simulation, cluster);
+        Cut::Both.inject(simulation, cluster);
         for reporter in [entry, &cluster.nodes[OTHER]] {
             let guess = ask(entry, values, 1).await;
             assert!(guess.is_allowed());
@@ -383,7 +381,7 @@ fn a_failure_reported_of_a_check_decided_without_its_owner_bans_at_the_owner() {
         simulation.network().heal_all();
         cluster.settle().await;
         sleep(Duration::from_secs(1)).await;
-        let told = cluster.read(OTHER, "user", &user).await.unwrap();
-        assert_eq!(told.outcome, Outcome::Refuse(Reason::Banned));
+        let verdict = cluster.read(OTHER, "user", &user).await.unwrap();
+        assert_eq!(verdict.outcome, Outcome::Refuse(Reason::Banned));
     });
 }

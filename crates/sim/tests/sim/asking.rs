@@ -1,4 +1,4 @@
-//! Questions, and what is done with their answers, as any client of a node would.
+//! Helpers that send checks and actions to a node, and read counters.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,10 +14,10 @@ pub(crate) use tollgate_sim::rig::ask::{Values, limit, receipt, window};
 
 use crate::cluster::Cluster;
 
-/// A window that no scenario sees the end of by accident.
+/// A window that no scenario outlasts by accident.
 pub(crate) const HOUR: Nanos = Nanos::from_millis(3_600_000);
 
-/// Permits that end after so long.
+/// A concurrency limit with this TTL.
 pub(crate) const fn permits(ttl: Nanos) -> AlgorithmSpec {
     AlgorithmSpec::Concurrency { ttl }
 }
@@ -43,26 +43,26 @@ fn question(call: Call, values: Values<'_>, units: u64) -> Question<'_> {
     }
 }
 
-/// A check of that cost.
+/// Sends a check of this cost.
 pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
     let checked = node.check(node.now(), &question(Call::Check, values, units));
     checked.unwrap().decision().await
 }
 
-/// The same, permits included.
+/// Sends a check that also acquires permits.
 pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
     let checked = node.check(node.now(), &question(Call::Acquire, values, 1));
     checked.unwrap().decision().await
 }
 
-/// What comes of an action.
-pub(crate) type Done = Result<Vec<AmendedLimit>, ActionError>;
+/// The result of an action.
+pub(crate) type ActionResult = Result<Vec<AmendedLimit>, ActionError>;
 
-pub(crate) async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> Done {
+pub(crate) async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResult {
     node.act(node.now(), receipt.clone(), action).await
 }
 
-/// Settles at that cost.
+/// The action that settles a reservation at this cost.
 pub(crate) fn settling(units: u64) -> Action {
     Action::Settle(Settling {
         cost: Some(cost(units)),
@@ -70,23 +70,23 @@ pub(crate) fn settling(units: u64) -> Action {
     })
 }
 
-/// Refunds what such a check would cost.
-pub(crate) async fn refund(node: &Arc<Node>, values: Values<'_>, units: u64) -> Done {
+/// Refunds this cost without a receipt.
+pub(crate) async fn refund(node: &Arc<Node>, values: Values<'_>, units: u64) -> ActionResult {
     let question = question(Call::Check, values, units);
     let refund = Arc::clone(node).refund(node.now(), &question);
     refund.unwrap().await
 }
 
-/// What the one limit of an answer to an action says that it has used.
-pub(crate) fn used_in(done: &Done) -> u64 {
+/// The usage that an action's only limit reports.
+pub(crate) fn used_in(done: &ActionResult) -> u64 {
     let Ok([limit]) = done.as_deref() else {
         panic!("{done:?}")
     };
-    limit.now.expect("the owner told").used
+    limit.now.expect("the owner responded").used
 }
 
 impl Cluster {
-    /// The first value of the limit's attribute, from that number on, whose key that node owns.
+    /// Finds an attribute value whose key `owner` owns. The search starts at `v{from}`.
     pub(crate) fn value_at(&self, owner: usize, limit: &str, from: usize) -> String {
         let node = &self.nodes[owner].config().node;
         let view = self.nodes[0].view();
@@ -110,7 +110,7 @@ impl Cluster {
         (key, *limit.usual_rule().unwrap())
     }
 
-    /// What a peek would say, as its owner tells that node.
+    /// Reads a counter from its owner, through the node `reader`.
     pub(crate) async fn read(
         &self,
         reader: usize,
@@ -122,7 +122,7 @@ impl Cluster {
         reading.map(|reading| reading.verdict)
     }
 
-    /// What is used, as its owner tells that node.
+    /// The used units of a counter, read through the node `reader`.
     pub(crate) async fn used(&self, reader: usize, limit: &str, value: &str) -> u64 {
         self.read(reader, limit, value).await.unwrap().used
     }

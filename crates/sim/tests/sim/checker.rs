@@ -1,4 +1,4 @@
-//! Histories just inside and just outside of each promise.
+//! Tests of the checker, with histories just inside and just outside each guarantee.
 
 mod bans;
 mod buckets;
@@ -54,17 +54,17 @@ fn slices(limit: u64, millis: u64, oldest: OldestSlice) -> Rule {
     }))
 }
 
-/// A history of one key, told step by step.
-struct Story(History);
+/// Builds the history of one key.
+struct Builder(History);
 
-impl Story {
+impl Builder {
     fn of(rule: Rule) -> Self {
         let mut history = History::new(TERMS);
         history.rules.insert("k".into(), rule);
         Self(history)
     }
 
-    /// A check that node `decider` admitted, 1 ms after it was asked; told 1 ms later.
+    /// Adds a check that node `decider` admitted at `millis`. The request is 1 ms earlier and the response 1 ms later.
     fn answer(mut self, millis: u64, cost: u64, decider: u64) -> Self {
         self.0.answers.push(Answer {
             check: u64::try_from(self.0.answers.len()).unwrap(),
@@ -180,19 +180,19 @@ impl Story {
         self
     }
 
-    fn broken(&self) -> Vec<Violation> {
+    fn violations(&self) -> Vec<Violation> {
         check(&self.0)
     }
 
     #[track_caller]
-    fn keeps(self) {
-        assert_eq!(self.broken(), []);
+    fn passes(self) {
+        assert_eq!(self.violations(), []);
     }
 
     #[track_caller]
-    fn breaks(self, expected: fn(&Violation) -> bool) {
-        let broken = self.broken();
-        assert!(broken.iter().any(expected), "{broken:?}");
+    fn violates(self, expected: fn(&Violation) -> bool) {
+        let violations = self.violations();
+        assert!(violations.iter().any(expected), "{violations:?}");
     }
 }
 
@@ -202,22 +202,22 @@ fn too_many(violation: &Violation) -> bool {
 
 #[test]
 fn a_log_holds_its_limit_in_any_window() {
-    let story = || Story::of(log(3, 1_000)).admit(1_000, 2).admit(1_500, 1);
-    story().admit(2_000, 2).keeps();
-    story().admit(1_999, 1).breaks(too_many);
-    story().admit(2_499, 1).admit(2_501, 1).keeps();
-    story().admit(2_000, 2).admit(2_001, 1).breaks(too_many);
+    let history = || Builder::of(log(3, 1_000)).admit(1_000, 2).admit(1_500, 1);
+    history().admit(2_000, 2).passes();
+    history().admit(1_999, 1).violates(too_many);
+    history().admit(2_499, 1).admit(2_501, 1).passes();
+    history().admit(2_000, 2).admit(2_001, 1).violates(too_many);
 }
 
 #[test]
 fn a_hard_window_holds_its_limit_and_a_soft_one_less_than_twice() {
-    let hard = || Story::of(slices(10, 10_000, OldestSlice::Full)).admit(10_000, 10);
-    hard().admit(20_000, 10).keeps();
-    hard().admit(19_999, 1).breaks(too_many);
-    let soft = || Story::of(slices(10, 10_000, OldestSlice::Weighted)).admit(10_000, 10);
-    soft().admit(19_000, 9).keeps();
-    soft().admit(18_999, 1).breaks(too_many);
-    soft().admit(19_000, 10).breaks(too_many);
+    let hard = || Builder::of(slices(10, 10_000, OldestSlice::Full)).admit(10_000, 10);
+    hard().admit(20_000, 10).passes();
+    hard().admit(19_999, 1).violates(too_many);
+    let soft = || Builder::of(slices(10, 10_000, OldestSlice::Weighted)).admit(10_000, 10);
+    soft().admit(19_000, 9).passes();
+    soft().admit(18_999, 1).violates(too_many);
+    soft().admit(19_000, 10).violates(too_many);
 }
 
 #[test]
@@ -226,162 +226,176 @@ fn a_fixed_window_holds_its_limit_between_its_edges() {
         limit: 5,
         alignment: Alignment::Epoch(window(1_000)),
     }));
-    let story = || Story::of(rule).admit(999, 5);
-    story().admit(1_000, 5).keeps();
-    story().admit(998, 1).breaks(too_many);
-    story().admit(1_000, 5).admit(1_999, 1).breaks(too_many);
+    let history = || Builder::of(rule).admit(999, 5);
+    history().admit(1_000, 5).passes();
+    history().admit(998, 1).violates(too_many);
+    history().admit(1_000, 5).admit(1_999, 1).violates(too_many);
 }
 
 #[test]
-fn a_bucket_holds_its_burst_and_what_flows_out() {
+fn a_bucket_holds_its_burst_plus_what_drains() {
     let rule = Rule::new(Algorithm::TokenBucket(TokenBucket {
         limit: 10,
         window: window(1_000),
         burst: 5,
     }));
-    let story = || Story::of(rule).admit(1_000, 5);
-    story().admit(1_100, 1).admit(1_200, 1).keeps();
-    story().admit(1_100, 2).breaks(too_many);
-    story().admit(1_100, 1).admit(1_199, 2).breaks(too_many);
+    let history = || Builder::of(rule).admit(1_000, 5);
+    history().admit(1_100, 1).admit(1_200, 1).passes();
+    history().admit(1_100, 2).violates(too_many);
+    history().admit(1_100, 1).admit(1_199, 2).violates(too_many);
 }
 
 #[test]
-fn an_unknown_instant_counts_in_windows_that_hold_all_of_it() {
+fn an_admission_of_unknown_time_counts_only_in_windows_that_contain_its_interval() {
     let long = |answer: &mut Answer| {
         answer.decided = None;
         answer.asked = at(1_500);
         answer.answered = Some(at(1_540));
     };
-    let story = || Story::of(log(1, 1_000)).admit(1_540, 1).but(long);
-    story().admit(2_510, 1).keeps();
-    story().admit(2_499, 1).breaks(too_many);
+    let history = || Builder::of(log(1, 1_000)).admit(1_540, 1).but(long);
+    history().admit(2_510, 1).passes();
+    history().admit(2_499, 1).violates(too_many);
 }
 
 #[test]
-fn what_was_given_back_counts_no_more() {
-    let story = || Story::of(log(3, 10_000)).admit(1_000, 3);
-    story().refund(0, 2, 2_000).admit(3_000, 2).keeps();
-    story().refund(0, 2, 2_000).admit(3_000, 3).breaks(too_many);
-    story().refund(0, 2, 3_001).admit(3_000, 2).breaks(too_many);
-    story()
+fn refunded_and_reset_units_do_not_count() {
+    let history = || Builder::of(log(3, 10_000)).admit(1_000, 3);
+    history().refund(0, 2, 2_000).admit(3_000, 2).passes();
+    history()
+        .refund(0, 2, 2_000)
+        .admit(3_000, 3)
+        .violates(too_many);
+    history()
+        .refund(0, 2, 3_001)
+        .admit(3_000, 2)
+        .violates(too_many);
+    history()
         .amend(Amended::Reset, 2_000, 2_010)
         .admit(3_000, 3)
-        .keeps();
-    story()
+        .passes();
+    history()
         .amend(Amended::Reset, 2_000, 2_010)
         .admit(3_000, 3)
         .admit(4_000, 1)
-        .breaks(too_many);
+        .violates(too_many);
 }
 
 #[test]
 fn a_refund_frees_no_later_window() {
-    let story = Story::of(log(3, 1_000)).admit(1_000, 3).refund(0, 3, 1_500);
-    story.admit(2_100, 3).admit(2_200, 1).breaks(too_many);
+    let history = Builder::of(log(3, 1_000))
+        .admit(1_000, 3)
+        .refund(0, 3, 1_500);
+    history.admit(2_100, 3).admit(2_200, 1).violates(too_many);
 }
 
-/// A standby has not told its charge yet, or a crash has lost it: who gives it back takes another's.
+/// If a standby has not reported a charge, or a crash lost it, its refund removes another charge.
 #[test]
-fn a_refund_of_what_is_not_known_frees_what_others_charged() {
-    let story = || Story::of(log(3, 1_000)).admit(1_000, 3);
-    let by_standby = || story().but(|it| it.by = DecidedBy::Standby);
-    let refunded = |story: Story| story.refund(0, 3, 1_500).admit(2_100, 3);
-    refunded(by_standby()).admit(2_200, 3).keeps();
-    refunded(by_standby()).admit(2_200, 4).breaks(too_many);
-    // Long before the window it took what has left.
-    refunded(by_standby()).admit(2_600, 1).breaks(too_many);
+fn refunding_an_unknown_charge_frees_another() {
+    let history = || Builder::of(log(3, 1_000)).admit(1_000, 3);
+    let by_standby = || history().but(|it| it.by = DecidedBy::Standby);
+    let refunded = |history: Builder| history.refund(0, 3, 1_500).admit(2_100, 3);
+    refunded(by_standby()).admit(2_200, 3).passes();
+    refunded(by_standby()).admit(2_200, 4).violates(too_many);
+    // A refund from before the window removed charges that have expired anyway.
+    refunded(by_standby()).admit(2_600, 1).violates(too_many);
     let boot = BootId(1);
-    let crashed = |story: Story, at: u64| story.but(|it| it.boot = boot).crash(1, at);
-    refunded(crashed(story(), 1_400)).admit(2_200, 3).keeps();
+    let crashed = |history: Builder, at: u64| history.but(|it| it.boot = boot).crash(1, at);
+    refunded(crashed(history(), 1_400)).admit(2_200, 3).passes();
     // A crash after it was done changes nothing.
-    refunded(crashed(story(), 2_900))
+    refunded(crashed(history(), 2_900))
         .admit(2_200, 1)
-        .breaks(too_many);
+        .violates(too_many);
 }
 
-/// Who holds a key again was asked before too, and need not have told who took it for dead.
+/// An owner that lost and regained a key may not have replicated to a peer that considered it down.
 #[test]
-fn what_was_admitted_before_an_interruption_may_be_untold() {
-    let story = |until: u64| {
-        Story::of(log(3, 1_000))
+fn admissions_before_an_interrupted_ownership_may_be_unreplicated() {
+    let history = |until: u64| {
+        Builder::of(log(3, 1_000))
             .held(1, 0, 1_400)
             .held(1, 1_410, until)
             .held(2, 1_500, 9_000)
             .answer(1_350, 3, 1)
             .answer(1_600, 3, 2)
     };
-    story(1_800).accused(1, 1_300, 2_000).keeps();
-    // Had nobody taken it for dead it would have told all.
-    story(1_495).breaks(too_many);
+    history(1_800).accused(1, 1_300, 2_000).passes();
+    // Without the false suspicion, it would have replicated everything.
+    history(1_495).violates(too_many);
 }
 
-/// Who was to hold it in between was taken for dead, and the last word went to that one.
+/// The key was handed off to an intermediate owner, which was declared down.
 #[test]
-fn what_was_told_to_one_that_is_gone_may_be_untold() {
-    let story = |since: u64| {
-        Story::of(log(3, 1_000))
+fn a_handoff_to_a_node_that_is_declared_down_may_be_lost() {
+    let history = |since: u64| {
+        Builder::of(log(3, 1_000))
             .held(1, 0, 1_400)
             .held(2, since, 9_000)
             .answer(1_350, 3, 1)
             .answer(1_600, 3, 2)
     };
-    story(1_500).accused(3, 1_300, 2_000).keeps();
-    // Without a fault, or handed over at once, the next knows all.
-    story(1_500).breaks(too_many);
-    story(1_405).accused(3, 1_300, 2_000).breaks(too_many);
-    // Who was taken for dead itself has no last word.
-    story(1_405).accused(1, 1_300, 2_000).keeps();
+    history(1_500).accused(3, 1_300, 2_000).passes();
+    // Without a fault, or after an immediate handoff, the next owner has all counts.
+    history(1_500).violates(too_many);
+    history(1_405).accused(3, 1_300, 2_000).violates(too_many);
+    // An owner that was itself declared down hands nothing off.
+    history(1_405).accused(1, 1_300, 2_000).passes();
 }
 
 #[test]
-fn degraded_answers_come_on_top_and_switched_ones_do_not_count() {
-    let story = || Story::of(log(3, 1_000)).admit(1_000, 3);
-    story().admit(1_100, 2).but(|it| it.degraded = true).keeps();
-    story()
+fn degraded_admissions_are_allowed_in_excess_and_the_kill_switch_counts_nothing() {
+    let history = || Builder::of(log(3, 1_000)).admit(1_000, 3);
+    history()
+        .admit(1_100, 2)
+        .but(|it| it.degraded = true)
+        .passes();
+    history()
         .admit(1_100, 9)
         .but(|it| it.by = DecidedBy::Switch)
-        .keeps();
-    story()
+        .passes();
+    history()
         .admit(1_100, 2)
         .but(|it| it.degraded = true)
         .admit(1_200, 1)
-        .breaks(too_many);
+        .violates(too_many);
 }
 
 #[test]
-fn owners_at_once_come_on_top() {
-    let story = || {
-        Story::of(log(10, 60_000))
+fn admissions_of_concurrent_owners_are_allowed_in_excess() {
+    let history = || {
+        Builder::of(log(10, 60_000))
             .held(1, 0, 20_000)
             .held(2, 15_000, 90_000)
     };
-    let cut = |story: Story| story.cut(1, 2, 12_000, 20_000);
-    cut(story()).admit(13_000, 4).answer(16_000, 10, 2).keeps();
-    // Before the cut it was told.
-    cut(story())
+    let cut = |history: Builder| history.cut(1, 2, 12_000, 20_000);
+    cut(history())
+        .admit(13_000, 4)
+        .answer(16_000, 10, 2)
+        .passes();
+    // Admissions before the cut were replicated.
+    cut(history())
         .admit(11_000, 4)
         .answer(16_000, 10, 2)
-        .breaks(too_many);
-    // And one alone never admits more than its limit.
-    cut(story())
+        .violates(too_many);
+    // A single owner never admits more than the limit.
+    cut(history())
         .answer(16_000, 10, 2)
         .answer(17_000, 1, 2)
-        .breaks(too_many);
+        .violates(too_many);
 }
 
 #[test]
 fn every_check_is_answered_in_time() {
     let late = |violation: &Violation| matches!(violation, Violation::Late { .. });
-    let story = |answered: Option<u64>| {
-        Story::of(log(3, 1_000))
+    let history = |answered: Option<u64>| {
+        Builder::of(log(3, 1_000))
             .admit(1_001, 1)
             .but(|answer| answer.answered = answered.map(at))
     };
-    story(Some(1_051)).keeps();
-    story(Some(1_052)).breaks(late);
-    story(None).breaks(late);
-    story(None).crash(9, 1_020).keeps();
-    story(None).crash(8, 1_020).breaks(late);
+    history(Some(1_051)).passes();
+    history(Some(1_052)).violates(late);
+    history(None).violates(late);
+    history(None).crash(9, 1_020).passes();
+    history(None).crash(8, 1_020).violates(late);
 }
 
 fn refused(violation: &Violation) -> bool {
@@ -389,23 +403,27 @@ fn refused(violation: &Violation) -> bool {
 }
 
 #[test]
-fn nothing_is_refused_that_fits() {
-    let story = || Story::of(log(3, 1_000)).admit(1_000, 2);
-    story().refuse(1_500, 2).keeps();
-    story().refuse(1_500, 1).breaks(refused);
-    story().refuse(2_001, 2).breaks(refused);
-    let soft = || Story::of(slices(3, 1_000, OldestSlice::Full)).admit(1_000, 3);
-    soft().refuse(2_099, 1).keeps();
-    soft().refuse(2_101, 1).breaks(refused);
-    let given = |it: &mut Answer| it.said = Said::Given;
-    story().admit(1_001, 1).but(given).refuse(1_201, 1).keeps();
+fn a_check_that_fits_is_never_refused() {
+    let history = || Builder::of(log(3, 1_000)).admit(1_000, 2);
+    history().refuse(1_500, 2).passes();
+    history().refuse(1_500, 1).violates(refused);
+    history().refuse(2_001, 2).violates(refused);
+    let soft = || Builder::of(slices(3, 1_000, OldestSlice::Full)).admit(1_000, 3);
+    soft().refuse(2_099, 1).passes();
+    soft().refuse(2_101, 1).violates(refused);
+    let rolled_back = |it: &mut Answer| it.said = Said::Given;
+    history()
+        .admit(1_001, 1)
+        .but(rolled_back)
+        .refuse(1_201, 1)
+        .passes();
     let long = || {
-        Story::of(log(3, 9_000))
+        Builder::of(log(3, 9_000))
             .admit(1_000, 2)
             .admit(1_001, 1)
-            .but(given)
+            .but(rolled_back)
     };
-    long().refuse(1_202, 1).breaks(refused);
+    long().refuse(1_202, 1).violates(refused);
 }
 
 #[test]
@@ -415,41 +433,41 @@ fn a_bucket_refuses_nothing_that_fits() {
         window: window(1_000),
         burst: 5,
     }));
-    let story = || Story::of(rule).admit(1_000, 5);
-    story().refuse(1_199, 2).keeps();
-    story().refuse(1_200, 2).breaks(refused);
+    let history = || Builder::of(rule).admit(1_000, 5);
+    history().refuse(1_199, 2).passes();
+    history().refuse(1_200, 2).violates(refused);
 }
 
-/// What a node gives back that another holds beside it may be what the other gives back, too.
+/// Two concurrent owners may refund the same units.
 #[test]
-fn what_two_holders_give_back_may_be_the_same() {
+fn refunds_of_concurrent_owners_may_overlap() {
     let invented = |violation: &Violation| matches!(violation, Violation::Invented { .. });
-    let story = |since| {
-        let story = Story::of(log(9, 3_600_000)).held(1, 0, 90_000);
-        let story = story.held(2, since, 90_000).accused(2, 0, 90_000);
-        let story = story.admit(1_000, 1).admit(2_000, 1);
-        story.refund(1, 1, 3_000).end(2)
+    let history = |since| {
+        let history = Builder::of(log(9, 3_600_000)).held(1, 0, 90_000);
+        let history = history.held(2, since, 90_000).accused(2, 0, 90_000);
+        let history = history.admit(1_000, 1).admit(2_000, 1);
+        history.refund(1, 1, 3_000).end(2)
     };
-    story(3_001).keeps();
-    story(3_002).breaks(invented);
+    history(3_001).passes();
+    history(3_002).violates(invented);
 }
 
 #[test]
-fn a_refund_is_in_force_within_a_second() {
-    let story = || {
-        Story::of(log(3, 60_000))
+fn a_refund_takes_effect_within_a_second() {
+    let history = || {
+        Builder::of(log(3, 60_000))
             .admit(1_000, 3)
             .refund(0, 2, 2_000)
     };
-    story().refuse(3_001, 2).keeps();
-    story().refuse(3_002, 2).breaks(refused);
+    history().refuse(3_001, 2).passes();
+    history().refuse(3_002, 2).violates(refused);
     let reset = || {
-        Story::of(log(3, 60_000))
+        Builder::of(log(3, 60_000))
             .admit(1_000, 3)
             .amend(Amended::Reset, 2_000, 2_001)
     };
-    reset().refuse(3_001, 2).keeps();
-    reset().refuse(3_002, 2).breaks(refused);
+    reset().refuse(3_001, 2).passes();
+    reset().refuse(3_002, 2).violates(refused);
 }
 
 fn lost(violation: &Violation) -> bool {
@@ -462,8 +480,8 @@ fn invented(violation: &Violation) -> bool {
 
 #[test]
 fn a_rollback_in_flight_at_a_second_fault_may_be_applied_twice() {
-    let story = |answered, second_fault| {
-        Story::of(log(100, 600_000))
+    let history = |answered, second_fault| {
+        Builder::of(log(100, 600_000))
             .admit(1_000, 5)
             .cut(1, 9, 2_000, 3_000)
             .answer(2_500, 2, 2)
@@ -473,74 +491,95 @@ fn a_rollback_in_flight_at_a_second_fault_may_be_applied_twice() {
             })
             .cut(1, 9, second_fault, 9_000)
     };
-    story(2_520, 3_050).end(5).keeps();
-    story(2_520, 3_050).end(4).breaks(lost);
-    story(2_520, 3_051).end(6).breaks(lost);
-    story(2_501, 3_050).end(6).breaks(lost);
+    history(2_520, 3_050).end(5).passes();
+    history(2_520, 3_050).end(4).violates(lost);
+    history(2_520, 3_051).end(6).violates(lost);
+    history(2_501, 3_050).end(6).violates(lost);
 }
 
 #[test]
-fn what_is_counted_at_the_end_is_what_was_admitted() {
-    let story = || {
-        Story::of(log(100, 600_000))
+fn the_final_count_equals_the_admitted_units() {
+    let history = || {
+        Builder::of(log(100, 600_000))
             .admit(10_000, 7)
             .admit(11_000, 3)
     };
-    story().end(10).keeps();
-    story().end(9).breaks(lost);
-    story().end(11).breaks(invented);
-    story().refund(0, 4, 12_000).end(6).keeps();
-    story().refund(0, 4, 12_000).end(7).breaks(invented);
-    story().refund(0, 4, 12_000).end(5).breaks(lost);
-    // Of two that hold the key each may have taken back the same.
-    let split = |until| story().held(1, 0, until).held(2, 11_500, 90_000);
+    history().end(10).passes();
+    history().end(9).violates(lost);
+    history().end(11).violates(invented);
+    history().refund(0, 4, 12_000).end(6).passes();
+    history().refund(0, 4, 12_000).end(7).violates(invented);
+    history().refund(0, 4, 12_000).end(5).violates(lost);
+    // Two concurrent owners may have refunded the same units.
+    let split = |until| history().held(1, 0, until).held(2, 11_500, 90_000);
     let split = |until| split(until).cut(1, 2, 11_400, until);
-    split(12_000).refund(0, 4, 12_000).end(10).keeps();
-    split(11_999).refund(0, 4, 12_000).end(7).breaks(invented);
-    // An owner that is cut off one way does it unheard, and the next does it again.
-    let unheard = |story: Story| story.cut(1, 2, 11_990, 13_000);
-    unheard(story()).refund(0, 4, 12_000).end(2).keeps();
-    unheard(story()).refund(0, 4, 12_000).end(1).breaks(lost);
-    let given = |it: &mut Answer| it.said = Said::Given;
-    unheard(story()).admit(12_000, 1).but(given).end(9).keeps();
-    unheard(story())
+    split(12_000).refund(0, 4, 12_000).end(10).passes();
+    split(11_999).refund(0, 4, 12_000).end(7).violates(invented);
+    // A one-way cut loses the owner's acknowledgement, and the next owner repeats the refund.
+    let unacknowledged = |history: Builder| history.cut(1, 2, 11_990, 13_000);
+    unacknowledged(history())
+        .refund(0, 4, 12_000)
+        .end(2)
+        .passes();
+    unacknowledged(history())
+        .refund(0, 4, 12_000)
+        .end(1)
+        .violates(lost);
+    let rolled_back = |it: &mut Answer| it.said = Said::Given;
+    unacknowledged(history())
         .admit(12_000, 1)
-        .but(given)
+        .but(rolled_back)
+        .end(9)
+        .passes();
+    unacknowledged(history())
+        .admit(12_000, 1)
+        .but(rolled_back)
         .end(8)
-        .breaks(lost);
-    story().admit(12_000, 1).but(given).end(10).keeps();
-    story().admit(12_000, 1).but(given).end(11).breaks(invented);
+        .violates(lost);
+    history().admit(12_000, 1).but(rolled_back).end(10).passes();
+    history()
+        .admit(12_000, 1)
+        .but(rolled_back)
+        .end(11)
+        .violates(invented);
 }
 
 #[test]
-fn the_end_may_miss_what_a_crash_lost_and_hold_what_nobody_knows() {
-    let story = || {
-        Story::of(log(64, 600_000))
+fn the_final_count_may_lack_crash_losses_and_include_unanswered_checks() {
+    let history = || {
+        Builder::of(log(64, 600_000))
             .admit(10_000, 20)
             .admit(10_950, 3)
     };
-    let crash = |story: Story| story.held(1, 0, 11_000).crash(1, 11_000);
-    crash(story()).end(21).keeps();
-    crash(story()).end(20).breaks(lost);
-    // Nor has a cut off owner told what it was told.
-    let told = |story: Story| story.answer(10_500, 5, 3).but(|it| it.degraded = true);
-    crash(told(story()).cut(1, 2, 10_000, 11_000))
+    let crash = |history: Builder| history.held(1, 0, 11_000).crash(1, 11_000);
+    crash(history()).end(21).passes();
+    crash(history()).end(20).violates(lost);
+    // An owner that was cut off has not replicated the failover counts reported to it either.
+    let reported = |history: Builder| history.answer(10_500, 5, 3).but(|it| it.degraded = true);
+    crash(reported(history()).cut(1, 2, 10_000, 11_000))
         .end(0)
-        .keeps();
-    crash(told(story())).end(25).breaks(lost);
+        .passes();
+    crash(reported(history())).end(25).violates(lost);
     let nothing = |it: &mut Answer| it.said = Said::Nothing;
-    crash(story()).admit(10_990, 5).but(nothing).end(28).keeps();
-    crash(story())
+    crash(history())
+        .admit(10_990, 5)
+        .but(nothing)
+        .end(28)
+        .passes();
+    crash(history())
         .admit(10_800, 5)
         .but(nothing)
         .end(27)
-        .breaks(invented);
+        .violates(invented);
     let paused = Fault::Pause {
         node: node(1),
         since: at(10_940),
         until: at(12_000),
     };
-    story().fault(paused).end(24).breaks(invented);
-    story().cut(9, 1, 10_940, 12_000).end(26).keeps();
-    story().cut(9, 1, 10_940, 12_000).end(27).breaks(invented);
+    history().fault(paused).end(24).violates(invented);
+    history().cut(9, 1, 10_940, 12_000).end(26).passes();
+    history()
+        .cut(9, 1, 10_940, 12_000)
+        .end(27)
+        .violates(invented);
 }

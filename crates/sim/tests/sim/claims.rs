@@ -1,4 +1,4 @@
-//! Ids of receipts while nodes hear nothing of each other: what is done with them is done once.
+//! A receipt is redeemed once, even while nodes are cut off from each other.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,13 +10,13 @@ use crate::{
     asking::{HOUR, acquire, act, ask, limit, permits, receipt, settling, used_in, window},
 };
 
-/// Until links that have failed are used again.
-const LINKS: Duration = Duration::from_millis(300);
-/// Until a claim was made again, and what it was for was told.
-const DONE: Duration = Duration::from_secs(3);
+/// The time until failed links are used again.
+const LINK_RECOVERY: Duration = Duration::from_millis(300);
+/// The time until a claim has been retried and its adjustment delivered.
+const DELIVERY: Duration = Duration::from_secs(3);
 
 #[test]
-fn what_is_asked_of_a_node_that_is_cut_off_is_done_later_and_once() {
+fn an_action_on_an_isolated_node_is_applied_later_and_once() {
     let users = limit("user", 1_000, window(HOUR));
     run(60, &[users], async |simulation, cluster| {
         let [entry, _, other] = &*cluster.nodes else {
@@ -24,7 +24,7 @@ fn what_is_asked_of_a_node_that_is_cut_off_is_done_later_and_once() {
         };
         let user = cluster.value_at(OWNER, "user", 0);
         let values = &[("user", &*user)];
-        // Some of so many ids lie at every node.
+        // With this many receipts, every node owns some.
         let mut receipts = Vec::new();
         for _ in 0..40 {
             receipts.push(receipt(entry, &ask(entry, values, 10).await));
@@ -42,8 +42,8 @@ fn what_is_asked_of_a_node_that_is_cut_off_is_done_later_and_once() {
             assert!(done.iter().all(|limit| limit.now.is_none()), "{done:?}");
         }
         network.heal_all();
-        sleep(LINKS).await;
-        // Of half of them another node hears before the id is claimed again.
+        sleep(LINK_RECOVERY).await;
+        // Half of the receipts are used at another node before the entry node retries its claims.
         let mut settled = 0;
         for receipt in receipts.iter().take(20) {
             match act(other, receipt, settling(9)).await {
@@ -51,7 +51,7 @@ fn what_is_asked_of_a_node_that_is_cut_off_is_done_later_and_once() {
                 Err(error) => assert_eq!(error, ActionError::Used),
             }
         }
-        sleep(DONE).await;
+        sleep(DELIVERY).await;
         cluster.settle().await;
         for receipt in &receipts {
             let again = act(other, receipt, Action::Refund).await;
@@ -64,19 +64,19 @@ fn what_is_asked_of_a_node_that_is_cut_off_is_done_later_and_once() {
 
 #[test]
 #[ignore = "long tier"]
-fn an_id_used_at_all_nodes_in_a_moment_of_silence_counts_once() {
+fn a_receipt_used_at_all_nodes_during_a_short_partition_counts_once() {
     let users = limit("user", 10_000, window(HOUR));
     run(61, &[users], async |simulation, cluster| {
         let entry = &cluster.nodes[ENTRY];
         let user = cluster.value_at(OWNER, "user", 0);
         let values = &[("user", &*user)];
-        // What a second refund would take.
+        // A repeated refund would reduce this charge.
         assert_eq!(
             ask(entry, values, 5_000).await.limits[0].charged.units(),
             5_000
         );
         for round in 0..40 {
-            let bought = receipt(entry, &ask(entry, values, 10).await);
+            let charge = receipt(entry, &ask(entry, values, 10).await);
             let network = simulation.network();
             for [one, other] in [[ENTRY, OWNER], [OWNER, OTHER], [OTHER, ENTRY]] {
                 network.block_both(cluster.address(one), cluster.address(other));
@@ -86,12 +86,12 @@ fn an_id_used_at_all_nodes_in_a_moment_of_silence_counts_once() {
                 network.heal_all();
             };
             let (one, two, three, ()) = tokio::join!(
-                act(&cluster.nodes[0], &bought, Action::Refund),
-                act(&cluster.nodes[1], &bought, Action::Refund),
-                act(&cluster.nodes[2], &bought, Action::Refund),
+                act(&cluster.nodes[0], &charge, Action::Refund),
+                act(&cluster.nodes[1], &charge, Action::Refund),
+                act(&cluster.nodes[2], &charge, Action::Refund),
                 silence,
             );
-            sleep(DONE).await;
+            sleep(DELIVERY).await;
             let used = cluster.used(OTHER, "user", &user).await;
             assert_eq!(used, 5_000, "round {round}: {one:?} {two:?} {three:?}");
         }
@@ -100,9 +100,9 @@ fn an_id_used_at_all_nodes_in_a_moment_of_silence_counts_once() {
     });
 }
 
-/// A permit that a standby gave is in its counts: it must hear of the release, too, or the permit comes back with them.
+/// The release must reach the standby too, or merging the standby's series would restore the permit.
 #[test]
-fn a_permit_that_a_standby_gave_is_free_once_it_is_released() {
+fn a_permit_granted_by_a_standby_is_free_after_its_release() {
     let jobs = limit("job", 20, permits(HOUR));
     run(62, &[jobs], async |simulation, cluster| {
         let entry = &cluster.nodes[ENTRY];
@@ -118,11 +118,11 @@ fn a_permit_that_a_standby_gave_is_free_once_it_is_released() {
                 held.push(receipt(entry, &decision));
             }
             network.heal_all();
-            sleep(LINKS).await;
+            sleep(LINK_RECOVERY).await;
             for permit in &held {
                 act(entry, permit, Action::Release).await.unwrap();
             }
-            sleep(DONE).await;
+            sleep(DELIVERY).await;
             cluster.settle().await;
             assert_eq!(cluster.used(OTHER, "job", &job).await, 0, "round {round}");
         }

@@ -1,4 +1,4 @@
-//! A rig whose nodes all run, and which is asked by index.
+//! A settled rig whose nodes are addressed by index.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ const ATTRIBUTE: &str = "key";
 /// Units for each window.
 pub(crate) const LIMIT_UNITS: u64 = 1000;
 
-/// How long, in virtual time, a condition may take to come true.
+/// The timeout of a wait, in virtual time.
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(5);
 
@@ -30,12 +30,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// So many active nodes that reach each other. Randomness is the simulation's.
+    /// Starts a cluster with one limit and waits until it has settled.
     pub(crate) async fn start(simulation: &Simulation, nodes: u8, timeouts: Timeouts) -> Self {
         Self::start_with(simulation, nodes, timeouts, Fallback::LocalFull).await
     }
 
-    /// The same, with this fallback.
+    /// Like `start`, with this fallback.
     pub(crate) async fn start_with(
         simulation: &Simulation,
         nodes: u8,
@@ -58,7 +58,7 @@ impl Cluster {
         Self::start_limits(simulation, nodes, timeouts, &[spec]).await
     }
 
-    /// The same, with these limits.
+    /// Like `start`, with these limits.
     pub(crate) async fn start_limits(
         simulation: &Simulation,
         nodes: u8,
@@ -78,12 +78,12 @@ impl Cluster {
         cluster
     }
 
-    /// Where a node is, by its index in `nodes`.
+    /// The peer address of a node, by its index in `nodes`.
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
         self.nodes[node].config().peer_address
     }
 
-    /// Waits until all nodes go by one placement and reach each other.
+    /// Waits until all nodes use one placement and reach each other.
     pub(crate) async fn settle(&self) {
         self.rig.settle(PATIENCE).await.unwrap();
     }
@@ -99,7 +99,7 @@ impl Cluster {
         unreachable!("a node owns a third of all keys");
     }
 
-    /// A key's counter, as that node reads it.
+    /// Reads a key's counter through the node `reader`.
     pub(crate) async fn counter(&self, reader: usize, key: &str) -> CounterReading {
         let node = &self.nodes[reader];
         let policies = node.policies();
@@ -113,7 +113,7 @@ impl Cluster {
     }
 }
 
-/// Asks a node to admit one unit of a key.
+/// Sends a check of one unit.
 pub(crate) async fn check(node: &Arc<Node>, key: &str) -> Decision {
     let question = Question {
         subject: Subject::Policy {
@@ -128,14 +128,14 @@ pub(crate) async fn check(node: &Arc<Node>, key: &str) -> Decision {
     node.check(node.now(), &question).unwrap().decision().await
 }
 
-/// Waits, in virtual time, until something is true.
-pub(crate) async fn await_that(what: &str, is_true: impl Fn() -> bool) {
+/// Waits in virtual time until a condition holds.
+pub(crate) async fn wait_until(what: &str, is_true: impl Fn() -> bool) {
     let waited = timeout(PATIENCE, async {
         while !is_true() {
             sleep(POLL).await;
         }
     });
-    assert!(waited.await.is_ok(), "not in time: {what}");
+    assert!(waited.await.is_ok(), "timed out waiting for: {what}");
 }
 
 fn attributes(key: &str) -> Attributes<'_> {

@@ -1,7 +1,7 @@
-//! Mutual TLS for bare quinn endpoints: one CA, Ed25519, and certificates of one length.
+//! Mutual TLS for bare quinn endpoints, with one CA and Ed25519 keys.
 //!
-//! Invariant: what differs between two processes (keys, signatures) has the same length in both. ECDSA
-//! signatures and hashed serial numbers would not.
+//! Keys and signatures differ between processes, so their lengths must be constant for packet traces to match. That
+//! rules out ECDSA signatures and hashed serial numbers.
 
 use std::sync::Arc;
 

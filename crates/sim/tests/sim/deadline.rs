@@ -1,4 +1,4 @@
-//! P3 to the millisecond: a check that waits for as long as it may is answered within its deadline all the same.
+//! P3 to the millisecond: a check that waits as long as it can still meets its deadline.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::cluster::{Cluster, check};
 const ENTRY: usize = 0;
 const OWNER: usize = 1;
 const DEADLINE: Duration = Duration::from_millis(50);
-/// No timer fires at the end of it, but at the next full millisecond.
+/// Puts the deadline between two ticks. Timers round up to the next millisecond.
 const BETWEEN_TICKS: Duration = Duration::from_micros(300);
 
 #[test]
-fn a_check_that_nobody_answers_is_answered_within_its_deadline() {
+fn a_check_without_a_reply_from_its_owner_meets_its_deadline() {
     let run = Simulation::run(11, async |simulation| {
         let network = simulation.network();
         let timeouts = Timeouts {
@@ -34,7 +34,7 @@ fn a_check_that_nobody_answers_is_answered_within_its_deadline() {
         let decision = check(entry, &key).await;
         let took = Duration::from(entry.now().saturating_sub(asked));
         assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
-        assert!(took > DEADLINE * 9 / 10, "it was not waited for: {took:?}");
+        assert!(took > DEADLINE * 9 / 10, "the check did not wait: {took:?}");
         assert!(took <= DEADLINE, "{took:?}");
     });
     run.unwrap();

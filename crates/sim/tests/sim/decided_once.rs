@@ -1,4 +1,4 @@
-//! Decided once: a check whose answer is lost is sent again, and counted once.
+//! INV-DECIDED-ONCE: a check whose reply is lost is resent and counted once.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use tollgate_limit::DecidedBy;
 use tollgate_node::Timeouts;
 use tollgate_sim::Simulation;
 
-use crate::cluster::{Cluster, await_that, check};
+use crate::cluster::{Cluster, check, wait_until};
 
 /// A third node would relay the reply.
 const NODES: u8 = 2;
 const ENTRY: usize = 0;
 const OWNER: usize = 1;
 
-/// A check that outlives a connection: it waits until nothing was heard for two seconds, and
-/// is then sent again on the next connection.
+/// Lets a check outlive its connection, which times out after two seconds of silence. The check is then resent on the
+/// next connection.
 const PATIENT: Timeouts = Timeouts {
     check_deadline: Duration::from_secs(20),
     forward: Duration::from_secs(15),
@@ -37,11 +37,11 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
             let (entry, key) = (cluster.nodes[ENTRY].clone(), key.clone());
             async move { check(&entry, &key).await }
         });
-        await_that("the owner decides", || {
+        wait_until("the owner decides", || {
             owner.report().decided_for_peers > before.decided_for_peers
         })
         .await;
-        await_that("the entry node gives the connection up", || {
+        wait_until("the entry node closes the connection", || {
             let peers = cluster.nodes[ENTRY].report().peers;
             peers
                 .iter()

@@ -1,5 +1,4 @@
-//! A run is a function of its seed: twice in one process, and in two processes; bare quinn's and a
-//! cluster's.
+//! Determinism: a seed gives the same trace within one process and across two, for bare quinn and for a cluster.
 
 use std::{process::Command, time::Duration};
 
@@ -93,7 +92,7 @@ fn another_seed_gives_another_trace() {
     }
 }
 
-/// The hashes of all runs that two processes are compared by.
+/// The hashes of the runs by which two processes are compared.
 fn trace_hashes() -> Vec<String> {
     let quinn = LOSSES_PER_MILLE.map(|loss| mesh::run(SEED, loss).trace.hash());
     let nodes = LOSSES_PER_MILLE.map(|loss| run_cluster(SEED, loss).trace.hash());
@@ -106,8 +105,8 @@ fn trace_hashes() -> Vec<String> {
         .collect()
 }
 
-/// Three nodes that find each other and are asked, at random times, for a few keys: answers that
-/// admitted, and answers that were degraded.
+/// Sends checks for a few keys to three nodes at random times. Returns the numbers of admitted and of degraded
+/// responses.
 fn run_cluster(seed: u64, loss_per_mille: u16) -> Finished<(u32, u32)> {
     let finished = Simulation::run(seed, async |simulation| {
         let conditions = LinkConditions::default().with_loss_per_mille(loss_per_mille);
@@ -135,7 +134,7 @@ fn run_cluster(seed: u64, loss_per_mille: u16) -> Finished<(u32, u32)> {
     finished.unwrap()
 }
 
-/// Fails unless a trace is long enough to mean anything, and has losses just where there should be some.
+/// Fails unless a trace is long enough to be meaningful, and has losses exactly if loss was configured.
 fn assert_has_traffic(trace: &Trace, loss_per_mille: u16) {
     assert!(trace.sent() > 1000, "{} datagrams", trace.sent());
     let lost = trace

@@ -138,7 +138,7 @@ fn operations_on_a_key_take_effect_in_order_from_any_node() {
 }
 
 #[test]
-fn a_cached_refusal_of_a_window_stands_in_only_while_it_is_overdrawn() {
+fn a_cached_refusal_of_a_window_applies_only_while_it_is_overdrawn() {
     let length = Nanos::from_millis(5000);
     let counter = window(5, length);
     run(counter, async |_, Roles { entry, .. }| {

@@ -63,7 +63,7 @@ fn a_dropped_datagram_is_sent_again() {
 }
 
 #[test]
-fn an_unplugged_endpoint_falls_silent_and_its_address_can_be_taken() {
+fn an_unplugged_endpoint_times_out_and_its_address_can_be_reused() {
     let finished = Simulation::run(3, async |simulation| {
         let (network, authority) = (simulation.network(), Authority::new());
         let caller = endpoint(simulation, &authority, 0);

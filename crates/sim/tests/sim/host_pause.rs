@@ -1,4 +1,4 @@
-//! All nodes stand still together, as on a host that was suspended: what is done while they come back.
+//! Refunds while all nodes resume from a pause of their host.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,16 +15,16 @@ use crate::{
 };
 
 const LIMIT: u64 = 12;
-/// Longer than others wait for a suspect.
-const STANDSTILL: Duration = Duration::from_secs(3);
-/// In this time owners may not have all counts.
-const RETURN_MS: u64 = 600;
+/// Longer than the suspicion timeout.
+const PAUSE: Duration = Duration::from_secs(3);
+/// For this long after the pause, owners may lack some counts.
+const RECOVERY_MS: u64 = 600;
 const USERS: usize = 3_000;
 
-/// An owner that has not got the counts has nothing to take from: it must not say that it has done it.
+/// An owner that does not have the counts yet must not acknowledge a refund as applied.
 #[test]
 #[ignore = "long tier"]
-fn a_refund_right_after_a_common_standstill_is_not_lost() {
+fn a_refund_right_after_a_host_pause_is_not_lost() {
     let limits = [limit("user", LIMIT, window(HOUR))];
     run(80, &limits, async |simulation, cluster| {
         let users: Vec<_> = (0..USERS).map(|user| format!("u{user}")).collect();
@@ -36,23 +36,23 @@ fn a_refund_right_after_a_common_standstill_is_not_lost() {
             receipts.push(receipt(entry, &decision));
         }
         sleep(Duration::from_secs(2)).await;
-        // Counts take longer than what asks for them waits.
+        // With this delay, the counts arrive after the wait for them has timed out.
         simulation.network().set_conditions(LinkConditions {
             delay: Duration::from_millis(6),
             ..LinkConditions::default()
         });
-        advance(STANDSTILL).await;
+        advance(PAUSE).await;
         let mut refunds = JoinSet::new();
         for (number, receipt) in (0..).zip(receipts) {
             let node = Arc::clone(&cluster.nodes[number % cluster.nodes.len()]);
             refunds.spawn(async move {
-                // Some in each moment.
+                // Spread the refunds over the recovery.
                 sleep(Duration::from_millis(
-                    u64::try_from(number).unwrap() % RETURN_MS,
+                    u64::try_from(number).unwrap() % RECOVERY_MS,
                 ))
                 .await;
                 let limits = act(&node, &receipt, Action::Refund).await.unwrap();
-                // Else it is pending.
+                // A limit without a state is pending.
                 let is_done = limits.iter().all(|limit| limit.now.is_some());
                 (number, is_done)
             });

@@ -1,6 +1,7 @@
-//! Replies that come after their check was answered without them: what they charged goes back, since what was
-//! admitted without the owner is reported to it; but not if it is the very charge that the check was
-//! answered by.
+//! Replies that arrive after their check has failed over.
+//!
+//! The owner's charge is rolled back, because the failover admission is reported to the owner separately. It is kept if
+//! the check was answered with that same decision, relayed by the standby.
 
 use std::time::Duration;
 
@@ -8,28 +9,28 @@ use tollgate_limit::{DecidedBy, Fallback};
 use tollgate_node::Timeouts;
 use tollgate_sim::{LinkConditions, Simulation};
 
-use crate::cluster::{Cluster, LIMIT_UNITS, await_that, check};
+use crate::cluster::{Cluster, LIMIT_UNITS, check, wait_until};
 
 const NODES: u8 = 3;
 const ENTRY: usize = 0;
 const OWNER: usize = 1;
 const STANDBY: usize = 2;
-/// A reply that comes long after the forward timeout, and before the connection is given up.
+/// A delay well above the forward timeout, and below the connection's idle timeout.
 const LATE: Duration = Duration::from_millis(200);
 
-/// To whom the owner's replies are late.
+/// The nodes that receive the owner's replies late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LateAt {
     /// The entry node.
     Entry,
-    /// The standby, too.
+    /// The entry node and the standby.
     Standby,
-    /// Both, and the standby cannot be asked.
+    /// Both, and the entry node cannot reach the standby.
     All,
 }
 
-/// Asks for a key that was used so often before, while replies are late; returns who decided, whether it was
-/// admitted, and what the owner counts when all has come to rest.
+/// Sends a check while the owner's replies are late. Returns the deciding role, whether the check was admitted, and the
+/// owner's final count.
 fn ask_while_replies_are_late(
     late_at: LateAt,
     fallback: Fallback,
@@ -39,31 +40,31 @@ fn ask_while_replies_are_late(
         let network = simulation.network();
         let timeouts = Timeouts::default();
         let cluster = Cluster::start_with(simulation, NODES, timeouts, fallback).await;
-        let key = key_between(&cluster).await;
+        let key = key_with_remote_standby(&cluster).await;
         let (entry, owner) = (&cluster.nodes[ENTRY], &cluster.nodes[OWNER]);
         for _ in 0..used_before {
             assert!(check(owner, &key).await.is_allowed());
         }
-        // The standby has it all by then.
+        // Wait for replication.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let (here, there) = (cluster.address(ENTRY), cluster.address(STANDBY));
+        let (entry_address, standby_address) = (cluster.address(ENTRY), cluster.address(STANDBY));
         let slow = LinkConditions {
             delay: LATE,
             ..LinkConditions::default()
         };
-        network.set_link(cluster.address(OWNER), here, slow);
+        network.set_link(cluster.address(OWNER), entry_address, slow);
         if late_at != LateAt::Entry {
-            network.set_link(cluster.address(OWNER), there, slow);
+            network.set_link(cluster.address(OWNER), standby_address, slow);
         }
         if late_at == LateAt::All {
-            network.block_both(here, there);
+            network.block_both(entry_address, standby_address);
         }
 
         let decided = owner.report().decided_for_peers;
-        let given_back = owner.report().given_back;
+        let rollbacks = owner.report().given_back;
         let decision = check(entry, &key).await;
         network.heal_all();
-        await_that("the owner decides", || {
+        wait_until("the owner decides", || {
             owner.report().decided_for_peers > decided
         })
         .await;
@@ -71,9 +72,9 @@ fn ask_while_replies_are_late(
         let [limit] = &*decision.limits else {
             panic!("{decision:?}")
         };
-        let given_back = owner.report().given_back - given_back;
+        let rollbacks = owner.report().given_back - rollbacks;
         let has_charged = used_before < LIMIT_UNITS && limit.decided_by != DecidedBy::Owner;
-        assert_eq!(given_back, u64::from(has_charged), "given back once");
+        assert_eq!(rollbacks, u64::from(has_charged), "rolled back once");
         let used = cluster.counter(OWNER, &key).await.verdict.used;
         (limit.decided_by, decision.is_allowed(), used)
     });
@@ -81,7 +82,7 @@ fn ask_while_replies_are_late(
 }
 
 /// A key whose standby is not the entry node.
-async fn key_between(cluster: &Cluster) -> String {
+async fn key_with_remote_standby(cluster: &Cluster) -> String {
     let of = |node: usize| &cluster.nodes[node].config().node;
     for number in 0.. {
         let key = format!("k{number}");
@@ -90,37 +91,37 @@ async fn key_between(cluster: &Cluster) -> String {
             return key;
         }
     }
-    unreachable!("a sixth of all keys is so")
+    unreachable!("a sixth of all keys have these roles")
 }
 
 #[test]
-fn what_the_standby_hears_of_the_owner_is_not_given_back_when_it_comes_late() {
-    let said = ask_while_replies_are_late(LateAt::Entry, Fallback::Deny, 3);
-    assert_eq!(said, (DecidedBy::Owner, true, 4));
+fn a_charge_relayed_by_the_standby_is_kept_when_the_direct_reply_is_late() {
+    let outcome = ask_while_replies_are_late(LateAt::Entry, Fallback::Deny, 3);
+    assert_eq!(outcome, (DecidedBy::Owner, true, 4));
 }
 
 #[test]
-fn a_late_charge_of_a_check_that_the_standby_admitted_goes_back_and_that_one_counts() {
-    let said = ask_while_replies_are_late(LateAt::Standby, Fallback::Deny, 3);
-    assert_eq!(said, (DecidedBy::Standby, true, 4));
+fn a_late_charge_is_rolled_back_and_the_standbys_admission_counts() {
+    let outcome = ask_while_replies_are_late(LateAt::Standby, Fallback::Deny, 3);
+    assert_eq!(outcome, (DecidedBy::Standby, true, 4));
 }
 
 #[test]
-fn a_late_charge_of_a_refused_check_goes_back() {
-    let said = ask_while_replies_are_late(LateAt::All, Fallback::Deny, 3);
-    assert_eq!(said, (DecidedBy::Fallback, false, 3));
+fn a_late_charge_of_a_refused_check_is_rolled_back() {
+    let outcome = ask_while_replies_are_late(LateAt::All, Fallback::Deny, 3);
+    assert_eq!(outcome, (DecidedBy::Fallback, false, 3));
 }
 
 #[test]
-fn what_was_admitted_without_the_owner_counts_there_once() {
+fn a_fallback_admission_counts_once_at_the_owner() {
     for fallback in [Fallback::Allow, Fallback::LocalFull] {
-        let said = ask_while_replies_are_late(LateAt::All, fallback, 3);
-        assert_eq!(said, (DecidedBy::Fallback, true, 4), "{fallback:?}");
+        let outcome = ask_while_replies_are_late(LateAt::All, fallback, 3);
+        assert_eq!(outcome, (DecidedBy::Fallback, true, 4), "{fallback:?}");
     }
 }
 
 #[test]
-fn a_late_refusal_gives_nothing_back() {
-    let said = ask_while_replies_are_late(LateAt::Standby, Fallback::LocalFull, LIMIT_UNITS);
-    assert_eq!(said, (DecidedBy::Standby, false, LIMIT_UNITS));
+fn a_late_refusal_rolls_nothing_back() {
+    let outcome = ask_while_replies_are_late(LateAt::Standby, Fallback::LocalFull, LIMIT_UNITS);
+    assert_eq!(outcome, (DecidedBy::Standby, false, LIMIT_UNITS));
 }

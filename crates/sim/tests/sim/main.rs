@@ -1,5 +1,4 @@
-//! What the simulator promises, on bare quinn and on whole clusters: runs that repeat, and faults that
-//! strike. And what a cluster promises under such faults.
+//! Tests of the simulator (determinism, fault injection and the checker), and of whole clusters under faults.
 #![allow(
     clippy::expect_used,
     clippy::panic,

@@ -1,11 +1,11 @@
-//! Many nodes of which a part dies at once: when the others agree on who is left.
+//! The survivors of a mass failure agree on the membership in time.
 
 use tollgate_sim::shipped;
 
-/// Of a seed with which news that is passed on half as often does not reach one of them.
+/// With this seed, halving the gossip rate leaves one survivor uninformed.
 #[test]
 #[ignore = "long tier"]
-fn after_a_fifth_of_thirty_nodes_died_the_others_agree_in_time() {
+fn survivors_agree_in_time_after_a_fifth_of_thirty_nodes_crash() {
     let killed = shipped::kill(2, 30, 20, drop).unwrap();
     assert_eq!(killed.killed, 6);
     let bound = shipped::agreement_bound(30);

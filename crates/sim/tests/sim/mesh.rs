@@ -1,4 +1,4 @@
-//! Bare quinn endpoints, each connected to each other one, that call each other.
+//! A full mesh of bare quinn endpoints that echo each other's messages.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -44,7 +44,7 @@ pub(crate) async fn connect(from: &Endpoint, to: u8) -> Connection {
         .unwrap()
 }
 
-/// One call; the message must come back.
+/// Sends a message and expects its echo.
 pub(crate) async fn call(connection: &Connection, message: &[u8]) {
     let (mut send, mut receive) = connection.open_bi().await.unwrap();
     send.write_all(message).await.unwrap();

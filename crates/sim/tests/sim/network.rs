@@ -1,4 +1,4 @@
-//! The network alone, by bare sockets.
+//! Tests of the simulated network with bare sockets.
 
 use std::{future::poll_fn, io::IoSliceMut, net::SocketAddr, time::Duration};
 
@@ -75,7 +75,7 @@ fn a_datagram_takes_the_delay_of_its_link() {
 }
 
 #[test]
-fn equal_times_keep_the_order_of_sending_and_jitter_breaks_it() {
+fn equal_delays_keep_the_order_and_jitter_reorders() {
     let run = Simulation::run(1, async |simulation| {
         let network = simulation.network();
         let (one, two) = (
@@ -99,7 +99,7 @@ fn equal_times_keep_the_order_of_sending_and_jitter_breaks_it() {
 }
 
 #[test]
-fn loss_is_the_share_that_was_asked_for() {
+fn loss_matches_the_configured_rate() {
     let run = Simulation::run(1, async |simulation| {
         let network = simulation.network();
         let (one, _two) = (
@@ -118,7 +118,7 @@ fn loss_is_the_share_that_was_asked_for() {
 }
 
 #[test]
-fn an_order_does_not_shift_the_fates_of_other_datagrams() {
+fn a_block_does_not_change_the_fates_of_other_datagrams() {
     let lost = |blocks: bool| {
         let run = Simulation::run(9, async |simulation| {
             let network = simulation.network();
@@ -168,7 +168,7 @@ fn blocks_have_a_direction() {
 }
 
 #[test]
-fn the_predicate_sees_numbers_and_drops_what_it_chooses() {
+fn a_predicate_drops_datagrams_by_sequence_number() {
     let run = Simulation::run(1, async |simulation| {
         let network = simulation.network();
         let (one, two) = (
@@ -204,10 +204,10 @@ fn an_unplugged_socket_neither_sends_nor_receives() {
         network.unplug(address(2));
         let reborn = network.bind(address(2)).unwrap();
         send(&dead, address(1), b"from the grave");
-        // Leaves the address to the socket that has it now.
+        // Dropping the old socket must not unbind the new one.
         drop(dead);
         send(&one, address(2), b"new");
-        // What was on its way to the dead one does not reach the new one.
+        // A datagram in flight to the old socket does not reach the new one.
         assert_eq!(receive(&reborn).await, (address(1), b'n'));
         drop(reborn);
         send(&one, address(2), b"nobody");
@@ -221,13 +221,13 @@ fn an_unplugged_socket_neither_sends_nor_receives() {
 }
 
 #[test]
-fn a_scenario_that_waits_for_ever_is_ended() {
+fn a_scenario_that_never_finishes_times_out() {
     let run = Simulation::run(4, async |_simulation| std::future::pending::<()>().await);
     assert!(matches!(run, Err(RunError::Stuck { seed: 4, .. })));
 }
 
 #[test]
-fn a_copied_datagram_arrives_twice() {
+fn a_duplicated_datagram_arrives_twice() {
     let run = Simulation::run(1, async |simulation| {
         let network = simulation.network();
         let (one, two) = (
@@ -241,14 +241,14 @@ fn a_copied_datagram_arrives_twice() {
             assert_eq!(receive(&two).await, (address(1), b'x'));
             times.push(network.now());
         }
-        assert!(times[0] < times[1], "each in its own time");
+        assert!(times[0] < times[1], "each copy has its own delay");
         fates(network)
     });
     assert_eq!(run.unwrap().output, [Fate::Copied]);
 }
 
 #[test]
-fn a_suspended_socket_sends_nothing_and_gets_later_what_arrived() {
+fn a_suspended_socket_sends_nothing_and_receives_after_resuming() {
     let run = Simulation::run(1, async |simulation| {
         let network = simulation.network();
         let (one, two) = (
@@ -259,7 +259,7 @@ fn a_suspended_socket_sends_nothing_and_gets_later_what_arrived() {
         send(&one, address(2), b"waits");
         send(&two, address(1), b"not sent");
         let early = timeout(MILLISECOND * 100, receive(&two)).await;
-        assert!(early.is_err(), "it does not run");
+        assert!(early.is_err(), "a suspended socket receives nothing");
         let resumed = async {
             sleep(MILLISECOND * 100).await;
             network.resume(address(2));

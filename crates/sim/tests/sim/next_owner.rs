@@ -1,4 +1,4 @@
-//! Changes of counters whose owner is lost: what the next owner is told of them, and what not.
+//! Adjustments after their owner has crashed: the next owner applies them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,25 +8,25 @@ use tollgate_node::Timeouts;
 use tollgate_sim::Simulation;
 
 use crate::{
-    adjustments::{Cut, ENTRY, MOST_OUTSTANDING, NODES, OTHER, OWNER, run, settle_cut},
-    asking::{Done, HOUR, act, ask, limit, receipt, settling, window},
-    cluster::{Cluster, await_that},
+    adjustments::{Cut, ENTRY, NODES, OTHER, OWNER, QUEUE_CAPACITY, run, settle_while_cut},
+    asking::{ActionResult, HOUR, act, ask, limit, receipt, settling, window},
+    cluster::{Cluster, wait_until},
 };
 
-async fn give_up_the_owner(simulation: &Simulation, cluster: &Cluster) {
+async fn crash_the_owner(simulation: &Simulation, cluster: &Cluster) {
     simulation.network().unplug(cluster.address(OWNER));
     let left = [&cluster.nodes[ENTRY], &cluster.nodes[OTHER]];
-    await_that("the owner is given up", || {
+    wait_until("the owner is declared down", || {
         left.iter().all(|node| node.report().members.len() == 2)
     })
     .await;
     sleep(Duration::from_secs(2)).await;
 }
 
-/// The next owner has what the lost one charged, and gives back of it.
+/// The next owner has the crashed owner's charges, and refunds from them.
 #[test]
 #[ignore = "long tier"]
-fn an_old_receipt_is_good_at_the_next_owner() {
+fn an_old_receipt_works_at_the_next_owner() {
     let burst = None;
     for algorithm in [
         window(HOUR),
@@ -41,16 +41,16 @@ fn an_old_receipt_is_good_at_the_next_owner() {
             let entry = &cluster.nodes[ENTRY];
             let user = cluster.value_at(OWNER, "user", 0);
             let values = &[("user", &*user)];
-            let bought = receipt(entry, &ask(entry, values, 10).await);
+            let charge = receipt(entry, &ask(entry, values, 10).await);
             let reserved = receipt(entry, &ask(entry, values, 10).await);
             let waits = receipt(entry, &ask(entry, values, 10).await);
-            // The standby has it all by then.
+            // Wait for replication.
             sleep(Duration::from_secs(1)).await;
             simulation.network().unplug(cluster.address(OWNER));
-            settle_cut(entry, &waits, 1).await;
-            give_up_the_owner(simulation, cluster).await;
+            settle_while_cut(entry, &waits, 1).await;
+            crash_the_owner(simulation, cluster).await;
             let is_bucket = matches!(algorithm, AlgorithmSpec::TokenBucket { .. });
-            // Of a bucket some has flowed off meanwhile, and a unit of each charge that went back.
+            // A bucket drains a little meanwhile, and may keep one unit of each refunded charge.
             let is_about = |used: u64, expected: u64, back: u64| {
                 let about = expected - 1..=expected + back;
                 assert!(
@@ -60,11 +60,11 @@ fn an_old_receipt_is_good_at_the_next_owner() {
             };
             is_about(cluster.used(ENTRY, "user", &user).await, 21, 1);
             assert!(!ask(entry, values, 21).await.is_allowed());
-            let now_at = |done: Done| done.unwrap()[0].now.unwrap().used;
-            is_about(now_at(act(entry, &bought, Action::Refund).await), 11, 2);
+            let now_at = |done: ActionResult| done.unwrap()[0].now.unwrap().used;
+            is_about(now_at(act(entry, &charge, Action::Refund).await), 11, 2);
             let other = &cluster.nodes[OTHER];
             is_about(now_at(act(other, &reserved, settling(1)).await), 2, 3);
-            // But what the next owner charged is its own to give back.
+            // The next owner refunds its own charges exactly.
             let own = receipt(entry, &ask(entry, values, 4).await);
             let used = cluster.used(ENTRY, "user", &user).await;
             let left = now_at(act(&cluster.nodes[OTHER], &own, Action::Refund).await);
@@ -75,7 +75,7 @@ fn an_old_receipt_is_good_at_the_next_owner() {
 
 #[test]
 #[ignore = "long tier"]
-fn as_many_changes_as_there_is_room_for_outlive_their_owner() {
+fn a_full_queue_of_adjustments_outlives_its_owner() {
     let many = limit("user", 100_000, window(HOUR));
     let longest = Duration::from_secs(7_200);
     let run = Simulation::run_for(61, longest, async |simulation| {
@@ -85,12 +85,12 @@ fn as_many_changes_as_there_is_room_for_outlive_their_owner() {
         let user = cluster.value_at(OWNER, "user", 0);
         let values = &[("user", &*user)];
         let mut receipts = Vec::new();
-        for _ in 0..MOST_OUTSTANDING + 1_024 {
+        for _ in 0..QUEUE_CAPACITY + 1_024 {
             receipts.push(receipt(entry, &ask(entry, values, 1).await));
         }
-        // The standby has it all by then.
+        // Wait for replication.
         sleep(Duration::from_secs(1)).await;
-        Cut::Both.strike(simulation, &cluster);
+        Cut::Both.inject(simulation, &cluster);
         let mut done = 0;
         for batch in receipts.chunks(256) {
             let mut acting = JoinSet::new();
@@ -101,11 +101,11 @@ fn as_many_changes_as_there_is_room_for_outlive_their_owner() {
             let ends = acting.join_all().await;
             done += ends.into_iter().map(u64::from).sum::<u64>();
         }
-        give_up_the_owner(simulation, &cluster).await;
+        crash_the_owner(simulation, &cluster).await;
         sleep(Duration::from_secs(20)).await;
-        assert!(done > MOST_OUTSTANDING / 2, "{done}");
-        // As many as were charged twice over, once each: what the lost owner had and what it was to get.
-        let charged = MOST_OUTSTANDING + 1_024;
+        assert!(done > QUEUE_CAPACITY / 2, "{done}");
+        // Each charge counts once, and each accepted settle adds one unit.
+        let charged = QUEUE_CAPACITY + 1_024;
         assert_eq!(cluster.used(ENTRY, "user", &user).await, charged + done);
     });
     run.unwrap();

@@ -1,20 +1,20 @@
-//! A member that was cut off until the others gave it up, and comes back as the same process: what it
-//! remembers of the time before answers nothing of the time after.
+//! A member is cut off, declared down, and rejoins as the same process. Its deduplication records from before must not
+//! answer new requests.
 
 use tollgate_limit::DecidedBy;
 use tollgate_node::Timeouts;
 use tollgate_sim::Simulation;
 
-use crate::cluster::{Cluster, await_that, check};
+use crate::cluster::{Cluster, check, wait_until};
 
 const NODES: u8 = 3;
 const ENTRY: usize = 0;
 const OWNER: usize = 1;
-/// Checks before and after: the numbers of the later ones have all been used before.
+/// The number of checks before and after the partition, so that the later ones reuse the earlier request numbers.
 const CHECKS: u64 = 200;
 
 #[test]
-fn fresh_checks_are_decided_afresh_by_an_owner_that_came_back() {
+fn a_rejoined_owner_does_not_mistake_new_checks_for_duplicates() {
     let run = Simulation::run(8, async |simulation| {
         let network = simulation.network();
         let cluster = Cluster::start(simulation, NODES, Timeouts::default()).await;
@@ -28,7 +28,7 @@ fn fresh_checks_are_decided_afresh_by_an_owner_that_came_back() {
         for other in [ENTRY, 2] {
             network.block_both(cluster.address(OWNER), cluster.address(other));
         }
-        await_that("the others give it up", || {
+        wait_until("the others declare it down", || {
             [ENTRY, 2]
                 .iter()
                 .all(|node| cluster.nodes[*node].report().members.len() == 2)

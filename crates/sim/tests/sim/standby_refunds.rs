@@ -1,4 +1,4 @@
-//! What was charged at a standby in its owner's stead, and goes back: out of what that one has counted.
+//! Refunds of charges that a standby made during failover. They are applied to the standby's own series.
 
 use std::time::Duration;
 
@@ -14,46 +14,48 @@ use crate::{
 
 const LIMIT: u64 = 12;
 
-/// A user of one owner whose standby is another node.
+/// Finds a user whose owner is `OWNER` and whose standby is `OTHER`.
 fn user_with_standby(cluster: &Cluster) -> String {
     let placement = &cluster.nodes[ENTRY].view().placement;
     let other = &cluster.nodes[OTHER].config().node;
-    let is_there = |value: &String| {
+    let has_standby = |value: &String| {
         let slot = cluster.key_and_rule("user", value).0.slot();
         let standby = placement.standby(slot);
         standby.and_then(|standby| placement.member(standby)) == Some(other)
     };
     let values = (0..).map(|from| cluster.value_at(OWNER, "user", from * 10));
-    values.into_iter().find(is_there).unwrap()
+    values.into_iter().find(has_standby).unwrap()
 }
 
-/// Cuts the owner off, has its standby admit a client, and tells the receipts of what that has charged.
-async fn bought(
+/// Isolates the owner, sends checks, and returns the receipts of those that the standby decided.
+async fn charge_at_standby(
     simulation: &Simulation,
     cluster: &Cluster,
     (asked, user): (usize, &str),
 ) -> Vec<Receipt> {
     for node in [ENTRY, OTHER] {
-        let away = cluster.address(OWNER);
-        simulation.network().block_both(away, cluster.address(node));
+        let owner = cluster.address(OWNER);
+        simulation
+            .network()
+            .block_both(owner, cluster.address(node));
     }
     let entry = &cluster.nodes[asked];
-    let mut bought = Vec::new();
+    let mut receipts = Vec::new();
     for _ in 0..LIMIT {
         let decision = ask(entry, &[("user", user)], 1).await;
         let [limit] = &*decision.limits else {
             panic!("one limit")
         };
-        // A check or two may be decided by a local share, until the standby is asked.
+        // The fallback may decide a check or two before the standby is tried.
         if limit.decided_by == DecidedBy::Standby {
-            bought.push(receipt(entry, &decision));
+            receipts.push(receipt(entry, &decision));
         }
     }
-    assert!(bought.len() > 6, "{} by the standby", bought.len());
-    bought
+    assert!(receipts.len() > 6, "{} by the standby", receipts.len());
+    receipts
 }
 
-/// Ends the cut; what a client has used once the owner knows all that was charged without it.
+/// Heals the network, and returns the user's count once the failover admissions have reached the owner.
 async fn used_when_healed(simulation: &Simulation, cluster: &Cluster, user: &str) -> u64 {
     simulation.network().heal_all();
     cluster.settle().await;
@@ -61,10 +63,10 @@ async fn used_when_healed(simulation: &Simulation, cluster: &Cluster, user: &str
     cluster.used(ENTRY, "user", user).await
 }
 
-/// While the owner is away a standby's charge goes back at once, and nothing else goes when the owner is back.
+/// While the owner is isolated, the standby refunds at once. The refund is not repeated when the owner returns.
 #[test]
 #[ignore = "long tier"]
-fn a_refund_of_what_a_standby_charged_is_not_taken_from_its_owner() {
+fn a_refund_of_a_standbys_charge_is_not_taken_from_the_owners_counts() {
     for algorithm in [
         window(HOUR),
         AlgorithmSpec::FixedWindow { window: HOUR },
@@ -76,19 +78,23 @@ fn a_refund_of_what_a_standby_charged_is_not_taken_from_its_owner() {
                 let (entry, other) = (&cluster.nodes[asked], &cluster.nodes[ENTRY]);
                 let user = user_with_standby(cluster);
                 let values = &[("user", &*user)];
-                let bought = bought(simulation, cluster, (asked, &*user)).await;
-                let charged = u64::try_from(bought.len()).unwrap();
+                let receipts = charge_at_standby(simulation, cluster, (asked, &*user)).await;
+                let charged = u64::try_from(receipts.len()).unwrap();
                 assert!(!ask(entry, values, LIMIT).await.is_allowed());
-                for receipt in &bought {
+                for receipt in &receipts {
                     act(other, receipt, Action::Refund).await.unwrap();
                 }
                 sleep(Duration::from_millis(100)).await;
-                assert_eq!(entry.report().members.len(), 3, "the owner is not given up");
+                assert_eq!(
+                    entry.report().members.len(),
+                    3,
+                    "the owner is still a member"
+                );
                 let mut again = 0;
                 while ask(entry, values, 1).await.is_allowed() {
                     again += 1;
                 }
-                // The ids that the lost node owns are good when it is back.
+                // Receipts that the isolated node owns are redeemed when it returns.
                 assert!(again > 0 && again <= LIMIT, "{again} of {charged} are free");
                 let used = used_when_healed(simulation, cluster, &user).await;
                 assert_eq!(used, LIMIT + again - charged, "{algorithm:?} at {asked}");
@@ -97,46 +103,46 @@ fn a_refund_of_what_a_standby_charged_is_not_taken_from_its_owner() {
     }
 }
 
-/// In a healthy cluster again, what goes back is free within the second of P9, however soon one follows the other.
+/// After recovery, each refund takes effect within the second that P9 allows, however closely they follow each other.
 #[test]
-fn what_a_standby_charged_is_free_for_all_at_once() {
+fn a_refund_of_a_standbys_charge_takes_effect_promptly_after_recovery() {
     let limits = [limit("user", LIMIT, window(HOUR))];
     run(71, &limits, async |simulation, cluster| {
         let user = user_with_standby(cluster);
-        let bought = bought(simulation, cluster, (ENTRY, &*user)).await;
+        let receipts = charge_at_standby(simulation, cluster, (ENTRY, &*user)).await;
         let used = used_when_healed(simulation, cluster, &user).await;
-        for (back, receipt) in (1..).zip(&bought) {
+        for (refunded, receipt) in (1..).zip(&receipts) {
             act(&cluster.nodes[ENTRY], receipt, Action::Refund)
                 .await
                 .unwrap();
             sleep(Duration::from_millis(100)).await;
-            assert_eq!(cluster.used(ENTRY, "user", &user).await, used - back);
+            assert_eq!(cluster.used(ENTRY, "user", &user).await, used - refunded);
         }
     });
 }
 
-/// Who alone cannot reach the standby has the owner give back.
+/// If only the entry node cannot reach the standby, the owner applies the refund.
 #[test]
-fn a_standby_out_of_reach_keeps_no_refund_for_ever() {
+fn an_unreachable_standby_does_not_block_a_refund_indefinitely() {
     let limits = [limit("user", LIMIT, window(HOUR))];
     run(72, &limits, async |simulation, cluster| {
         let user = user_with_standby(cluster);
-        let bought = bought(simulation, cluster, (ENTRY, &*user)).await;
+        let receipts = charge_at_standby(simulation, cluster, (ENTRY, &*user)).await;
         let used = used_when_healed(simulation, cluster, &user).await;
         let (entry, other) = (cluster.address(ENTRY), cluster.address(OTHER));
         simulation.network().block_both(entry, other);
-        // What is sent before the cut is noticed waits for the standby, who may have done it.
+        // A refund sent before the cut is detected would wait for the standby, which may have applied it.
         sleep(Duration::from_secs(3)).await;
-        for receipt in bought.iter().take(5) {
+        for receipt in receipts.iter().take(5) {
             act(&cluster.nodes[ENTRY], receipt, Action::Refund)
                 .await
                 .unwrap();
         }
         sleep(Duration::from_secs(10)).await;
         let members = cluster.nodes[ENTRY].report().members.len();
-        assert_eq!(members, 3, "others hear the standby");
+        assert_eq!(members, 3, "the standby is still a member");
         let left = cluster.used(ENTRY, "user", &user).await;
-        // The standby may also be the one that says whether a receipt was used before.
+        // The standby may also own a receipt, which then cannot be claimed yet.
         assert!((used - 5..=used - 3).contains(&left), "{left} of {used}");
         simulation.network().heal_all();
         sleep(Duration::from_secs(5)).await;
@@ -146,7 +152,7 @@ fn a_standby_out_of_reach_keeps_no_refund_for_ever() {
 
 /// When only the link between owner and standby fails, neither is declared down.
 #[test]
-fn an_owner_that_lives_out_of_reach_is_asked_by_way_of_others() {
+fn a_running_owner_behind_a_broken_link_is_reached_through_a_detour() {
     let limits = [limit("user", LIMIT, window(HOUR))];
     run(73, &limits, async |simulation, cluster| {
         let user = user_with_standby(cluster);
@@ -172,7 +178,7 @@ fn an_owner_that_lives_out_of_reach_is_asked_by_way_of_others() {
         let refused = ask(&cluster.nodes[OTHER], &[("user", &*user)], 1).await;
         assert!(!refused.is_allowed());
 
-        // Now the standby reaches nobody, and is not given up yet.
+        // Now the standby is isolated, but not yet declared down.
         simulation.network().block_both(entry, other);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(asked().await, (DecidedBy::Standby, true));

@@ -1,5 +1,4 @@
-//! Counts that survive: what is admitted while members come, go, die and are cut off, and what is counted
-//! when all is quiet again.
+//! Counts survive joins, leaves, crashes and partitions under load.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,10 +18,10 @@ use crate::asking::HOUR;
 
 const NODES: u8 = 5;
 const UNITS: u64 = 1000;
-/// What an owner may have admitted and not sent on (`X_crash`).
+/// The most units that an owner may have admitted and not replicated (`X_crash`).
 const UNSENT: u64 = UNITS / 32;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The check deadline, and what the runtime's ticks may add.
+/// The check deadline, plus the rounding of timers.
 const IN_TIME: Duration = Duration::from_millis(53);
 
 /// Runs a scenario on five nodes that count users.
@@ -69,7 +68,7 @@ async fn used(rig: &Rig, reader: Seat, user: &str) -> u64 {
     rig.read(reader, "user", user).await.unwrap().used
 }
 
-/// Blocks or heals all links between two sides.
+/// Blocks all links between two sides.
 fn partition(rig: &Rig, sides: (&[Seat], &[Seat])) {
     for one in sides.0 {
         for other in sides.1 {
@@ -78,8 +77,8 @@ fn partition(rig: &Rig, sides: (&[Seat], &[Seat])) {
     }
 }
 
-/// Cuts two of five nodes off for ten seconds while both sides are asked; how the answers of each side
-/// were, and what is counted in the end.
+/// Cuts two of five nodes off for ten seconds, with load on both sides. Returns each side's responses and the final
+/// count.
 fn split(seed: u64, owner: Seat, pause_ms: u64) -> (Vec<Answered>, Vec<Answered>, u64) {
     run(seed, async |_simulation, rig| {
         let user = rig.value_at(owner, "user", 0).unwrap();
@@ -122,7 +121,7 @@ fn after_a_split_the_counts_of_both_sides_are_added_once() {
     }
 }
 
-/// What each side may admit beyond the limit is what was answered without all counts.
+/// A side may exceed the limit only by its degraded admissions.
 #[test]
 #[ignore = "long tier"]
 fn in_a_split_each_side_keeps_the_limit() {
@@ -188,7 +187,7 @@ fn a_rolling_restart_of_all_nodes_keeps_every_count() {
             rig.start(Seat(number)).unwrap();
             rig.settle(PATIENCE).await.unwrap();
         }
-        // More is asked for than there is, and what is left is seen in the end.
+        // Demand exceeds the limit, so every counter ends full.
         sleep(Duration::from_secs(20)).await;
         let answers = load.stop().await;
         sleep(Duration::from_secs(2)).await;
@@ -229,7 +228,7 @@ fn a_crash_of_an_owner_loses_at_most_what_it_had_not_sent() {
     });
 }
 
-/// Whoever decided in its stead keeps what it has.
+/// The node that decided during the owner's absence keeps its counts.
 #[test]
 #[ignore = "long tier"]
 fn a_crash_right_after_a_return_loses_no_more() {
@@ -259,9 +258,9 @@ fn a_crash_right_after_a_return_loses_no_more() {
     }
 }
 
-/// The others hear what it says, and could believe that all of them are gone.
+/// The node can send but not receive, so its peers could believe its reports that they are all down.
 #[test]
-fn who_hears_nobody_is_given_up_alone() {
+fn a_node_that_receives_nothing_is_the_only_one_declared_down() {
     run(108, async |_simulation, rig| {
         let deaf = Seat(1);
         let others = || (2..=NODES).map(Seat);
@@ -292,10 +291,10 @@ fn who_hears_nobody_is_given_up_alone() {
     });
 }
 
-/// It suspects the others meanwhile and they suspect it; all of them deny that, as soon as they hear of it.
+/// The node and its peers suspect each other, and each refutes the suspicion as soon as it learns of it.
 #[test]
 #[ignore = "long tier"]
-fn who_hears_nobody_for_a_moment_has_nobody_else_come_back() {
+fn a_short_inbound_outage_forces_no_other_node_to_rejoin() {
     run(109, async |_simulation, rig| {
         let seats = || (1..=NODES).map(Seat);
         let generations = || -> BTreeMap<_, _> {
@@ -304,25 +303,25 @@ fn who_hears_nobody_for_a_moment_has_nobody_else_come_back() {
                 .map(|(seat, node)| (seat, node.view().identity.generation))
                 .collect()
         };
-        for (moment, deaf) in [600, 900, 1200, 1600, 2000, 2400, 3000]
+        for (outage_ms, deaf) in [600, 900, 1200, 1600, 2000, 2400, 3000]
             .into_iter()
-            .flat_map(|moment| seats().map(move |deaf| (moment, deaf)))
+            .flat_map(|outage_ms| seats().map(move |deaf| (outage_ms, deaf)))
         {
             let mut before = generations();
             for other in seats().filter(|other| *other != deaf) {
                 rig.network().block(other.address(), deaf.address());
             }
-            sleep(Duration::from_millis(moment)).await;
+            sleep(Duration::from_millis(outage_ms)).await;
             rig.network().heal_all();
             sleep(Duration::from_secs(5)).await;
             rig.settle(PATIENCE).await.unwrap();
             let mut after = generations();
-            // A suspect has two seconds.
-            if moment > 1200 {
+            // After a longer outage, the two-second suspicion timeout may expire for the node itself.
+            if outage_ms > 1200 {
                 before.remove(&deaf);
                 after.remove(&deaf);
             }
-            assert_eq!(after, before, "{deaf:?} was deaf for {moment} ms");
+            assert_eq!(after, before, "{deaf:?} was deaf for {outage_ms} ms");
         }
     });
 }

@@ -1,8 +1,8 @@
 //! Reserve and settle over generated traffic that resembles the token usage of a language model.
 //!
-//! The independent model beside it knows fixed windows of a minute and nothing else: a reservation is
-//! admitted if what its minute has used leaves room for it; a settlement adds what was used beyond the
-//! reservation to the minute that it comes in, whether there is room or not.
+//! The results are compared with an independent model of one-minute fixed windows. It admits a reservation that fits
+//! into the current minute. A settlement adds the usage beyond the reservation to the minute in which it arrives, even
+//! above the limit.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,32 +19,32 @@ use crate::{
 
 const NODES: u8 = 3;
 const OWNER: usize = 1;
-/// Tokens for each minute: less than the busiest ones ask for.
+/// Tokens per minute. The busiest minutes request more.
 const LIMIT: u64 = 500_000;
 /// How long after its reservation a request is settled.
 const ANSWER_AFTER: Duration = Duration::from_secs(1);
-/// Of so many settlements one is repeated.
+/// One in this many settlements is repeated.
 const REPEATED: usize = 7;
 const MINUTE_MILLIS: u64 = 60_000;
-/// Longer than any event takes: none begins so shortly before the edge of a minute.
+/// No event starts within this time of the end of a minute. Longer than any event takes.
 const EDGE_MILLIS: u64 = 200;
-/// The virtual time of all of it, and to spare.
+/// The timeout of a run, in virtual time.
 const LONGEST: Duration = Duration::from_secs(2 * 3600);
 
-/// One request: when it came after the first, what it asks with, and what it is answered with.
+/// A request to the language model: its arrival time, and its tokens of context and of output.
 struct Request {
     at: Duration,
     context: u64,
     generated: u64,
 }
 
-/// What happens next.
+/// An operation on the request with this index.
 enum Event {
     Reserve(usize),
     Settle(usize),
 }
 
-/// What was used in each minute.
+/// The model: the tokens used in each minute.
 #[derive(Default)]
 struct Minutes {
     used: BTreeMap<u64, u64>,
@@ -113,7 +113,7 @@ async fn replay(cluster: &Cluster, requests: &[Request]) {
                 let [limit] = &*decision.limits else {
                     panic!("{decision:?}")
                 };
-                // A refusal from memory tells what was used when it was heard.
+                // A cached refusal reports the usage at the time of the original refusal.
                 if limit.decided_by == DecidedBy::Cached {
                     assert!(limit.verdict.used <= model.used[&minute]);
                     continue;
@@ -137,16 +137,16 @@ async fn replay(cluster: &Cluster, requests: &[Request]) {
             }
         };
         assert_eq!(unix_minute(cluster), minute, "across an edge");
-        // What the counter says after every single event: no total can be right by accident.
+        // Compare after every event, so that errors cannot cancel out.
         assert_eq!(used, model.used[&minute], "minute {minute}");
     }
-    // That the traffic tests anything: minutes in debt, and requests that only debts refuse.
+    // The traffic must produce minutes in debt, and requests that are refused only because of a debt.
     assert!(model.used.values().any(|used| *used > LIMIT));
     assert!(refused > refused_for_debt && refused_for_debt > 0);
     assert!(repeated > requests.len() / (2 * REPEATED), "{repeated}");
 }
 
-/// Waits until so long after the start; where that is shortly before the edge of a minute, until after it.
+/// Sleeps until `at` after the start. If that is just before the end of a minute, sleeps into the next one.
 async fn until(cluster: &Cluster, started: Nanos, at: Duration) {
     let elapsed = Duration::from(cluster.nodes[0].now().saturating_sub(started));
     sleep(at.saturating_sub(elapsed)).await;

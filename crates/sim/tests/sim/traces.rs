@@ -1,4 +1,4 @@
-//! The spans of a check that is part of a recorded trace, where several nodes have to do with it.
+//! The trace spans of a check that involves several nodes.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -24,10 +24,10 @@ const CLIENT: TraceContext = TraceContext {
 };
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The spans of one traced check of a key of that owner, after something has gone wrong; in the order of their ends.
-fn spans(strike: impl Fn(&Rig)) -> Vec<Span> {
+/// Injects a fault and sends one traced check. Returns its spans in the order in which they end.
+fn spans(inject: impl Fn(&Rig)) -> Vec<Span> {
     let run = Simulation::run(1, async |simulation| {
-        let (send, mut told) = mpsc::channel(16);
+        let (send, mut receiver) = mpsc::channel(16);
         let settings = Settings {
             limits: vec![limit("user", 10, window(HOUR))],
             timeouts: Timeouts::default(),
@@ -43,7 +43,7 @@ fn spans(strike: impl Fn(&Rig)) -> Vec<Span> {
         };
         let user = (0..200).map(|user| format!("v{user}")).find(is_wanted);
         let user = user.unwrap();
-        strike(&rig);
+        inject(&rig);
         let entry = rig.node(ENTRY).unwrap();
         let values = [("user", &*user)];
         let mut asked = question(Call::Check, &values, Cost::ONE).unwrap();
@@ -51,7 +51,7 @@ fn spans(strike: impl Fn(&Rig)) -> Vec<Span> {
         let checked = entry.check(entry.now(), &asked).unwrap();
         assert!(checked.decision().await.is_allowed());
         let mut spans = Vec::new();
-        while let Ok(Some(span)) = timeout(Duration::from_secs(1), told.recv()).await {
+        while let Ok(Some(span)) = timeout(Duration::from_secs(1), receiver.recv()).await {
             spans.push(span);
         }
         spans
@@ -59,7 +59,7 @@ fn spans(strike: impl Fn(&Rig)) -> Vec<Span> {
     run.unwrap().output
 }
 
-/// That each was asked for by the next.
+/// Asserts that each span is the child of the next.
 #[track_caller]
 fn assert_nested(spans: &[Span]) {
     let parents = spans.iter().skip(1).map(|above| above.context);
@@ -71,7 +71,7 @@ fn assert_nested(spans: &[Span]) {
 }
 
 #[test]
-fn the_owner_tells_of_its_part() {
+fn the_owner_emits_a_span() {
     let spans = spans(|_rig| {});
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();
@@ -82,7 +82,7 @@ fn the_owner_tells_of_its_part() {
 }
 
 #[test]
-fn a_standby_that_passes_a_check_on_tells_of_it() {
+fn a_relaying_standby_emits_a_span() {
     let spans = spans(|rig| rig.network().block_both(ENTRY.address(), OWNER.address()));
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();
@@ -91,7 +91,7 @@ fn a_standby_that_passes_a_check_on_tells_of_it() {
 }
 
 #[test]
-fn a_standby_that_decides_tells_of_it() {
+fn a_deciding_standby_emits_a_span() {
     let spans = spans(|rig| drop(rig.crash(OWNER)));
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();

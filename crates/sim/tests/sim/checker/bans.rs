@@ -7,25 +7,25 @@ use tollgate_sim::{
 };
 use tollgate_wire::identity::BootId;
 
-use super::{Story, at, log, node};
+use super::{Builder, at, log, node};
 
-fn failures(count: u64) -> Story {
+fn failures(count: u64) -> Builder {
     let mut rule = log(2, 5_000);
     rule.ban = Some(Ban {
         length: at(60_000),
         escalation: 1_000,
         longest: at(60_000),
     });
-    (1..=count).fold(Story::of(rule), |story, number| {
-        story.amend(Amended::Failure, 100 * number, 100 * number + 2)
+    (1..=count).fold(Builder::of(rule), |history, number| {
+        history.amend(Amended::Failure, 100 * number, 100 * number + 2)
     })
 }
 
 #[test]
 fn a_ban_needs_enough_failures() {
-    let banned = |story: Story| {
-        let story = story.admit(500, 1);
-        check(&story.but(|it| it.said = Said::Refused(Reason::Banned)).0)
+    let banned = |history: Builder| {
+        let history = history.admit(500, 1);
+        check(&history.but(|it| it.said = Said::Refused(Reason::Banned)).0)
     };
     assert_eq!(banned(failures(2)), []);
     assert!(matches!(

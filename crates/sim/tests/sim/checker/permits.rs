@@ -3,12 +3,12 @@
 use tollgate_limit::{Algorithm, Concurrency, Rule};
 use tollgate_sim::{Violation, check};
 
-use super::{Story, window};
+use super::{Builder, window};
 
-fn both_permits_taken() -> Story {
+fn both_permits_taken() -> Builder {
     let ttl = window(5_000);
     let rule = Rule::new(Algorithm::Concurrency(Concurrency { limit: 2, ttl }));
-    Story::of(rule).admit(100, 1).admit(200, 1)
+    Builder::of(rule).admit(100, 1).admit(200, 1)
 }
 
 #[test]
