@@ -109,7 +109,7 @@ impl Drop for SimSocket {
 impl fmt::Debug for SimSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SimSocket")
-            .field("plug", &self.id)
+            .field("id", &self.id)
             .finish_non_exhaustive()
     }
 }

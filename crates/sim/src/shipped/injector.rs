@@ -130,7 +130,7 @@ impl Injector {
             }
             StepKind::PartitionOneWay(last) => self.cut(self.across(last), length).await,
             StepKind::DropOutbound(seat) => {
-                self.cut(self.links(|from, _| from == seat), length).await
+                self.cut(self.links(|from, _| from == seat), length).await;
             }
             StepKind::DropInbound(seat) => self.cut(self.links(|_, to| to == seat), length).await,
             StepKind::Isolate(seat) => self.cut(self.links_of(seat), length).await,
