@@ -9,6 +9,8 @@ An item may move or be renamed if its old path still leads to it, through a re-e
 alias that passes on its generic parameters. Signatures may then use either name. An alias cannot be
 called or matched as a constructor, so a unit struct or a tuple struct with public fields needs a
 re-export. The check accepts one loss: `use Alias::Variant` does not compile, although `Alias::Variant` does.
+
+public_api_known.txt lists the breaks that do not fail the check.
 """
 
 import json
@@ -236,9 +238,13 @@ def compare(old_directory, new_directory):
 
 def main():
     kept, broken = compare(*sys.argv[1:])
+    lines = Path(__file__).with_name("public_api_known.txt").read_text().splitlines()
+    patterns = [line for line in lines if line and not line.startswith("#")]
+    known = {(path, fact) for path, fact in broken if any(it in f"{path}: {fact}" for it in patterns)}
+    broken -= known
     for path, fact in sorted(broken):
         print(f"{path}: no longer true: {fact[:200]}")
-    print(f"{len(kept)} passed, {len(broken)} failed")
+    print(f"{len(kept)} passed, {len(broken)} failed, {len(known)} known")
     return bool(broken)
 
 
