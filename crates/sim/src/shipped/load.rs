@@ -131,7 +131,7 @@ const fn clients(clients: u64, topics: Vec<Vec<(String, String)>>) -> LoadSpec {
     }
 }
 
-/// Single-limit checks for so many values of each limit.
+/// Single-limit checks for the first `values` values of each limit.
 fn topics(limits: &[&str], values: u8) -> Vec<Vec<(String, String)>> {
     let of_value = |value: u8| limits.iter().map(move |limit| topic(&[limit], value));
     (0..values).flat_map(of_value).collect()
