@@ -25,9 +25,11 @@ pub use self::pipeline::Checked;
 pub(crate) use self::{forward::Forwarder, pipeline::Pipeline};
 use crate::{
     clock::{Clock as _, TokioClock},
-    hot::{HotKeys, Sample},
     link::Group,
-    spans::{Begun, Spans},
+    telemetry::{
+        hot_keys::{HotKeys, Sample},
+        spans::{Begun, Spans},
+    },
 };
 
 /// The entry point for checks.

@@ -11,9 +11,10 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::time::Instant;
 use tollgate_limit::Nanos;
 
@@ -138,12 +139,40 @@ impl Clock for TokioClock {
 /// Zero before 1970.
 #[expect(clippy::disallowed_methods, reason = "this is the clock")]
 fn since_epoch() -> Duration {
-    let unix = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let unix = SystemTime::now().duration_since(UNIX_EPOCH);
     unix.unwrap_or_default()
 }
 
 fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Wall time as it is now: certificates are dated by others.
+#[derive(Debug)]
+pub(crate) struct ClockTime(TokioClock);
+
+impl ClockTime {
+    pub(crate) fn new(clock: &TokioClock) -> Self {
+        Self(clock.clone())
+    }
+
+    fn since_epoch(&self) -> Duration {
+        Duration::from_secs(self.0.calendar_seconds())
+    }
+}
+
+impl TimeProvider for ClockTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(self.since_epoch()))
+    }
+}
+
+impl quinn::TimeSource for ClockTime {
+    fn now(&self) -> SystemTime {
+        UNIX_EPOCH
+            .checked_add(self.since_epoch())
+            .unwrap_or(UNIX_EPOCH)
+    }
 }
 
 #[cfg(test)]

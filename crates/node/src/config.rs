@@ -1,21 +1,15 @@
 //! What a node is told at its start, checked and typed. Files and arguments are the program's affair.
 
+pub(crate) mod timeouts;
+
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 use tollgate_cluster::{ClusterName, Zone};
-use tollgate_limit::{HashKey, Nanos, NodeId};
+use tollgate_limit::{HashKey, NodeId};
 
-use crate::{
-    clock::TokioClock,
-    seeds::{Resolve, SystemResolver},
-    socket::{self, BindError},
-    spans::Span,
-};
-
-/// What is kept of a check's deadline for its answer, when nobody is waited for any more: a timer of the runtime
-/// fires up to a millisecond late.
-const ANSWERING: Duration = Duration::from_millis(2);
+pub use self::timeouts::Timeouts;
+use crate::{clock::TokioClock, seeds::Resolve, telemetry::spans::Span};
 
 /// The settings of one node.
 #[derive(Clone, Debug)]
@@ -91,54 +85,6 @@ pub enum Clients {
     Open,
 }
 
-/// How long things may take.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timeouts {
-    /// A check is answered within this.
-    pub check_deadline: Duration,
-    /// How long to wait for the owner. May be [`Self::ADAPTIVE`].
-    pub forward: Duration,
-    /// How long to wait for the standby. May be [`Self::ADAPTIVE`].
-    pub standby: Duration,
-    /// How long a joining node looks for others.
-    pub join: Duration,
-    /// How long a connection is used; then another one takes its place, with the certificates of that time.
-    pub connection_age: Duration,
-}
-
-impl Timeouts {
-    /// A value for `forward` and `standby` that makes them follow each peer's measured round trip.
-    pub const ADAPTIVE: Duration = Duration::ZERO;
-
-    /// The defaults of the `tollgate` program: as [`Default`], with adaptive timeouts.
-    #[must_use]
-    pub fn adaptive() -> Self {
-        Self {
-            forward: Self::ADAPTIVE,
-            standby: Self::ADAPTIVE,
-            ..Self::default()
-        }
-    }
-
-    /// How long a check, or a change of a counter, waits for others at most: of a short deadline three quarters.
-    pub(crate) fn longest_wait(&self) -> Nanos {
-        let answering = ANSWERING.min(self.check_deadline / 4);
-        self.check_deadline.saturating_sub(answering).into()
-    }
-}
-
-impl Default for Timeouts {
-    fn default() -> Self {
-        Self {
-            check_deadline: Duration::from_millis(50),
-            forward: Duration::from_millis(20),
-            standby: Duration::from_millis(20),
-            join: Duration::from_secs(3),
-            connection_age: Duration::from_secs(12 * 3600),
-        }
-    }
-}
-
 /// What a node gets from outside: everything that differs between production and simulation.
 #[derive(Debug)]
 pub struct Surroundings {
@@ -156,25 +102,6 @@ pub struct Surroundings {
     pub resolver: Arc<dyn Resolve>,
     /// Takes the spans of checks that are part of recorded traces; without it none are made.
     pub spans: Option<mpsc::Sender<Span>>,
-}
-
-impl Surroundings {
-    /// Those of production: the system's clock and resolver, a UDP socket of `address`. Must be called
-    /// in a tokio runtime with I/O and time.
-    ///
-    /// # Errors
-    /// [`BindError`] if the address is taken or not this machine's.
-    pub fn system(address: SocketAddr, seed: u64) -> Result<Self, BindError> {
-        Ok(Self {
-            clock: TokioClock::system(),
-            socket: socket::bind(address)?,
-            runtime: Arc::new(quinn::TokioRuntime),
-            seed,
-            control: ControlHost::OwnThread,
-            resolver: Arc::new(SystemResolver),
-            spans: None,
-        })
-    }
 }
 
 /// Where control (gossip, membership) runs.

@@ -4,7 +4,8 @@
 //! start is refused at start and names the part that is wrong: a [`Credentials`] that exists has a key that
 //! belongs to its certificate, a chain to the authority, and the role of this node in this cluster.
 
-mod lifetime;
+pub(crate) mod chain;
+
 use std::{sync::Arc, time::Duration};
 
 use ring::{digest, hmac};
@@ -18,7 +19,8 @@ use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 
-use crate::tls::{self, RoleError};
+use self::chain::RoleError;
+use tollgate_tls::verify_chain;
 
 #[cfg(test)]
 mod tests;
@@ -204,7 +206,7 @@ impl Credentials {
         let credentials = Self {
             cluster: holder.cluster.clone(),
             node: holder.node.clone(),
-            lifetime: lifetime::lifetime_of(&chain)?,
+            lifetime: chain::lifetime_of(&chain)?,
             roots: Arc::new(roots),
             chain,
             key: Arc::new(key),
@@ -268,7 +270,7 @@ impl Credentials {
             let only = RootCertStore {
                 roots: vec![(*ca).clone()],
             };
-            tls::verify_chain(&only, &self.chain, UnixTime::since_unix_epoch(valid_at)).is_ok()
+            verify_chain(&only, &self.chain, UnixTime::since_unix_epoch(valid_at)).is_ok()
         };
         let roots = &self.roots.roots;
         let issuer = roots.iter().find(has_issued).map_or(0, fingerprint);
@@ -304,7 +306,7 @@ impl Credentials {
 
     fn check_chain(&self, unix_seconds: u64) -> Result<(), CredentialsError> {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_seconds));
-        match tls::verify_chain(&self.roots, &self.chain, now) {
+        match verify_chain(&self.roots, &self.chain, now) {
             Ok(()) => Ok(()),
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::Expired | CertificateError::ExpiredContext { .. },
@@ -319,7 +321,7 @@ impl Credentials {
     }
 
     fn check_role(&self) -> Result<(), CredentialsError> {
-        let (cluster, role) = tls::role_of(&self.chain)?;
+        let (cluster, role) = chain::role_of(&self.chain)?;
         if cluster != self.cluster {
             let expected = self.cluster.clone();
             return Err(CredentialsError::OtherCluster {

@@ -8,16 +8,14 @@
 //! member's state again; nothing here is on the path of a check.
 
 mod codec;
-mod copy;
+mod discovery;
 mod driver;
 mod events;
 mod identity;
-mod joiner;
-mod log;
-mod once_a_minute;
+mod isolation;
+mod member_list;
 mod pool;
 mod publisher;
-mod timers;
 mod timing;
 
 #[cfg(test)]
@@ -31,8 +29,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
-pub(crate) use self::joiner::{Discovery, list};
-pub(crate) use self::timing::SMALL_CLUSTER;
+pub(crate) use self::{
+    discovery::{Discovery, list},
+    timing::SMALL_CLUSTER,
+};
 use self::{driver::Driver, events::Command};
 pub use self::{identity::first_identity, timing::LEAVE_TIMEOUT};
 use crate::{

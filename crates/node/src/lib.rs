@@ -17,18 +17,13 @@ mod adjustment_queue;
 mod adjustments;
 pub mod certificates;
 mod check;
-mod clients;
 mod clock;
 mod config;
-mod counters;
 pub mod credentials;
 mod degradation;
 mod direct_counters;
 mod fallback;
-mod frames;
 pub mod gossip;
-mod hot;
-mod latency;
 mod link;
 mod lost_slots;
 mod node;
@@ -39,34 +34,37 @@ mod persistence_state;
 mod replication;
 mod routes;
 pub mod seeds;
-mod socket;
-mod spans;
 mod status;
+mod telemetry;
 #[cfg(test)]
 mod tests;
-mod tls;
 pub mod transport;
 mod view;
 
 pub use self::{
     adjustments::{CounterReading, CounterUnreachable},
     check::Checked,
-    clients::{AuthorizedStream, ClientStream},
     clock::{Clock, TokioClock},
     config::{
         Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings, Timeouts,
+        timeouts::TimeoutAdvice,
     },
-    counters::{LATENCY_BOUNDS_MICROS, LatencyReading},
+    credentials::chain::RoleError,
     direct_counters::Counting,
-    hot::{HotKey, HotReport},
-    latency::TimeoutAdvice,
     node::{
         Connectivity, ForgetError, MemberDetails, MemberReport, Node, NodeReport, PeerPath,
         PeerReport, StartError,
     },
     owner::{FollowerReport, ReplicaReport},
     persistence::{Persistence, PersistenceReport, Replay, Storage},
-    spans::{Did, MAX_SPANS, Span},
-    tls::{RoleError, TlsError},
+    telemetry::{
+        hot_keys::{HotKey, HotReport},
+        metrics::{LATENCY_BOUNDS_MICROS, LatencyReading},
+        spans::{Did, MAX_SPANS, Span},
+    },
+    transport::{
+        clients::{AuthorizedStream, ClientStream},
+        tls::TlsError,
+    },
     view::View,
 };

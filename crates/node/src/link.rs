@@ -10,13 +10,11 @@
 //! the adjustments if the peer does not own the slot, has restarted or is no member any more (there a give-back
 //! becomes a refund: the slice that it names was the other owner's).
 
-mod charges;
 mod connection;
 mod health;
-mod lane;
-mod late;
+mod late_replies;
 mod replies;
-mod shapes;
+mod send_queue;
 mod timer;
 
 use std::sync::{
@@ -36,21 +34,21 @@ use tollgate_wire::{
 };
 
 pub(crate) use self::{
-    charges::{Charges, RequestId},
     connection::{Dialler, Replicate, run},
     health::Health,
-    shapes::MAX_SHAPES,
+    late_replies::{Charges, RequestId},
+    send_queue::MAX_SHAPES,
 };
 use self::{
-    lane::{Lane, LaneFull},
-    late::LateReplies,
+    late_replies::LateReplies,
+    send_queue::{Lane, LaneFull},
 };
 use crate::{
     activity::Activity,
     adjustment_queue::{AdjustmentQueue, Reservation},
     clock::TokioClock,
-    counters::{Counter, Latencies},
     status::StatusBoard,
+    telemetry::metrics::{Counter, Latencies},
     transport::Tunnel,
 };
 

@@ -34,10 +34,10 @@ use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
-    counters::NodeCounters,
     degradation::Degradation,
     link::Group,
     routes::{Routes, Target},
+    telemetry::metrics::NodeCounters,
     view::View,
 };
 

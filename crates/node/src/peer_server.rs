@@ -37,14 +37,16 @@ use self::{
 };
 use crate::{
     clock::Clock as _,
-    frames::{Filled, FrameReader, FramesError, StreamError},
     gossip::Introductions,
     owner::Owner,
     replication,
     routes::RouteTable,
-    spans::Spans,
     status::StatusBoard,
-    transport::peer_protocol,
+    telemetry::spans::Spans,
+    transport::{
+        frames::{Filled, FrameReader, FramesError, StreamError},
+        peer_protocol,
+    },
     view::View,
 };
 

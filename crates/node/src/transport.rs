@@ -6,19 +6,16 @@
 //! refused costs one log line and gets a close code; every queue and every wait is bounded.
 
 mod accept;
-pub(crate) mod age;
+pub(crate) mod clients;
 pub mod close;
-mod congestion;
 mod detour;
-mod http3;
-mod keys;
+pub(crate) mod frames;
+pub(crate) mod max_age;
 pub(crate) mod pacer;
-mod proof;
 mod refusal;
-mod runtime;
 mod settings;
-mod tls;
-mod tunnel;
+mod socket;
+pub(crate) mod tls;
 
 #[cfg(test)]
 mod tests;
@@ -39,16 +36,21 @@ use tollgate_wire::{
     version::{PEER, Protocol},
 };
 
-pub use self::http3::Http3Connection;
-use self::{accept::Gate, proof::Proof, refusal::role_of_connection};
-pub(crate) use self::{detour::DetourSocket, tunnel::Tunnel};
-pub use crate::socket::{BindError, SOCKET_BUFFER_BYTES, bind};
+pub(crate) use self::detour::{DetourSocket, Tunnel};
+use self::{
+    accept::Gate,
+    refusal::role_of_connection,
+    tls::{Proof, TlsError},
+};
+pub use self::{
+    clients::Http3Connection,
+    socket::{BindError, SOCKET_BUFFER_BYTES, bind},
+};
 use crate::{
     activity::Activity,
     clock::TokioClock,
     config::{Clients, Surroundings},
     credentials::Credentials,
-    tls::TlsError,
 };
 
 /// How long dialling may take, unless this node is running late.
@@ -207,7 +209,7 @@ impl Transport {
             settings::endpoint(credentials, surroundings.seed),
             Some(server),
             socket.clone(),
-            Arc::new(runtime::Pinned::new(surroundings.runtime.clone())),
+            Arc::new(socket::Pinned::new(surroundings.runtime.clone())),
         )?;
         let transport = Arc::new(Self {
             endpoint,

@@ -6,10 +6,7 @@ use tollgate_limit::NodeId;
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
 
 use super::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Pem, Validity};
-use crate::{
-    credentials::{CredentialPem, Credentials, Holder},
-    tls,
-};
+use crate::credentials::{CredentialPem, Credentials, Holder, chain::role_of};
 
 const NOW: u64 = 1_800_000_000;
 
@@ -49,10 +46,10 @@ fn roles_stand_in_the_certificates() {
     let authority = authority();
     let node = NodeId::new("n1").unwrap();
     let issued = authority.issue_node(&node, leaf()).unwrap();
-    let (cluster, role) = tls::role_of(&[der(&issued)]).unwrap();
+    let (cluster, role) = role_of(&[der(&issued)]).unwrap();
     assert_eq!((cluster.as_str(), role), ("prod", Role::Node(node)));
     let issued = authority.issue_client("billing", leaf()).unwrap();
-    let (_, role) = tls::role_of(&[der(&issued)]).unwrap();
+    let (_, role) = role_of(&[der(&issued)]).unwrap();
     assert_eq!(role, Role::Client("billing".to_owned()));
 }
 
@@ -61,7 +58,7 @@ fn the_adjust_right_is_granted_only_on_request_and_only_for_the_same_cluster() {
     let authority = authority();
     let granted = der(&authority.issue_adjusting_client("billing", leaf()).unwrap());
     assert!(tollgate_tls::has_adjust_right(&granted));
-    let (_, role) = tls::role_of(&[granted]).unwrap();
+    let (_, role) = role_of(&[granted]).unwrap();
     assert_eq!(role, Role::Client("billing".to_owned()));
 
     let foreign = "tollgate://staging/right/adjust".to_owned();

@@ -18,10 +18,9 @@ use tollgate_wire::{identity::BootId, peer::Way};
 use super::{Asks, Outcome, Purpose, Request, local, negative_cache::NegativeCache};
 use crate::{
     clock::Clock as _,
-    config::Timeouts,
+    config::{Timeouts, timeouts},
     fallback::LocalShares,
     gossip::Control,
-    latency,
     link::{Charges, Group, Link, PeerCheck, RequestId, Response, SentRequest},
     owner::Owner,
     routes::{RouteTable, Routes, Target},
@@ -80,7 +79,7 @@ impl Forwarder {
         let last_moment = forward
             .request
             .deadline
-            .saturating_sub(latency::LOCAL_FAILOVER.into());
+            .saturating_sub(timeouts::LOCAL_FAILOVER.into());
         let check = PeerCheck {
             group: forward.group(),
             deadline,
@@ -94,7 +93,7 @@ impl Forwarder {
 
     fn timeout(&self, forward: &Forward) -> Nanos {
         let budget = forward.request.deadline.saturating_sub(forward.request.now);
-        latency::timeout(
+        timeouts::timeout(
             &self.timeouts,
             forward.way,
             // Failing over multiplies the work of a node that is already late.

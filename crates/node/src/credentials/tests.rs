@@ -3,11 +3,8 @@
 use tollgate_cluster::ClusterName;
 use tollgate_limit::NodeId;
 
-use super::{CredentialPem, Credentials, CredentialsError, Holder, Part};
-use crate::{
-    certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity},
-    tls::RoleError,
-};
+use super::{CredentialPem, Credentials, CredentialsError, Holder, Part, chain::RoleError};
+use crate::certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity};
 
 const NOW: u64 = 1_800_000_000;
 

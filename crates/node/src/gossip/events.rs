@@ -2,7 +2,10 @@
 //!
 //! Commands come from the handle, events from the tasks that the driver started.
 
-use std::net::IpAddr;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use bytes::Bytes;
 use quinn::{ConnectionError, SendStream};
@@ -10,7 +13,7 @@ use tokio::sync::oneshot;
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::Identity;
 
-use super::copy::{Copied, CopyError};
+use super::member_list::{Copied, CopyError};
 use crate::{
     transport::{DialError, NodeConnection},
     view::ViewStamp,
@@ -96,8 +99,24 @@ pub(super) enum Event {
         result: Result<Copied, CopyError>,
     },
     /// A discovery round has taken a step.
-    Discovery {
-        round: u64,
-        progress: super::joiner::Progress,
+    Discovery { round: u64, progress: Progress },
+}
+
+/// A step of a round.
+#[derive(Debug)]
+pub(super) enum Progress {
+    Resolved(Vec<Lookup>),
+    Response {
+        address: SocketAddr,
+        result: Result<Box<Copied>, CopyError>,
     },
+    Done,
+}
+
+/// The result of looking up one name.
+#[derive(Debug)]
+pub(super) struct Lookup {
+    /// The index of the seed.
+    pub(super) seed: usize,
+    pub(super) result: Result<BTreeSet<SocketAddr>, String>,
 }

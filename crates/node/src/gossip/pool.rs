@@ -10,18 +10,20 @@
 //! and the oldest go first, as gossip repeats itself.
 
 mod peer;
-mod reader;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use quinn::{Connection, ConnectionError};
+use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity};
 
 use self::peer::Peer;
-use super::events::{Event, Line, LineId};
+use super::{
+    events::{Event, Line, LineId, StateAsked},
+    member_list,
+};
 use crate::transport::{
     DialError, NodeConnection, Transport,
     close::CloseCode,
@@ -83,11 +85,7 @@ impl Pool {
         self.lines_made = self.lines_made.wrapping_add(1);
         let id = LineId(self.lines_made);
         peer.add(now, id, connection.clone());
-        tokio::spawn(reader::read(
-            connection,
-            Line { id, node },
-            self.events.clone(),
-        ));
+        tokio::spawn(read(connection, Line { id, node }, self.events.clone()));
     }
 
     /// Sends a packet, dialling if need be.
@@ -277,5 +275,55 @@ async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Even
     let node = to.node;
     if events.send(Event::Dialled { node, result }).await.is_err() {
         tracing::trace!("control has ended");
+    }
+}
+
+/// Reads until the connection or control ends.
+pub(super) async fn read(connection: Connection, line: Line, events: mpsc::Sender<Event>) {
+    if let Err(error) = read_all(&connection, &line, &events).await
+        && events.send(Event::Closed { line, error }).await.is_err()
+    {
+        tracing::trace!("control has ended");
+    }
+}
+
+/// `Ok` when control has ended.
+async fn read_all(
+    connection: &Connection,
+    line: &Line,
+    events: &mpsc::Sender<Event>,
+) -> Result<(), ConnectionError> {
+    loop {
+        tokio::select! {
+            biased;
+            packet = connection.read_datagram() => {
+                let event = Event::Packet { line: line.clone(), packet: packet? };
+                if events.send(event).await.is_err() {
+                    return Ok(());
+                }
+            }
+            stream = connection.accept_bi() => {
+                // As many at a time as the connection allows streams.
+                let (answer, ask) = stream?;
+                tokio::spawn(hand_on(line.clone(), answer, ask, events.clone()));
+            }
+        }
+    }
+}
+
+/// Hands on a question for the member state.
+async fn hand_on(line: Line, answer: SendStream, mut ask: RecvStream, events: mpsc::Sender<Event>) {
+    match member_list::read_ask(&mut ask).await {
+        Ok(theirs) => {
+            let asked = StateAsked {
+                line,
+                theirs,
+                answer,
+            };
+            if events.send(Event::StateAsked(asked)).await.is_err() {
+                tracing::trace!("control has ended");
+            }
+        }
+        Err(error) => tracing::debug!(node_id = %line.node, %error, "no question came"),
     }
 }

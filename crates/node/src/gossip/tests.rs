@@ -1,8 +1,8 @@
 //! Tests of control over real sockets on loopback.
 
-mod life;
+mod harness;
+mod lifecycle;
 mod refusals;
-mod rig;
 
 use std::{
     net::{Ipv4Addr, SocketAddr},

@@ -26,13 +26,17 @@ use tollgate_wire::{
 };
 use tracing::{debug, info, warn};
 
-use super::{Link, Response, State, lane::Outlet, timer};
+use super::{Link, Response, State, send_queue::Outlet, timer};
 use crate::{
     adjustment_queue::Reservation,
     clock::Clock as _,
-    frames::{Filled, FrameReader},
     transport::{
-        DialError, Transport, age, close::CloseCode, may_heal, pacer::Pacer, peer_protocol,
+        DialError, Transport,
+        close::CloseCode,
+        frames::{Filled, FrameReader},
+        max_age, may_heal,
+        pacer::Pacer,
+        peer_protocol,
     },
 };
 
@@ -158,7 +162,7 @@ async fn open_streams(connection: &Connection, hello: &Hello) -> Option<Streams>
 
 /// The connection that takes the place of `last` when that one is too old.
 async fn next(dialler: Dialler, last: Connection, age: Duration, peer: Identity) -> Connected {
-    age::outlived(&last, age).await;
+    max_age::outlived(&last, age).await;
     loop {
         if let Ok(Some(connected)) = connect(&dialler, &peer).await {
             return connected;
@@ -177,7 +181,7 @@ async fn converse(
 ) -> End {
     let mut random = StdRng::seed_from_u64(dialler.seed ^ AGES ^ link.number());
     let mut follow_up = |last: &Connection| {
-        let age = age::of_dialler(dialler.transport.connection_age(), &mut random);
+        let age = max_age::of_dialler(dialler.transport.connection_age(), &mut random);
         Box::pin(next(dialler.clone(), last.clone(), age, peer.clone()))
     };
     let mut talk = Talk::start(link, dialler, connected, identity);

@@ -20,8 +20,7 @@ use tracing::{debug, warn};
 
 use super::{
     AMEND, Fingerprints, Link, NotTaken, PING, Response,
-    charges::{Charges, RequestId},
-    late::{Late, Unwanted},
+    late_replies::{Charges, Late, RequestId, Unwanted},
 };
 use crate::{adjustment_queue::Reservation, clock::Clock as _};
 

@@ -207,7 +207,7 @@ mod tests {
     use crate::{clock::TokioClock, link::LinkContext};
 
     /// The ids of the frames that wait.
-    async fn sent(link: &Link, outlet: &Arc<super::super::lane::Outlet>) -> Vec<u64> {
+    async fn sent(link: &Link, outlet: &Arc<super::super::send_queue::Outlet>) -> Vec<u64> {
         let (mut out, mut ids) = (Vec::new(), Vec::new());
         link.lane.take(outlet, || Nanos::ZERO, &mut out).await;
         let mut rest = &*out;

@@ -19,8 +19,8 @@ use super::{Node, voters::Voters};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
+    config::timeouts,
     gossip::{LastHeard, SMALL_CLUSTER},
-    latency,
     link::{Fingerprints, Health, Link},
     routes::RouteTable,
     transport::DetourSocket,
@@ -182,7 +182,7 @@ impl Monitor {
             most = MAX_REFRESHES;
             let slow = routine.iter().skip(1).find(|peer| {
                 peer.health.needs_sample()
-                    || latency::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
+                    || timeouts::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
             });
             routine
                 .first()

@@ -9,9 +9,11 @@ use tollgate_limit::NodeId;
 use tollgate_wire::relay::{Hop, Relayed};
 
 use crate::{
-    frames::{Filled, FrameReader, FramesError, StreamError},
     routes::RouteTable,
-    transport::{DetourSocket, NodeConnection},
+    transport::{
+        DetourSocket, NodeConnection,
+        frames::{Filled, FrameReader, FramesError, StreamError},
+    },
 };
 
 #[derive(Clone, Debug)]

@@ -7,11 +7,11 @@ use tollgate_wire::{identity::Identity, peer::MemberStatus};
 
 use super::Node;
 use crate::{
-    counters::LatencyReading,
+    config::{timeouts, timeouts::TimeoutAdvice},
     gossip::list,
-    latency::{self, TimeoutAdvice},
     link::Fingerprints,
     owner::{FollowerReport, ReplicaReport},
+    telemetry::metrics::LatencyReading,
     view::View,
 };
 
@@ -158,7 +158,7 @@ impl Node {
                 relayed_by: relay.filter(|_| link.is_heard(self.now())),
                 advice: health
                     .confirmed_round_trip()
-                    .and_then(|it| latency::advice(&self.config.timeouts, it)),
+                    .and_then(|it| timeouts::advice(&self.config.timeouts, it)),
             }
         });
         let (view, statuses) = (&*routes.view, &self.server.statuses);

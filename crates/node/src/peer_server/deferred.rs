@@ -23,7 +23,7 @@ use super::{
 use crate::{
     clock::Clock as _,
     link::{Charges, Group, Link, PeerCheck, Response, SentRequest},
-    spans::Begun,
+    telemetry::spans::Begun,
 };
 
 /// Allows for timers that fire late at both ends.

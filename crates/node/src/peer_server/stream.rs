@@ -7,8 +7,8 @@ use smallvec::SmallVec;
 use tollgate_cluster::{Amendment, Hold};
 use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Rule, TraceContext, Verdict};
 use tollgate_wire::{
-    CodecError,
-    frame::{self, Frame},
+    CodecError, frame,
+    frame::Frame,
     identity::BootId,
     peer::{
         Amend, CheckHead, MemberStatus, PENDING_VERSION, PeerAsk, Reply, Request, Said, Way,
@@ -25,9 +25,9 @@ use super::{
     outbox::Outbox,
 };
 use crate::{
-    frames::{FrameReader, FramesError, StreamError},
     link::{Group, MAX_SHAPES},
-    spans::Begun,
+    telemetry::spans::Begun,
+    transport::frames::{FrameReader, FramesError, StreamError},
 };
 
 /// The state of one stream.

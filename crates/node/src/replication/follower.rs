@@ -19,9 +19,9 @@ use tracing::{debug, warn};
 
 use crate::{
     clock::Clock as _,
-    frames::{Filled, FrameReader},
     link::Replicate,
     owner::{OrderQueue, Owner},
+    transport::frames::{Filled, FrameReader},
 };
 
 impl Replicate for Owner {

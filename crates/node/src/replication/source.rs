@@ -23,8 +23,8 @@ use tollgate_wire::{
 
 use crate::{
     clock::Clock as _,
-    frames::{Filled, FrameReader, FramesError, StreamError},
     owner::{Follower, Owner},
+    transport::frames::{Filled, FrameReader, FramesError, StreamError},
 };
 
 /// Disconnects the follower from the handoff driver when the stream ends or its task is cancelled.

@@ -21,13 +21,14 @@ use tollgate_wire::{
 };
 
 use super::{
-    ClientConnection, NodeConnection, age,
+    ClientConnection, NodeConnection,
+    clients::Http3Queue,
     close::CloseCode,
-    http3::Http3Queue,
+    max_age,
     refusal::{Refusal, RefusalLog, protocol_of, role_of_connection},
     tls::ALPN_HTTP3,
 };
-use crate::{activity::Activity, config::Clients, tls::RoleError};
+use crate::{activity::Activity, config::Clients, credentials::chain::RoleError};
 
 /// Handshakes with addresses that were not validated; above it the other side must prove its address.
 pub(super) const MAX_UNVALIDATED: usize = 256;
@@ -141,12 +142,12 @@ impl Gate {
 
     /// Gossip connections are not limited here: who keeps them replaces them.
     fn limit_age(&self, connection: &Connection) {
-        tokio::spawn(age::limit(connection.clone(), self.next_age()));
+        tokio::spawn(max_age::limit(connection.clone(), self.next_age()));
     }
 
     fn next_age(&self) -> Duration {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
-        age::of_accepted(self.connection_age, number)
+        max_age::of_accepted(self.connection_age, number)
     }
 
     /// Whether this endpoint dialled itself.

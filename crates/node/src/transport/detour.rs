@@ -6,7 +6,8 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    io::{self, IoSliceMut},
+    io,
+    io::IoSliceMut,
     net::SocketAddr,
     pin::Pin,
     sync::{
@@ -19,13 +20,17 @@ use std::{
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use quinn::{
-    AsyncUdpSocket, UdpPoller,
+    AsyncUdpSocket, Connection, UdpPoller,
     udp::{RecvMeta, Transmit},
 };
+use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_wire::relay::{Hop, Relayed};
+use tollgate_wire::{
+    relay,
+    relay::{Hop, Relayed},
+};
 
-use super::Tunnel;
+use super::peer_protocol;
 use crate::clock::{Clock as _, TokioClock};
 
 /// The most peers with a detour. Relaying triples their traffic, which an overloaded cluster cannot afford.
@@ -234,4 +239,45 @@ impl AsyncUdpSocket for DetourSocket {
 /// A dual-stack socket reports IPv4 peers with IPv4-mapped addresses.
 const fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// The most packets that wait for one peer; further ones are dropped, as on a congested link.
+const MAX_QUEUED: usize = 256;
+
+/// Carries relayed packets to one peer, until its connection ends or the last clone is dropped.
+#[derive(Clone, Debug)]
+pub(crate) struct Tunnel {
+    pub(crate) peer: NodeId,
+    pub(super) address: SocketAddr,
+    frames: mpsc::Sender<Vec<u8>>,
+}
+
+impl Tunnel {
+    /// Opens a tunnel on a dialled connection. Returns `None` if the peer is too old to relay.
+    pub(crate) fn open(peer: NodeId, connection: Connection) -> Option<Self> {
+        peer_protocol(&connection).filter(|protocol| protocol.supports(relay::VERSION))?;
+        let address = connection.remote_address();
+        let (frames, mut queued) = mpsc::channel::<Vec<u8>>(MAX_QUEUED);
+        tokio::spawn(async move {
+            let Ok(mut stream) = connection.open_uni().await else {
+                return;
+            };
+            while let Some(frame) = queued.recv().await
+                && stream.write_all(&frame).await.is_ok()
+            {}
+        });
+        Some(Self {
+            peer,
+            address,
+            frames,
+        })
+    }
+
+    /// Queues a packet. Never calls into quinn, whose locks the caller may hold.
+    pub(crate) fn send(&self, relayed: Relayed<'_>) {
+        let mut frame = Vec::new();
+        if relayed.put(&mut frame).is_ok() {
+            drop(self.frames.try_send(frame));
+        }
+    }
 }

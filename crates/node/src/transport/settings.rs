@@ -2,16 +2,24 @@
 //!
 //! The accepting side serves all protocols with one set.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use quinn::{
     ClientConfig, EndpointConfig, IdleTimeout, ServerConfig, TransportConfig, VarInt,
+    congestion::{Controller, ControllerFactory, CubicConfig},
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
-use ring::hkdf;
+use quinn_proto::{HashedConnectionIdGenerator, RttEstimator};
+use ring::{hkdf, hmac};
 
-use super::{congestion::FlooredCubic, keys};
-use crate::{clock::TokioClock, credentials::Credentials, tls::ClockTime};
+use crate::{
+    clock::{ClockTime, TokioClock},
+    credentials::Credentials,
+};
 
 /// A connection on which nothing arrived for this long is closed.
 const IDLE: Duration = Duration::from_secs(30);
@@ -37,9 +45,9 @@ const INCOMING_BUFFER_TOTAL: u64 = 16 << 20;
 /// The endpoint's own settings. Connection ids and resets survive a restart; packet numbers and the like
 /// come from the seed.
 pub(super) fn endpoint(credentials: &Credentials, seed: u64) -> EndpointConfig {
-    let mut config = EndpointConfig::new(Arc::new(keys::reset_key(credentials)));
-    let connection_ids = keys::connection_id_key(credentials);
-    config.cid_generator(move || Box::new(keys::connection_ids(connection_ids)));
+    let mut config = EndpointConfig::new(Arc::new(reset_key(credentials)));
+    let id_key = connection_id_key(credentials);
+    config.cid_generator(move || Box::new(connection_ids(id_key)));
     // After a restart all peers need a reset at once. A reset is smaller than the packet that causes it.
     config.min_reset_interval(Duration::ZERO);
     config.rng_seed(Some(seed_bytes(seed)));
@@ -108,4 +116,101 @@ fn seed_bytes(seed: u64) -> [u8; 32] {
         *to = from;
     }
     bytes
+}
+
+/// The key of stateless resets.
+pub(super) fn reset_key(credentials: &Credentials) -> hmac::Key {
+    hmac::Key::new(
+        hmac::HMAC_SHA256,
+        &credentials.secret(b"tollgate stateless reset"),
+    )
+}
+
+/// The key of address validation tokens.
+pub(super) fn token_key(credentials: &Credentials) -> hkdf::Prk {
+    let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"tollgate address validation");
+    salt.extract(&credentials.secret(b"tollgate address validation"))
+}
+
+/// Makes and recognises connection ids.
+pub(super) fn connection_ids(key: u64) -> HashedConnectionIdGenerator {
+    HashedConnectionIdGenerator::from_key(key)
+}
+
+/// The key of [`connection_ids`].
+pub(super) fn connection_id_key(credentials: &Credentials) -> u64 {
+    let secret = credentials.secret(b"tollgate connection ids");
+    secret
+        .first_chunk()
+        .map_or(0, |bytes| u64::from_le_bytes(*bytes))
+}
+
+/// Builds controllers whose window is never below the initial one, ten packets.
+pub(super) struct FlooredCubic;
+
+impl ControllerFactory for FlooredCubic {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        Box::new(Floored(Arc::new(CubicConfig::default()).build(now, mtu)))
+    }
+}
+
+struct Floored(Box<dyn Controller>);
+
+impl Controller for Floored {
+    fn window(&self) -> u64 {
+        self.0.window().max(self.0.initial_window())
+    }
+
+    fn on_ack(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        app_limited: bool,
+        rtt: &RttEstimator,
+    ) {
+        self.0.on_ack(now, sent, bytes, app_limited, rtt);
+    }
+
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost: u64) {
+        self.0.on_congestion_event(now, sent, is_persistent, lost);
+    }
+
+    fn on_mtu_update(&mut self, mtu: u16) {
+        self.0.on_mtu_update(mtu);
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(Self(self.0.clone_box()))
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.0.initial_window()
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::Nanos;
+
+    use super::*;
+    use crate::clock::TokioClock;
+
+    #[tokio::test]
+    async fn persistent_loss_leaves_a_window_of_ten_packets() {
+        let now = TokioClock::system().instant(Nanos::ZERO).into_std();
+        let controllers = [
+            Arc::new(CubicConfig::default()).build(now, 1200),
+            Arc::new(FlooredCubic).build(now, 1200),
+        ];
+        let windows = controllers.map(|mut controller| {
+            controller.on_congestion_event(now, now, true, 1200);
+            controller.window()
+        });
+        assert_eq!(windows, [2_400, 12_000]);
+    }
 }

@@ -4,23 +4,30 @@
 
 use std::sync::Arc;
 
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use arc_swap::ArcSwap;
+use quinn::{
+    Endpoint, ServerConfig,
+    crypto::rustls::{QuicClientConfig, QuicServerConfig},
+};
+use ring::hkdf;
 use rustls::{
-    ClientConfig, ServerConfig,
+    ClientConfig,
     client::Resumption,
     crypto::{CryptoProvider, ring as provider},
     server::{NoServerSessionStorage, WebPkiClientVerifier},
 };
+use thiserror::Error;
+use tollgate_tls::NodeVerifier;
 use tollgate_wire::{
     ALPN_GOSSIP,
     version::{CLIENT, PEER},
 };
 
+use super::{clients::Http3Queue, settings};
 use crate::{
-    clock::TokioClock,
+    clock::{ClockTime, TokioClock},
     config::Clients,
     credentials::Credentials,
-    tls::{ClockTime, NodeVerifier, TlsError},
 };
 
 /// The ALPN id of HTTP/3.
@@ -41,13 +48,15 @@ pub(super) fn server(
         Clients::Off | Clients::Certificate => verifier,
     };
     let verifier = verifier.build().map_err(|error| TlsError::new(&error))?;
-    let mut config =
-        ServerConfig::builder_with_details(ring_provider(), Arc::new(ClockTime::new(clock)))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| TlsError::new(&error))?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(credentials.chain(), credentials.key())
-            .map_err(|error| TlsError::new(&error))?;
+    let mut config = rustls::ServerConfig::builder_with_details(
+        ring_provider(),
+        Arc::new(ClockTime::new(clock)),
+    )
+    .with_protocol_versions(&[&rustls::version::TLS13])
+    .map_err(|error| TlsError::new(&error))?
+    .with_client_cert_verifier(verifier)
+    .with_single_cert(credentials.chain(), credentials.key())
+    .map_err(|error| TlsError::new(&error))?;
     // rustls selects the first of these that the dialler offers.
     config.alpn_protocols = [
         PEER.alpn_ids(),
@@ -87,4 +96,112 @@ pub(super) fn client(
 
 fn ring_provider() -> Arc<CryptoProvider> {
     Arc::new(provider::default_provider())
+}
+
+/// The credentials in force.
+#[derive(Debug)]
+pub(super) struct Proof {
+    dialling: ArcSwap<Dialling>,
+    accepting: Accepting,
+}
+
+/// The dialling side, by protocol.
+pub(super) struct Dialling {
+    pub(super) peer: Arc<QuicClientConfig>,
+    pub(super) gossip: Arc<QuicClientConfig>,
+    pub(super) expires_unix_seconds: u64,
+}
+
+/// What the accepting side needs beside credentials.
+#[derive(Debug)]
+struct Accepting {
+    clients: Clients,
+    http3: Arc<Http3Queue>,
+    clock: TokioClock,
+    token_key: hkdf::Prk,
+}
+
+impl Proof {
+    /// The first credentials, and the accepting side of them.
+    pub(super) fn new(
+        credentials: &Credentials,
+        clients: Clients,
+        clock: &TokioClock,
+    ) -> Result<(Self, ServerConfig), TlsError> {
+        let accepting = Accepting {
+            clients,
+            http3: Arc::default(),
+            clock: clock.clone(),
+            token_key: settings::token_key(credentials),
+        };
+        let server = accepting.config(credentials)?;
+        let dialling = ArcSwap::from_pointee(Dialling::new(credentials, clock)?);
+        let proof = Self {
+            dialling,
+            accepting,
+        };
+        Ok((proof, server))
+    }
+
+    /// The queue that decides whether new server configurations offer HTTP/3.
+    pub(super) const fn http3(&self) -> &Arc<Http3Queue> {
+        &self.accepting.http3
+    }
+
+    /// What to dial with now.
+    pub(super) fn dialling(&self) -> Arc<Dialling> {
+        self.dialling.load_full()
+    }
+
+    /// Uses other credentials for all connections that are made from now on.
+    pub(super) fn replace(
+        &self,
+        endpoint: &Endpoint,
+        credentials: &Credentials,
+    ) -> Result<(), TlsError> {
+        let server = self.accepting.config(credentials)?;
+        let dialling = Dialling::new(credentials, &self.accepting.clock)?;
+        endpoint.set_server_config(Some(server));
+        self.dialling.store(Arc::new(dialling));
+        Ok(())
+    }
+}
+
+impl std::fmt::Debug for Dialling {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Dialling").finish_non_exhaustive()
+    }
+}
+
+impl Dialling {
+    fn new(credentials: &Credentials, clock: &TokioClock) -> Result<Self, TlsError> {
+        Ok(Self {
+            expires_unix_seconds: credentials.lifetime().until_unix_seconds,
+            peer: Arc::new(client(credentials, PEER.alpn_ids(), clock)?),
+            gossip: Arc::new(client(credentials, vec![ALPN_GOSSIP.to_vec()], clock)?),
+        })
+    }
+}
+
+impl Accepting {
+    fn config(&self, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
+        let tls = server(credentials, self.clients, self.http3.is_open(), &self.clock)?;
+        Ok(settings::server(tls, self.token_key.clone(), &self.clock))
+    }
+}
+
+/// A configuration that cannot be made from checked credentials: a bug, or a library's limits.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[error("TLS cannot be configured: {reason}")]
+pub struct TlsError {
+    /// What the library says.
+    pub reason: String,
+}
+
+impl TlsError {
+    pub(crate) fn new(error: &impl std::fmt::Display) -> Self {
+        Self {
+            reason: error.to_string(),
+        }
+    }
 }

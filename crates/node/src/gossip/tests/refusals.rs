@@ -8,7 +8,7 @@ use tokio::runtime::Runtime;
 use tollgate_cluster::ClusterName;
 use tollgate_wire::identity::Phase;
 
-use super::rig::{
+use super::harness::{
     Member, Plan, Site, anywhere, lines, unix_seconds, wait_for, wait_for_agreement, wait_for_line,
 };
 use crate::{

@@ -1,0 +1,69 @@
+//! Whose certificate it is: the role in its URI names.
+//!
+//! Knows nothing of chains and signatures: what it reads is as true as the chain that was verified.
+
+use rustls::pki_types::CertificateDer;
+use thiserror::Error;
+use tollgate_cluster::{ClusterName, Role};
+use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
+
+use super::Lifetime;
+
+/// A certificate that gives no role: its issuer's fault.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum RoleError {
+    /// There is no certificate.
+    #[error("there is no certificate")]
+    NoCertificate,
+    /// It is not one.
+    #[error("the certificate cannot be parsed")]
+    Unparsable,
+    /// No URI name of ours is in it.
+    #[error("no tollgate:// name is in the certificate")]
+    NoRole,
+    /// It says two things.
+    #[error("more than one tollgate:// name is in the certificate")]
+    SeveralRoles,
+}
+
+/// The cluster and role of the holder of a chain, whose certificate comes first.
+///
+/// # Errors
+/// [`RoleError`]: the chain gives nobody a role.
+pub(crate) fn role_of(chain: &[CertificateDer<'_>]) -> Result<(ClusterName, Role), RoleError> {
+    let certificate = chain.first().ok_or(RoleError::NoCertificate)?;
+    tollgate_tls::role_of(certificate).map_err(|error| match error {
+        tollgate_tls::RoleError::Unparsable => RoleError::Unparsable,
+        tollgate_tls::RoleError::Missing | tollgate_tls::RoleError::Malformed => RoleError::NoRole,
+        tollgate_tls::RoleError::Ambiguous => RoleError::SeveralRoles,
+    })
+}
+
+/// When all certificates of a chain are valid.
+///
+/// # Errors
+/// [`RoleError`]: it is no chain.
+pub(super) fn lifetime_of(chain: &[CertificateDer<'_>]) -> Result<Lifetime, RoleError> {
+    if chain.is_empty() {
+        return Err(RoleError::NoCertificate);
+    }
+    let mut lifetime = Lifetime {
+        from_unix_seconds: 0,
+        until_unix_seconds: u64::MAX,
+    };
+    for certificate in chain {
+        let (_rest, parsed) =
+            X509Certificate::from_der(certificate).map_err(|_error| RoleError::Unparsable)?;
+        let validity = parsed.validity();
+        // Before 1970 is as good as never.
+        let seconds =
+            |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+        let Lifetime {
+            from_unix_seconds: from,
+            until_unix_seconds: until,
+        } = &mut lifetime;
+        *from = seconds(validity.not_before).max(*from);
+        *until = seconds(validity.not_after).min(*until);
+    }
+    Ok(lifetime)
+}

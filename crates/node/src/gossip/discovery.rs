@@ -1,0 +1,564 @@
+//! Discovery: finds members through the seeds, and decides when a new node has looked for long enough.
+//!
+//! A node that is joining or alone dials its seeds and all former members every second. Other members
+//! look up their seeds every few seconds and dial only addresses that are not members, so groups that
+//! have never met merge, and a complete cluster sends nothing but the lookups.
+//!
+//! Joining ends when a copied member list names an active member and the counters have arrived, when
+//! every target has responded and none is active (a cold start), or after the join timeout. With
+//! `dns_ttl`, the last two also need a DNS answer that cannot predate the running members.
+
+mod attempts;
+mod round;
+mod seed_addresses;
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
+use tokio::task::JoinSet;
+use tollgate_cluster::{JoinNews, Joining, MINORITY_TIMEOUT, Seeds, WARM_TIMEOUT};
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_wire::identity::{Identity, Phase};
+
+pub(crate) use self::attempts::list;
+pub(super) use self::round::Round;
+use self::{
+    attempts::Attempts,
+    seed_addresses::{Listing, name_of},
+};
+use super::{events::Lookup, member_list::CopyError, timing::SEEK_PERIOD};
+use crate::{config::Seed, telemetry::OnceAMinute, transport::DialError};
+
+/// The most addresses that a node dials in one round while it is joining or alone.
+const MAX_TARGETS: usize = 64;
+/// The same for other members.
+const MAX_ROUTINE_TARGETS: usize = 4;
+/// The time between their rounds, in milliseconds.
+const ROUTINE_PERIOD_MS: std::ops::Range<u64> = 3_000..5_000;
+/// A fixed seed that has never been a member is reported after this much silence.
+const SILENT_ADDRESS: Nanos = Nanos::from_millis(8_000);
+/// The same for an address from DNS, which may be stale for a while.
+const SILENT_NAME: Nanos = Nanos::from_millis(60_000);
+/// In a cold start with `dns_ttl`, a node lets each node with a lower id go first for this many milliseconds.
+const TURN_MS: u64 = 2_000;
+/// It waits for at most this many of them.
+const MAX_RANK: usize = 4;
+/// Gossip has declared a crashed member down by then.
+const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
+
+/// What discovery has found out, for the data plane and for `status`.
+#[derive(Debug, Default)]
+pub(crate) struct Discovery {
+    /// The addresses that have left the seeds' DNS answers.
+    pub(crate) delisted: BTreeSet<SocketAddr>,
+    /// Whether this node stays in the joining phase because it is refused.
+    pub(crate) is_refused: bool,
+    /// Whether this node is alone while a seed that refuses it is running.
+    pub(crate) is_shut_out: bool,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The members that gossip knows.
+#[derive(Debug)]
+pub(super) struct Known {
+    /// This node, then the current members.
+    pub(super) members: Vec<Identity>,
+    /// The addresses of current and former members, without this node's.
+    pub(super) addresses: BTreeSet<SocketAddr>,
+}
+
+/// How hard a node looks for others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effort {
+    /// It is joining or alone.
+    Urgent,
+    Routine,
+}
+
+#[derive(Debug)]
+pub(super) struct Joiner {
+    listing: Listing,
+    attempts: Attempts,
+    join_timeout: Nanos,
+    joining: Joining,
+    dns_ttl: Option<Nanos>,
+    /// When the node started, while a stale DNS answer may be hiding its peers.
+    awaits_dns_since: Option<Nanos>,
+    /// When the answers first showed that no member is running.
+    dns_settled_at: Option<Nanos>,
+    /// When joining began, or began again.
+    began: Nanos,
+    /// The addresses of the members at the time of a renewal that have not responded since.
+    awaited: BTreeSet<SocketAddr>,
+    /// Nodes found since joining began.
+    found: BTreeSet<NodeId>,
+    /// Where another process has this node's id. This node sends no gossip meanwhile.
+    duplicate: Option<SocketAddr>,
+    context: Round,
+    random: StdRng,
+    current: Option<Current>,
+    next_urgent: Nanos,
+    next_routine: Nanos,
+    refusal_log: OnceAMinute,
+    alone_log: OnceAMinute,
+}
+
+/// The round in progress.
+#[derive(Debug)]
+struct Current {
+    effort: Effort,
+    started: Nanos,
+    /// Whether a name was resolved.
+    has_answer: bool,
+    /// Whether a target did not respond, or refused.
+    has_failure: bool,
+    duplicate: Option<SocketAddr>,
+    /// Aborts the round when dropped.
+    tasks: JoinSet<()>,
+}
+
+/// The settings of discovery.
+#[derive(Debug)]
+pub(super) struct JoinerStart {
+    pub(super) seeds: Vec<Seed>,
+    pub(super) join_timeout: Nanos,
+    pub(super) dns_ttl: Option<Nanos>,
+    pub(super) context: Round,
+    pub(super) random: StdRng,
+}
+
+impl Joiner {
+    pub(super) fn new(now: Nanos, start: JoinerStart) -> Self {
+        let others = if start.seeds.is_empty() {
+            Seeds::None
+        } else {
+            Seeds::Some
+        };
+        let listing = Listing::new(start.seeds);
+        let dns_ttl = start.dns_ttl.filter(|_| listing.has_names());
+        Self {
+            listing,
+            attempts: Attempts::default(),
+            join_timeout: start.join_timeout,
+            joining: Joining::new(now, others, start.join_timeout),
+            dns_ttl,
+            awaits_dns_since: dns_ttl.map(|_| now),
+            dns_settled_at: None,
+            began: now,
+            awaited: BTreeSet::new(),
+            found: BTreeSet::new(),
+            duplicate: None,
+            context: start.context,
+            random: start.random,
+            current: None,
+            next_urgent: now,
+            next_routine: now,
+            refusal_log: OnceAMinute::default(),
+            alone_log: OnceAMinute::default(),
+        }
+    }
+
+    /// Starts joining again. `knew_others` includes former members; `up` has the current ones.
+    pub(super) fn restart(&mut self, now: Nanos, knew_others: bool, up: BTreeSet<SocketAddr>) {
+        let has_others = knew_others || !self.listing.seeds().is_empty();
+        let others = if has_others { Seeds::Some } else { Seeds::None };
+        self.joining = Joining::new(now, others, self.join_timeout);
+        (self.began, self.next_urgent) = (now, now);
+        self.awaited = up;
+        self.found.clear();
+        self.attempts = Attempts::default();
+        self.current = None;
+    }
+
+    /// Whether the node may be active.
+    pub(super) const fn is_done(&self) -> bool {
+        self.joining.is_done() && self.duplicate.is_none()
+    }
+
+    /// Whether the member list has yet to be copied.
+    pub(super) fn needs_members(&self) -> bool {
+        self.joining.needs_members() || self.duplicate.is_some()
+    }
+
+    pub(super) const fn has_duplicate(&self) -> bool {
+        self.duplicate.is_some()
+    }
+
+    /// Another process seems to have this node's id. The next round finds out whether it is running.
+    pub(super) const fn suspect_duplicate(&mut self, address: SocketAddr) {
+        self.duplicate = Some(address);
+    }
+
+    /// Gossip has found an active member, whose list a joining node can copy at once.
+    pub(super) fn handle_active_known(&mut self, now: Nanos) {
+        if !self.is_done() {
+            self.next_urgent = self.next_urgent.min(now);
+        }
+    }
+
+    pub(super) fn handle_new_member(&mut self, now: Nanos, address: SocketAddr) {
+        if let Some(ttl) = self.dns_ttl {
+            self.listing.expect(address, now.saturating_add(ttl));
+        }
+    }
+
+    /// A member list was copied from `node`; `knows_active` says whether it names an active member.
+    pub(super) fn handle_answer(&mut self, now: Nanos, node: &NodeId, knows_active: bool) {
+        if self.joining.needs_members() && self.found.insert(node.clone()) {
+            self.joining.handle_found(now);
+        }
+        if knows_active {
+            self.handle_cluster_found(now);
+        }
+    }
+
+    /// This node knows the members that hold the counters.
+    pub(super) fn handle_cluster_found(&mut self, now: Nanos) {
+        self.awaits_dns_since = None;
+        if self.joining.needs_members() {
+            self.began = now;
+        }
+        self.joining.handle_copied(now);
+    }
+
+    /// The counters of this node's future slots have arrived.
+    pub(super) fn handle_warm(&mut self) {
+        self.joining.handle_warm();
+    }
+
+    /// An active member does not respond. Its standbys have its counters, and can send them once it
+    /// is declared down, so this node waits for that.
+    pub(super) fn handle_silent_member(&mut self, now: Nanos) {
+        if now < self.began.saturating_add(DETECTION_BOUND) {
+            self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
+        }
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
+        if !self.may_time_out() {
+            return;
+        }
+        match self.joining.handle_timeout(now.saturating_sub(slack)) {
+            Some(JoinNews::Refused) => self.log_refusal(now),
+            Some(JoinNews::Alone)
+                if !self.listing.seeds().is_empty() && self.alone_log.is_due(now) =>
+            {
+                tracing::warn!(
+                    seeds = self.seed_names(),
+                    errors = self.errors(),
+                    "no seed answered within the join timeout: this node goes on alone"
+                );
+            }
+            Some(JoinNews::Cold) => {
+                tracing::warn!(
+                    "the counts of this node's slots have not come in time: it goes on without"
+                );
+            }
+            Some(JoinNews::Alone) | None => {}
+        }
+    }
+
+    /// When to call [`handle_timeout`](Self::handle_timeout) and [`start_round`](Self::start_round) next.
+    pub(super) fn poll_timeout(&self, effort: Option<Effort>, slack: Nanos) -> Option<Nanos> {
+        let deadline = self.joining.poll_timeout().filter(|_| self.may_time_out());
+        let deadline = deadline.map(|at| at.saturating_add(slack));
+        // The driver's heartbeat is frequent enough for routine rounds.
+        let round =
+            (effort == Some(Effort::Urgent) && self.current.is_none()).then_some(self.next_urgent);
+        round.into_iter().chain(deadline).min()
+    }
+
+    /// Starts a round if one is due.
+    pub(super) fn start_round(&mut self, now: Nanos, effort: Effort) {
+        let due = match effort {
+            Effort::Urgent => self.next_urgent,
+            Effort::Routine => self.next_routine,
+        };
+        if self.current.is_some() || now < due {
+            return;
+        }
+        let period = Nanos::from_millis(self.random.random_range(ROUTINE_PERIOD_MS));
+        (self.next_urgent, self.next_routine) =
+            (now.saturating_add(SEEK_PERIOD), now.saturating_add(period));
+        self.context.number += 1;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.context.clone().resolve(self.listing.seeds().to_vec()));
+        self.current = Some(Current {
+            effort,
+            started: now,
+            has_answer: false,
+            has_failure: false,
+            duplicate: None,
+            tasks,
+        });
+    }
+
+    /// The effort of a round, unless it has been aborted.
+    pub(super) fn effort_of(&self, round: u64) -> Option<Effort> {
+        let current = self
+            .current
+            .as_ref()
+            .filter(|_| round == self.context.number);
+        current.map(|current| current.effort)
+    }
+
+    pub(super) fn handle_resolved(&mut self, lookups: Vec<Lookup>, known: Known) {
+        let Some(mut current) = self.current.take() else {
+            return;
+        };
+        current.has_answer = lookups.iter().any(|lookup| lookup.result.is_ok());
+        let members = known.members.iter().map(|member| member.peer).collect();
+        self.listing
+            .handle_lookups(current.started, lookups, &members);
+        let targets = match current.effort {
+            Effort::Urgent => self.urgent_targets(&known),
+            Effort::Routine => self.routine_targets(&known, &members),
+        };
+        current
+            .tasks
+            .spawn(self.context.clone().dial(targets, known.members));
+        self.current = Some(current);
+    }
+
+    /// A target responded. Call it before [`handle_answer`](Self::handle_answer).
+    pub(super) fn handle_reached(&mut self, now: Nanos, address: SocketAddr, node: NodeId) {
+        self.attempts.handle_reached(now, address, node);
+        if self.awaited.remove(&address) && self.awaited.is_empty() {
+            self.handle_cluster_found(now);
+        }
+    }
+
+    pub(super) fn handle_failure(
+        &mut self,
+        now: Nanos,
+        address: SocketAddr,
+        error: CopyError,
+        own: &NodeId,
+    ) {
+        if error == CopyError::Dial(DialError::Itself) {
+            return self.attempts.handle_reached(now, address, own.clone());
+        }
+        let (is_joining, shown) = (!self.is_done(), error.to_string());
+        let duplicate = error.duplicate_at(address);
+        if let Some(current) = &mut self.current {
+            current.has_failure = true;
+            current.duplicate = current.duplicate.or(duplicate);
+        }
+        if is_joining {
+            self.duplicate = self.duplicate.or(duplicate);
+        }
+        let is_new_refusal = if error.may_heal() {
+            self.attempts
+                .handle_silence(now, address, error, is_joining);
+            false
+        } else {
+            self.joining.handle_refused();
+            self.attempts.handle_refused(now, address, error)
+        };
+        if is_new_refusal {
+            tracing::warn!(%address, error = shown, "a seed does not take this node in");
+        } else {
+            tracing::debug!(%address, error = shown, "a seed was not reached");
+        }
+    }
+
+    /// Ends the round, and returns what is known now.
+    pub(super) fn handle_done(&mut self, now: Nanos, known: &Known) -> Discovery {
+        if let Some(round) = self.current.take().filter(|it| it.effort == Effort::Urgent) {
+            if self.duplicate.is_some() && round.duplicate.is_none() {
+                self.duplicate = None;
+                self.restart(now, true, BTreeSet::new());
+            } else {
+                self.advance_joining(now, &round, known);
+            }
+        }
+        let is_alone = known.members.len() == 1;
+        if is_alone && self.is_done() && !self.listing.seeds().is_empty() {
+            let errors = self.errors();
+            if !errors.is_empty() && self.alone_log.is_due(now) {
+                tracing::warn!(
+                    seeds = self.seed_names(),
+                    errors,
+                    "this node is alone: it finds none of its seeds"
+                );
+            }
+        }
+        if self.duplicate.is_some() {
+            self.log_refusal(now);
+        }
+        self.discovery(now, known)
+    }
+
+    fn advance_joining(&mut self, now: Nanos, round: &Current, known: &Known) {
+        if self.attempts.refusals().next().is_none() {
+            self.joining.handle_refusals_over(now);
+        }
+        if let Some((since, ttl)) = self.awaits_dns_since.zip(self.dns_ttl) {
+            let is_fresh = round.has_answer && round.started >= since.saturating_add(ttl);
+            // An answer that lists this node is as new as the node, unless the address had an earlier owner.
+            let lists_self = self.listing.addresses().contains(&known.members[0].peer);
+            let is_settled = match known.members.len() {
+                1 => is_fresh && !round.has_failure,
+                _ => is_fresh || lists_self,
+            };
+            if !is_settled && now < since.saturating_add(MINORITY_TIMEOUT) {
+                return;
+            }
+            // Nodes that became active at the same instant would each own every slot for a moment.
+            let is_ahead =
+                |it: &&Identity| it.phase == Phase::Joining && it.node < known.members[0].node;
+            let rank = known.members.iter().filter(is_ahead).count().min(MAX_RANK);
+            let turn = Nanos::from_millis(TURN_MS * rank as u64);
+            if now < self.dns_settled_at.get_or_insert(now).saturating_add(turn) {
+                return;
+            }
+            self.awaits_dns_since = None;
+        }
+        if !round.has_failure && self.listing.failures().is_empty() {
+            self.handle_cluster_found(now);
+        }
+    }
+
+    /// A refused node never times out into the active phase; its timeout only logs the refusal.
+    fn may_time_out(&self) -> bool {
+        self.duplicate.is_none() && (self.awaits_dns_since.is_none() || self.is_refused())
+    }
+
+    fn is_refused(&self) -> bool {
+        self.duplicate.is_some()
+            || self.joining.needs_members()
+                && self.found.is_empty()
+                && self.attempts.refusals().next().is_some()
+    }
+
+    /// A random sample of seeds and former members, after the addresses that this node waits for.
+    fn urgent_targets(&mut self, known: &Known) -> Vec<SocketAddr> {
+        let mut all = self.listing.addresses();
+        all.extend(
+            known
+                .addresses
+                .iter()
+                .chain(&self.awaited)
+                .chain(&self.duplicate),
+        );
+        all.remove(&known.members[0].peer);
+        self.attempts.retain(|address| all.contains(address));
+        let mut targets = Vec::from_iter(all);
+        targets.shuffle(&mut self.random);
+        let seeds = self.listing.addresses();
+        targets.sort_by_key(|it| {
+            (
+                Some(*it) != self.duplicate,
+                !self.awaited.contains(it),
+                !seeds.contains(it),
+            )
+        });
+        targets.truncate(MAX_TARGETS);
+        targets
+    }
+
+    /// The seeds that are not members, least recently dialled first.
+    fn routine_targets(
+        &mut self,
+        known: &Known,
+        members: &BTreeSet<SocketAddr>,
+    ) -> Vec<SocketAddr> {
+        let strangers = &self.listing.addresses() - members;
+        self.attempts.retain(|address| strangers.contains(address));
+        // A seed may be another address of a member, or a load balancer. The cluster as a whole dials
+        // such a seed about once a period, so that its load does not grow with the cluster.
+        let is_my_turn = self.random.random_range(0..known.members.len()) == 0;
+        let is_member = |node: &NodeId| known.members.iter().any(|member| member.node == *node);
+        let mut targets = Vec::from_iter(strangers);
+        targets.retain(|it| is_my_turn || !self.attempts.reached(*it).is_some_and(is_member));
+        targets.shuffle(&mut self.random);
+        targets.sort_by_key(|it| self.attempts.last_dialled(*it));
+        targets.truncate(MAX_ROUTINE_TARGETS);
+        targets
+    }
+
+    fn discovery(&self, now: Nanos, known: &Known) -> Discovery {
+        let (seeds, is_refused) = (self.listing.addresses(), self.is_refused());
+        let mut warnings = Vec::new();
+        let mut refusals: Vec<_> = self.attempts.refusals().collect();
+        refusals.retain(|(address, _)| is_refused || seeds.contains(address));
+        refusals.sort_by_key(|(address, error)| error.duplicate_at(*address).is_none());
+        if let Some((address, error)) = refusals.first() {
+            let effect = match is_refused {
+                true => "this node is refused by its seeds and stays out of the cluster".to_owned(),
+                false => format!(
+                    "seeds that count separately from this node: {}",
+                    list(refusals.iter().map(|it| it.0))
+                ),
+            };
+            warnings.push(format!("{effect}; {}", error.advice(*address)));
+        }
+        let patience = match self.listing.has_names() {
+            true => SILENT_NAME.saturating_add(self.dns_ttl.unwrap_or_default()),
+            false => SILENT_ADDRESS,
+        };
+        let is_reported = |(address, since): &(SocketAddr, Nanos)| {
+            seeds.contains(address)
+                && !known.addresses.contains(address)
+                && now.saturating_sub(*since) >= patience
+        };
+        let silent = list(self.attempts.silences().filter(is_reported).map(|it| it.0));
+        if self.awaits_dns_since.is_some() && !is_refused {
+            let errors = self.errors();
+            let cause = if errors.is_empty() {
+                "its seeds list no other node"
+            } else {
+                &errors
+            };
+            warnings.push(format!(
+                "this node has met no running member and waits for a fresh DNS answer ({cause}); \
+                 if this lasts longer than dns_ttl, check DNS, UDP and the listed nodes; it starts \
+                 alone after five minutes"
+            ));
+        } else if !silent.is_empty() {
+            warnings.push(format!(
+                "seeds that have never responded: {silent}; nodes that run there count separately, \
+                 so check UDP between the nodes, or remove these seeds"
+            ));
+        } else if known.members.len() == 1 && !is_refused && !self.listing.failures().is_empty() {
+            warnings.push(format!(
+                "this node is alone and cannot look up its seeds ({}); check their names and DNS",
+                list(self.listing.failures().iter())
+            ));
+        }
+        Discovery {
+            delisted: self.listing.delisted(),
+            is_refused,
+            is_shut_out: known.members.len() == 1 && !refusals.is_empty(),
+            warnings,
+        }
+    }
+
+    fn log_refusal(&mut self, now: Nanos) {
+        if let Some((address, error)) = self.attempts.refusals().next()
+            && self.refusal_log.is_due(now)
+        {
+            tracing::error!(
+                %address,
+                reason = %error,
+                refusing = self.attempts.refusals().count(),
+                compare = error.to_compare(),
+                "this node is refused by its seeds and stays out of the cluster"
+            );
+        }
+    }
+
+    fn seed_names(&self) -> String {
+        list(self.listing.seeds().iter().map(name_of))
+    }
+
+    fn errors(&self) -> String {
+        list(
+            self.listing
+                .failures()
+                .iter()
+                .cloned()
+                .chain(self.attempts.errors()),
+        )
+    }
+}

@@ -1,0 +1,174 @@
+//! The latest result of dialling each seed, and the warnings that follow from those results.
+
+use std::{collections::BTreeMap, fmt::Display, net::SocketAddr};
+
+use tollgate_limit::{Nanos, NodeId};
+
+use crate::gossip::member_list::CopyError;
+
+/// How many items a list names; the others are counted.
+const NAMED: usize = 4;
+
+/// The results by address. The joiner keeps only the addresses that it may still dial.
+#[derive(Debug, Default)]
+pub(super) struct Attempts(BTreeMap<SocketAddr, Attempt>);
+
+#[derive(Debug)]
+struct Attempt {
+    at: Nanos,
+    outcome: Outcome,
+}
+
+#[derive(Debug)]
+enum Outcome {
+    /// This node responded. Its advertised address may be a different one.
+    Reached(NodeId),
+    Silent {
+        since: Nanos,
+        error: CopyError,
+    },
+    Refused(CopyError),
+}
+
+impl Attempts {
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&SocketAddr) -> bool) {
+        self.0.retain(|address, _| keep(address));
+    }
+
+    pub(super) fn handle_reached(&mut self, at: Nanos, address: SocketAddr, node: NodeId) {
+        let outcome = Outcome::Reached(node);
+        self.0.insert(address, Attempt { at, outcome });
+    }
+
+    /// Returns whether the refusal is new.
+    pub(super) fn handle_refused(
+        &mut self,
+        at: Nanos,
+        address: SocketAddr,
+        error: CopyError,
+    ) -> bool {
+        let outcome = Outcome::Refused(error);
+        let last = self.0.insert(address, Attempt { at, outcome });
+        !last.is_some_and(|last| matches!(last.outcome, Outcome::Refused(_)))
+    }
+
+    /// A refusal outlasts silence if `is_joining`, because the seed would refuse again after a
+    /// restart. The exception is a duplicate id, which ends with the other process.
+    pub(super) fn handle_silence(
+        &mut self,
+        at: Nanos,
+        address: SocketAddr,
+        error: CopyError,
+        is_joining: bool,
+    ) {
+        let outcome = match self.0.remove(&address).map(|last| last.outcome) {
+            Some(Outcome::Refused(error))
+                if is_joining && error.duplicate_at(address).is_none() =>
+            {
+                Outcome::Refused(error)
+            }
+            Some(Outcome::Silent { since, .. }) => Outcome::Silent { since, error },
+            Some(Outcome::Refused(_) | Outcome::Reached(_)) | None => {
+                Outcome::Silent { since: at, error }
+            }
+        };
+        self.0.insert(address, Attempt { at, outcome });
+    }
+
+    pub(super) fn last_dialled(&self, address: SocketAddr) -> Option<Nanos> {
+        Some(self.0.get(&address)?.at)
+    }
+
+    /// The node that last responded at an address.
+    pub(super) fn reached(&self, address: SocketAddr) -> Option<&NodeId> {
+        match &self.0.get(&address)?.outcome {
+            Outcome::Reached(node) => Some(node),
+            Outcome::Silent { .. } | Outcome::Refused(_) => None,
+        }
+    }
+
+    pub(super) fn refusals(&self) -> impl Iterator<Item = (SocketAddr, &CopyError)> {
+        self.0
+            .iter()
+            .filter_map(|(address, attempt)| match &attempt.outcome {
+                Outcome::Refused(error) => Some((*address, error)),
+                Outcome::Reached(_) | Outcome::Silent { .. } => None,
+            })
+    }
+
+    /// The addresses that do not respond, with the time of the first failure.
+    pub(super) fn silences(&self) -> impl Iterator<Item = (SocketAddr, Nanos)> {
+        self.0
+            .iter()
+            .filter_map(|(address, attempt)| match &attempt.outcome {
+                Outcome::Silent { since, .. } => Some((*address, *since)),
+                Outcome::Reached(_) | Outcome::Refused(_) => None,
+            })
+    }
+
+    /// One `address: error` for each failure.
+    pub(super) fn errors(&self) -> impl Iterator<Item = String> {
+        self.0
+            .iter()
+            .filter_map(|(address, attempt)| match &attempt.outcome {
+                Outcome::Silent { error, .. } | Outcome::Refused(error) => {
+                    Some(format!("{address}: {error}"))
+                }
+                Outcome::Reached(_) => None,
+            })
+    }
+}
+
+/// The first few items, and the number of the others.
+pub(crate) fn list(mut items: impl Iterator<Item = impl Display>) -> String {
+    let named: Vec<_> = items
+        .by_ref()
+        .take(NAMED)
+        .map(|item| item.to_string())
+        .collect();
+    match items.count() {
+        0 => named.join(", "),
+        others => format!("{} and {others} more", named.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    use tollgate_limit::Nanos;
+
+    use super::{Attempts, list};
+    use crate::{gossip::member_list::CopyError, transport::DialError};
+
+    const NOW: Nanos = Nanos::ZERO;
+
+    fn at(port: u16) -> SocketAddr {
+        SocketAddr::from((Ipv4Addr::LOCALHOST, port))
+    }
+
+    #[test]
+    fn a_refusal_is_new_once_and_outlasts_silence_while_joining() {
+        let mut attempts = Attempts::default();
+        assert!(attempts.handle_refused(NOW, at(1), CopyError::OtherCluster));
+        attempts.handle_silence(NOW, at(1), CopyError::TimedOut, true);
+        assert!(!attempts.handle_refused(NOW, at(1), CopyError::OtherCluster));
+        attempts.handle_silence(NOW, at(1), CopyError::TimedOut, false);
+        assert_eq!(attempts.refusals().count(), 0);
+    }
+
+    #[test]
+    fn a_process_with_the_same_name_refuses_until_it_ends() {
+        let mut attempts = Attempts::default();
+        attempts.handle_refused(NOW, at(1), CopyError::Dial(DialError::SameName));
+        attempts.handle_silence(NOW, at(1), CopyError::TimedOut, true);
+        assert_eq!(attempts.refusals().count(), 0);
+    }
+
+    #[test]
+    fn a_long_list_is_cut() {
+        let all = (1..7_u16).map(|number| format!("n{number}"));
+        assert_eq!(list(all), "n1, n2, n3, n4 and 2 more");
+        assert_eq!(list(std::iter::empty::<u8>()), "");
+    }
+}

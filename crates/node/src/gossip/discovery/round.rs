@@ -1,0 +1,146 @@
+//! The I/O of one discovery round: looks up the seeds' names, then copies member lists.
+//!
+//! Every step has a timeout, so a round always ends.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use tokio::{sync::mpsc, time::timeout};
+use tollgate_cluster::MAX_MEMBERS;
+use tollgate_wire::identity::Identity;
+
+use crate::{
+    config::Seed,
+    gossip::{
+        events::{Event, Lookup, Progress},
+        member_list,
+        member_list::{Copied, CopyError},
+    },
+    seeds::{LOOK_UP_TIMEOUT, Resolve},
+    transport::{DialError, Transport, close::CloseCode, pacer::Pacer},
+};
+
+/// A round ends early after this many copies, if they name an active member or every address.
+const ENOUGH_COPIES: usize = 4;
+/// How long a process that may share its id with another one has to respond.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most duplicate ids that are probed for one copy.
+const MAX_PROBES: usize = 4;
+
+/// What the tasks of a round need.
+#[derive(Clone, Debug)]
+pub(in crate::gossip) struct Round {
+    pub(in crate::gossip) number: u64,
+    pub(in crate::gossip) transport: Arc<Transport>,
+    pub(in crate::gossip) resolver: Arc<dyn Resolve>,
+    pub(in crate::gossip) fingerprint: u64,
+    pub(in crate::gossip) events: mpsc::Sender<Event>,
+}
+
+impl Round {
+    pub(super) async fn resolve(self, seeds: Vec<Seed>) {
+        let round = &self;
+        let lookups = seeds
+            .iter()
+            .enumerate()
+            .filter_map(|(seed, name)| match name {
+                Seed::Name { host, port } => Some(async move {
+                    let result = round.look_up(host, *port).await;
+                    Lookup { seed, result }
+                }),
+                Seed::Address(_) => None,
+            });
+        self.send(Progress::Resolved(join_all(lookups).await)).await;
+    }
+
+    /// Dials the targets in order, a few at a time. `members` lists this node first.
+    pub(super) async fn dial(self, targets: Vec<SocketAddr>, members: Vec<Identity>) {
+        let pacer = Pacer::new(Arc::clone(&self.transport.activity));
+        let request = |address| {
+            let response = pacer.run(self.request(address, &members));
+            async move { (address, response.await) }
+        };
+        let mut requests: FuturesUnordered<_> = targets.iter().copied().map(request).collect();
+        let (mut copies, mut unknown) = (0, targets.clone());
+        while (copies < ENOUGH_COPIES || !unknown.is_empty())
+            && let Some((address, result)) = requests.next().await
+        {
+            if let Ok(copied) = &result {
+                copies += 1;
+                unknown.retain(|it| !copied.knows_active() && !copied.knows(*it));
+            }
+            let result = result.map(Box::new);
+            self.send(Progress::Response { address, result }).await;
+        }
+        self.send(Progress::Done).await;
+    }
+
+    async fn look_up(&self, host: &str, port: u16) -> Result<BTreeSet<SocketAddr>, String> {
+        match timeout(LOOK_UP_TIMEOUT, self.resolver.look_up(host, port)).await {
+            Ok(Ok(addresses)) if addresses.is_empty() => Err("the name has no address".to_owned()),
+            // A name may have an address of each family for every node.
+            Ok(Ok(addresses)) => Ok(addresses.into_iter().take(2 * MAX_MEMBERS).collect()),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_elapsed) => Err("the lookup timed out".to_owned()),
+        }
+    }
+
+    /// Copies a member list, unless merging it would put two running processes under one id.
+    async fn request(
+        &self,
+        address: SocketAddr,
+        members: &[Identity],
+    ) -> Result<Copied, CopyError> {
+        let connection = self.transport.connect_gossip(address, None).await?;
+        let copied = member_list::fetch(connection, self.fingerprint).await?;
+        let conflicts: Vec<_> = copied
+            .running()
+            .filter_map(|theirs| {
+                let index = members.iter().position(|ours| ours.node == theirs.node)?;
+                let ours = &members[index];
+                (ours.boot != theirs.boot && ours.peer != theirs.peer).then_some((
+                    index == 0,
+                    ours,
+                    theirs,
+                ))
+            })
+            .take(MAX_PROBES)
+            .collect();
+        for (is_own, ours, theirs) in conflicts {
+            if self.responds(theirs).await && (is_own || self.responds(ours).await) {
+                CloseCode::Replaced.close(&copied.from.connection);
+                return Err(CopyError::DuplicateId {
+                    node: theirs.node.clone(),
+                    address: theirs.peer,
+                    is_own,
+                });
+            }
+        }
+        Ok(copied)
+    }
+
+    /// Whether a process with this member's id is running at its address.
+    async fn responds(&self, member: &Identity) -> bool {
+        let dial = self
+            .transport
+            .connect_gossip(member.peer, Some(&member.node));
+        match self.transport.activity.timeout(PROBE_TIMEOUT, dial).await {
+            Ok(Ok(dialled)) => {
+                CloseCode::Replaced.close(&dialled.connection);
+                true
+            }
+            Ok(Err(error)) => error == DialError::SameName,
+            Err(_elapsed) => false,
+        }
+    }
+
+    async fn send(&self, progress: Progress) {
+        let event = Event::Discovery {
+            round: self.number,
+            progress,
+        };
+        if self.events.send(event).await.is_err() {
+            tracing::trace!("control has ended");
+        }
+    }
+}

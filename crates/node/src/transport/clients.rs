@@ -1,0 +1,128 @@
+//! Client streams: accepted here, spoken to by whoever takes them. Plain byte streams from here on.
+
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use quinn::{Connection, RecvStream, SendStream, VarInt};
+use rustls::pki_types::CertificateDer;
+use tokio::sync::mpsc;
+
+use super::ClientConnection;
+
+/// The most streams that wait to be taken; above it accepting waits.
+const STREAM_QUEUE: usize = 256;
+
+/// One stream of a client. Both halves are tokio's byte streams.
+#[derive(Debug)]
+pub struct ClientStream {
+    /// What the client says.
+    pub receive: RecvStream,
+    /// What it is answered.
+    pub send: SendStream,
+    /// The name in the client's certificate; `None` without one.
+    pub client: Option<String>,
+}
+
+/// A client's stream and the rights in its certificate.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct AuthorizedStream {
+    /// The stream.
+    pub stream: ClientStream,
+    /// Whether the client may make the calls that can lift a limit.
+    pub may_adjust: bool,
+}
+
+/// The streams of all clients.
+#[derive(Debug)]
+pub(crate) struct ClientStreams {
+    streams: mpsc::Receiver<AuthorizedStream>,
+}
+
+impl ClientStreams {
+    /// Takes connections from now on, until their source ends.
+    pub(crate) fn start(connections: mpsc::Receiver<ClientConnection>) -> Self {
+        let (sender, streams) = mpsc::channel(STREAM_QUEUE);
+        tokio::spawn(accept(connections, sender));
+        Self { streams }
+    }
+
+    /// The next stream; `None` when the node has stopped. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<AuthorizedStream> {
+        self.streams.recv().await
+    }
+}
+
+async fn accept(
+    mut connections: mpsc::Receiver<ClientConnection>,
+    streams: mpsc::Sender<AuthorizedStream>,
+) {
+    while let Some(ClientConnection { connection, name }) = connections.recv().await {
+        tokio::spawn(accept_streams(connection, name, streams.clone()));
+    }
+}
+
+async fn accept_streams(
+    connection: Connection,
+    client: Option<String>,
+    streams: mpsc::Sender<AuthorizedStream>,
+) {
+    let may_adjust = has_adjust_right(&connection);
+    while let Ok((send, receive)) = connection.accept_bi().await {
+        let stream = ClientStream {
+            receive,
+            send,
+            client: client.clone(),
+        };
+        let authorized = AuthorizedStream { stream, may_adjust };
+        if streams.send(authorized).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The transport has already verified the certificate and its cluster.
+fn has_adjust_right(connection: &Connection) -> bool {
+    let identity = connection.peer_identity();
+    let chain = identity.and_then(|it| it.downcast::<Vec<CertificateDer<'static>>>().ok());
+    chain.is_some_and(|chain| chain.first().is_some_and(tollgate_tls::has_adjust_right))
+}
+
+/// `H3_EXCESSIVE_LOAD` of RFC 9114.
+const EXCESSIVE_LOAD: VarInt = VarInt::from_u32(0x107);
+
+/// A client connection that negotiated `h3`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Http3Connection {
+    /// The connection.
+    pub connection: Connection,
+    /// The server must end the connection after this time, so that the certificates are verified again.
+    pub max_age: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Http3Queue(ArcSwapOption<mpsc::Sender<Http3Connection>>);
+
+impl Http3Queue {
+    pub(super) fn open(&self, capacity: usize) -> mpsc::Receiver<Http3Connection> {
+        let (sender, receiver) = mpsc::channel(capacity);
+        self.0.store(Some(sender.into()));
+        receiver
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.0.load().is_some()
+    }
+
+    /// Queues a connection, or closes it if the queue is full or has no receiver.
+    pub(super) fn push(&self, connection: Connection, max_age: Duration) {
+        match self.0.load().as_deref().map(mpsc::Sender::try_reserve) {
+            Some(Ok(permit)) => permit.send(Http3Connection {
+                connection,
+                max_age,
+            }),
+            Some(Err(_)) | None => connection.close(EXCESSIVE_LOAD, b"busy"),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Frames off a QUIC stream: read what is there, hand out one frame after the other.
+//!
+//! Knows nothing of messages. Invariant: the buffer never grows beyond one frame of the cap and one
+//! read.
+
+use quinn::{Connection, ReadError, RecvStream};
+use thiserror::Error;
+use tollgate_limit::NodeId;
+use tollgate_wire::{
+    CodecError, frame,
+    frame::{Frame, FrameError, MAX_PEER_FRAME},
+};
+use tracing::{debug, warn};
+
+use super::close::CloseCode;
+
+/// Bytes asked of the stream at first. A node has four streams for each peer, most of them quiet.
+const FIRST_READ_LENGTH: usize = 256;
+/// The most bytes asked of the stream at once.
+const READ_LENGTH: usize = 16 * 1024;
+
+/// Frames of one stream between peers.
+#[derive(Debug)]
+pub(crate) struct FrameReader {
+    stream: RecvStream,
+    buffer: Vec<u8>,
+    start: usize,
+    end: usize,
+}
+
+/// Why no more frames come. The peer's fault or the connection's.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub(crate) enum FramesError {
+    /// The stream or its connection ended.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The bytes are not frames.
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+}
+
+/// Whether the stream goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Filled {
+    /// Bytes came.
+    More,
+    /// The peer has finished the stream.
+    Finished,
+}
+
+impl FrameReader {
+    pub(crate) fn new(stream: RecvStream) -> Self {
+        Self {
+            stream,
+            buffer: Vec::new(),
+            start: 0,
+            end: 0,
+        }
+    }
+
+    /// Waits for bytes and reads what is there. Cancel safe.
+    pub(crate) async fn fill(&mut self) -> Result<Filled, FramesError> {
+        let was_full = self.end == self.buffer.len();
+        self.buffer.copy_within(self.start..self.end, 0);
+        self.end -= self.start;
+        self.start = 0;
+        let room = (self.buffer.len() * 4).clamp(FIRST_READ_LENGTH, READ_LENGTH);
+        if was_full && self.buffer.len() < self.end + room {
+            self.buffer.resize(self.end + room, 0);
+        }
+        match self.stream.read(&mut self.buffer[self.end..]).await? {
+            Some(read) => {
+                self.end += read;
+                Ok(Filled::More)
+            }
+            None => Ok(Filled::Finished),
+        }
+    }
+
+    /// The next whole frame that was read.
+    pub(crate) fn next(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
+        let found = frame::split(&self.buffer[self.start..self.end], MAX_PEER_FRAME)?;
+        Ok(found.map(|(frame, length)| {
+            self.start += length;
+            frame
+        }))
+    }
+}
+
+/// Why a stream is not served on.
+#[derive(Debug)]
+pub(crate) enum StreamError {
+    /// The connection or the stream ended.
+    Ended,
+    /// The peer's bytes are not the protocol.
+    Malformed(String),
+    /// The peer is not who may ask, or belongs to another cluster.
+    Refused(&'static str),
+}
+
+impl StreamError {
+    pub(crate) fn close(self, connection: &Connection, peer: &NodeId) {
+        match self {
+            Self::Ended => debug!(%peer, "peer stream ended"),
+            Self::Malformed(problem) => {
+                warn!(%peer, problem, "closing peer connection: malformed frames");
+                CloseCode::Malformed.close(connection);
+            }
+            Self::Refused(reason) => {
+                warn!(%peer, reason, "closing peer connection: refused");
+                CloseCode::Refused.close(connection);
+            }
+        }
+    }
+}
+
+impl From<FramesError> for StreamError {
+    fn from(error: FramesError) -> Self {
+        match error {
+            FramesError::Read(_) => Self::Ended,
+            FramesError::Frame(error) => Self::Malformed(error.to_string()),
+        }
+    }
+}
+
+impl From<CodecError> for StreamError {
+    fn from(error: CodecError) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
