@@ -24,7 +24,7 @@ use crate::{
     adjustment_queue::{Adjustment, AdjustmentQueue, RETRY_INTERVAL, Rejection, Reservation},
     clock::Clock as _,
     gossip::Control,
-    link::{NotTaken, Response},
+    link::{AdjustmentRejected, Response},
     owner::Owner,
     routes::{RouteTable, Routes, Target},
 };
@@ -89,7 +89,7 @@ impl Adjuster {
     pub(crate) fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Amendment) {
         match self.charging_standby(&self.routes.load(), release.ask.key.slot(), granted_by) {
             Some(Target::Local) => self.owner.amend_replica(now, &release),
-            Some(Target::Peer(link)) => link.give_back(now, Nanos::ZERO, release, None),
+            Some(Target::Peer(link)) => link.roll_back(now, Nanos::ZERO, release, None),
             Some(Target::Nobody) | None => {}
         }
     }
@@ -118,14 +118,14 @@ impl Adjuster {
         if let Some(change) = change.filter(|it| !is_stale(it)) {
             let taken = match self.owner.target(&routes, ask.key.slot()) {
                 Target::Local if self.apply_locally(now, change) => Ok(None),
-                Target::Local | Target::Nobody => Err(NotTaken(reservation)),
+                Target::Local | Target::Nobody => Err(AdjustmentRejected(reservation)),
                 Target::Peer(link) => link
-                    .amend_until(now, change, reservation)
+                    .adjust(now, change, reservation)
                     .map(|sequence| Some((link, sequence))),
             };
             match taken {
                 Ok(in_flight) => sent = in_flight,
-                Err(NotTaken(reservation)) => {
+                Err(AdjustmentRejected(reservation)) => {
                     if let Some(reservation) = reservation {
                         self.queue.put(now, reservation, change);
                     }
@@ -136,7 +136,7 @@ impl Adjuster {
         // The read follows the adjustment on the same stream, so it sees the result.
         let reading = self.read_counter(&routes, deadline, ask).await?;
         // If the stream was reopened in between, the read may have overtaken the adjustment.
-        if sent.is_some_and(|(link, sequence)| !link.has_amended(sequence)) {
+        if sent.is_some_and(|(link, sequence)| !link.is_acknowledged(sequence)) {
             return Err(CounterUnreachable);
         }
         Ok(reading)
@@ -250,7 +250,7 @@ impl Adjuster {
             (Some(Target::Peer(link)), Some(Rejection { peer, .. })) if link.peer() == peer => {
                 owner
             }
-            (Some(Target::Peer(link)), _) if !link.is_heard(now) => {
+            (Some(Target::Peer(link)), _) if !link.is_responsive(now) => {
                 let has_waited = now >= adjustment.queued_at.saturating_add(STANDBY_TIMEOUT);
                 // A leaving node has no time to wait.
                 let is_due = has_waited || routes.view.phase() == Phase::Leaving;
@@ -294,9 +294,9 @@ impl Adjuster {
             rejection,
             reservation,
         } = adjustment;
-        match link.amend_until(now, returned, Some(reservation)) {
+        match link.adjust(now, returned, Some(reservation)) {
             Ok(_) => None,
-            Err(NotTaken(reservation)) => reservation.map(|reservation| Adjustment {
+            Err(AdjustmentRejected(reservation)) => reservation.map(|reservation| Adjustment {
                 returned,
                 queued_at,
                 rejection,

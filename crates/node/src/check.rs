@@ -28,7 +28,7 @@ use crate::{
     link::Group,
     telemetry::{
         hot_keys::{HotKeys, Sample},
-        spans::{Begun, Spans},
+        spans::{OpenSpan, Spans},
     },
 };
 
@@ -157,7 +157,7 @@ impl Checker {
         request: Request,
         applied: AppliedLimits,
         sample: Option<Sample>,
-        span: Option<Begun>,
+        span: Option<OpenSpan>,
     ) -> Checked {
         if self.switches.is_killed() {
             return Checked::Now(self.pipeline.bypass(request, applied));
@@ -173,7 +173,12 @@ impl Checker {
         }
     }
 
-    fn observe(&self, decision: Decision, sample: Option<Sample>, span: Option<Begun>) -> Decision {
+    fn observe(
+        &self,
+        decision: Decision,
+        sample: Option<Sample>,
+        span: Option<OpenSpan>,
+    ) -> Decision {
         if let Some(sample) = sample {
             self.hot.record(self.clock.now(), sample, &decision);
         }

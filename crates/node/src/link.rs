@@ -199,7 +199,7 @@ pub(crate) struct SentRequest {
 /// A link did not take a change of a counter: too much is outstanding, or the peer is no member any more.
 /// Its room is given back.
 #[derive(Debug)]
-pub(crate) struct NotTaken(pub(crate) Option<Reservation>);
+pub(crate) struct AdjustmentRejected(pub(crate) Option<Reservation>);
 
 impl Link {
     /// The way to this boot of a peer; what the peer does not take goes to the adjustments.
@@ -274,7 +274,7 @@ impl Link {
     }
 
     /// Whether the peer would receive what is sent now, as far as its responses show.
-    pub(crate) fn is_heard(&self, now: Nanos) -> bool {
+    pub(crate) fn is_responsive(&self, now: Nanos) -> bool {
         self.is_usable() && self.health().silence(now) <= SILENT_AFTER
     }
 

@@ -212,7 +212,7 @@ impl Owner {
         out: &mut impl Extend<Verdict>,
     ) {
         self.store.decide_all(now, asks, mode, out);
-        self.counters.stood_by.raise();
+        self.counters.decided_as_standby.increment();
         if mode == Mode::Consume {
             self.unreported
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));

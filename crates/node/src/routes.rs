@@ -179,7 +179,7 @@ impl Routes {
         let (kill, shadow) = (switches.is_killed(), switches.is_shadow());
         warn!(kill, shadow, "the switches of the cluster were set");
         for link in self.links() {
-            link.tell_switches();
+            link.send_switches();
         }
     }
 

@@ -136,7 +136,7 @@ impl Claims {
             let boot = BootId(item.charge.boot);
             let routes = self.adjuster.routes.load();
             match routes.link_to(&limit.node) {
-                Some(link) => link.give_back(now, Nanos::ZERO, amendment, Some(boot)),
+                Some(link) => link.roll_back(now, Nanos::ZERO, amendment, Some(boot)),
                 None => self
                     .adjuster
                     .queue

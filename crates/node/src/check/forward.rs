@@ -386,7 +386,7 @@ impl<'a> Retry<'a> {
         let used = used.map(|answer| (BootId(answer.boot), self.forward.id(self.number)));
         let charges = Arc::new(Charges::new(self.forward.asks.clone(), used));
         for InDoubt { link, number, id } in self.in_doubt {
-            link.handle_unused(number, id, Arc::clone(&charges));
+            link.discard_late_reply(number, id, Arc::clone(&charges));
         }
     }
 }

@@ -522,7 +522,7 @@ impl Pipeline {
             };
             tally.count(&limit.verdict, limit.decided_by);
             if limit.degraded && limit.verdict.is_allowed() {
-                self.owner.counters.degraded_admissions.raise();
+                self.owner.counters.degraded_admissions.increment();
             }
         }
     }
@@ -552,7 +552,7 @@ impl Pipeline {
                 self.cache.forget(charge.key);
                 if let Some(link) = self.routes.load().link_to(node) {
                     let amendment = rollback_of(charge, age);
-                    link.give_back(now, age, amendment, Some(BootId(charge.boot)));
+                    link.roll_back(now, age, amendment, Some(BootId(charge.boot)));
                 }
             }
         }

@@ -346,7 +346,7 @@ impl Link {
         let version = peer_protocol(connection).map(|protocol| protocol.newest());
         self.version.store(version.unwrap_or(0), Ordering::Relaxed);
         let now = self.clock.now();
-        self.counters.connects.raise();
+        self.counters.connects.increment();
         let mut state = self.state.lock();
         state.connection = Some(connection.clone());
         state.connected_at = now;
@@ -362,7 +362,7 @@ impl Link {
             info!(peer = %self.peer, version, "peer connected");
         }
         self.ping(now);
-        self.tell_switches();
+        self.send_switches();
         self.send_status(&self.statuses.with_all_losses(now));
         outlet
     }

@@ -108,7 +108,7 @@ impl LateReplies {
     }
 
     /// The check was answered without the reply.
-    pub(super) fn handle_unused(
+    pub(super) fn discard_late_reply(
         &mut self,
         number: u64,
         name: RequestId,
@@ -191,11 +191,11 @@ mod tests {
         late.handle_timeout(Nanos::ZERO, 2, Nanos::ZERO);
         assert!(late.handle_reply(1, came()).is_none());
         assert!(
-            late.handle_unused(1, RequestId::default(), charges())
+            late.discard_late_reply(1, RequestId::default(), charges())
                 .is_some()
         );
         assert!(
-            late.handle_unused(2, RequestId::default(), charges())
+            late.discard_late_reply(2, RequestId::default(), charges())
                 .is_none()
         );
         assert!(late.handle_reply(2, came()).is_some());
@@ -221,7 +221,7 @@ mod tests {
         let mut late = LateReplies::default();
         assert!(late.handle_reply(1, came()).is_none());
         assert!(
-            late.handle_unused(1, RequestId::default(), charges())
+            late.discard_late_reply(1, RequestId::default(), charges())
                 .is_none()
         );
     }

@@ -19,7 +19,7 @@ use tollgate_wire::{
 use tracing::{debug, warn};
 
 use super::{
-    AMEND, Fingerprints, Link, NotTaken, PING, Response,
+    AMEND, AdjustmentRejected, Fingerprints, Link, PING, Response,
     late_replies::{Charges, Late, RequestId, Unwanted},
 };
 use crate::{adjustment_queue::Reservation, clock::Clock as _};
@@ -141,13 +141,17 @@ impl Link {
     }
 
     /// A check that timed out here was answered: what is told late of other charges for it goes back.
-    pub(crate) fn handle_unused(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
-        let unwanted = self.state.lock().late.handle_unused(number, id, charges);
+    pub(crate) fn discard_late_reply(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
+        let unwanted = self
+            .state
+            .lock()
+            .late
+            .discard_late_reply(number, id, charges);
         self.undo(self.clock.now(), unwanted);
     }
 
     /// Waits for what the peer says late to a check that timed out here; not for ever.
-    pub(crate) async fn hear_late(
+    pub(crate) async fn await_late_reply(
         &self,
         number: u64,
     ) -> Option<(Option<Said>, SmallVec<[Verdict; 1]>)> {
@@ -177,7 +181,7 @@ impl Link {
             .is_none_or(|said| said.node == self.peer.as_str());
         for amendment in charges_of(&charges.asks, age, &verdicts) {
             if is_own {
-                self.give_back(now, age, amendment, said.as_ref().map(|said| said.boot));
+                self.roll_back(now, age, amendment, said.as_ref().map(|said| said.boot));
             } else {
                 // The peer had passed the check on.
                 self.adjustments.give_back(now, age, amendment, boot);
@@ -188,7 +192,7 @@ impl Link {
     /// Gives a charge that is so old at most back to the boot of the peer that charged, if it is told; to another it is a refund. Sent
     /// again until it is acknowledged or its window has passed. If too much is outstanding the charge stays: the error is to
     /// refuse.
-    pub(crate) fn give_back(
+    pub(crate) fn roll_back(
         &self,
         now: Nanos,
         age: Nanos,
@@ -200,7 +204,7 @@ impl Link {
             expires: now.saturating_add(amendment.life_left(age)),
             boot: boot.filter(|_| !amendment.outlives_owner()),
         };
-        if self.amend_until(now, change, None).is_err() {
+        if self.adjust(now, change, None).is_err() {
             let mut state = self.state.lock();
             if now >= state.quiet_until {
                 state.quiet_until = now.saturating_add(WARNING_INTERVAL);
@@ -213,22 +217,22 @@ impl Link {
     /// as long. Its number.
     ///
     /// # Errors
-    /// [`NotTaken`]: nothing is sent.
-    pub(crate) fn amend_until(
+    /// [`AdjustmentRejected`]: nothing is sent.
+    pub(crate) fn adjust(
         &self,
         now: Nanos,
         change: Returned,
         room: Option<Reservation>,
-    ) -> Result<u64, NotTaken> {
+    ) -> Result<u64, AdjustmentRejected> {
         let mut state = self.state.lock();
         let Returned {
             amendment, expires, ..
         } = change.for_owner(now, state.amendments.owner());
         if state.is_retired || expires <= now {
-            return Err(NotTaken(room));
+            return Err(AdjustmentRejected(room));
         }
         let pushed = state.amendments.push_until(expires, amendment, room);
-        let sequence = pushed.map_err(|QueueFull(room)| NotTaken(room))?;
+        let sequence = pushed.map_err(|QueueFull(room)| AdjustmentRejected(room))?;
         // Else it waits: a peer that hears and is not heard would do what the next one does again.
         let is_sent = self.is_usable();
         if is_sent {
@@ -243,12 +247,12 @@ impl Link {
     }
 
     /// Whether the peer has said that it did what has this number.
-    pub(crate) fn has_amended(&self, sequence: u64) -> bool {
+    pub(crate) fn is_acknowledged(&self, sequence: u64) -> bool {
         !self.state.lock().amendments.is_outstanding(sequence)
     }
 
     /// Whether a change waits for the peer.
-    pub(crate) fn is_amending(&self) -> bool {
+    pub(crate) fn has_pending_adjustments(&self) -> bool {
         !self.state.lock().amendments.is_empty()
     }
 

@@ -50,7 +50,7 @@ impl Link {
         } = &mut *state;
         let mut turns = Vec::new();
         in_flight.expire(now, |number, pending| {
-            self.counters.timeouts.raise();
+            self.counters.timeouts.increment();
             late.handle_timeout(now, number, pending.sent_at);
             let was_too_short =
                 pending.deadline.saturating_sub(pending.sent_at) <= self.round_trip();
@@ -83,7 +83,7 @@ impl Link {
     /// Repeats what the peer has not acknowledged. Returns whether to call it again in [`PING_INTERVAL`].
     pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
         if self.owes_switches.swap(false, Ordering::Relaxed) {
-            self.tell_switches();
+            self.send_switches();
         }
         if self.owes_status.swap(false, Ordering::Relaxed) {
             self.send_status(&self.statuses.with_all_losses(now));
@@ -107,7 +107,7 @@ impl Link {
             false => Vec::new(),
         };
         let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);
-        let is_amending = !state.amendments.is_empty();
+        let has_pending_adjustments = !state.amendments.is_empty();
         let may_ping =
             silence == Nanos::ZERO || now.saturating_sub(state.health.last_ping) >= slack;
         drop(state);
@@ -117,7 +117,7 @@ impl Link {
         for (sequence, amendment) in due {
             self.send_amendment(sequence, &amendment);
         }
-        is_failing || is_amending
+        is_failing || has_pending_adjustments
     }
 
     /// Pings a peer whose health is in doubt, at most once in [`PING_INTERVAL`].
@@ -129,7 +129,7 @@ impl Link {
     }
 
     /// Tells the peer how the switches stand. If the stream takes nothing the peer is told soon.
-    pub(crate) fn tell_switches(&self) {
+    pub(crate) fn send_switches(&self) {
         let request = Request::Switches(self.switches.registers());
         let put = self
             .lane
@@ -176,7 +176,7 @@ impl Link {
         let peer = &self.peer;
         match turn {
             Turn::Opened(opening) => {
-                self.counters.openings.raise();
+                self.counters.openings.increment();
                 self.usable.store(false, Ordering::Release);
                 warn!(%peer, ?opening, "breaker opened: checks of this peer fall back");
             }
@@ -244,7 +244,7 @@ mod tests {
         while fill().is_ok() {}
         let by = NodeId::new("n1").unwrap();
         switches.set((&by, 0), Switch::Kill, true);
-        link.tell_switches();
+        link.send_switches();
         assert!(!sent(&link, &outlet).await.contains(&SWITCHES));
         link.tick(Nanos::ZERO, Nanos::ZERO);
         assert_eq!(sent(&link, &outlet).await, [SWITCHES]);

@@ -119,7 +119,7 @@ impl Node {
         let waits = || {
             let routes = self.routes.load();
             self.adjuster.queue.waiting() > 0
-                || routes.links().any(|link| link.is_amending())
+                || routes.links().any(|link| link.has_pending_adjustments())
                 || routes.view.has_takers() && !self.owner.unreported.is_empty()
         };
         while waits() {

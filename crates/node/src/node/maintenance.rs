@@ -84,7 +84,7 @@ impl Maintenance {
         let Some(pause) = node.owner.pause.beat(now) else {
             return;
         };
-        node.owner.counters.pauses.raise();
+        node.owner.counters.pauses.increment();
         self.pauses.tell(now, pause.length);
         let ran_for = now
             .saturating_sub(pause.length)

@@ -7,7 +7,7 @@ use tollgate_wire::{identity::Identity, peer::MemberStatus};
 
 use super::Node;
 use crate::{
-    config::{timeouts, timeouts::TimeoutAdvice},
+    config::timeouts::{self, TimeoutAdvice},
     gossip::list,
     link::Fingerprints,
     owner::{FollowerReport, ReplicaReport},
@@ -155,7 +155,7 @@ impl Node {
             PeerPath {
                 id: member.node.clone(),
                 round_trip: health.round_trip().map(Duration::from),
-                relayed_by: relay.filter(|_| link.is_heard(self.now())),
+                relayed_by: relay.filter(|_| link.is_responsive(self.now())),
                 advice: health
                     .confirmed_round_trip()
                     .and_then(|it| timeouts::advice(&self.config.timeouts, it)),

@@ -82,10 +82,10 @@ impl CallerHistory {
             is_decided.then_some(is_degraded)
         })?;
         if is_duplicate {
-            owner.counters.repeated.raise();
+            owner.counters.repeated.increment();
             return Ok(Some(owner.said_again(DecidedBy::Owner, is_degraded)));
         }
-        owner.counters.decided_for_peers.raise();
+        owner.counters.decided_for_peers.increment();
         Ok(owner.said_as_owner(now, is_degraded, asks, verdicts.as_ref()))
     }
 
@@ -130,7 +130,7 @@ impl CallerHistory {
             });
         }
         if checks.is_too_late(now, number, is_late) {
-            owner.counters.too_late.raise();
+            owner.counters.too_late.increment();
             return Err(Undecided::TooLate);
         }
         let is_degraded = decide(verdicts).ok_or(Undecided::SlotClosed)?;
@@ -154,14 +154,14 @@ impl CallerHistory {
         verdicts: &mut impl Extend<Verdict>,
     ) -> Option<Said> {
         let is_degraded = look_up(&self.checks.lock(), number, verdicts)?;
-        owner.counters.repeated.raise();
+        owner.counters.repeated.increment();
         Some(owner.said_again(by, is_degraded || by == DecidedBy::Standby))
     }
 
     /// Records a check as too late, so that it is not charged if it arrives again by another route.
     pub(super) fn reject(&self, owner: &Owner, now: Nanos, number: u64) {
         self.checks.lock().is_too_late(now, number, true);
-        owner.counters.too_late.raise();
+        owner.counters.too_late.increment();
     }
 
     /// Applies an adjustment unless it is a duplicate. `Done` means that it has taken effect here,
@@ -209,7 +209,7 @@ impl CallerHistory {
         }
         owner.activity.touch();
         if is_rollback {
-            owner.counters.given_back.raise();
+            owner.counters.given_back.increment();
         }
         Reply::Done
     }

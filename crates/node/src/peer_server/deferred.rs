@@ -23,7 +23,7 @@ use super::{
 use crate::{
     clock::Clock as _,
     link::{Charges, Group, Link, PeerCheck, Response, SentRequest},
-    telemetry::spans::Begun,
+    telemetry::spans::OpenSpan,
 };
 
 /// Allows for timers that fire late at both ends.
@@ -51,7 +51,7 @@ pub(super) struct DeferredCheck {
     /// When the sender stops waiting.
     pub(super) deadline: Nanos,
     /// Set if the check is traced.
-    pub(super) span: Option<Begun>,
+    pub(super) span: Option<OpenSpan>,
 }
 
 /// The response to a deferred check.
@@ -139,7 +139,7 @@ impl DeferredCheck {
     }
 
     fn not_owner(&self) -> Answer {
-        self.server.owner.counters.not_owner.raise();
+        self.server.owner.counters.not_owner.increment();
         Answer::Other(self.server.not_owner())
     }
 
@@ -200,7 +200,7 @@ impl DeferredCheck {
                 AskedAs::Owner => {
                     // Keeps the caller from treating this node as unresponsive for its other keys.
                     send_no_answer();
-                    let (said, verdicts) = link.hear_late(number).await?;
+                    let (said, verdicts) = link.await_late_reply(number).await?;
                     Some(relayed_answer(link, boot, said, verdicts))
                 }
                 AskedAs::Standby | AskedAs::Relayed => {
@@ -208,7 +208,7 @@ impl DeferredCheck {
                     let answer = self.handle_relay_failure(Failure::Timeout);
                     let id = link.request_id(number);
                     let charges = Charges::new(self.asks.clone(), None);
-                    link.handle_unused(number, id, Arc::new(charges));
+                    link.discard_late_reply(number, id, Arc::new(charges));
                     answer
                 }
             },
@@ -253,7 +253,7 @@ impl DeferredCheck {
             link: self.caller.link,
             number: self.number,
         };
-        self.server.owner.counters.relayed.raise();
+        self.server.owner.counters.relayed.increment();
         let trace = self.span.map(|begun| begun.context);
         link.send(
             now,

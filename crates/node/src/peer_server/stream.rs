@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     link::{Group, MAX_SHAPES},
-    telemetry::spans::Begun,
+    telemetry::spans::OpenSpan,
     transport::frames::{FrameReader, FramesError, StreamError},
 };
 
@@ -260,7 +260,7 @@ impl Stream {
                 if let Some(said) = history.repeat(owner, number, DecidedBy::Owner, verdicts) {
                     return write_verdicts(out, id, Some(&said), verdicts);
                 }
-                owner.counters.not_owner.raise();
+                owner.counters.not_owner.increment();
                 return write_reply(out, id, &server.not_owner());
             }
             Hold::No | Hold::Awaiting | Hold::Given(_) => {}
@@ -397,7 +397,7 @@ fn begin_span(
     server: &PeerServer,
     id: u64,
     now: Nanos,
-) -> Option<Begun> {
+) -> Option<OpenSpan> {
     let (traced, trace) = traced.take()?;
     (traced == id).then(|| server.spans.begin(trace, now))?
 }

@@ -17,7 +17,7 @@ pub const LATENCY_BOUNDS_MICROS: [u64; 14] = [
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    pub(crate) fn raise(&self) {
+    pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -72,7 +72,7 @@ pub(crate) struct NodeCounters {
     /// Checks that were relayed to who decides, as a standby or after a slot was handed over.
     pub(crate) relayed: Counter,
     /// Checks that were decided on a copy.
-    pub(crate) stood_by: Counter,
+    pub(crate) decided_as_standby: Counter,
     /// Checks that waited while this node was paused.
     pub(crate) too_late: Counter,
     /// Pauses noticed.

@@ -55,7 +55,7 @@ pub(crate) struct Spans {
 
 /// A span that has begun.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Begun {
+pub(crate) struct OpenSpan {
     pub(crate) context: TraceContext,
     parent: NonZeroU64,
     since: Nanos,
@@ -72,13 +72,13 @@ impl Spans {
     }
 
     /// Begins a span below another one; `None` if nobody takes it.
-    pub(crate) fn begin(&self, below: TraceContext, since: Nanos) -> Option<Begun> {
+    pub(crate) fn begin(&self, below: TraceContext, since: Nanos) -> Option<OpenSpan> {
         self.taker.as_ref()?;
         // Ids of one node differ since they are a permutation of running numbers (the finalizer of SplitMix64).
         let mut id = self.next.fetch_add(1, Ordering::Relaxed);
         id = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         id = (id ^ (id >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        Some(Begun {
+        Some(OpenSpan {
             context: TraceContext {
                 trace: below.trace,
                 span: NonZeroU64::new(id ^ (id >> 31)).unwrap_or(NonZeroU64::MIN),
@@ -89,7 +89,7 @@ impl Spans {
     }
 
     /// A check was answered.
-    pub(crate) fn answered(&self, begun: Begun, decision: &Decision) {
+    pub(crate) fn answered(&self, begun: OpenSpan, decision: &Decision) {
         let limits = decision.limits.iter();
         let limits = limits.map(|it| {
             let (policy, name) = (it.limit.policy(), it.limit.name());
@@ -99,7 +99,7 @@ impl Spans {
     }
 
     /// A peer's check was decided, by this node or by another one.
-    pub(crate) fn decided(&self, begun: Begun, is_relayed: bool, verdicts: &[Verdict]) {
+    pub(crate) fn decided(&self, begun: OpenSpan, is_relayed: bool, verdicts: &[Verdict]) {
         let did = if is_relayed {
             Did::Relay(verdicts.len())
         } else {
@@ -109,7 +109,7 @@ impl Spans {
         self.end(begun, did, is_allowed);
     }
 
-    fn end(&self, begun: Begun, did: Did, is_allowed: bool) {
+    fn end(&self, begun: OpenSpan, did: Did, is_allowed: bool) {
         let origin = Nanos::from_millis(self.clock.unix_millis_at_origin());
         let unix = |at: Nanos| origin.saturating_add(at).as_nanos();
         let span = Span {

@@ -275,7 +275,7 @@ async fn a_change_told_to_a_node_that_is_not_the_owner_reaches_the_owner_once() 
             expires: Nanos::MAX,
             boot: None,
         };
-        link.amend_until(entry.now(), change, None).unwrap()
+        link.adjust(entry.now(), change, None).unwrap()
     };
     let mut sent = Vec::new();
     for _ in 0..50 {
@@ -296,7 +296,7 @@ async fn a_change_told_to_a_node_that_is_not_the_owner_reaches_the_owner_once() 
         },
     ));
     await_that("nothing is on its way", || {
-        sent.iter().all(|sequence| link.has_amended(*sequence))
+        sent.iter().all(|sequence| link.is_acknowledged(*sequence))
             && entry.adjuster.queue.waiting() == 0
     })
     .await;
