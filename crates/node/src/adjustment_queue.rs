@@ -46,6 +46,7 @@ impl Reservation {
 /// A queued adjustment.
 #[derive(Debug)]
 pub(crate) struct Adjustment {
+    /// The change, with its expiry and the boot that made the charge.
     pub(crate) returned: Returned,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,

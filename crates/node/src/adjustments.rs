@@ -216,9 +216,9 @@ impl Adjuster {
     ) -> Option<Target<'a>> {
         if boot == self.owner.boot {
             let owner = &self.owner;
-            let has_stood_in =
+            let is_standby =
                 !owner.states.holds(slot) && owner.unreported.has_replica_charges(slot);
-            return has_stood_in.then_some(Target::Local);
+            return is_standby.then_some(Target::Local);
         }
         let owner = routes.owner(slot);
         if owner.and_then(|owner| routes.view.boot_of(owner)) == Some(boot) {

@@ -111,6 +111,7 @@ pub struct PersistenceReport {
 #[derive(Debug)]
 pub(crate) struct Persister {
     owner: Arc<Owner>,
+    /// The part that replication and checks also use.
     shared: Arc<PersistenceState>,
     writer: Arc<Mutex<WriterState>>,
     /// Closed when the writer has stopped.

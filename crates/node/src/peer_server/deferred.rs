@@ -1,10 +1,11 @@
 //! Checks of peers that cannot be decided in their batch, because they wait for a handoff or must be
-//! relayed to another node.
+//! relayed to another node. Each has its own task, and a ticket for its stream's outbox.
 //!
-//! Each has its own task and a permit for its stream's outbox. Invariants: a check is not charged here
-//! after the caller's deadline; it is decided here at most once, by whichever route it arrives
-//! (INV-DECIDED-ONCE); a relayed check is not relayed again; the caller is never told that nothing was
-//! charged when another node may have charged it.
+//! Invariants:
+//! - A check is not charged here after the sender's deadline.
+//! - INV-DECIDED-ONCE: it is decided here at most once, by whichever route it arrives.
+//! - A relayed check is not relayed again.
+//! - The sender is never told that nothing was charged if another node may have charged it.
 
 use std::sync::Arc;
 

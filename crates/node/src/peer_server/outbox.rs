@@ -1,7 +1,7 @@
 //! The responses to one stream's deferred checks. The checks' tasks add them, and the stream's task
 //! writes them.
 //!
-//! A check holds a permit until its response is taken for writing. Without a permit, it is rejected as
+//! A check holds a ticket until its response is taken for writing. Without a ticket, it is rejected as
 //! too late and not charged.
 
 use std::sync::Arc;
@@ -24,13 +24,13 @@ pub(super) struct Outbox {
 #[derive(Debug, Default)]
 struct Unwritten {
     bytes: Vec<u8>,
-    /// The permits of those responses, merged into one.
-    permits: Option<Permit>,
+    /// The tickets of those responses, merged into one.
+    tickets: Option<Ticket>,
 }
 
 /// Capacity for one response.
 #[derive(Debug)]
-pub(super) struct Permit(OwnedSemaphorePermit);
+pub(super) struct Ticket(OwnedSemaphorePermit);
 
 impl Outbox {
     pub(super) fn new() -> Self {
@@ -41,26 +41,26 @@ impl Outbox {
         }
     }
 
-    /// Returns `None` if no permit is left.
-    pub(super) fn reserve(&self) -> Option<Permit> {
+    /// Returns `None` if no ticket is left.
+    pub(super) fn reserve(&self) -> Option<Ticket> {
         Arc::clone(&self.capacity)
             .try_acquire_owned()
             .ok()
-            .map(Permit)
+            .map(Ticket)
     }
 
     /// Adds a response and wakes the stream's task.
     pub(super) fn put(
         &self,
-        permit: Permit,
+        ticket: Ticket,
         write: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
     ) -> Result<(), CodecError> {
         let mut unwritten = self.unwritten.lock();
-        let Unwritten { bytes, permits } = &mut *unwritten;
+        let Unwritten { bytes, tickets } = &mut *unwritten;
         write(bytes)?;
-        match permits {
-            Some(permits) => permits.0.merge(permit.0),
-            None => *permits = Some(permit),
+        match tickets {
+            Some(tickets) => tickets.0.merge(ticket.0),
+            None => *tickets = Some(ticket),
         }
         drop(unwritten);
         self.ready.notify_one();
@@ -77,7 +77,7 @@ impl Outbox {
             }
             out.clear();
             std::mem::swap(&mut unwritten.bytes, out);
-            unwritten.permits = None;
+            unwritten.tickets = None;
             return;
         }
     }
@@ -88,13 +88,13 @@ mod tests {
     use super::{MAX_DEFERRED, Outbox};
 
     #[tokio::test]
-    async fn permits_are_bounded_and_released_when_responses_are_written() {
+    async fn tickets_are_bounded_and_released_when_responses_are_written() {
         let outbox = Outbox::new();
-        let permits: Vec<_> = (0..MAX_DEFERRED).filter_map(|_| outbox.reserve()).collect();
-        assert_eq!(permits.len(), MAX_DEFERRED);
+        let tickets: Vec<_> = (0..MAX_DEFERRED).filter_map(|_| outbox.reserve()).collect();
+        assert_eq!(tickets.len(), MAX_DEFERRED);
         assert!(outbox.reserve().is_none());
-        for permit in permits {
-            let put = outbox.put(permit, |bytes| {
+        for ticket in tickets {
+            let put = outbox.put(ticket, |bytes| {
                 bytes.push(7);
                 Ok(())
             });

@@ -139,7 +139,7 @@ impl Stream {
                 Ok(StreamKind::Replication) => return Ok(StreamKind::Replication),
                 Err(RequestError::Fatal(error)) => return Err(error),
                 Err(RequestError::Unsupported(what)) => {
-                    // DeferredCheck requests must not be decided by the rule that had this number before.
+                    // Later requests must not be decided by the rule that had this number before.
                     if let Some(number) = shape_number(frame.body) {
                         self.intern_rule(number, None)?;
                     }
@@ -321,7 +321,7 @@ impl Stream {
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
-        let Some(permit) = outbox.reserve() else {
+        let Some(ticket) = outbox.reserve() else {
             check.history.reject(&check.server.owner, now, check.number);
             return write_reply(out, id, &Reply::TooLate);
         };
@@ -336,14 +336,14 @@ impl Stream {
         check.server.main.clone().spawn(async move {
             let send_no_answer = || {
                 // If the outbox is full, the caller times out instead.
-                let permit = outbox.reserve()?;
+                let ticket = outbox.reserve()?;
                 let put = |body: &mut Vec<u8>| put_reply(body, &Reply::NoAnswer);
-                outbox.put(permit, |out| frame::put(out, id, put)).ok()
+                outbox.put(ticket, |out| frame::put(out, id, put)).ok()
             };
             let Some(answer) = check.respond(send_no_answer).await else {
                 return;
             };
-            let written = outbox.put(permit, |out| {
+            let written = outbox.put(ticket, |out| {
                 frame::put(out, id, |body| match &answer {
                     Answer::Verdicts(said, verdicts) => put_verdicts(body, said.as_ref(), verdicts),
                     Answer::Other(reply) => put_reply(body, reply),

@@ -28,7 +28,7 @@ use crate::{
 const STATUS_TIMEOUT: Nanos = Nanos::from_millis(5_000);
 /// How long the cluster waits for the saved state of nodes that have not restarted.
 const MISSING_TIMEOUT: Nanos = MINORITY_TIMEOUT;
-/// The same when only one node is missing. Only its unreplicated counts exist nowhere else.
+/// The same when only one node is missing, since the cluster then lacks only its unreplicated counts.
 const LAST_NODE_TIMEOUT: Nanos = Nanos::from_millis(15_000);
 /// About this many series are reported at once, so that checks are served in between.
 const SERIES_IN_FLIGHT: usize = 4_096;
