@@ -5,8 +5,6 @@
 //! wait for a peer, about [`MAX_OUTPUT`] bytes wait to be written and one frame more than
 //! [`READ_LENGTH`] to be decided: a client that never reads is no longer read from.
 
-mod batch;
-mod faults;
 mod request;
 mod response;
 #[cfg(test)]
@@ -18,10 +16,13 @@ use bytes::{Buf as _, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tollgate_wire::frame::FrameError;
+use tollgate_wire::frame::{self, FrameError, MAX_CLIENT_FRAME};
 
-use self::{batch::Batch, response::Response};
-use crate::front_end::Limiter;
+use self::{
+    request::Started,
+    response::{Response, fault_of_frame},
+};
+use crate::limiter::Limiter;
 
 /// The most checks of one stream that wait for a peer; then nothing more is decided or read.
 pub const MAX_WAITING: usize = 1024;
@@ -134,4 +135,55 @@ async fn write(writer: &mut (impl AsyncWrite + Unpin), output: &mut Vec<u8>) -> 
     writer.flush().await?;
     output.clear();
     Ok(())
+}
+
+/// What became of the bytes at hand.
+struct Batch {
+    /// How many of them are done with.
+    taken: usize,
+    /// Set if what follows is no frame, after that was answered.
+    error: Option<FrameError>,
+}
+
+impl Batch {
+    /// Decides the frames of `input` until a bound is reached or no whole frame is left.
+    fn decide<L: Limiter>(
+        limiter: &L,
+        access: ClientAccess,
+        input: &[u8],
+        output: &mut Vec<u8>,
+        waiting: &FuturesUnordered<Waiting>,
+    ) -> Self {
+        let mut taken: usize = 0;
+        let mut now = None;
+        while output.len() < MAX_OUTPUT && waiting.len() < MAX_WAITING {
+            let rest = input.get(taken..).unwrap_or_default();
+            match frame::split(rest, MAX_CLIENT_FRAME) {
+                Ok(Some((frame, length))) => {
+                    let now = *now.get_or_insert_with(|| limiter.now());
+                    match request::start(limiter, access, now, &frame) {
+                        Ok(Started::Now(response)) => response.write(limiter, frame.id, output),
+                        Ok(Started::Later(response)) => waiting.push(response),
+                        Err(fault) => Response::Fault(fault).write(limiter, frame.id, output),
+                    }
+                    taken = taken.saturating_add(length);
+                }
+                Ok(None) => break,
+                Err(error) => {
+                    Response::Fault(fault_of_frame(error)).write(limiter, claimed_id(rest), output);
+                    return Self {
+                        taken,
+                        error: Some(error),
+                    };
+                }
+            }
+        }
+        Self { taken, error: None }
+    }
+}
+
+/// The id of a frame whose length is wrong, where its bytes are there; else 0.
+fn claimed_id(bytes: &[u8]) -> u64 {
+    let id = bytes.get(5..).and_then(|rest| rest.first_chunk());
+    id.map_or(0, |id| u64::from_le_bytes(*id))
 }

@@ -3,7 +3,6 @@
 //! A request is validated, matched against the configuration and turned into counter operations. The
 //! [`DirectLimiter`] does all counting and routing.
 
-mod metadata;
 mod plan;
 mod response;
 mod rule_set;
@@ -20,7 +19,7 @@ use tollgate_limit::DirectCounter;
 
 use self::plan::Plan;
 pub(crate) use self::rule_set::{Outcome, RuleSet};
-use crate::front_end::DirectLimiter;
+use crate::limiter::DirectLimiter;
 
 const MAX_DESCRIPTORS: usize = 1000;
 const MAX_ENTRIES: usize = 64;
@@ -104,7 +103,7 @@ impl RateLimitService {
         }
         response::add_headers(&mut response, &plan);
         if self.options.metadata {
-            response.dynamic_metadata = Some(metadata::build(request, &plan));
+            response.dynamic_metadata = Some(response::build_metadata(request, &plan));
         }
         Ok(response)
     }

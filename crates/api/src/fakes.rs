@@ -20,7 +20,10 @@ use tollgate_limit::{
 };
 
 pub(crate) use self::operator::FakeOperator;
-use crate::{Acted, Checked, Checker, HeaderFamilies};
+use crate::{
+    header_families::HeaderFamilies,
+    limiter::{Acted, Checked, Checker},
+};
 
 /// Unix time at the origin of the fake clock, half a second past a whole one.
 const ORIGIN_MILLIS: u64 = 1_700_000_000_500;

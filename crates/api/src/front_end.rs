@@ -4,8 +4,6 @@
 //! a stream and gets its decisions from a [`Limiter`]. [`serve`] connects the two, and does the accepting,
 //! connection limiting and draining for any pair of them.
 
-mod direct;
-mod limiter;
 mod listener;
 mod pacer;
 mod tally;
@@ -20,13 +18,12 @@ use tokio::{
 };
 use tracing::warn;
 
+pub(crate) use self::pacer::Pacer;
 pub use self::{
-    direct::{Counting, DirectLimiter},
-    limiter::Limiter,
     listener::{ByteStream, Listener, Origin, Reach, Tcp, Unix},
     tally::{Protocol, ProtocolTally},
 };
-pub(crate) use self::{pacer::Pacer, tally::ProtocolCount};
+pub use crate::limiter::{Counting, DirectLimiter, Limiter};
 
 /// The pause after a failed accept, as when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);

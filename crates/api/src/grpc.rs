@@ -4,7 +4,6 @@
 mod connection;
 mod health;
 mod message;
-mod preface;
 #[cfg(test)]
 mod tests;
 
@@ -22,8 +21,8 @@ use self::{health::Health, message::Budget};
 use crate::{
     envoy::{Caller, RateLimitService, RequestError},
     front_end::{ByteStream, FrontEnd, Origin, Pacer, Protocol, ProtocolTally, Stage},
-    http::{Token, bearer},
     operator::Operator,
+    token::{Token, bearer},
 };
 
 const MAX_CONNECTIONS: usize = 16_384;

@@ -4,34 +4,17 @@
 //! through a router. Knows nothing of sockets but in `server`. Invariants: every answer is counted once, and no input, however
 //! broken, makes one of 500 or above but for an undecided check (P8).
 
-mod act;
-mod answer;
-mod ask;
-mod body;
-mod check;
+mod auth;
 mod config;
 mod connection;
-mod envoy;
-mod exposition;
-mod forward_auth;
-mod guard;
-mod json;
-mod multiplexed;
-mod openapi;
-mod operate;
-mod page;
-mod problem;
-mod scrapes;
+pub(crate) mod endpoint;
+mod request;
+mod response;
+mod routes;
 mod server;
-mod switch;
-mod tally;
 #[cfg(test)]
-mod tests;
-mod token;
-mod trace;
-mod traffic;
-mod waiting;
-mod whole;
+pub(crate) mod tests;
+mod wait;
 
 use std::{
     error::Error,
@@ -43,11 +26,7 @@ use std::{
     },
 };
 
-use axum::{
-    Router,
-    extract::State,
-    routing::{get, post, put},
-};
+use axum::Router;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
@@ -56,26 +35,25 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tollgate_limit as limit;
 
-pub(crate) use self::guard::bearer;
-use self::{
-    body::Posted,
-    check::Bounds,
-    problem::Problem,
-    scrapes::Scrapes,
-    tally::{Call, RequestTally},
-    waiting::Waiting,
-    whole::Whole,
-};
 pub use self::{
     config::HttpConfig,
-    multiplexed::Multiplexed,
-    server::{ServeError, serve},
-    token::{Token, TokenError},
+    server::{Multiplexed, ServeError, serve},
+};
+use self::{
+    endpoint::{Endpoint, RequestTally},
+    request::Posted,
+    response::{Whole, problem::Problem},
+    routes::{
+        check::{self, Bounds},
+        forward_auth, router,
+    },
+    wait::Waiting,
 };
 use crate::{
-    checker::Checker,
     envoy::RateLimitService,
-    front_end::{Origin, Pacer, Protocol, ProtocolTally, Reach},
+    front_end::{Origin, Pacer, Protocol, ProtocolTally},
+    limiter::Checker,
+    metrics::Scrapes,
     operator::Operator,
 };
 
@@ -171,11 +149,11 @@ impl<C: Checker, O: Operator> Http<C, O> {
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        let call = Call::of(request.uri().path());
+        let call = Endpoint::of(request.uri().path());
         let version = request.version();
         let asked = match (call, request.method()) {
-            (Call::Check, &Method::POST) => Asked::Check(Posted::new(request)),
-            (Call::ForwardAuth, _) => {
+            (Endpoint::Check, &Method::POST) => Asked::Check(Posted::new(request)),
+            (Endpoint::ForwardAuth, _) => {
                 let Shared {
                     checker, config, ..
                 } = &*self.shared;
@@ -227,7 +205,7 @@ impl<C: Checker, O> Shared<C, O> {
         }
     }
 
-    fn count(&self, call: Call, version: Version, status: StatusCode) {
+    fn count(&self, call: Endpoint, version: Version, status: StatusCode) {
         let protocol = match version {
             Version::HTTP_3 => Protocol::Http3,
             _ => Protocol::Http,
@@ -241,60 +219,6 @@ impl<C: Checker, O> Shared<C, O> {
         let answered = check::one(limit::Call::Check, &*self.checker, self.bounds(), posted).await;
         answered.unwrap_or_else(Problem::into_response)
     }
-}
-
-/// All calls, `POST /v1/check` too, so that its path is known for what it is with another method.
-fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Router {
-    Router::new()
-        .route(Call::Check.path(), post(check_call::<C, O>))
-        .route(Call::Checks.path(), post(checks_call::<C, O>))
-        .route(Call::Reserve.path(), post(act::reserve::<C, O>))
-        .route(Call::Settle.path(), post(act::settle::<C, O>))
-        .route(Call::Refund.path(), post(act::refund::<C, O>))
-        .route(Call::Report.path(), post(act::report::<C, O>))
-        .route(Call::Acquire.path(), post(act::acquire::<C, O>))
-        .route(Call::Release.path(), post(act::release::<C, O>))
-        .route(Call::Cluster.path(), get(operate::cluster::<C, O>))
-        .route(Call::Traffic.path(), get(traffic::traffic::<C, O>))
-        .route(
-            Call::Keys.path(),
-            get(operate::keys::<C, O>).delete(operate::reset::<C, O>),
-        )
-        .route(
-            "/v1/members/{id}",
-            axum::routing::delete(operate::forget_member::<C, O>),
-        )
-        .route(Call::KillSwitch.path(), put(switch::kill::<C, O>))
-        .route(Call::ShadowSwitch.path(), put(switch::shadow::<C, O>))
-        .route(Call::EnvoyJson.path(), post(envoy::json::<C, O>))
-        .route(Call::Healthcheck.path(), get(envoy::healthcheck::<C, O>))
-        .route(Call::Livez.path(), get(operate::livez))
-        .route(Call::Readyz.path(), get(operate::readyz::<C, O>))
-        .route(Call::Metrics.path(), get(operate::metrics::<C, O>))
-        .route(Call::OpenApi.path(), get(openapi::openapi))
-        .route(Call::Page.path(), get(page::page))
-        .route("/page.js", get(page::script))
-        .route("/page.css", get(page::style))
-        .fallback(operate::not_found)
-        .method_not_allowed_fallback(operate::method_not_allowed)
-        .with_state(Arc::clone(shared))
-}
-
-async fn check_call<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<axum::body::Body>,
-) -> axum::response::Response {
-    let response = shared.check(Posted::new(request)).await;
-    response.map(axum::body::Body::new)
-}
-
-async fn checks_call<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<axum::body::Body>,
-) -> axum::response::Response {
-    let answered = check::many(&*shared.checker, &shared.config, Posted::new(request)).await;
-    let response = answered.unwrap_or_else(Problem::into_response);
-    response.map(axum::body::Body::new)
 }
 
 impl<C, O> fmt::Debug for Http<C, O> {

@@ -4,29 +4,30 @@
 //! [`front_end::Limiter`], [`Checker`] and [`Operator`]. It is independent of placement, peers, QUIC or TLS,
 //! and takes the time from the limiter.
 
-mod checker;
 mod client_stream;
 pub mod duration;
 pub mod envoy;
 #[cfg(test)]
 mod fakes;
-mod families;
 mod fault;
 pub mod front_end;
 pub mod grpc;
+mod header_families;
 mod http;
+mod limiter;
+mod metrics;
+mod openapi;
 mod operator;
 mod receipts;
 pub mod redis;
+mod token;
 
 pub use self::{
-    checker::{Acted, Checked, Checker},
     client_stream::{ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with},
-    families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
     front_end::Reach,
-    http::{
-        Http, HttpConfig, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, Token, TokenError, serve,
-    },
+    header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
+    http::{Http, HttpConfig, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve},
+    limiter::{Acted, Checked, Checker},
     operator::{
         Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
         FollowerMetrics, ForgetError, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
@@ -34,4 +35,5 @@ pub use self::{
         PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics,
         Switch, Switches, TrafficView,
     },
+    token::{Token, TokenError},
 };

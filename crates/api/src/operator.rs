@@ -2,24 +2,27 @@
 //!
 //! Knows nothing of how the node comes by them.
 
-use std::{net::SocketAddr, pin::Pin};
+mod cluster;
+pub(crate) mod json;
+mod metrics;
+
+use std::pin::Pin;
 
 use thiserror::Error;
-use tollgate_limit::{AttributeError, LimitDecision, Nanos, NodeId};
-use tollgate_wire::identity::Phase;
+use tollgate_limit::{AttributeError, LimitDecision, NodeId};
 
-pub use self::connectivity::{ConnectivityView, PathView, ShortTimeout};
-pub use self::metrics::{
-    Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
-    PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
+pub(crate) use self::metrics::ProtocolCount;
+pub use self::{
+    cluster::{
+        ClusterView, ConnectivityView, MemberView, MotionView, PathView, PersistenceView,
+        ShortTimeout,
+    },
+    metrics::{
+        Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
+        MetricsSnapshot, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
+        TrafficView,
+    },
 };
-pub use self::persistence::PersistenceView;
-pub use self::traffic::{KeyTraffic, LimitTraffic, TrafficView};
-
-mod connectivity;
-mod metrics;
-mod persistence;
-mod traffic;
 
 /// Answers what operators ask.
 pub trait Operator: Send + Sync + 'static {
@@ -75,40 +78,6 @@ pub trait Operator: Send + Sync + 'static {
     fn metrics(&self) -> MetricsSnapshot;
 }
 
-/// The cluster as one node sees it.
-#[derive(Clone, Debug)]
-pub struct ClusterView {
-    /// This node.
-    pub this: NodeId,
-    /// Fingerprint of its placement.
-    pub placement: u64,
-    /// Fingerprint of its policies.
-    pub policies: u64,
-    /// Why the newest policies are not in force, in one line; `None` if they are.
-    pub policies_error: Option<String>,
-    /// Why the newest certificates are not in force, in one line; `None` if they are.
-    pub certificates_error: Option<String>,
-    /// Until the certificate in force expires; zero once it has.
-    pub certificate_remaining: Nanos,
-    /// The cluster's switches.
-    pub switches: Switches,
-    /// Slots on their way to and from this node.
-    pub motion: MotionView,
-    /// All members, this node too.
-    pub members: Vec<MemberView>,
-}
-
-/// Slots on their way to and from one node, as it sees it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MotionView {
-    /// Slots that are to be its own and whose counts have not all come.
-    pub incoming: u64,
-    /// Slots that it decides in and that another is to own.
-    pub outgoing: u64,
-    /// Whether nothing is left to be copied before it can own its share; true but for a node that joins.
-    pub is_warm: bool,
-}
-
 /// One of the cluster's switches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Switch {
@@ -125,34 +94,6 @@ pub struct Switches {
     pub kill: bool,
     /// Decide as if enforced, deny nothing.
     pub shadow: bool,
-}
-
-/// A member as one node sees it.
-#[derive(Clone, Debug)]
-pub struct MemberView {
-    /// Its name.
-    pub id: NodeId,
-    /// This start of it.
-    pub boot: u64,
-    /// Where it is in its life.
-    pub phase: Phase,
-    /// Whether checks can be sent to it now.
-    pub reachable: bool,
-    /// Where peers reach it.
-    pub peer: SocketAddr,
-    /// Where its HTTP interface listens.
-    pub api: SocketAddr,
-    /// Its share of slots, relative to the others'.
-    pub weight: u8,
-    /// Slots that it owns.
-    pub slots: usize,
-    /// Fingerprint of its placement, as far as it is known.
-    pub placement: Option<u64>,
-    /// Fingerprint of its policies, as far as it is known.
-    pub policies: Option<u64>,
-    /// For how long the oldest change has waited that this node has not told it yet, in milliseconds; `None`
-    /// if it follows nothing of this node.
-    pub replication_lag_ms: Option<u64>,
 }
 
 /// Names one counter.

@@ -7,9 +7,8 @@ use tollgate_limit::{Action, Attributes, Cost, Decision, HashKey, Nanos, Settlin
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
 use crate::{
-    checker::Acted,
     fault::{Fault, UNITS},
-    front_end::Limiter,
+    limiter::{Acted, Limiter},
 };
 
 /// The most characters of an invalid cost that an error quotes.

@@ -3,10 +3,8 @@
 //! `reader` splits input into commands, `session` executes them into a `batch`, whose checks go to the
 //! limiter in one call, and `connection` does the I/O.
 
-mod batch;
 mod commands;
 mod connection;
-mod error;
 mod reader;
 mod reply;
 mod session;
@@ -24,8 +22,9 @@ use tokio::sync::{Semaphore, watch};
 
 pub use self::reader::{Arguments, MAX_ARGUMENTS, MAX_COMMAND_BYTES, ProtocolError, parse_command};
 use crate::{
-    Token,
-    front_end::{ByteStream, DirectLimiter, FrontEnd, Origin, Pacer, ProtocolTally, Stage},
+    front_end::{ByteStream, FrontEnd, Origin, Pacer, ProtocolTally, Stage},
+    limiter::DirectLimiter,
+    token::Token,
 };
 
 const MAX_CONNECTIONS: usize = 16_384;

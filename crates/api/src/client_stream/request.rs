@@ -13,13 +13,11 @@ use tollgate_wire::{
 
 use super::{
     ClientAccess, Waiting,
-    faults::{bad_request, fault, fault_of_check},
-    response::Response,
+    response::{Response, bad_request, fault, fault_of_check},
 };
 use crate::{
-    checker::{Acted, Checked},
     fault::{Fault, UNITS},
-    front_end::Limiter,
+    limiter::{Acted, Checked, Limiter},
     receipts,
 };
 

@@ -21,7 +21,7 @@ use tollgate_wire::{
 };
 
 use self::inline::inline;
-use super::{ClientAccess, MAX_OUTPUT, MAX_WAITING, StreamError, batch::Batch, serve_stream};
+use super::{Batch, ClientAccess, MAX_OUTPUT, MAX_WAITING, StreamError, serve_stream};
 use crate::fakes::{FakeChecker, REFUSED};
 
 const DEADLINE: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use tollgate_envoy::{
 use tollgate_limit::{CounterOperation, CounterState, DirectCounter, Nanos, Window};
 
 use super::rule_set::{DomainRules, Outcome, RuleMetrics, RuleSet};
-use crate::front_end::DirectLimiter;
+use crate::limiter::DirectLimiter;
 
 /// One item per descriptor, in request order.
 pub(super) struct Plan<'a> {

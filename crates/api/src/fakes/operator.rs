@@ -14,7 +14,7 @@ use tollgate_limit::{Cost, DecidedBy, HashKey, KeyHash, Limit, LimitDecision, Na
 use tollgate_wire::identity::Phase;
 
 use super::{REFUSED, node, spec};
-use crate::{
+use crate::operator::{
     Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
     FollowerMetrics, ForgetError, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
     MemberView, MetricsSnapshot, MotionView, Operator, OwnerMetrics, PathView, PeerMetrics,

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::operator::ProtocolCount;
+
 /// A protocol that clients use, over any transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -37,14 +39,6 @@ pub struct ProtocolTally([Counters; Protocol::ALL.len()]);
 struct Counters {
     calls: AtomicU64,
     errors: AtomicU64,
-}
-
-/// The totals of one protocol.
-#[derive(Clone, Copy, Debug, serde::Serialize)]
-pub(crate) struct ProtocolCount {
-    pub(crate) protocol: &'static str,
-    pub(crate) calls: u64,
-    pub(crate) errors: u64,
 }
 
 impl ProtocolTally {

@@ -8,10 +8,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{ByteStream, FrontEnd, Listener, Origin, Reach, Stage, serve};
+use super::{
+    FrontEnd, Stage,
+    listener::{ByteStream, Listener, Origin, Reach},
+    serve,
+};
 use crate::{
-    Http, HttpConfig,
     fakes::{FakeChecker, FakeOperator},
+    http::{Http, HttpConfig},
 };
 
 const SECOND: Duration = Duration::from_secs(1);

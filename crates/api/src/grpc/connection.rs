@@ -1,15 +1,27 @@
 //! Serves one connection: the TLS handshake, HTTP/2, and GOAWAY at shutdown.
 
-use std::{convert::Infallible, error::Error, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    error::Error,
+    io,
+    pin::{Pin, pin},
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::watch,
+    time::{Sleep, sleep, timeout},
+};
 use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
-use super::{Grpc, READ_TIMEOUT, Session, message::Budget, preface::PrefaceDeadline};
+use super::{Grpc, READ_TIMEOUT, Session, message::Budget};
 use crate::front_end::{ByteStream, Origin, Reach, Stage};
 
 const MAX_STREAMS: u32 = 1024;
@@ -87,4 +99,61 @@ async fn run(
     }
     connection.as_mut().graceful_shutdown();
     Ok(connection.await?)
+}
+
+const PREFACE_BYTES: usize = 24;
+
+/// A stream whose reads fail if the preface does not arrive in time.
+struct PrefaceDeadline {
+    stream: Box<dyn ByteStream>,
+    missing: usize,
+    deadline: Pin<Box<Sleep>>,
+}
+
+impl PrefaceDeadline {
+    fn new(stream: Box<dyn ByteStream>) -> Self {
+        Self {
+            stream,
+            missing: PREFACE_BYTES,
+            deadline: Box::pin(sleep(READ_TIMEOUT)),
+        }
+    }
+}
+
+impl AsyncRead for PrefaceDeadline {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        self.missing = self.missing.saturating_sub(buffer.filled().len() - before);
+        if read.is_pending() && self.missing > 0 {
+            return self
+                .deadline
+                .as_mut()
+                .poll(context)
+                .map(|()| Err(io::ErrorKind::TimedOut.into()));
+        }
+        read
+    }
+}
+
+impl AsyncWrite for PrefaceDeadline {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
 }

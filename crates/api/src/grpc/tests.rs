@@ -25,20 +25,22 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
-use tollgate_envoy::{Config, json::parse_request};
+use tollgate_envoy::{Config, json::parse_request, messages::SHOULD_RATE_LIMIT};
 use tollgate_limit::{CounterOperation, DirectCounter};
 use tonic::{Code, Status, body::Body};
 
 use super::{
-    Grpc, GrpcConfig, SHOULD_RATE_LIMIT,
+    Grpc, GrpcConfig,
     health::{CHECK, WATCH},
     parse_timeout,
 };
 use crate::{
-    CounterError, CounterView, MAX_BODY, Readiness, Switches,
     envoy::{Options, RateLimitService},
     fakes::FakeOperator,
-    front_end::{Counting, DirectLimiter, FrontEnd as _, Origin, Reach, Stage},
+    front_end::{FrontEnd as _, Origin, Reach, Stage},
+    http::MAX_BODY,
+    limiter::{Counting, DirectLimiter},
+    operator::{CounterError, CounterView, Readiness, Switches},
 };
 
 const EMPTY: &[u8] = &[0; 5];

@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::http::token::Token;
+use crate::token::Token;
 
 /// How the HTTP interface behaves. Each default is that of [`HttpConfig::default`].
 #[derive(Clone, Debug)]

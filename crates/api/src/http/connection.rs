@@ -4,10 +4,10 @@
 //! each connection that looks at counters: no request sets a timer, or looks at one. Knows nothing of
 //! calls.
 
-mod activity;
-mod aside;
-pub(super) mod unread;
-mod watched;
+pub(super) mod budget;
+mod lazy_poll;
+mod stream;
+mod timeouts;
 
 use std::{
     convert::Infallible,
@@ -34,15 +34,15 @@ use tokio::{
 use tracing::debug;
 
 use self::{
-    activity::{Activity, Watch},
-    aside::Aside,
-    unread::{Room, keep},
-    watched::{Version, Watched},
+    budget::{Room, keep},
+    lazy_poll::Aside,
+    stream::{Version, Watched},
+    timeouts::{Activity, Watch},
 };
+use super::{Http, request::MAX_DRAINED};
 use crate::{
-    checker::Checker,
     front_end::{ByteStream, Origin, Stage},
-    http::{Http, body::MAX_DRAINED},
+    limiter::Checker,
     operator::Operator,
 };
 
@@ -53,7 +53,6 @@ const MAX_HEAD: u32 = 1 << 16;
 /// The most header lines of an HTTP/1 request. Proxies pass on their clients' headers and add their own,
 /// which can exceed hyper's default of 100.
 const MAX_HEADERS: usize = 1024;
-
 /// How long a connection waits for its last request once the server drains: one that is closed under a request looks
 /// like a fault. Who asks more seldom than this may still meet it, as with every server of HTTP/1.
 const LAST_REQUEST: Duration = Duration::from_millis(250);

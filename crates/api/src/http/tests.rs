@@ -1,24 +1,24 @@
 //! The HTTP interface against fakes: without sockets where bytes do not matter, else over loopback.
 
-mod actions;
-mod answers;
+mod adjust;
+mod admin;
+mod auth;
 mod bodies;
-mod calls;
+mod decisions;
 mod forward_auth;
-mod guarded;
+mod forward_auth_sockets;
 mod headers;
-mod ids;
+mod http2;
 mod inline;
 mod json_types;
 mod metrics;
 mod minimal;
 mod permits;
-mod proxies;
+mod receipts;
 mod shadow;
+mod shutdown;
 mod sockets;
-mod stops;
 mod switches;
-mod versions;
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -29,30 +29,32 @@ use serde_json::Value;
 use tollgate_limit::Receipt;
 use tollgate_wire::receipt;
 
-use super::{Http, HttpConfig, Origin, Reach, openapi::held};
+use super::{Http, HttpConfig};
 use crate::{
-    checker::Checker as _,
     fakes::{FakeChecker, FakeOperator},
+    front_end::{Origin, Reach},
+    limiter::Checker as _,
+    openapi::conformance,
 };
 
-pub(super) struct Tester {
+pub(crate) struct Tester {
     http: Arc<Http<FakeChecker, FakeOperator>>,
-    pub(super) checker: Arc<FakeChecker>,
+    pub(crate) checker: Arc<FakeChecker>,
     operator: Arc<FakeOperator>,
 }
 
-pub(super) struct Answer {
-    pub(super) status: StatusCode,
+pub(crate) struct Answer {
+    pub(crate) status: StatusCode,
     headers: http::HeaderMap,
-    pub(super) text: String,
+    pub(crate) text: String,
 }
 
 impl Tester {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::with(HttpConfig::default(), FakeChecker::new())
     }
 
-    pub(super) fn with(config: HttpConfig, checker: FakeChecker) -> Self {
+    pub(crate) fn with(config: HttpConfig, checker: FakeChecker) -> Self {
         let (checker, operator) = (Arc::new(checker), Arc::new(FakeOperator::new()));
         let http = Http::new(config, Arc::clone(&checker), Arc::clone(&operator));
         Self {
@@ -62,7 +64,7 @@ impl Tester {
         }
     }
 
-    pub(super) async fn send(&self, request: Request<Full<Bytes>>) -> Answer {
+    pub(crate) async fn send(&self, request: Request<Full<Bytes>>) -> Answer {
         self.send_from(Reach::Loopback, request).await
     }
 
@@ -71,12 +73,12 @@ impl Tester {
         self.send_by(Origin::new(reach, peer), request).await
     }
 
-    pub(super) async fn send_by(&self, origin: Origin, request: Request<Full<Bytes>>) -> Answer {
+    pub(crate) async fn send_by(&self, origin: Origin, request: Request<Full<Bytes>>) -> Answer {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let response: Response<_> = self.http.handle(origin, request).await;
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        held::to_the_document(&method, &path, &parts, &body);
+        conformance::to_the_document(&method, &path, &parts, &body);
         Answer {
             status: parts.status,
             headers: parts.headers,
@@ -84,11 +86,11 @@ impl Tester {
         }
     }
 
-    pub(super) async fn post(&self, path: &str, body: impl Into<Bytes>) -> Answer {
+    pub(crate) async fn post(&self, path: &str, body: impl Into<Bytes>) -> Answer {
         self.send_json(Method::POST, path, body.into()).await
     }
 
-    pub(super) async fn put(&self, path: &str, body: impl Into<Bytes>) -> Answer {
+    pub(crate) async fn put(&self, path: &str, body: impl Into<Bytes>) -> Answer {
         self.send_json(Method::PUT, path, body.into()).await
     }
 
@@ -103,7 +105,7 @@ impl Tester {
         self.send(request).await
     }
 
-    pub(super) async fn check(&self, body: &str) -> Answer {
+    pub(crate) async fn check(&self, body: &str) -> Answer {
         self.post("/v1/check", body.to_owned()).await
     }
 
@@ -115,7 +117,7 @@ impl Tester {
         receipt::open(id, self.checker.receipt_key()).unwrap()
     }
 
-    pub(super) async fn get(&self, path: &str) -> Answer {
+    pub(crate) async fn get(&self, path: &str) -> Answer {
         let request = Request::builder()
             .uri(path)
             .header(header::HOST, "localhost:7600");
@@ -132,11 +134,11 @@ impl Answer {
         said
     }
 
-    pub(super) fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {}", self.text))
     }
 
-    pub(super) fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         assert!(
             self.headers.get_all(name).iter().count() <= 1,
             "{name} stands once"

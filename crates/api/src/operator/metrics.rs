@@ -3,7 +3,7 @@
 //! Invariant: the number of series depends on policies and members, never on keys: all inline limits
 //! are one [`LimitMetrics`].
 
-use tollgate_limit::{DecidedBy, NodeId, Reason, Tally};
+use tollgate_limit::{DecidedBy, Nanos, NodeId, Reason, Tally};
 
 use super::Switches;
 
@@ -226,4 +226,55 @@ pub enum Breaker {
     Closed,
     /// They are not, until it answers a ping.
     Open,
+}
+
+/// The checks that came to one node, whoever owns their keys.
+#[derive(Clone, Debug)]
+pub struct TrafficView {
+    /// The node.
+    pub this: NodeId,
+    /// By limit, since the node started.
+    pub limits: Vec<LimitTraffic>,
+    /// How long the hot keys were counted.
+    pub counted: Nanos,
+    /// The keys that were asked for most, the most asked for first. A sample: the numbers are near.
+    pub keys: Vec<KeyTraffic>,
+}
+
+/// What one limit said.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LimitTraffic {
+    /// The policy; empty of the inline limits, which are one.
+    pub policy: String,
+    /// The limit.
+    pub limit: String,
+    /// Checks that it admitted.
+    pub admitted: u64,
+    /// Checks that it refused.
+    pub refused: u64,
+    /// Of both, those that its fallback decided: nobody who knows the counts answered.
+    pub by_fallback: u64,
+}
+
+/// How often one key was asked for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyTraffic {
+    /// The policy; empty of an inline limit.
+    pub policy: String,
+    /// The limit.
+    pub limit: String,
+    /// The attributes that the limit counts by, as `name=value, ...`. Clients choose the values: escape them.
+    pub key: String,
+    /// Checks.
+    pub checks: u64,
+    /// Of these, refused.
+    pub refused: u64,
+}
+
+/// The totals of one protocol.
+#[derive(Clone, Copy, Debug, serde::Serialize)]
+pub(crate) struct ProtocolCount {
+    pub(crate) protocol: &'static str,
+    pub(crate) calls: u64,
+    pub(crate) errors: u64,
 }

@@ -3,9 +3,8 @@
 use std::ops::RangeInclusive;
 
 use super::{
-    error::{CommandError, Quoted},
     reader::MAX_ARGUMENTS,
-    reply::{Replies, Version},
+    reply::{CommandError, Quoted, Replies, Version},
 };
 
 /// The Redis release whose connection commands are imitated. Clients enable features by it.

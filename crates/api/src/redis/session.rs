@@ -2,16 +2,20 @@
 
 use std::sync::atomic::Ordering;
 
+use smallvec::SmallVec;
+use tollgate_limit::CounterOperation;
+
 use super::{
     Redis,
-    batch::{Batch, MAX_COMMANDS},
     commands::{self, Command, Kind, REDIS_VERSION, is},
-    error::{CommandError, Quoted},
     reader::{integer, parse_command},
-    reply::{Replies, Version},
+    reply::{CommandError, Quoted, Replies, Version},
     throttle,
 };
-use crate::front_end::{Origin, Protocol, Reach};
+use crate::{
+    front_end::{Origin, Protocol, Reach},
+    limiter::DirectLimiter,
+};
 
 const MAX_TRANSACTION_BYTES: usize = 1 << 20;
 /// Bounds the reply to a transaction of `CLIENT GETNAME` commands.
@@ -326,4 +330,58 @@ fn client_name(text: &[u8]) -> Result<Vec<u8>, CommandError> {
     is_valid
         .then(|| text.to_vec())
         .ok_or(CommandError::ClientName)
+}
+
+/// The most commands in a batch or a transaction.
+const MAX_COMMANDS: usize = 1000;
+/// A batch ends once its other replies are this long.
+const MAX_REPLY_BYTES: usize = 64 << 10;
+/// A pipeline up to this depth needs no reallocation.
+const USUAL_DEPTH: usize = 16;
+
+#[derive(Debug, Default)]
+struct Batch<'a> {
+    /// The replies to everything but the operations.
+    replies: Replies,
+    operations: Vec<CounterOperation<'a>>,
+    /// For each operation, the offset in `replies` where its reply belongs.
+    offsets: SmallVec<[usize; USUAL_DEPTH]>,
+    commands: u64,
+    errors: u64,
+}
+
+impl<'a> Batch<'a> {
+    fn push(&mut self, operation: CounterOperation<'a>) {
+        if self.operations.is_empty() {
+            self.operations.reserve(USUAL_DEPTH);
+        }
+        self.operations.push(operation);
+        self.offsets.push(self.replies.0.len());
+    }
+
+    fn fail(&mut self, error: &CommandError) {
+        self.errors += 1;
+        self.replies.error(error);
+    }
+
+    const fn is_full(&self) -> bool {
+        self.commands >= MAX_COMMANDS as u64 || self.replies.0.len() >= MAX_REPLY_BYTES
+    }
+
+    /// Decides the operations and appends every reply to `output`.
+    async fn finish(&self, limiter: &dyn DirectLimiter, output: &mut Replies) {
+        let mut copied = 0;
+        if !self.operations.is_empty() {
+            let states = limiter.count(&self.operations, None).states().await;
+            let is_shadow = limiter.switches().shadow;
+            for (state, &offset) in states.iter().zip(&self.offsets) {
+                if offset > copied {
+                    output.0.extend_from_slice(&self.replies.0[copied..offset]);
+                    copied = offset;
+                }
+                throttle::reply(state, is_shadow, output);
+            }
+        }
+        output.0.extend_from_slice(&self.replies.0[copied..]);
+    }
 }

@@ -24,8 +24,9 @@ use tollgate_limit::{
 
 use super::{Redis, RedisConfig};
 use crate::{
-    CounterError, CounterView, Switches,
-    front_end::{Counting, DirectLimiter, FrontEnd as _, Origin, Reach, Stage},
+    front_end::{FrontEnd as _, Origin, Reach, Stage},
+    limiter::{Counting, DirectLimiter},
+    operator::{CounterError, CounterView, Switches},
 };
 
 /// Charges a store with a fixed clock. Refunds are only counted.

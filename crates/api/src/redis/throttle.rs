@@ -5,9 +5,8 @@ use std::ops::RangeInclusive;
 use tollgate_limit::{CounterOperation, CounterState, DirectCounter, MAX_UNITS, Nanos, Window};
 
 use super::{
-    error::{CommandError, Quoted},
     reader::integer,
-    reply::Replies,
+    reply::{CommandError, Quoted, Replies},
 };
 
 const MAX: i64 = MAX_UNITS.cast_signed();

@@ -10,7 +10,8 @@ use tollgate_limit::{DecidedBy, LimitSpec, Nanos, Outcome, Reason, Verdict};
 use super::{Answer, Tester};
 use crate::{
     fakes::{ALLOWED, FakeChecker, REFUSED, spec},
-    http::{HttpConfig, Origin, Reach},
+    front_end::{Origin, Reach},
+    http::HttpConfig,
 };
 
 const LOOPBACK: &str = "127.0.0.1";

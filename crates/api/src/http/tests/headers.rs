@@ -5,7 +5,7 @@ use tollgate_limit::{DecidedBy, LimitSpec, Nanos, Verdict};
 use super::Tester;
 use crate::{
     fakes::{ALLOWED, FakeChecker, REFUSED, spec},
-    families::{Draft, Family, HeaderFamilies},
+    header_families::{Draft, Family, HeaderFamilies},
     http::HttpConfig,
 };
 

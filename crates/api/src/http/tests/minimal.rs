@@ -6,8 +6,11 @@ use http_body_util::Full;
 use serde_json::json;
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
 
-use super::{Origin, Reach, Tester};
-use crate::fakes::{ALLOWED, REFUSED};
+use super::Tester;
+use crate::{
+    fakes::{ALLOWED, REFUSED},
+    front_end::{Origin, Reach},
+};
 
 async fn post(tester: &Tester, path: &str, policy: &str, prefer: &str) -> (Parts, Bytes) {
     let body = json!({"policy": policy, "attributes": {"ip": "a"}}).to_string();

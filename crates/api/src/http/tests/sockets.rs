@@ -12,10 +12,9 @@ use tokio::{
 };
 
 use super::Tester;
-
 use crate::{
     fakes::FakeChecker,
-    http::{HttpConfig, ServeError, serve, whole::MAX_PIECE},
+    http::{HttpConfig, ServeError, response::MAX_PIECE, serve},
 };
 
 /// The longest that anything here may take.

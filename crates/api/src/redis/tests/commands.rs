@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{FakeLimiter, Origin, RedisConfig, Server};
-use crate::Token;
+use super::{FakeLimiter, Server};
+use crate::{front_end::Origin, redis::RedisConfig, token::Token};
 
 const TOKEN: &str = "a-token-for-redis";
 

@@ -7,7 +7,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Server, Stage, replies};
+use super::{Server, replies};
+use crate::front_end::Stage;
 
 const SECOND: Duration = Duration::from_secs(1);
 

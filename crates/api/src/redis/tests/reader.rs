@@ -3,7 +3,7 @@
 use proptest::{collection::vec, prelude::*};
 use redis_protocol::resp2::{encode::encode, types::OwnedFrame};
 
-use crate::redis::{MAX_ARGUMENTS, MAX_COMMAND_BYTES, ProtocolError, parse_command};
+use crate::redis::reader::{MAX_ARGUMENTS, MAX_COMMAND_BYTES, ProtocolError, parse_command};
 
 proptest! {
     #[test]

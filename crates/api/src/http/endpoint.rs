@@ -1,0 +1,199 @@
+//! How many requests were answered, by call and status.
+//!
+//! Invariant: the series are fixed; no request can add one.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use http::StatusCode;
+
+/// A call, as metrics name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Endpoint {
+    Check,
+    Checks,
+    ForwardAuth,
+    Reserve,
+    Settle,
+    Refund,
+    Report,
+    Acquire,
+    Release,
+    Cluster,
+    Traffic,
+    Keys,
+    Members,
+    KillSwitch,
+    ShadowSwitch,
+    EnvoyJson,
+    Healthcheck,
+    Livez,
+    Readyz,
+    Metrics,
+    OpenApi,
+    /// The page for people, and the files that it loads.
+    Page,
+    /// A path that is none of these.
+    Unknown,
+}
+
+impl Endpoint {
+    pub(crate) const ALL: [Self; 23] = [
+        Self::Check,
+        Self::Checks,
+        Self::ForwardAuth,
+        Self::Reserve,
+        Self::Settle,
+        Self::Refund,
+        Self::Report,
+        Self::Acquire,
+        Self::Release,
+        Self::Cluster,
+        Self::Traffic,
+        Self::Keys,
+        Self::Members,
+        Self::KillSwitch,
+        Self::ShadowSwitch,
+        Self::EnvoyJson,
+        Self::Healthcheck,
+        Self::Livez,
+        Self::Readyz,
+        Self::Metrics,
+        Self::OpenApi,
+        Self::Page,
+        Self::Unknown,
+    ];
+
+    /// The call of this path.
+    pub(crate) fn of(path: &str) -> Self {
+        let known = Self::ALL.into_iter().find(|call| call.path() == path);
+        known.unwrap_or_else(|| {
+            if path.starts_with(Self::ForwardAuth.path()) {
+                Self::ForwardAuth
+            } else if path.starts_with(Self::Members.path()) {
+                Self::Members
+            } else if path.starts_with("/page.") {
+                Self::Page
+            } else {
+                Self::Unknown
+            }
+        })
+    }
+
+    /// Whether a response to this call reports a failure, as opposed to a decision.
+    pub(crate) fn is_error(self, status: StatusCode) -> bool {
+        match status.as_u16() {
+            ..400 | 429 => false,
+            400 | 404 => true,
+            // Policies choose the status of forward-auth refusals.
+            _ => !matches!(self, Self::ForwardAuth | Self::Readyz | Self::Healthcheck),
+        }
+    }
+
+    /// Its path, or the common prefix of its paths; empty for unknown ones.
+    pub(crate) const fn path(self) -> &'static str {
+        match self {
+            Self::Check => "/v1/check",
+            Self::Checks => "/v1/checks",
+            Self::ForwardAuth => "/v1/forward-auth/",
+            Self::Reserve => "/v1/reserve",
+            Self::Settle => "/v1/settle",
+            Self::Refund => "/v1/refund",
+            Self::Report => "/v1/report",
+            Self::Acquire => "/v1/acquire",
+            Self::Release => "/v1/release",
+            Self::Cluster => "/v1/cluster",
+            Self::Traffic => "/v1/traffic",
+            Self::Keys => "/v1/keys",
+            Self::Members => "/v1/members/",
+            Self::KillSwitch => "/v1/switches/kill",
+            Self::ShadowSwitch => "/v1/switches/shadow",
+            Self::EnvoyJson => "/json",
+            Self::Healthcheck => "/healthcheck",
+            Self::Livez => "/livez",
+            Self::Readyz => "/readyz",
+            Self::Metrics => "/metrics",
+            Self::OpenApi => "/openapi.json",
+            Self::Page => "/",
+            Self::Unknown => "",
+        }
+    }
+
+    /// Its name in metrics.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Check => "check",
+            Self::Checks => "checks",
+            Self::ForwardAuth => "forward_auth",
+            Self::Reserve => "reserve",
+            Self::Settle => "settle",
+            Self::Refund => "refund",
+            Self::Report => "report",
+            Self::Acquire => "acquire",
+            Self::Release => "release",
+            Self::Cluster => "cluster",
+            Self::Traffic => "traffic",
+            Self::Keys => "keys",
+            Self::Members => "members",
+            Self::KillSwitch => "kill_switch",
+            Self::ShadowSwitch => "shadow_switch",
+            Self::EnvoyJson => "envoy_json",
+            Self::Healthcheck => "healthcheck",
+            Self::Livez => "livez",
+            Self::Readyz => "readyz",
+            Self::Metrics => "metrics",
+            Self::OpenApi => "openapi",
+            Self::Page => "page",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// The statuses that are told apart; the last stands for all others.
+const STATUSES: [u16; 15] = [
+    200, 204, 400, 401, 403, 404, 405, 408, 409, 413, 415, 429, 500, 503, 0,
+];
+
+/// One counter for each call and status.
+#[derive(Debug, Default)]
+pub(super) struct RequestTally([[AtomicU64; STATUSES.len()]; Endpoint::ALL.len()]);
+
+impl RequestTally {
+    /// Counts one answer.
+    pub(super) fn count(&self, call: Endpoint, status: StatusCode) {
+        let status = status.as_u16();
+        let last = STATUSES.len() - 1;
+        let place = STATUSES
+            .iter()
+            .position(|known| *known == status)
+            .unwrap_or(last);
+        let counters = self.row(call);
+        if let Some(counter) = counters.and_then(|counters| counters.get(place)) {
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// All counters that are not zero: call, status (`other` where it is not told apart), count.
+    pub(super) fn read(&self) -> Vec<(&'static str, String, u64)> {
+        let mut read = Vec::new();
+        for call in Endpoint::ALL {
+            let counters = self.row(call).into_iter().flatten();
+            for (counter, status) in counters.zip(STATUSES) {
+                let count = counter.load(Ordering::Relaxed);
+                let status = if status == 0 {
+                    "other".to_owned()
+                } else {
+                    status.to_string()
+                };
+                if count > 0 {
+                    read.push((call.as_str(), status, count));
+                }
+            }
+        }
+        read
+    }
+
+    fn row(&self, call: Endpoint) -> Option<&[AtomicU64; STATUSES.len()]> {
+        let mut rows = self.0.iter().zip(Endpoint::ALL);
+        rows.find(|(_, known)| *known == call).map(|(row, _)| row)
+    }
+}

@@ -1,0 +1,82 @@
+//! The router.
+
+mod adjust;
+mod admin;
+pub(super) mod check;
+mod envoy;
+pub(super) mod forward_auth;
+mod monitoring;
+mod switches;
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    response::Response,
+    routing::{get, post, put},
+};
+use http::StatusCode;
+
+use self::check::{check_call, checks_call};
+use super::{
+    Shared,
+    endpoint::Endpoint,
+    response::problem::{Problem, boxed},
+};
+use crate::{limiter::Checker, operator::Operator};
+
+/// All calls, `POST /v1/check` too, so that its path is known for what it is with another method.
+pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Router {
+    Router::new()
+        .route(Endpoint::Check.path(), post(check_call::<C, O>))
+        .route(Endpoint::Checks.path(), post(checks_call::<C, O>))
+        .route(Endpoint::Reserve.path(), post(adjust::reserve::<C, O>))
+        .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
+        .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))
+        .route(Endpoint::Report.path(), post(adjust::report::<C, O>))
+        .route(Endpoint::Acquire.path(), post(adjust::acquire::<C, O>))
+        .route(Endpoint::Release.path(), post(adjust::release::<C, O>))
+        .route(Endpoint::Cluster.path(), get(admin::cluster::<C, O>))
+        .route(Endpoint::Traffic.path(), get(admin::traffic::<C, O>))
+        .route(
+            Endpoint::Keys.path(),
+            get(admin::keys::<C, O>).delete(admin::reset::<C, O>),
+        )
+        .route(
+            "/v1/members/{id}",
+            axum::routing::delete(admin::forget_member::<C, O>),
+        )
+        .route(Endpoint::KillSwitch.path(), put(switches::kill::<C, O>))
+        .route(Endpoint::ShadowSwitch.path(), put(switches::shadow::<C, O>))
+        .route(Endpoint::EnvoyJson.path(), post(envoy::json::<C, O>))
+        .route(
+            Endpoint::Healthcheck.path(),
+            get(envoy::healthcheck::<C, O>),
+        )
+        .route(Endpoint::Livez.path(), get(monitoring::livez))
+        .route(Endpoint::Readyz.path(), get(monitoring::readyz::<C, O>))
+        .route(Endpoint::Metrics.path(), get(monitoring::metrics::<C, O>))
+        .route(Endpoint::OpenApi.path(), get(monitoring::openapi))
+        .route(Endpoint::Page.path(), get(monitoring::page))
+        .route("/page.js", get(monitoring::script))
+        .route("/page.css", get(monitoring::style))
+        .fallback(not_found)
+        .method_not_allowed_fallback(method_not_allowed)
+        .with_state(Arc::clone(shared))
+}
+
+/// A path that is none.
+async fn not_found() -> Response {
+    let problem = Problem::new(
+        StatusCode::NOT_FOUND,
+        "unknown path; `/openapi.json` lists the endpoints",
+    );
+    std::future::ready(boxed(problem.into_response())).await
+}
+
+/// A path with another method; the router adds `Allow`.
+async fn method_not_allowed() -> Response {
+    let detail = "method not allowed; the `Allow` header lists the supported methods";
+    let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail);
+    std::future::ready(boxed(problem.into_response())).await
+}

@@ -1,0 +1,146 @@
+//! Envoy's rate limit service on the HTTP listener: `/json`, `/healthcheck`, and `/v1/keys` for a domain.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    extract::{Query, State},
+    response::Response,
+};
+use http::{Request, StatusCode, Uri, header};
+use tollgate_envoy::{
+    json,
+    messages::{self, Code, Descriptor, Entry},
+};
+use tollgate_limit::DirectCounter;
+
+use crate::{
+    envoy::{Caller, RateLimitService, RequestError},
+    fault::Fault,
+    http::{
+        Shared,
+        auth::admit,
+        request::Posted,
+        response::{
+            JSON, plain_text,
+            problem::{Problem, boxed},
+            respond,
+        },
+    },
+    limiter::{Checker, DirectLimiter},
+    operator::{Operator, Readiness},
+};
+
+/// `POST /json`.
+pub(super) async fn json<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    decide(&shared, request)
+        .await
+        .unwrap_or_else(|problem| boxed(problem.into_response()))
+}
+
+async fn decide<C: Checker, O: Operator>(
+    shared: &Shared<C, O>,
+    request: Request<Body>,
+) -> Result<Response, Problem> {
+    let caller = Caller {
+        is_trusted: admit(shared, &request).is_ok(),
+        timeout: None,
+    };
+    let is_from_browser = request.headers().contains_key(header::ORIGIN);
+    let posted = Posted::new(request);
+    let is_json = posted.is_json;
+    let body = posted.collect(shared.config.body_timeout).await?;
+    let service = service(shared)?;
+    // A page of another site can send other media types without a preflight request.
+    if is_from_browser && !is_json {
+        let detail = "a request with `Origin` must have `Content-Type: application/json`";
+        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail));
+    }
+    let request =
+        json::parse_request(&body).map_err(|error| RequestError::Invalid(error.to_string()))?;
+    let response = service.should_rate_limit(&request, caller).await?;
+    let status = if response.overall_code() == Code::Ok {
+        StatusCode::OK
+    } else {
+        StatusCode::TOO_MANY_REQUESTS
+    };
+    Ok(respond(
+        status,
+        JSON,
+        json::render_response(&response).to_string(),
+    ))
+}
+
+/// `GET /healthcheck`.
+pub(super) async fn healthcheck<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+) -> Response {
+    match shared.operator.readiness() {
+        Readiness::Ready => plain_text(StatusCode::OK, "OK".to_owned()),
+        Readiness::NotReady { why } => plain_text(StatusCode::INTERNAL_SERVER_ERROR, why),
+    }
+}
+
+/// The descriptor that `/v1/keys?domain=D&entry.KEY=VALUE` names.
+pub(super) struct DescriptorQuery(messages::Request);
+
+impl DescriptorQuery {
+    /// Returns `None` if the query has no `domain`, and so refers to a native policy.
+    pub(super) fn parse(uri: &Uri) -> Result<Option<Self>, Fault> {
+        const EXPECTED: &str = "one `domain`, and `entry.<key>` for each entry in order";
+        let Query(mut pairs) =
+            Query::<Vec<(String, String)>>::try_from_uri(uri).unwrap_or_default();
+        let Some(position) = pairs.iter().position(|(name, _)| name == "domain") else {
+            return Ok(None);
+        };
+        let (mut request, mut descriptor) = (messages::Request::default(), Descriptor::default());
+        request.domain = pairs.remove(position).1.into();
+        for (name, value) in pairs {
+            let Some(key) = name.strip_prefix("entry.") else {
+                return Err(Fault::new(name, "unknown or duplicate parameter", EXPECTED));
+            };
+            descriptor.entries.push(Entry::new(key.to_owned(), value));
+        }
+        if descriptor.entries.is_empty() {
+            return Err(Fault::new("entry", "missing", EXPECTED));
+        }
+        request.descriptors.push(descriptor);
+        Ok(Some(Self(request)))
+    }
+
+    pub(super) fn domain(&self) -> String {
+        String::from_utf8_lossy(&self.0.domain).into_owned()
+    }
+
+    /// Calls `action` with the descriptor's counter.
+    pub(super) fn apply<C, O, T>(
+        &self,
+        shared: &Shared<C, O>,
+        action: impl FnOnce(&dyn DirectLimiter, &DirectCounter<'_>) -> T,
+    ) -> Result<T, Problem> {
+        service(shared)?.with_counter(&self.0, action).ok_or_else(|| {
+            let detail = "no limit counts this domain and these entries; `tollgate policies check --envoy` explains why";
+            Problem::new(StatusCode::NOT_FOUND, detail)
+        })
+    }
+}
+
+fn service<C, O>(shared: &Shared<C, O>) -> Result<&Arc<RateLimitService>, Problem> {
+    let detail = "the Envoy rate limit service is off; set `envoy.config`";
+    shared
+        .envoy
+        .get()
+        .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, detail))
+}
+
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::Invalid(detail) => Self::new(StatusCode::BAD_REQUEST, detail),
+            RequestError::Forbidden(detail) => Self::new(StatusCode::FORBIDDEN, detail),
+        }
+    }
+}

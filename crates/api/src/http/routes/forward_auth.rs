@@ -1,0 +1,252 @@
+//! `ANY /v1/forward-auth/{policy}` and any path below: what proxies ask before they let a request pass.
+//!
+//! The attributes are those of the proxied request. Invariant: no property of that request is an error;
+//! what is wrong with the URL that the operator wrote into the proxy's configuration is. Knows nothing of
+//! how a check is decided.
+
+use std::{borrow::Cow, net::IpAddr};
+
+use axum::extract::Query;
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode, Uri, header, request::Parts};
+use hyper::body::Body;
+use ipnet::IpNet;
+use tollgate_limit::{
+    Attributes, Call, CheckError, Cost, Mode, Nanos, Policy, Question, Subject, client_address,
+    header_text,
+};
+
+use crate::{
+    fault::Fault,
+    http::{
+        HttpConfig,
+        endpoint::Endpoint,
+        request::{self, trace_of},
+        response::{
+            Whole,
+            decision::{RefusalStatus, respond_to_proxy},
+            problem::Problem,
+        },
+    },
+    limiter::{Checked, Checker},
+};
+
+/// Answers a proxy. The body of the request is read and dropped after the decision.
+pub(crate) async fn answer<C: Checker, B: Body<Data = Bytes>>(
+    checker: &C,
+    config: &HttpConfig,
+    peer: Option<IpAddr>,
+    request: Request<B>,
+) -> Response<Whole> {
+    let (head, sent) = request.into_parts();
+    let answered = match Target::of(&head.uri) {
+        Ok(target) => {
+            let original = Original {
+                head: &head,
+                below: target.below,
+                peer,
+                trusted: &config.trusted_proxies,
+            };
+            decide(checker, &target, &original).await
+        }
+        Err(fault) => Err(fault.into()),
+    };
+    let response = answered.unwrap_or_else(Problem::into_response);
+    request::discard(sent, config.body_timeout).await;
+    if head.method == Method::HEAD {
+        return response.map(|_| Whole::default());
+    }
+    response
+}
+
+async fn decide<C: Checker>(
+    checker: &C,
+    target: &Target<'_>,
+    original: &Original<'_>,
+) -> Result<Response<Whole>, Problem> {
+    let denied = RefusalStatus {
+        decided: target
+            .deny_status
+            .unwrap_or_else(|| checker.deny_status(target.policy)),
+        undecided: target
+            .undecided_status
+            .unwrap_or_else(|| checker.undecided_status(target.policy)),
+    };
+    let families = checker.headers(target.policy);
+    let now = checker.now();
+    let decision = match put(checker, now, target, original) {
+        Ok(Checked::Now(decision)) => {
+            return Ok(respond_to_proxy(&decision, families, checker, now, denied));
+        }
+        Ok(Checked::Later(decision)) => decision.await,
+        Err(error) if matches!(error, CheckError::Required { .. }) => {
+            return Ok(refuse(error, denied.decided));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let now = checker.now();
+    Ok(respond_to_proxy(&decision, families, checker, now, denied))
+}
+
+fn put<C: Checker>(
+    checker: &C,
+    now: Nanos,
+    target: &Target<'_>,
+    original: &Original<'_>,
+) -> Result<Checked, CheckError> {
+    let policies = checker.policies();
+    let policy = policies.policy(target.policy);
+    let question = Question {
+        subject: Subject::Policy {
+            name: target.policy,
+            attributes: policy.map(|it| original.attributes(it)).unwrap_or_default(),
+        },
+        cost: Cost::ONE,
+        mode: Mode::Consume,
+        call: Call::Check,
+        trace: trace_of(&original.head.headers),
+    };
+    checker.check(now, &question)
+}
+
+/// The refusal of a request that lacks what a limit requires: it is not the proxy that is at fault.
+fn refuse(error: CheckError, denied: StatusCode) -> Response<Whole> {
+    let (_, fault) = Fault::of_check(error);
+    let mut response = Problem::of(denied, fault).into_response();
+    // Neither a token nor time would help.
+    let headers = response.headers_mut();
+    headers.remove(header::WWW_AUTHENTICATE);
+    headers.remove(header::RETRY_AFTER);
+    response
+}
+
+const PARAMETERS: &str = "`deny_status` and `undecided_status`, each at most once";
+const STATUS: &str = "a status from 400 to 599";
+
+/// The parts of a forward-auth URL.
+#[derive(Debug, Default)]
+struct Target<'u> {
+    policy: &'u str,
+    /// The client's path and query, if the proxy appended them.
+    below: Option<&'u str>,
+    /// Overrides the policy's status for refusals.
+    deny_status: Option<StatusCode>,
+    /// Overrides the policy's status for undecided checks.
+    undecided_status: Option<StatusCode>,
+}
+
+impl<'u> Target<'u> {
+    /// Parses the URL of a request to [`Endpoint::ForwardAuth`].
+    ///
+    /// # Errors
+    /// An option is invalid. With a path below the policy, the query is the client's and has no options.
+    fn of(uri: &'u Uri) -> Result<Self, Fault> {
+        let whole = uri.path_and_query().map_or("", |it| it.as_str());
+        let rest = whole
+            .strip_prefix(Endpoint::ForwardAuth.path())
+            .unwrap_or(whole);
+        let (policy, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let mut target = Self {
+            policy,
+            ..Self::default()
+        };
+        if rest.starts_with('/') {
+            target.below = Some(rest);
+        } else if !rest.is_empty() {
+            target.read_options(uri)?;
+        }
+        Ok(target)
+    }
+
+    fn read_options(&mut self, uri: &Uri) -> Result<(), Fault> {
+        let Query(pairs) = Query::<Vec<(String, String)>>::try_from_uri(uri)
+            .map_err(|error| Fault::new("query", error.to_string(), PARAMETERS))?;
+        for (name, value) in pairs {
+            let option = match name.as_str() {
+                "deny_status" if self.deny_status.is_none() => &mut self.deny_status,
+                "undecided_status" if self.undecided_status.is_none() => &mut self.undecided_status,
+                _ => {
+                    let short: String = name.chars().take(64).collect();
+                    return Err(Fault::new(
+                        short,
+                        "unknown or repeated parameter",
+                        PARAMETERS,
+                    ));
+                }
+            };
+            let number = value.parse().ok().filter(|it| (400..=599).contains(it));
+            let status = number.and_then(|number| StatusCode::from_u16(number).ok());
+            *option = Some(status.ok_or_else(|| Fault::new(name, "invalid status", STATUS))?);
+        }
+        Ok(())
+    }
+}
+
+/// A proxied request.
+#[derive(Debug)]
+struct Original<'r> {
+    /// The head of the proxy's request.
+    head: &'r Parts,
+    /// The client's path and query, if the proxy appended them to the URL.
+    below: Option<&'r str>,
+    /// The proxy's address.
+    peer: Option<IpAddr>,
+    /// The networks of trusted proxies.
+    trusted: &'r [IpNet],
+}
+
+impl<'r> Original<'r> {
+    fn attributes(&self, policy: &'r Policy) -> Attributes<'r> {
+        policy.request_attributes(|field| {
+            let single = match field {
+                "ip" => self.ip(policy).map(Cow::Owned),
+                "method" => self
+                    .forwarded(&["x-forwarded-method", "x-original-method"])
+                    .or_else(|| Some(self.head.method.as_str().into())),
+                "path" => self
+                    .forwarded(&["x-forwarded-uri", "x-original-uri", "x-original-url"])
+                    .or_else(|| self.below.map(Cow::Borrowed)),
+                "host" => self
+                    .forwarded(&["x-forwarded-host"])
+                    .or_else(|| Some(self.head.uri.authority()?.as_str().into()))
+                    .or_else(|| self.lines("host").next_back()),
+                _ => None,
+            };
+            let header = field.strip_prefix("header.").map(|name| self.lines(name));
+            single.into_iter().chain(header.into_iter().flatten())
+        })
+    }
+
+    fn ip(&self, policy: &Policy) -> Option<String> {
+        let peer = self.peer?.to_canonical();
+        let header = policy
+            .rules()
+            .client_ip_header
+            .as_deref()
+            .unwrap_or("x-forwarded-for");
+        let lines = self.lines(header).filter(|_| self.is_trusted(peer));
+        client_address(header, lines, |hop| self.is_trusted(hop)).or_else(|| Some(peer.to_string()))
+    }
+
+    /// The first of these headers that a trusted proxy set. Its last line is the nearest proxy's.
+    fn forwarded(&self, names: &[&str]) -> Option<Cow<'r, str>> {
+        self.peer.filter(|peer| self.is_trusted(*peer))?;
+        let mut values = names.iter().filter_map(|name| self.lines(name).next_back());
+        values.find(|value| !value.is_empty())
+    }
+
+    fn is_trusted(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        self.trusted
+            .iter()
+            .any(|network| network.contains(&address))
+    }
+
+    fn lines(&self, name: &str) -> impl DoubleEndedIterator<Item = Cow<'r, str>> + use<'r> {
+        self.head
+            .headers
+            .get_all(name)
+            .into_iter()
+            .map(|line| header_text(line.as_bytes()))
+    }
+}

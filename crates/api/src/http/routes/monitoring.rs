@@ -1,0 +1,117 @@
+//! `GET /`: the cluster and its traffic, live, for people.
+//!
+//! Three files without a word of the cluster, for anybody: what they show they ask of the operators' calls, with the
+//! token if there is one. Invariant: the page loads nothing from anywhere else, and runs no script but its own.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    extract::State,
+    response::{IntoResponse as _, Response},
+};
+use http::{
+    HeaderMap, HeaderValue, StatusCode,
+    header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, VARY, X_CONTENT_TYPE_OPTIONS},
+};
+
+use crate::{
+    http::{
+        Shared,
+        response::{
+            JSON, plain_text,
+            problem::{Problem, boxed},
+            respond,
+        },
+    },
+    limiter::Checker,
+    metrics::{self, Format},
+    openapi::DOCUMENT,
+    operator::{Operator, Readiness},
+};
+
+/// `GET /livez`: the process answers.
+pub(super) async fn livez() -> Response {
+    std::future::ready(plain_text(StatusCode::OK, "ok\n".to_owned())).await
+}
+
+/// `GET /readyz`: whether checks should be sent here.
+pub(super) async fn readyz<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+) -> Response {
+    let (status, line) = match shared.operator.readiness() {
+        Readiness::Ready => (StatusCode::OK, "ready\n".to_owned()),
+        Readiness::NotReady { why } => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+    };
+    std::future::ready(plain_text(status, line)).await
+}
+
+/// `GET /metrics`.
+pub(super) async fn metrics<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    headers: HeaderMap,
+) -> Response {
+    let format = Format::negotiate(&headers);
+    let gathered = Arc::clone(&shared);
+    let gather = move || {
+        let (requests, protocols) = (gathered.tally.read(), gathered.protocols.read());
+        let envoy = gathered.envoy.get().map(|service| service.rules());
+        metrics::render(format, &*gathered.operator, requests, protocols, envoy)
+    };
+    match shared.scrapes.text(format, gather).await {
+        Some(text) => {
+            let mut response = respond(StatusCode::OK, format.content_type(), text);
+            let vary = HeaderValue::from_static("accept");
+            response.headers_mut().insert(VARY, vary);
+            response
+        }
+        None => {
+            let problem = Problem::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "failed to collect metrics",
+            );
+            boxed(problem.into_response())
+        }
+    }
+}
+
+/// `GET /openapi.json`.
+pub(super) async fn openapi() -> Response {
+    let mut response = Response::new(Body::from(DOCUMENT.clone()));
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    std::future::ready(response).await
+}
+
+/// What the page may load: its own files and calls.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// `GET /`.
+pub(super) async fn page() -> Response {
+    file("text/html; charset=utf-8", include_str!("page/page.html")).await
+}
+
+/// `GET /page.js`.
+pub(super) async fn script() -> Response {
+    file(
+        "text/javascript; charset=utf-8",
+        include_str!("page/page.js"),
+    )
+    .await
+}
+
+/// `GET /page.css`.
+pub(super) async fn style() -> Response {
+    file("text/css; charset=utf-8", include_str!("page/page.css")).await
+}
+
+async fn file(media: &'static str, text: &'static str) -> Response {
+    let headers = [
+        (CONTENT_TYPE, media),
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        // Another version of the node may answer next.
+        (CACHE_CONTROL, "no-cache"),
+    ];
+    std::future::ready((headers, text).into_response()).await
+}

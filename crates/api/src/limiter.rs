@@ -1,0 +1,209 @@
+//! What decides, as the edges see it.
+//!
+//! Knows nothing of how a check is decided, or where.
+
+use std::{fmt, pin::Pin, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use http::StatusCode;
+use tollgate_limit::{
+    Action, ActionError, AmendedLimit, CheckError, CounterOperation, CounterState, Decision,
+    DirectCounter, HashKey, Limit, LimitSpec, Nanos, Policies, Question, Receipt,
+};
+
+use crate::{
+    header_families::HeaderFamilies,
+    operator::{CounterError, CounterView, Switches},
+};
+
+/// A check that was taken.
+pub enum Checked {
+    /// Decided already, which is the usual case.
+    Now(Decision),
+    /// Decided when a peer has answered or the check's deadline has passed; never fails.
+    Later(Pin<Box<dyn Future<Output = Decision> + Send>>),
+}
+
+impl fmt::Debug for Checked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Now(decision) => f.debug_tuple("Now").field(decision).finish(),
+            Self::Later(_) => f.write_str("Later"),
+        }
+    }
+}
+
+/// What becomes of an action.
+pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send>>;
+
+/// A [`Limiter`] that also has the HTTP settings of each policy.
+pub trait Checker: Send + Sync + 'static {
+    /// One reading of the node's monotonic clock. The edges take one for each batch and pass it back.
+    fn now(&self) -> Nanos;
+
+    /// Unix time at `now`, in whole seconds.
+    fn wall_seconds(&self, now: Nanos) -> u64;
+
+    /// Takes a check.
+    ///
+    /// # Errors
+    /// [`CheckError`]: the caller's fault, nothing was counted.
+    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError>;
+
+    /// Compiles a limit that came with a check.
+    ///
+    /// # Errors
+    /// [`CheckError::InlineOff`] or [`CheckError::Spec`]: the caller's fault.
+    fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError>;
+
+    /// The key that the ids of checks are sealed with.
+    fn receipt_key(&self) -> &HashKey;
+
+    /// Does something with what a check charged. Ends within the check deadline.
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted;
+
+    /// Gives back what such a check would cost, the oldest first, on every limit that it meets but those
+    /// on concurrency; bans stay. Ends within the check deadline.
+    ///
+    /// # Errors
+    /// [`CheckError`]: the caller's fault, nothing was changed.
+    fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError>;
+
+    /// The policies in force.
+    fn policies(&self) -> Arc<Policies>;
+
+    /// The status that a proxy is answered with for a refused request of a policy, 400 to 599.
+    fn deny_status(&self, policy: &str) -> StatusCode;
+
+    /// The status, 400 to 599, that a proxy gets when no owner could decide and the fallback is `deny`.
+    fn undecided_status(&self, _policy: &str) -> StatusCode {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    /// The header families that answers of a policy carry; of the empty name, those of inline limits.
+    fn headers(&self, policy: &str) -> HeaderFamilies;
+}
+
+/// Decides checks and adjusts charges, for any protocol. Every [`Checker`] is one.
+pub trait Limiter: Send + Sync + 'static {
+    /// Reads the node's monotonic clock. Read it once per batch and pass the value to the other methods.
+    fn now(&self) -> Nanos;
+
+    /// Unix time at `now`, in seconds.
+    fn wall_seconds(&self, now: Nanos) -> u64;
+
+    /// Decides a check, immediately unless it must be forwarded.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the check is invalid. Nothing was charged.
+    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError>;
+
+    /// Compiles an inline limit.
+    ///
+    /// # Errors
+    /// [`CheckError`] if it is invalid or inline limits are disabled.
+    fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError>;
+
+    /// The key that seals receipts.
+    fn receipt_key(&self) -> &HashKey;
+
+    /// Settles, refunds, reports or releases an earlier charge, within the check deadline.
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted;
+
+    /// Refunds a check's cost without a receipt, oldest counts first. Permits and bans are unaffected.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the check is invalid. Nothing was changed.
+    fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError>;
+
+    /// The active policies.
+    fn policies(&self) -> Arc<Policies>;
+}
+
+// A supertrait would say the same, but would break existing implementations of `Checker`.
+impl<C: Checker> Limiter for C {
+    fn now(&self) -> Nanos {
+        Checker::now(self)
+    }
+
+    fn wall_seconds(&self, now: Nanos) -> u64 {
+        Checker::wall_seconds(self, now)
+    }
+
+    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
+        Checker::check(self, now, question)
+    }
+
+    fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {
+        Checker::inline_limit(self, spec)
+    }
+
+    fn receipt_key(&self) -> &HashKey {
+        Checker::receipt_key(self)
+    }
+
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
+        Checker::act(self, now, receipt, action)
+    }
+
+    fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {
+        Checker::refund(self, now, question)
+    }
+
+    fn policies(&self) -> Arc<Policies> {
+        Checker::policies(self)
+    }
+}
+
+/// Runs operations on [`DirectCounter`]s through the same pipeline as a [`Limiter`].
+pub trait DirectLimiter: Send + Sync + 'static {
+    /// Applies independent operations, those of one counter in order, and returns a state for each.
+    ///
+    /// Each operation ends within the check deadline, and the whole call within `timeout`.
+    fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting;
+
+    /// Reads a counter at its owner.
+    fn read_counter(
+        &self,
+        counter: &DirectCounter<'_>,
+    ) -> BoxFuture<'static, Result<CounterView, CounterError>>;
+
+    /// Resets a counter at its owner.
+    fn reset_counter(
+        &self,
+        counter: &DirectCounter<'_>,
+    ) -> BoxFuture<'static, Result<(), CounterError>>;
+
+    /// The cluster's switches. [`count`](Self::count) obeys `kill`; the front end must apply `shadow`.
+    fn switches(&self) -> Switches;
+
+    /// Whether callers may choose a counter's numbers. The front end must enforce this.
+    fn allows_inline_limits(&self) -> bool;
+}
+
+/// The result of [`DirectLimiter::count`].
+pub enum Counting {
+    /// No operation had to wait.
+    Now(Vec<CounterState>),
+    /// At least one did.
+    Later(BoxFuture<'static, Vec<CounterState>>),
+}
+
+impl Counting {
+    /// The states, in the order of the operations.
+    pub async fn states(self) -> Vec<CounterState> {
+        match self {
+            Self::Now(states) => states,
+            Self::Later(states) => states.await,
+        }
+    }
+}
+
+impl fmt::Debug for Counting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Now(states) => f.debug_tuple("Now").field(states).finish(),
+            Self::Later(_) => f.write_str("Later"),
+        }
+    }
+}

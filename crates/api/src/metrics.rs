@@ -1,0 +1,399 @@
+//! Metrics in the OpenMetrics and Prometheus text formats.
+//!
+//! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Labels come
+//! from policies, members and enums alone.
+
+mod cluster;
+mod scrape;
+
+use std::{fmt, sync::Arc};
+
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, NoLabelSet, prometheus_text, text},
+    metrics::MetricType,
+    registry::Registry,
+};
+
+pub(crate) use self::scrape::{Format, Scrapes};
+use crate::{
+    envoy::{Outcome, RuleSet},
+    operator::{
+        Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, PeerMetrics,
+        PersistenceView, ProtocolCount,
+    },
+};
+
+/// Name, help and number of one counter of a peer.
+type PeerCounter = (&'static str, &'static str, fn(&PeerMetrics) -> u64);
+/// The counters of each peer.
+const PEER_COUNTERS: [PeerCounter; 4] = [
+    (
+        "tollgate_peer_forwarded",
+        "Checks forwarded, by peer",
+        |peer| peer.forwarded,
+    ),
+    (
+        "tollgate_peer_timeouts",
+        "Forwarded checks that timed out, by peer",
+        |peer| peer.timeouts,
+    ),
+    (
+        "tollgate_peer_breaker_openings",
+        "Times the circuit breaker opened, by peer",
+        |peer| peer.openings,
+    ),
+    (
+        "tollgate_peer_connects",
+        "Outgoing connections established, by peer",
+        |peer| peer.connects,
+    ),
+];
+
+/// What became of changed policies, and what it means.
+const POLICIES: [&str; 3] = [
+    "tollgate_policies_reloads",
+    "tollgate_policies_reload_failures",
+    "tollgate_policies_rejected",
+];
+
+const POLICIES_HELP: [&str; 3] = [
+    "Successful policy reloads",
+    "Failed policy reloads",
+    "1 if the last policy reload failed and the previous policies are still active",
+];
+
+/// The same of certificates.
+const CERTIFICATES: [&str; 3] = [
+    "tollgate_certificates_reloads",
+    "tollgate_certificates_reload_failures",
+    "tollgate_certificates_rejected",
+];
+
+const CERTIFICATES_HELP: [&str; 3] = [
+    "Successful certificate reloads",
+    "Failed certificate reloads",
+    "1 if the last certificate reload failed and the previous certificates are still active",
+];
+
+/// Requests by call, status and count.
+type Requests = Vec<(&'static str, String, u64)>;
+
+/// Renders all metrics.
+pub(crate) fn render(
+    format: Format,
+    operator: &dyn Operator,
+    requests: Requests,
+    protocols: Vec<ProtocolCount>,
+    envoy: Option<Arc<RuleSet>>,
+) -> String {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(Scrape {
+        node: operator.metrics(),
+        connectivity: operator.connectivity(),
+        persistence: operator.persistence(),
+        renews_certificate: operator.renews_certificate(),
+        requests,
+        protocols,
+        envoy,
+    }));
+    let mut out = String::new();
+    let written = match format {
+        Format::OpenMetrics => text::encode(&mut out, &registry),
+        Format::Prometheus => prometheus_text::encode(&mut out, &registry),
+    };
+    debug_assert!(written.is_ok(), "a String takes all that is written");
+    out
+}
+
+/// What one scrape tells.
+#[derive(Debug)]
+struct Scrape {
+    node: MetricsSnapshot,
+    connectivity: ConnectivityView,
+    persistence: Option<PersistenceView>,
+    renews_certificate: bool,
+    requests: Requests,
+    protocols: Vec<ProtocolCount>,
+    envoy: Option<Arc<RuleSet>>,
+}
+
+impl Collector for Scrape {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        self.encode_limits(&mut encoder)?;
+        self.encode_store(&mut encoder)?;
+        self.encode_cluster(&mut encoder)?;
+        self.encode_files(&mut encoder)?;
+        self.encode_owner(&mut encoder)?;
+        cluster::encode_replication(&self.node, &mut encoder)?;
+        self.encode_peers(&mut encoder)?;
+        cluster::encode_connectivity(&self.connectivity, &mut encoder)?;
+        if let Some(view) = &self.persistence {
+            cluster::encode_persistence(view, &mut encoder)?;
+        }
+        self.encode_forwarding(&mut encoder)?;
+        self.encode_protocols(&mut encoder)?;
+        if let Some(rules) = &self.envoy {
+            encode_envoy(rules, &mut encoder)?;
+        }
+        let mut requests = Family::counter(
+            &mut encoder,
+            "tollgate_http_requests",
+            "HTTP responses, by endpoint (call) and status",
+        )?;
+        for (call, status, count) in &self.requests {
+            requests.value(&[("call", *call), ("status", status)], *count)?;
+        }
+        let mut build = Family::gauge(
+            &mut encoder,
+            "tollgate_build_info",
+            "Always 1; the label holds the Tollgate version",
+        )?;
+        build.value(&[("version", self.node.version)], 1)
+    }
+}
+
+impl Scrape {
+    fn encode_limits(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let mut checks = Family::counter(
+            encoder,
+            "tollgate_limit_checks",
+            "Limit decisions, by policy, limit, outcome and source of the decision",
+        )?;
+        for limit in &self.node.limits {
+            let outcomes = [("allowed", &limit.allowed), ("refused", &limit.refused)];
+            for (outcome, counts) in outcomes {
+                for (decided_by, count) in counts {
+                    let decided_by = ("decided_by", decided_by.as_str());
+                    let [policy, name] = labels_of(limit);
+                    checks.value(&[policy, name, ("outcome", outcome), decided_by], *count)?;
+                }
+            }
+        }
+        let mut refusals = Family::counter(
+            encoder,
+            "tollgate_limit_refusals",
+            "Refused checks, by policy, limit and reason",
+        )?;
+        for limit in &self.node.limits {
+            for (reason, count) in &limit.reasons {
+                let [policy, name] = labels_of(limit);
+                refusals.value(&[policy, name, ("reason", reason.as_str())], *count)?;
+            }
+        }
+        let mut skipped = Family::counter(
+            encoder,
+            "tollgate_limit_skipped",
+            "Checks that skipped a limit because a key attribute was absent",
+        )?;
+        for limit in &self.node.limits {
+            skipped.value(&labels_of(limit), limit.skipped)?;
+        }
+        Ok(())
+    }
+
+    fn encode_protocols(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let help = "Requests and commands answered, by protocol";
+        let mut calls = Family::counter(encoder, "tollgate_protocol_calls", help)?;
+        for count in &self.protocols {
+            calls.value(&[("protocol", count.protocol)], count.calls)?;
+        }
+        let help = "Calls answered with an error other than a rate limit refusal, by protocol";
+        let mut errors = Family::counter(encoder, "tollgate_protocol_errors", help)?;
+        for count in &self.protocols {
+            errors.value(&[("protocol", count.protocol)], count.errors)?;
+        }
+        Ok(())
+    }
+
+    fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let store = &self.node.store;
+        for (name, help, value) in [
+            ("tollgate_store_keys", "Counters in the store", store.keys),
+            (
+                "tollgate_store_used_bytes",
+                "Memory used by counters",
+                store.bytes,
+            ),
+            (
+                "tollgate_store_limit_bytes",
+                "Memory budget for counters",
+                store.bytes_max,
+            ),
+        ] {
+            Family::gauge(encoder, name, help)?.value(&[], value)?;
+        }
+        let mut dropped = Family::counter(
+            encoder,
+            "tollgate_store_evictions",
+            "Counters evicted, by kind: expired, or under memory pressure live and at_limit",
+        )?;
+        dropped.value(&[("kind", "expired")], store.expired)?;
+        dropped.value(&[("kind", "live")], store.evicted_live)?;
+        dropped.value(&[("kind", "at_limit")], store.evicted_at_limit)
+    }
+
+    fn encode_cluster(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let mut members = Family::gauge(
+            encoder,
+            "tollgate_cluster_members",
+            "Cluster members known to this node, by phase",
+        )?;
+        members.value(&[("phase", "joining")], self.node.members_joining)?;
+        members.value(&[("phase", "active")], self.node.members_active)?;
+        members.value(&[("phase", "leaving")], self.node.members_leaving)?;
+        let switches = self.node.switches;
+        let name = "tollgate_switch_on";
+        let help = "1 if the cluster-wide switch is on, by switch";
+        let mut on = Family::gauge(encoder, name, help)?;
+        on.value(&[("switch", "kill")], switches.kill.into())?;
+        on.value(&[("switch", "shadow")], switches.shadow.into())
+    }
+
+    fn encode_files(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        for (names, help, file) in [
+            (POLICIES, POLICIES_HELP, &self.node.policies),
+            (CERTIFICATES, CERTIFICATES_HELP, &self.node.certificates),
+        ] {
+            let ([reloads, failures, rejected], [taken, refused, older]) = (names, help);
+            Family::counter(encoder, reloads, taken)?.value(&[], file.reloads)?;
+            Family::counter(encoder, failures, refused)?.value(&[], file.failures)?;
+            Family::gauge(encoder, rejected, older)?.value(&[], file.is_rejected.into())?;
+        }
+        let help = "1 if this node renews its own certificate from a cluster secret";
+        Family::gauge(encoder, "tollgate_certificate_renews", help)?
+            .value(&[], self.renews_certificate.into())?;
+        let name = "tollgate_certificate_remaining_seconds";
+        let help = "Time until this node's certificate expires; negative after expiry";
+        let remaining = self.node.certificate_remaining_seconds;
+        Family::gauge(encoder, name, help)?.fraction(&[], remaining)
+    }
+
+    fn encode_owner(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let owner = &self.node.owner;
+        let name = "tollgate_owner_checks";
+        let help = "Forwarded checks received as the key's owner, by outcome";
+        let mut checks = Family::counter(encoder, name, help)?;
+        for (outcome, count) in [
+            ("decided", owner.decided),
+            ("repeated", owner.repeated),
+            ("not_owner", owner.not_owner),
+            ("too_late", owner.too_late),
+        ] {
+            checks.value(&[("outcome", outcome)], count)?;
+        }
+        let name = "tollgate_owner_refunds";
+        let help = "Charges refunded or rolled back";
+        Family::counter(encoder, name, help)?.value(&[], owner.given_back)?;
+        let name = "tollgate_degraded_admissions";
+        let help = "Limit decisions that admitted a request with possibly incomplete counts";
+        Family::counter(encoder, name, help)?.value(&[], self.node.degraded_admissions)?;
+        let name = "tollgate_fallback_keys";
+        let help = "Local fallback counters, for keys decided without their owner";
+        Family::gauge(encoder, name, help)?.value(&[], self.node.local_shares)?;
+        let name = "tollgate_node_pauses";
+        let help = "Process pauses detected";
+        Family::counter(encoder, name, help)?.value(&[], self.node.pauses)?;
+        let name = "tollgate_log_dropped_lines";
+        let help = "Log lines dropped because the log buffer was full";
+        Family::counter(encoder, name, help)?.value(&[], self.node.dropped_log_lines)
+    }
+
+    fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let peers = &self.node.peers;
+        let name = "tollgate_peer_breaker_open";
+        let help = "1 if the circuit breaker is open, by peer";
+        let mut breakers = Family::gauge(encoder, name, help)?;
+        for peer in peers {
+            let open = match peer.breaker {
+                Breaker::Closed => 0,
+                Breaker::Open => 1,
+            };
+            breakers.value(&[("peer", peer.node.as_str())], open)?;
+        }
+        for (name, help, count_of) in PEER_COUNTERS {
+            let mut counter = Family::counter(encoder, name, help)?;
+            for peer in peers {
+                counter.value(&[("peer", peer.node.as_str())], count_of(peer))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn encode_forwarding(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let name = "tollgate_forward_latency_seconds";
+        let help = "Time from queueing a check for a peer to reading its reply";
+        let kind = MetricType::Histogram;
+        let mut encoder = encoder.encode_descriptor(name, help, None, kind)?;
+        let latency = &self.node.forward_latency;
+        let told: u64 = latency.buckets.iter().map(|(_, count)| count).sum();
+        let mut buckets = latency.buckets.clone();
+        buckets.push((f64::INFINITY, latency.count.saturating_sub(told)));
+        let count = latency.count.max(told);
+        encoder.encode_histogram::<NoLabelSet>(latency.sum_seconds, count, &buckets, None)
+    }
+}
+
+fn labels_of(limit: &LimitMetrics) -> [(&str, &str); 2] {
+    [("policy", &limit.policy), ("limit", &limit.limit)]
+}
+
+/// One metric with its HELP and TYPE, and a value for each set of labels.
+struct Family<'e> {
+    encoder: prometheus_client::encoding::MetricEncoder<'e>,
+    kind: Kind,
+}
+
+enum Kind {
+    Counter,
+    Gauge,
+}
+
+impl<'e> Family<'e> {
+    fn counter(
+        encoder: &'e mut DescriptorEncoder<'_>,
+        name: &'e str,
+        help: &str,
+    ) -> Result<Self, fmt::Error> {
+        let encoder = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        let kind = Kind::Counter;
+        Ok(Self { encoder, kind })
+    }
+
+    fn gauge(
+        encoder: &'e mut DescriptorEncoder<'_>,
+        name: &'e str,
+        help: &str,
+    ) -> Result<Self, fmt::Error> {
+        let encoder = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        let kind = Kind::Gauge;
+        Ok(Self { encoder, kind })
+    }
+
+    /// A gauge that is no whole number.
+    fn fraction(&mut self, labels: &[(&str, &str)], value: f64) -> Result<(), fmt::Error> {
+        self.encoder.encode_family(&labels)?.encode_gauge(&value)
+    }
+
+    fn value(&mut self, labels: &[(&str, &str)], value: u64) -> Result<(), fmt::Error> {
+        let mut encoder = self.encoder.encode_family(&labels)?;
+        match self.kind {
+            Kind::Counter => encoder.encode_counter::<NoLabelSet, _, u64>(&value, None),
+            Kind::Gauge => encoder.encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX)),
+        }
+    }
+}
+
+fn encode_envoy(rules: &RuleSet, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let help = "Envoy descriptors, by domain, configured rule and outcome";
+    let mut family = Family::counter(encoder, "tollgate_envoy_descriptors", help)?;
+    for (domain, rule, metrics) in rules.metrics() {
+        for (outcome, label) in Outcome::LABELS {
+            family.value(
+                &[("domain", domain), ("rule", rule), ("outcome", label)],
+                metrics.descriptors(outcome),
+            )?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! `GET /openapi.json`: all calls, for machines.
+//!
+//! Made once from the types beside this file. They stand for bodies and answers that are read and written
+//! by hand for speed; the tests hold both to each other, so that the document never tells what is not so.
+
+#![expect(
+    dead_code,
+    reason = "the types are there for their schemas: none is ever made"
+)]
+
+#[cfg(test)]
+pub(crate) mod conformance;
+mod constraints;
+mod endpoints;
+mod envoy;
+mod operation;
+mod requests;
+mod responses;
+#[cfg(test)]
+mod tests;
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use utoipa::{
+    ToSchema,
+    openapi::{
+        Components, ComponentsBuilder, InfoBuilder, LicenseBuilder, OpenApiBuilder, Paths, RefOr,
+        Schema,
+        security::{Http, HttpAuthScheme, SecurityScheme},
+    },
+};
+
+/// The name of the operators' token in the document.
+const TOKEN: &str = "token";
+
+pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
+
+fn document() -> Value {
+    let info = InfoBuilder::new()
+        .title("Tollgate")
+        .version(env!("CARGO_PKG_VERSION"))
+        .description(Some("A distributed rate limiter with no central store."))
+        .license(Some(
+            LicenseBuilder::new()
+                .name("MIT OR Apache-2.0")
+                .identifier(Some("MIT OR Apache-2.0"))
+                .build(),
+        ));
+    let derived = OpenApiBuilder::new()
+        .info(info.build())
+        .paths(paths())
+        .components(Some(components()))
+        .build();
+    let mut document = json!(derived);
+    constraints::add(&mut document["components"]["schemas"]);
+    document
+}
+
+fn paths() -> Paths {
+    let mut paths = Paths::new();
+    for call in endpoints::all() {
+        for (method, name) in call.methods {
+            let operation = operation::operation(&call, name);
+            paths.add_path_operation(call.path, vec![method.clone()], operation);
+        }
+    }
+    paths
+}
+
+fn components() -> Components {
+    let token = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+    let mut components = ComponentsBuilder::new().security_scheme(TOKEN, token);
+    let schemas = [
+        schemas_of::<requests::Check>(),
+        schemas_of::<requests::Checks>(),
+        schemas_of::<requests::RefundById>(),
+        schemas_of::<requests::Refund>(),
+        schemas_of::<requests::Settle>(),
+        schemas_of::<requests::Report>(),
+        schemas_of::<requests::Release>(),
+        schemas_of::<requests::Switch>(),
+        schemas_of::<responses::Decision>(),
+        schemas_of::<responses::Decisions>(),
+        schemas_of::<responses::Counter>(),
+        schemas_of::<responses::Amended>(),
+        schemas_of::<responses::ProxyRefusal>(),
+        schemas_of::<responses::Cluster>(),
+        schemas_of::<responses::Traffic>(),
+        schemas_of::<responses::Problem>(),
+        schemas_of::<envoy::EnvoyRequest>(),
+        schemas_of::<envoy::EnvoyResponse>(),
+    ];
+    for (name, schema) in schemas.into_iter().flatten() {
+        components = components.schema(name, schema);
+    }
+    components.build()
+}
+
+/// The schema of a type and of all that it is made of.
+fn schemas_of<T: ToSchema>() -> Vec<(String, RefOr<Schema>)> {
+    let mut schemas = vec![(T::name().into_owned(), T::schema())];
+    T::schemas(&mut schemas);
+    schemas
+}

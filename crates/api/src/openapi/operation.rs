@@ -1,0 +1,277 @@
+//! One call as the document says it.
+
+use utoipa::{
+    PartialSchema as _, ToSchema,
+    openapi::{
+        Content, Header, ObjectBuilder, Ref, Required, Response, ResponseBuilder, Type,
+        path::{
+            Operation, OperationBuilder, Parameter as Said, ParameterBuilder, ParameterIn,
+            ParameterStyle,
+        },
+        request_body::RequestBodyBuilder,
+        security::SecurityRequirement,
+    },
+};
+
+use super::{
+    TOKEN,
+    endpoints::{Answers, Call, PLAIN, Parameter},
+    envoy::EnvoyResponse,
+    requests::Attribute,
+    responses,
+};
+
+const JSON: &str = "application/json";
+const PROBLEM: &str = "application/problem+json";
+
+/// The operation of a call with one of its methods.
+pub(super) fn operation(call: &Call, method: &str) -> Operation {
+    let mut operation = OperationBuilder::new()
+        .summary(Some(call.does))
+        .operation_id(Some(operation_id(call, method)));
+    for parameter in call.parameters {
+        operation = operation.parameter(said(*parameter));
+    }
+    if let Some(body) = &call.body {
+        let body = RequestBodyBuilder::new()
+            .content(JSON, Content::new(Some(Ref::from_schema_name(body))))
+            .required(Some(Required::True));
+        operation = operation.request_body(Some(body.build()));
+    }
+    if call.needs_token {
+        // Without a token set on the node, a loopback listener needs none.
+        let token = SecurityRequirement::new(TOKEN, [""; 0]);
+        operation = operation
+            .security(token)
+            .security(SecurityRequirement::default());
+    }
+    for (status, response) in answers_of(&call.answers) {
+        operation = operation.response(status, response);
+    }
+    for status in call.problems {
+        operation = operation.response(status.to_string(), problem(*status, call));
+    }
+    operation.build()
+}
+
+/// `postV1Check`.
+fn operation_id(call: &Call, method: &str) -> String {
+    let mut id = method.to_owned();
+    for word in call
+        .path
+        .split(|letter: char| !letter.is_ascii_alphanumeric())
+    {
+        let mut letters = word.chars();
+        id.extend(letters.next().map(|first| first.to_ascii_uppercase()));
+        id.push_str(letters.as_str());
+    }
+    id
+}
+
+fn said(parameter: Parameter) -> Said {
+    let text = || ObjectBuilder::new().schema_type(Type::String);
+    let whole = || ObjectBuilder::new().schema_type(Type::Integer);
+    let truth = || ObjectBuilder::new().schema_type(Type::Boolean);
+    let in_path = |name| {
+        let parameter = ParameterBuilder::new()
+            .name(name)
+            .parameter_in(ParameterIn::Path);
+        parameter.required(Required::True).schema(Some(text()))
+    };
+    let built = ParameterBuilder::new().parameter_in(ParameterIn::Query);
+    let (built, does) = match parameter {
+        Parameter::Wait => (
+            built.name("wait").schema(Some(truth())),
+            "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds.",
+        ),
+        Parameter::Prefer => (
+            built
+                .name("Prefer")
+                .parameter_in(ParameterIn::Header)
+                .schema(Some(text())),
+            "`return=minimal` omits the body of a decision, unless it has a `delay_ms` above zero.",
+        ),
+        Parameter::PolicyInPath => (in_path("policy"), "The policy."),
+        Parameter::NodeInPath => (in_path("id"), "The node's id."),
+        Parameter::DenyStatus => (
+            built
+                .name("deny_status")
+                .schema(Some(whole().minimum(Some(400)).maximum(Some(599)))),
+            "The status of a refusal. Overrides the policy's setting, which defaults to 429.",
+        ),
+        Parameter::UndecidedStatus => (
+            built
+                .name("undecided_status")
+                .schema(Some(whole().minimum(Some(400)).maximum(Some(599)))),
+            "The status when no node can decide and the fallback is `deny`. Overrides the policy's \
+             setting, which defaults to 503.",
+        ),
+        Parameter::Policy => (
+            built.name("policy").schema(Some(text())),
+            "The policy; `default` if omitted.",
+        ),
+        Parameter::Limit => (
+            built.name("limit").schema(Some(text())),
+            "The limit. Required unless `domain` is given.",
+        ),
+        Parameter::Domain => (
+            built.name("domain").schema(Some(text())),
+            "An Envoy domain, instead of `policy` and `limit`.",
+        ),
+        Parameter::Attributes => (
+            built
+                .name("attributes")
+                .style(Some(ParameterStyle::Form))
+                .explode(Some(true))
+                .schema(Some(
+                    ObjectBuilder::new().additional_properties(Some(Attribute::schema())),
+                )),
+            "`attr.<name>=<value>` for each key attribute of the limit. With `domain`, \
+             `entry.<key>=<value>` for each descriptor entry, in order.",
+        ),
+    };
+    built.description(Some(does)).build()
+}
+
+fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
+    let admitted = "Admitted.";
+    let refused = "Refused.";
+    let undecided = "No node could decide the check in time, and the limit's fallback is `deny`.";
+    let not_passed = "Refused (`deny_status`), undecided (`undecided_status`), or an invalid URL.";
+    match answers {
+        Answers::Decision => vec![
+            (
+                "200",
+                decision::<responses::Decision>(described(admitted), JSON),
+            ),
+            (
+                "429",
+                decision::<responses::Decision>(described(refused), PROBLEM),
+            ),
+            (
+                "503",
+                decision::<responses::Decision>(described(undecided), PROBLEM),
+            ),
+        ],
+        Answers::Proxy => vec![
+            ("200", rated(described(admitted))),
+            (
+                "4XX",
+                decision::<responses::ProxyRefusal>(described(not_passed), PROBLEM),
+            ),
+            (
+                "5XX",
+                decision::<responses::ProxyRefusal>(described(not_passed), PROBLEM),
+            ),
+        ],
+        Answers::Envoy => {
+            let content = Content::new(Some(Ref::from_schema_name(EnvoyResponse::name())));
+            let response = |says| described(says).content(JSON, content.clone()).build();
+            vec![("200", response(admitted)), ("429", response(refused))]
+        }
+        Answers::Json(schema) => {
+            let content = Content::new(Some(Ref::from_schema_name(schema)));
+            vec![("200", done().content(JSON, content).build())]
+        }
+        Answers::Text(media) => {
+            let response = media
+                .iter()
+                .fold(done(), |response, media| response.content(*media, text()));
+            vec![("200", response.build())]
+        }
+        Answers::Object => {
+            let any = Content::new(Some(ObjectBuilder::new()));
+            vec![("200", done().content(JSON, any).build())]
+        }
+        Answers::Nothing => vec![("204", done().build())],
+    }
+}
+
+fn done() -> ResponseBuilder {
+    described("Success.")
+}
+
+fn text() -> Content {
+    Content::new(Some(ObjectBuilder::new().schema_type(Type::String)))
+}
+
+fn decision<T: ToSchema>(response: ResponseBuilder, media: &str) -> Response {
+    let content = Content::new(Some(Ref::from_schema_name(T::name())));
+    rated(response.content(media, content))
+}
+
+fn described(says: &str) -> ResponseBuilder {
+    ResponseBuilder::new().description(says)
+}
+
+/// With the headers of the families that a policy has unless told otherwise.
+fn rated(response: ResponseBuilder) -> Response {
+    let whole = |says: &str| {
+        let whole = ObjectBuilder::new().schema_type(Type::Integer);
+        let mut header = Header::new(whole);
+        header.description = Some(says.to_owned());
+        header
+    };
+    let text = |says: &str| {
+        let mut header = Header::new(ObjectBuilder::new().schema_type(Type::String));
+        header.description = Some(says.to_owned());
+        header
+    };
+    response
+        .header(
+            "X-RateLimit-Limit",
+            whole("The capacity of the most restrictive limit."),
+        )
+        .header("X-RateLimit-Remaining", whole("Units still available."))
+        .header(
+            "X-RateLimit-Reset",
+            whole("Unix time at which its counter is empty."),
+        )
+        .header(
+            "RateLimit-Policy",
+            text("Quotas and windows, in the policy's revision of the IETF draft."),
+        )
+        .header(
+            "RateLimit",
+            text("Remaining quota, in the policy's revision of the IETF draft."),
+        )
+        .header("Retry-After", whole("Seconds until a retry can succeed."))
+        .header(
+            "Tollgate-Degraded",
+            text("`fallback`, if counts may be missing."),
+        )
+        .build()
+}
+
+fn problem(status: u16, call: &Call) -> Response {
+    let is_envoy = matches!(call.answers, Answers::Envoy);
+    let is_member = matches!(call.parameters, [Parameter::NodeInPath]);
+    let says = match status {
+        404 if is_member => "No member is waiting for this node.",
+        409 if is_member => "The node is still a member.",
+        400 => "The body, a parameter or a field is invalid. Nothing was changed.",
+        401 => "The bearer token is missing or invalid.",
+        403 if is_envoy => "Limit overrides are disabled, or the caller may not refund.",
+        404 if is_envoy => "`envoy.config` is not set.",
+        403 => "Inline limits are disabled on this node.",
+        404 => "No such policy, limit or id.",
+        408 => "Timed out reading the request body.",
+        409 => "The id was already settled, refunded or reported.",
+        413 => "The body exceeds 1 MiB.",
+        415 => "`Content-Type` is not `application/json`.",
+        _ => "Temporarily unavailable. Retry later.",
+    };
+    let response = described(says);
+    match call.answers {
+        Answers::Text(_) => response.content(PLAIN, text()).build(),
+        Answers::Decision
+        | Answers::Proxy
+        | Answers::Envoy
+        | Answers::Json(_)
+        | Answers::Object
+        | Answers::Nothing => {
+            let content = Content::new(Some(Ref::from_schema_name(responses::Problem::name())));
+            response.content(PROBLEM, content).build()
+        }
+    }
+}

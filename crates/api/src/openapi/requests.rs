@@ -1,0 +1,234 @@
+//! The bodies of calls, as the document tells them.
+//!
+//! Bodies are read by hand, so these types stand for what is read; tests hold them to it, field by field.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use utoipa::{
+    PartialSchema, ToSchema,
+    openapi::{ObjectBuilder, OneOfBuilder, Ref, RefOr, Schema, Type, schema::SchemaType},
+};
+
+/// A check against a policy (`policy`, `attributes`) or an inline limit (`limit`, `key`).
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"policy": "api", "attributes": {"ip": "203.0.113.7", "api_key": "k1"}, "cost": 3}))]
+pub(super) struct Check {
+    /// The name of a configured policy; `default` if omitted. Not allowed with `limit`.
+    #[schema(required = false)]
+    policy: String,
+    /// Up to 64 attributes of the request. Not allowed with `limit`.
+    #[schema(required = false)]
+    attributes: BTreeMap<String, Attribute>,
+    /// An inline limit. Requires `key`.
+    #[schema(required = false)]
+    limit: Limit,
+    /// The counter's key: 1 to 16 non-empty attributes. Requires `limit`.
+    #[schema(required = false)]
+    key: BTreeMap<String, Attribute>,
+    /// Units to charge. 0 peeks at a cost of 1.
+    #[schema(required = false, default = 1, maximum = 9007199254740992u64)]
+    cost: u64,
+    /// Return the decision without charging.
+    #[schema(required = false, default = false)]
+    peek: bool,
+}
+
+/// A batch of independent checks.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Checks {
+    /// Checks of the same key are decided in this order.
+    #[schema(max_items = 1000)]
+    checks: Vec<Check>,
+}
+
+/// A limit defined in the request instead of the policy file.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"name": "login", "limit": 5, "window": "1m"}))]
+pub(crate) struct Limit {
+    #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
+    name: String,
+    /// Units per window. 0 refuses every check.
+    #[schema(maximum = 9007199254740992u64)]
+    limit: u64,
+    #[schema(required = false)]
+    algorithm: Algorithm,
+    /// The period of `limit`. Required except for `concurrency` and calendar windows.
+    #[schema(required = false)]
+    window: Duration,
+    /// For `fixed-window` without `window`: the calendar period.
+    #[schema(required = false)]
+    calendar: Calendar,
+    /// For `calendar`: an IANA time zone; UTC if omitted.
+    #[schema(required = false, example = "Europe/Berlin")]
+    time_zone: String,
+    /// For `sliding-window`: subdivisions of the window; 10 if omitted.
+    #[schema(required = false, minimum = 1, maximum = 60)]
+    slices: u8,
+    /// For `sliding-window` with `slices` of 2 or more: never more than `limit` in any window.
+    #[schema(required = false)]
+    hard: bool,
+    /// For `token-bucket`: the bucket size; `limit` if omitted.
+    #[schema(required = false, minimum = 1, maximum = 9007199254740992u64)]
+    burst: u64,
+    /// For `leaky-bucket`: the queue length; `limit` - 1 if omitted.
+    #[schema(required = false, maximum = 9007199254740992u64)]
+    queue: u64,
+    /// For `concurrency`: the time after which an unreleased permit expires.
+    #[schema(required = false)]
+    ttl: Duration,
+    /// Evaluate, count and report the limit, but never refuse.
+    #[schema(required = false, default = false)]
+    shadow: bool,
+    /// How to decide when neither the counter's owner nor its standby is reachable.
+    #[schema(required = false)]
+    fallback: Fallback,
+    /// For the `local` fallback: the whole limit (`full`, if omitted) or an equal part per node (`fair`).
+    #[schema(required = false)]
+    share: Share,
+}
+
+/// How a limit counts.
+#[derive(ToSchema)]
+#[schema(rename_all = "kebab-case", default = "sliding-window")]
+pub(super) enum Algorithm {
+    SlidingWindow,
+    SlidingLog,
+    FixedWindow,
+    TokenBucket,
+    LeakyBucket,
+    Concurrency,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "lowercase")]
+enum Calendar {
+    Hour,
+    Day,
+    Week,
+    Month,
+    Year,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "lowercase", default = "local")]
+enum Fallback {
+    Local,
+    Allow,
+    Deny,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "lowercase")]
+enum Share {
+    Full,
+    Fair,
+}
+
+/// Identifies an admitted check or reservation.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RefundById {
+    /// The `id` from the check's response.
+    id: String,
+}
+
+/// The actual cost of a reservation: `cost`, `attributes` or both.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Settle {
+    /// The `id` from the check's response.
+    id: String,
+    /// For limits that charge the request's `cost`. May exceed the estimate.
+    #[schema(required = false, maximum = 9007199254740992u64)]
+    cost: u64,
+    /// For limits that charge an attribute: the actual cost, by attribute name.
+    #[schema(required = false, example = json!({"tokens": 350}))]
+    attributes: BTreeMap<String, Attribute>,
+}
+
+/// The outcome of the operation that a check admitted.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Report {
+    /// The `id` from the check's response.
+    id: String,
+    outcome: Ending,
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "lowercase")]
+enum Ending {
+    Success,
+    Failure,
+}
+
+/// Releases concurrency permits.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Release {
+    /// The `permit_id` returned by `POST /v1/acquire`.
+    permit_id: String,
+}
+
+/// The new state of a switch.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"on": true}))]
+pub(super) struct Switch {
+    on: bool,
+}
+
+/// A value: a string, a number or a boolean.
+pub(super) struct Attribute;
+
+impl PartialSchema for Attribute {
+    fn schema() -> RefOr<Schema> {
+        let kinds = [Type::String, Type::Number, Type::Boolean];
+        ObjectBuilder::new()
+            .schema_type(SchemaType::from_iter(kinds))
+            .description(Some(
+                "Text of at most 1024 bytes without control characters, a number or a boolean. Empty text \
+                 is an absent attribute.",
+            ))
+            .max_length(Some(1024))
+            .into()
+    }
+}
+
+impl ToSchema for Attribute {}
+
+/// A span of time.
+pub(crate) struct Duration;
+
+impl PartialSchema for Duration {
+    fn schema() -> RefOr<Schema> {
+        ObjectBuilder::new()
+            .schema_type(Type::String)
+            .description(Some(
+                "Whole numbers with the units w, d, h, m, s and ms, largest unit first; \"1ms\" to \"3660d\".",
+            ))
+            .pattern(Some("^([0-9]+(w|d|h|ms|m|s))+$"))
+            .examples([json!("1m"), json!("1h30m")])
+            .into()
+    }
+}
+
+impl ToSchema for Duration {}
+
+/// A refund of one check by its id, or of what such a check would cost.
+pub(super) struct Refund;
+
+impl PartialSchema for Refund {
+    fn schema() -> RefOr<Schema> {
+        OneOfBuilder::new()
+            .item(Ref::from_schema_name(RefundById::name()))
+            .item(Ref::from_schema_name(Check::name()))
+            .into()
+    }
+}
+
+impl ToSchema for Refund {}
