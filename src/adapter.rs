@@ -2,14 +2,9 @@
 //!
 //! The only file that knows both sides. It translates and decides nothing.
 
-mod certificates;
-mod connectivity;
-mod direct;
 mod metrics;
-mod persistence;
-mod policies;
-mod reloads;
-mod traffic;
+mod operator;
+mod reload_state;
 
 use std::{
     pin::Pin,
@@ -17,25 +12,28 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
-    Acted, Checked, Checker, ClusterView, ConnectivityView, CounterError, CounterQuery,
-    CounterView, ForgetError, HeaderFamilies, MemberView, MetricsSnapshot, MotionView, Operator,
-    PersistenceView, Readiness, Switch, Switches, TrafficView,
+    Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, Switches,
+    front_end::{Counting, DirectLimiter},
 };
 use tollgate_limit::{
-    Action, Attributes, CheckError, Cost, DecidedBy, HashKey, KeyHash, Limit, LimitDecision,
-    LimitSpec, Nanos, NodeId, Policies, Question, Receipt, Rule,
+    Action, CheckError, Cost, CounterOperation, DecidedBy, DirectCounter, HashKey, KeyHash, Limit,
+    LimitDecision, LimitSpec, Nanos, Policies, Question, Receipt, Rule,
 };
-use tollgate_node::{Clock as _, MemberReport, Node, PeerReport, credentials::Lifetime};
+use tollgate_node::{
+    Clock as _, InlineLimits, Node, TokioClock,
+    credentials::{Credentials, Holder, Lifetime},
+};
 use tracing::{error, info, warn};
 
-use self::{certificates::Certificates, policies::InForce, reloads::Reloads};
+use self::reload_state::{Certificates, InForce, Reloads};
 use crate::{
-    config::{ConfigError, Identity, PolicyFile, Settings},
+    config::{ConfigError, CredentialTexts, Identity, PolicyFile, Settings},
     telemetry::LogLines,
 };
 
@@ -125,21 +123,63 @@ impl Edge {
         error!(%error, "the new policies are wrong: the last good ones stay in force");
     }
 
-    /// The limit that a query names, and the query's attributes.
-    fn counter_of(&self, query: &CounterQuery) -> Result<Arc<Limit>, CounterError> {
-        let policies = self.node.policies();
-        let policy = policies
-            .policy(&query.policy)
-            .ok_or_else(|| CounterError::UnknownPolicy {
-                name: query.policy.clone(),
-            })?;
-        let limit = policy
-            .limits()
-            .iter()
-            .find(|limit| limit.name() == query.limit);
-        limit.cloned().ok_or_else(|| CounterError::UnknownLimit {
-            name: query.limit.clone(),
-        })
+    /// When the certificate in force is valid.
+    pub(crate) fn certificate(&self) -> Lifetime {
+        **self.certificates.lifetime.load()
+    }
+
+    /// Whether this node can prove itself with that now.
+    pub(crate) fn check_credentials(
+        &self,
+        texts: &CredentialTexts,
+    ) -> Result<Credentials, ConfigError> {
+        texts.check(&self.holder())
+    }
+
+    /// This node, now.
+    pub(crate) fn holder(&self) -> Holder<'_> {
+        let config = self.node.config();
+        Holder {
+            cluster: &config.cluster,
+            node: &config.node,
+            unix_seconds: TokioClock::system_unix_seconds(),
+        }
+    }
+
+    /// Uses a certificate that this node issued. This is no reload, so a rejected file stays reported.
+    pub(crate) fn renew_credentials(&self, credentials: &Credentials) {
+        if self.activate(credentials) {
+            info!("renewed this node's certificate");
+        }
+    }
+
+    /// Returns whether the credentials are now in use.
+    fn activate(&self, credentials: &Credentials) -> bool {
+        if let Err(error) = self.node.replace_credentials(credentials) {
+            // They were checked: a bug, which must not end the node.
+            error!(%error, "checked certificates cannot be used");
+            return false;
+        }
+        self.certificates
+            .lifetime
+            .store(Arc::new(credentials.lifetime()));
+        true
+    }
+
+    /// Uses reloaded credentials from now on.
+    pub(crate) fn replace_credentials(&self, credentials: &Credentials) {
+        if !self.activate(credentials) {
+            return;
+        }
+        self.certificates.reloads.take();
+        let days = self.certificates.remaining().as_secs() / 86_400;
+        info!(days, "new certificates are in force");
+    }
+
+    /// Tells of credentials that cannot be put in force.
+    pub(crate) fn reject_credentials(&self, error: &ConfigError) {
+        self.certificates.reloads.reject(error);
+        error!(%error, "the new certificates are wrong: the last good ones stay in force");
     }
 }
 
@@ -194,157 +234,6 @@ impl Checker for Edge {
     }
 }
 
-impl Operator for Edge {
-    fn cluster(&self) -> ClusterView {
-        let report = self.node.report();
-        ClusterView {
-            this: self.node.config().node.clone(),
-            placement: report.placement,
-            policies: report.policies,
-            policies_error: self.policies.reloads.rejection(&self.envoy_reloads),
-            certificates_error: self.certificates.reloads.rejection(&self.grpc_tls_reloads),
-            certificate_remaining: self.certificates.remaining().into(),
-            switches: switches(&self.node),
-            motion: MotionView {
-                incoming: metrics::number(report.replicas.incoming_slots),
-                outgoing: metrics::number(report.replicas.outgoing_slots),
-                is_warm: report.replicas.is_warm,
-            },
-            members: report
-                .members
-                .iter()
-                .map(|member| member_view(member, &report.peers))
-                .collect(),
-        }
-    }
-
-    fn connectivity(&self) -> ConnectivityView {
-        let mut view = connectivity::view(self.node.connectivity());
-        view.problems.extend(self.address_warning.lock().clone());
-        view
-    }
-
-    fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError> {
-        self.node.forget_member(id).map_err(|error| {
-            if error == tollgate_node::ForgetError::StillMember {
-                ForgetError::StillMember
-            } else {
-                ForgetError::NotMissing
-            }
-        })
-    }
-
-    fn renews_certificate(&self) -> bool {
-        self.certificates.renews
-    }
-
-    fn persistence(&self) -> Option<PersistenceView> {
-        self.node.persistence().map(persistence::view)
-    }
-
-    fn traffic(&self) -> TrafficView {
-        traffic::view(&self.node)
-    }
-
-    fn counter(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
-        let limit = self.counter_of(&query);
-        let node = Arc::clone(&self.node);
-        Box::pin(async move { counter(&node, limit?, query).await })
-    }
-
-    fn reset(
-        &self,
-        query: CounterQuery,
-    ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>> {
-        let limit = self.counter_of(&query);
-        let node = Arc::clone(&self.node);
-        Box::pin(async move {
-            let (key, rule) = counter_key(&*limit?, query)?;
-            let reset = node.reset(key, rule).await;
-            reset.map_err(|_unreachable| CounterError::Unreachable)
-        })
-    }
-
-    fn set_switch(&self, switch: Switch, on: bool) -> Switches {
-        let switch = match switch {
-            Switch::Kill => tollgate_cluster::Switch::Kill,
-            Switch::Shadow => tollgate_cluster::Switch::Shadow,
-        };
-        self.node.set_switch(switch, on);
-        switches(&self.node)
-    }
-
-    fn readiness(&self) -> Readiness {
-        let why = if self.leaving.load(Ordering::Relaxed) {
-            "the node is leaving"
-        } else if !self.node.is_active() {
-            "the node is joining"
-        } else if !self.node.is_restored() {
-            "the node is restoring saved counters"
-        } else {
-            return Readiness::Ready;
-        };
-        Readiness::NotReady {
-            why: why.to_owned(),
-        }
-    }
-
-    fn metrics(&self) -> MetricsSnapshot {
-        MetricsSnapshot {
-            policies: self.policies.reloads.metrics(&self.envoy_reloads),
-            certificates: self.certificates.reloads.metrics(&self.grpc_tls_reloads),
-            certificate_remaining_seconds: seconds(self.certificates.remaining_seconds()),
-            dropped_log_lines: self.log.dropped(),
-            ..metrics::snapshot(&self.node)
-        }
-    }
-}
-
-/// Seconds as metrics have them.
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "no certificate lives for millions of years"
-)]
-const fn seconds(seconds: i64) -> f64 {
-    seconds as f64
-}
-
-/// The key and the rule of the counter that a query names.
-fn counter_key(limit: &Limit, query: CounterQuery) -> Result<(KeyHash, Rule), CounterError> {
-    let mut attributes = Attributes::new();
-    for (name, value) in query.attributes {
-        attributes.insert(name, value)?;
-    }
-    let absent = limit
-        .key()
-        .iter()
-        .find(|name| attributes.value(name).is_none());
-    if let Some(attribute) = absent {
-        return Err(CounterError::MissingAttribute {
-            attribute: attribute.clone(),
-        });
-    }
-    let unlimited = || CounterError::Unlimited {
-        name: limit.name().to_owned(),
-    };
-    // All key attributes have a value, so there is a key.
-    let key = limit.key_of(&attributes).ok().flatten();
-    let rule = limit.rule_of(&attributes).ok_or_else(unlimited)?;
-    Ok((key.ok_or_else(unlimited)?, rule))
-}
-
-async fn counter(
-    node: &Arc<Node>,
-    limit: Arc<Limit>,
-    query: CounterQuery,
-) -> Result<CounterView, CounterError> {
-    let (key, rule) = counter_key(&limit, query)?;
-    read_counter(node, limit, key, rule).await
-}
-
 async fn read_counter(
     node: &Arc<Node>,
     limit: Arc<Limit>,
@@ -379,21 +268,41 @@ fn switches(node: &Node) -> Switches {
     }
 }
 
-fn member_view(member: &MemberReport, peers: &[PeerReport]) -> MemberView {
-    let identity = &member.identity;
-    let peer = peers.iter().find(|peer| peer.node == identity.node);
-    let follower = peer.and_then(|peer| peer.follower);
-    MemberView {
-        id: identity.node.clone(),
-        boot: identity.boot.0,
-        phase: identity.phase,
-        reachable: member.is_reachable,
-        peer: identity.peer,
-        api: identity.api,
-        weight: identity.weight,
-        slots: member.slots,
-        placement: member.placement,
-        policies: member.policies,
-        replication_lag_ms: follower.map(|follower| follower.lag.ceil_millis()),
+impl DirectLimiter for Edge {
+    fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
+        match self.node.count(operations, timeout) {
+            tollgate_node::Counting::Now(states) => Counting::Now(states),
+            tollgate_node::Counting::Later(states) => Counting::Later(states),
+        }
+    }
+
+    fn read_counter(
+        &self,
+        counter: &DirectCounter<'_>,
+    ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
+        let (key, rule) = (counter.key(self.hash_key()), counter.rule());
+        let limit = Arc::clone(self.node.direct_limit(counter.space()));
+        let node = Arc::clone(&self.node);
+        Box::pin(async move { read_counter(&node, limit, key, rule).await })
+    }
+
+    fn reset_counter(
+        &self,
+        counter: &DirectCounter<'_>,
+    ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>> {
+        let (key, rule) = (counter.key(self.hash_key()), counter.rule());
+        let node = Arc::clone(&self.node);
+        Box::pin(async move {
+            let reset = node.reset(key, rule).await;
+            reset.map_err(|_unreachable| CounterError::Unreachable)
+        })
+    }
+
+    fn switches(&self) -> Switches {
+        switches(&self.node)
+    }
+
+    fn allows_inline_limits(&self) -> bool {
+        matches!(self.node.config().inline_limits, InlineLimits::Allow)
     }
 }

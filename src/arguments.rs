@@ -9,17 +9,15 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use tollgate_api::duration;
 
+use crate::http_client::NodeUrl;
+
 pub use self::{
-    logs::{LogMapping, MoreLogs},
+    logs::{BacktestArguments, LogMapping, MoreLogs, ReplayArguments},
     node::NodeArguments,
     operator::{
         KeyArguments, KeysCommand, MembersCommand, OperatorTarget, SwitchArguments, SwitchName,
         SwitchState,
     },
-};
-use crate::{
-    access_log::{Form, TimeFormat},
-    http_client::NodeUrl,
 };
 
 /// The command line of `tollgate`.
@@ -140,85 +138,6 @@ pub struct CheckArguments {
     /// Attributes of the request
     #[arg(value_name = "NAME=VALUE", value_parser = pair)]
     pub attributes: Vec<(String, String)>,
-}
-
-/// Arguments of `tollgate replay`.
-#[derive(Debug, Args)]
-pub struct ReplayArguments {
-    /// The logs after the first.
-    #[command(flatten)]
-    pub more_logs: MoreLogs,
-    /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
-    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
-    pub log: PathBuf,
-    /// Nodes to send checks to, round-robin
-    #[arg(
-        long,
-        value_name = "URL[,URL..]",
-        value_delimiter = ',',
-        default_value = "http://127.0.0.1:7600"
-    )]
-    pub to: Vec<NodeUrl>,
-    /// Policy to check
-    #[arg(long, default_value = "default")]
-    pub policy: String,
-    /// The cluster's policy file: apply its attribute settings and send only the attributes it needs
-    #[arg(long, value_name = "FILE")]
-    pub policies: Option<PathBuf>,
-    /// Log format [default: detected for each file]
-    #[arg(long)]
-    pub format: Option<Form>,
-    /// How log fields map to attributes.
-    #[command(flatten)]
-    pub mapping: LogMapping,
-    /// Fields whose sum is the cost of a request [default: a cost of 1]
-    #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
-    pub cost: Vec<String>,
-    /// Print the report as one line of JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// Arguments of `tollgate backtest`.
-#[derive(Debug, Args)]
-pub struct BacktestArguments {
-    /// The logs after the first.
-    #[command(flatten)]
-    pub more_logs: MoreLogs,
-    /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
-    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
-    pub log: PathBuf,
-    /// Policy file to evaluate
-    #[arg(long, value_name = "FILE")]
-    pub policies: PathBuf,
-    /// Evaluate only this policy [default: every policy, independently]
-    #[arg(long)]
-    pub policy: Option<String>,
-    /// Log format [default: detected for each file]
-    #[arg(long)]
-    pub format: Option<Form>,
-    /// How log fields map to attributes.
-    #[command(flatten)]
-    pub mapping: LogMapping,
-    /// Fields whose sum is the cost of a request [default: a cost of 1]
-    #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
-    pub cost: Vec<String>,
-    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
-    #[arg(long, value_name = "FIELD")]
-    pub time: Option<String>,
-    /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
-    #[arg(long, value_name = "FORMAT")]
-    pub time_format: Option<TimeFormat>,
-    /// Also write the report as an HTML page
-    #[arg(long, value_name = "FILE")]
-    pub html: Option<PathBuf>,
-    /// Exit with 1 if a limit refuses more than this share (0 to 1) of its requests, and with 2 if no
-    /// limit decides any request
-    #[arg(long, value_name = "SHARE", value_parser = share)]
-    pub max_refused_share: Option<f64>,
-    /// Print the report as one line of JSON
-    #[arg(long)]
-    pub json: bool,
 }
 
 /// Arguments of `tollgate bench`.
@@ -404,14 +323,6 @@ fn pause(text: &str) -> Result<Duration, String> {
         return Err("must be at least 100ms".to_owned());
     }
     Ok(pause)
-}
-
-fn share(text: &str) -> Result<f64, String> {
-    let share = text
-        .parse()
-        .ok()
-        .filter(|share| (0.0..=1.0).contains(share));
-    share.ok_or_else(|| "expected a number from 0 to 1".to_owned())
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {

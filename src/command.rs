@@ -1,30 +1,31 @@
 //! The commands: each takes its arguments and returns how the program exits.
 
-mod answers;
+mod api_bodies;
 mod backtest;
 mod bench;
 mod certs;
 mod check;
-mod completions;
 mod dev;
 mod files;
-mod health;
-mod keygen;
-mod logs;
 mod node;
 mod operator;
 mod policies;
 mod replay;
+mod signals;
 mod status;
 mod top;
 
 use std::{io, process::ExitCode};
 
+use clap::CommandFactory as _;
+use clap_complete::Shell;
 use thiserror::Error;
+use tollgate_logs::LogError;
 
 use crate::{
-    arguments::{CertsCommand, Command, PoliciesCommand},
+    arguments::{Arguments, CertsCommand, Command, PoliciesCommand},
     config::ConfigError,
+    output,
 };
 
 /// How the program exits.
@@ -88,6 +89,16 @@ impl Failure {
     }
 }
 
+impl From<LogError> for Failure {
+    fn from(error: LogError) -> Self {
+        if matches!(error, LogError::Invalid(_)) {
+            Self::Usage(error.to_string())
+        } else {
+            Self::Runtime(error.to_string())
+        }
+    }
+}
+
 /// Runs one command.
 ///
 /// # Errors
@@ -96,18 +107,18 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Dev(arguments) => on_runtime(dev::run(arguments)),
         Command::Node(arguments) => node::run(&arguments),
-        Command::Keygen(arguments) => keygen::run(&arguments),
+        Command::Keygen(arguments) => certs::keygen(&arguments),
         Command::Keys(command) => on_runtime(operator::keys(command)),
         Command::Members(command) => on_runtime(operator::members(command)),
         Command::Switch(arguments) => on_runtime(operator::switch(arguments)),
-        Command::Completions { shell } => completions::run(shell),
+        Command::Completions { shell } => completions(shell),
         Command::Check(arguments) => on_runtime(check::run(arguments)),
         Command::Replay(arguments) => on_runtime(replay::run(arguments)),
         Command::Backtest(arguments) => backtest::run(&arguments),
         Command::Bench(arguments) => on_runtime(bench::run(arguments)),
         Command::Status(arguments) => on_runtime(status::run(arguments)),
         Command::Top(arguments) => on_runtime(top::run(arguments)),
-        Command::Health(arguments) => on_runtime(health::run(arguments)),
+        Command::Health(arguments) => on_runtime(status::health(arguments)),
         Command::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
         Command::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
         Command::Policies(PoliciesCommand::Check(arguments)) => policies::check(&arguments),
@@ -121,4 +132,13 @@ fn on_runtime(work: impl Future<Output = Result<Exit, Failure>>) -> Result<Exit,
         .build();
     let runtime = runtime.map_err(|error| Failure::Runtime(format!("cannot start: {error}")))?;
     runtime.block_on(work)
+}
+
+/// `tollgate completions`: prints a shell completion script.
+fn completions(shell: Shell) -> Result<Exit, Failure> {
+    // The generator panics on a write error, such as a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "tollgate", &mut script);
+    output::line(String::from_utf8_lossy(&script).trim_end())?;
+    Ok(Exit::Done)
 }

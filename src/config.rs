@@ -12,7 +12,6 @@ mod environment;
 mod envoy_folder;
 mod error;
 mod grpc_tls;
-mod log_filter;
 mod node_file;
 mod policy_file;
 mod raw;
@@ -32,17 +31,18 @@ pub use self::{
     cluster_file::ClusterFile,
     credential_files::{CredentialFiles, CredentialTexts},
     data_dir::{DataDir, DataDirError},
-    environment::{Advertised, Environment, NotReachable},
+    environment::Environment,
     envoy_folder::EnvoyTexts,
     error::{ConfigError, Mistake},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings,
         Identity, LogFormat, LogSettings, NodeFile, PersistenceSettings, QuicSettings,
-        RedisSettings, Secret, SecretOrigin, SocketSettings,
+        RedisSettings, SecretOrigin, SocketSettings,
     },
-    policy_file::{Digest, PolicyFile, PolicySettings, PolicyText, Settings},
+    policy_file::{PolicyFile, PolicySettings, PolicyText, Settings},
     secret_file::SecretFile,
-    source::check_no_pipe,
+    source::{Digest, Secret, check_no_pipe},
+    values::{Advertised, NotReachable},
 };
 pub(crate) use self::{grpc_tls::GrpcTlsTexts, node_file::own_address};
 

@@ -4,15 +4,14 @@
 //! `tollgate-node`, what answers in `tollgate-api`. It is a library so that its tests reach it;
 //! nothing but the program and its tests uses it.
 
-pub mod access_log;
+mod adapter;
 pub mod arguments;
 pub mod command;
 pub mod config;
 mod http3;
 pub mod http_client;
 mod output;
-mod progress;
+mod reload;
 mod telemetry;
-mod traces;
-mod watch;
-mod wiring;
+
+pub use tollgate_logs::access_log;

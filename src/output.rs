@@ -3,9 +3,12 @@
 use std::{
     fmt,
     io::{self, Write as _},
+    time::Duration,
 };
 
+use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;
+use tokio::time::{MissedTickBehavior, interval};
 
 /// Writes one line to standard output.
 pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
@@ -24,58 +27,32 @@ pub(crate) fn note(text: impl fmt::Display) {
     drop(writeln!(io::stderr().lock(), "{text}"));
 }
 
-/// A number in groups of three digits.
-pub(crate) fn shown(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(' ');
-        }
-        text.push(digit);
-    }
-    text
+/// How often a spinner is redrawn.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// A spinner that is cleared when dropped.
+pub(crate) fn spinner(message: &'static str) -> ProgressBar {
+    ProgressBar::new_spinner()
+        .with_message(message)
+        .with_finish(ProgressFinish::AndClear)
 }
 
-/// Rows of cells as columns: the first column to the left, the others to the right.
-#[derive(Debug, Default)]
-pub(crate) struct Table {
-    rows: Vec<Vec<String>>,
-}
-
-impl Table {
-    /// Adds a row.
-    pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = impl ToString>) {
-        self.rows
-            .push(cells.into_iter().map(|cell| cell.to_string()).collect());
-    }
-
-    /// Whether there is no row but the head.
-    pub(crate) fn is_bare(&self) -> bool {
-        self.rows.len() < 2
-    }
-}
-
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
-        for (number, row) in self.rows.iter().enumerate() {
-            if number > 0 {
-                writeln!(f)?;
-            }
-            for (column, (cell, width)) in row.iter().zip(&widths).enumerate() {
-                if column == 0 {
-                    write!(f, "{cell:<width$}")?;
-                } else {
-                    write!(f, "  {cell:>width$}")?;
-                }
+/// Shows a spinner with the current `message` until `work` is done.
+pub(crate) async fn with_spinner<T>(
+    work: impl Future<Output = T>,
+    message: impl Fn() -> String,
+) -> T {
+    let spinner = spinner("");
+    let mut work = std::pin::pin!(work);
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        tokio::select! {
+            done = &mut work => return done,
+            _ = ticks.tick(), if !spinner.is_hidden() => {
+                spinner.set_message(message());
+                spinner.tick();
             }
         }
-        Ok(())
     }
 }

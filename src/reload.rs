@@ -6,12 +6,10 @@
 //! force is the last good content that was seen at rest, or that the operator said to be whole.
 
 mod certificates;
-mod envoy;
-mod expiry;
-mod grpc_tls;
+mod debounce;
+mod grpc;
 mod policies;
 mod secret;
-mod settling;
 
 use std::{
     io,
@@ -20,12 +18,12 @@ use std::{
     time::Duration,
 };
 
-use self::settling::{Content, Look, Settling};
-pub(crate) use self::{
-    certificates::CertificateSource, envoy::EnvoySource, grpc_tls::GrpcTlsSource,
-    policies::PolicySource, secret::SecretSource,
-};
+use self::debounce::{Content, Look, Settling};
 use crate::config::{ConfigError, Digest};
+
+pub(crate) use self::{
+    certificates::CertificateSource, grpc::GrpcFiles, policies::PolicySource, secret::SecretSource,
+};
 
 /// Between two looks at files that have not changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -2,15 +2,19 @@
 //!
 //! Invariant: what is told is about the content that was looked at last.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use tollgate_api::ReloadMetrics;
+use tollgate_node::{TokioClock, credentials::Lifetime};
 
-use crate::config::ConfigError;
+use crate::config::{ConfigError, Identity, PolicySettings, Settings};
 
 /// The contents that came after the first.
 #[derive(Debug, Default)]
@@ -52,5 +56,67 @@ impl Reloads {
             failures: sum(&self.failures, &other.failures),
             is_rejected: self.rejection(other).is_some(),
         }
+    }
+}
+
+/// The policies in force, without their limits.
+#[derive(Debug)]
+pub(super) struct InForce {
+    settings: ArcSwap<Settings>,
+    pub(super) reloads: Reloads,
+}
+
+impl InForce {
+    pub(super) fn new(settings: Settings) -> Self {
+        log_warnings(&settings);
+        Self {
+            settings: ArcSwap::from_pointee(settings),
+            reloads: Reloads::default(),
+        }
+    }
+
+    pub(super) fn settings_of(&self, policy: &str) -> PolicySettings {
+        self.settings.load().of(policy)
+    }
+
+    pub(super) fn replace(&self, settings: Settings) {
+        log_warnings(&settings);
+        self.settings.store(Arc::new(settings));
+        self.reloads.take();
+    }
+}
+
+fn log_warnings(settings: &Settings) {
+    for warning in settings.warnings() {
+        tracing::warn!(%warning, "policy may not work as intended");
+    }
+}
+
+/// When the certificate in force is valid, and what became of newer ones.
+#[derive(Debug)]
+pub(super) struct Certificates {
+    pub(super) lifetime: ArcSwap<Lifetime>,
+    pub(super) reloads: Reloads,
+    pub(super) renews: bool,
+}
+
+impl Certificates {
+    pub(super) fn new(lifetime: Lifetime, identity: &Identity) -> Self {
+        Self {
+            lifetime: ArcSwap::from_pointee(lifetime),
+            reloads: Reloads::default(),
+            renews: matches!(identity, Identity::Secret { .. }),
+        }
+    }
+
+    /// Until it expires, in seconds; below zero once it has.
+    pub(super) fn remaining_seconds(&self) -> i64 {
+        let until = self.lifetime.load().until_unix_seconds;
+        until.cast_signed() - TokioClock::system_unix_seconds().cast_signed()
+    }
+
+    /// Until it expires; zero once it has.
+    pub(super) fn remaining(&self) -> Duration {
+        Duration::from_secs(u64::try_from(self.remaining_seconds()).unwrap_or(0))
     }
 }

@@ -1,10 +1,119 @@
 //! The options that `backtest` and `replay` share for reading logs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
 use ipnet::IpNet;
 use tollgate_limit::parse_address;
+use tollgate_logs::{
+    LogOptions,
+    access_log::{Form, TimeFormat},
+};
+
+use crate::http_client::NodeUrl;
+
+/// Arguments of `tollgate replay`.
+#[derive(Debug, Args)]
+pub struct ReplayArguments {
+    /// The logs after the first.
+    #[command(flatten)]
+    pub more_logs: MoreLogs,
+    /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
+    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
+    pub log: PathBuf,
+    /// Nodes to send checks to, round-robin
+    #[arg(
+        long,
+        value_name = "URL[,URL..]",
+        value_delimiter = ',',
+        default_value = "http://127.0.0.1:7600"
+    )]
+    pub to: Vec<NodeUrl>,
+    /// Policy to check
+    #[arg(long, default_value = "default")]
+    pub policy: String,
+    /// The cluster's policy file: apply its attribute settings and send only the attributes it needs
+    #[arg(long, value_name = "FILE")]
+    pub policies: Option<PathBuf>,
+    /// Log format [default: detected for each file]
+    #[arg(long)]
+    pub format: Option<Form>,
+    /// How log fields map to attributes.
+    #[command(flatten)]
+    pub mapping: LogMapping,
+    /// Fields whose sum is the cost of a request [default: a cost of 1]
+    #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
+    pub cost: Vec<String>,
+    /// Print the report as one line of JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl ReplayArguments {
+    pub(crate) fn logs(&self) -> LogOptions {
+        log_options(
+            &self.log,
+            &self.more_logs,
+            self.format,
+            &self.mapping,
+            &self.cost,
+        )
+    }
+}
+
+/// Arguments of `tollgate backtest`.
+#[derive(Debug, Args)]
+pub struct BacktestArguments {
+    /// The logs after the first.
+    #[command(flatten)]
+    pub more_logs: MoreLogs,
+    /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
+    #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
+    pub log: PathBuf,
+    /// Policy file to evaluate
+    #[arg(long, value_name = "FILE")]
+    pub policies: PathBuf,
+    /// Evaluate only this policy [default: every policy, independently]
+    #[arg(long)]
+    pub policy: Option<String>,
+    /// Log format [default: detected for each file]
+    #[arg(long)]
+    pub format: Option<Form>,
+    /// How log fields map to attributes.
+    #[command(flatten)]
+    pub mapping: LogMapping,
+    /// Fields whose sum is the cost of a request [default: a cost of 1]
+    #[arg(long, value_name = "FIELD[+FIELD..]", value_delimiter = '+')]
+    pub cost: Vec<String>,
+    /// Field that holds the request time [default: time, timestamp, ts or a similar name]
+    #[arg(long, value_name = "FIELD")]
+    pub time: Option<String>,
+    /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
+    #[arg(long, value_name = "FORMAT")]
+    pub time_format: Option<TimeFormat>,
+    /// Also write the report as an HTML page
+    #[arg(long, value_name = "FILE")]
+    pub html: Option<PathBuf>,
+    /// Exit with 1 if a limit refuses more than this share (0 to 1) of its requests, and with 2 if no
+    /// limit decides any request
+    #[arg(long, value_name = "SHARE", value_parser = share)]
+    pub max_refused_share: Option<f64>,
+    /// Print the report as one line of JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl BacktestArguments {
+    pub(crate) fn logs(&self) -> LogOptions {
+        log_options(
+            &self.log,
+            &self.more_logs,
+            self.format,
+            &self.mapping,
+            &self.cost,
+        )
+    }
+}
 
 /// How log fields map to request attributes.
 #[derive(Debug, Default, Args)]
@@ -63,4 +172,32 @@ fn network(text: &str) -> Result<IpNet, &'static str> {
         .ok()
         .or_else(|| parse_address(text).map(IpNet::from));
     network.ok_or("expected an address or a network such as 10.0.0.0/8")
+}
+
+fn log_options(
+    first: &Path,
+    more: &MoreLogs,
+    form: Option<Form>,
+    mapping: &LogMapping,
+    cost: &[String],
+) -> LogOptions {
+    let mut options = LogOptions::default();
+    options.paths = [&[first.to_owned()], more.0.as_slice()].concat();
+    options.form = form;
+    options.renames.clone_from(&mapping.renames);
+    options.cost = cost.to_vec();
+    options
+        .client_ip_header
+        .clone_from(&mapping.client_ip_header);
+    options.trusted_proxies.clone_from(&mapping.trusted_proxies);
+    options.as_given = mapping.as_given;
+    options
+}
+
+fn share(text: &str) -> Result<f64, String> {
+    let share = text
+        .parse()
+        .ok()
+        .filter(|share| (0.0..=1.0).contains(share));
+    share.ok_or_else(|| "expected a number from 0 to 1".to_owned())
 }

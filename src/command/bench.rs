@@ -13,21 +13,18 @@ use tollgate_bench::load::{
     run_quic,
 };
 use tollgate_client::{Check, ClientConfig, Credentials, Pairs, Subject, Trust};
+use tollgate_logs::format::Table;
 use tollgate_wire::client::put_check;
 
-use super::{Exit, Failure, answers::CheckBody, files};
-use crate::{
-    arguments::BenchArguments,
-    output::{self, Table},
-    progress,
-};
+use super::{Exit, Failure, api_bodies::CheckBody, files};
+use crate::{arguments::BenchArguments, output};
 
 pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
     let seconds = arguments.seconds;
     let say = || format!("{seconds} s of load");
     let report = match arguments.quic {
-        Some(address) => progress::shown(run_quic(quic_load(address, &arguments)?), say).await,
-        None => progress::shown(run_http(http_load(&arguments).await?), say).await,
+        Some(address) => output::with_spinner(run_quic(quic_load(address, &arguments)?), say).await,
+        None => output::with_spinner(run_http(http_load(&arguments).await?), say).await,
     };
     let report = report.map_err(|error| failed(&error))?;
     let summary = Summary::of(&report);

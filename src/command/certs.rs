@@ -12,7 +12,9 @@ use tollgate_cluster::ClusterName;
 use tollgate_limit::NodeId;
 use tollgate_node::{
     TokioClock,
-    certificates::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Pem, Validity},
+    certificates::{
+        AUTHORITY_SPAN, Authority, ClusterSecret, IssueError, LEAF_SPAN, Pem, Validity,
+    },
 };
 
 use super::{
@@ -20,7 +22,7 @@ use super::{
     files::{self, Readers},
 };
 use crate::{
-    arguments::{CertsInitArguments, CertsIssueArguments},
+    arguments::{CertsInitArguments, CertsIssueArguments, KeygenArguments},
     config::SecretFile,
     output,
 };
@@ -230,4 +232,25 @@ fn failed(error: &IssueError) -> Failure {
         | IssueError::AuthorityMismatch
         | IssueError::ClientName => Failure::Usage(error.to_string()),
     }
+}
+
+/// `tollgate keygen`: creates a cluster secret, or the successor of one.
+pub(super) fn keygen(arguments: &KeygenArguments) -> Result<Exit, Failure> {
+    let secret = match &arguments.rotate {
+        Some(path) => SecretFile::read(path)?.current().successor(),
+        None => ClusterSecret::generate(),
+    };
+    let secret = secret.map_err(|error| Failure::Runtime(error.to_string()))?;
+    match &arguments.out {
+        None => output::line(secret.reveal())?,
+        Some(path) if arguments.keep && path.exists() => {
+            SecretFile::read(path)?;
+            output::note("the secret already exists; nothing was changed");
+        }
+        Some(path) => {
+            files::refuse_existing([path])?;
+            files::write_new(path, &format!("{}\n", secret.reveal()), Readers::Owner)?;
+        }
+    }
+    Ok(Exit::Done)
 }

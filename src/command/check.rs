@@ -6,7 +6,7 @@ use http::StatusCode;
 
 use super::{
     Exit, Failure,
-    answers::{CheckAnswer, CheckBody},
+    api_bodies::{CheckAnswer, CheckBody},
 };
 use crate::{
     arguments::CheckArguments,

@@ -4,31 +4,28 @@
 //! leaves when its standard input ends, which this process holds: so none outlives it, however it
 //! ends. A node that dies is told and not started again.
 
-mod announce;
-mod children;
-mod envoy_config;
 mod first_check;
 mod layout;
 mod ports;
-mod settled;
+mod processes;
+mod readiness;
 
-use std::io;
-
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use serde::Serialize;
+use tollgate_logs::format::Table;
 
 use self::{
-    children::{Children, Ended},
-    layout::Layout,
-    settled::NotSettled,
+    layout::{ENVOY_FOLDER, Layout},
+    processes::{Children, Ended},
+    readiness::NotSettled,
 };
-use super::{Exit, Failure};
+use super::{Exit, Failure, signals::Stop};
 use crate::{arguments::DevArguments, output};
 
 /// How often free ports are looked for, when others take them in between.
 const MAX_ATTEMPTS: u32 = 5;
 
 pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
-    let mut stop = Stop::new()?;
+    let mut stop = Stop::new(false)?;
     let mut attempt = 1;
     loop {
         let layout = Layout::make(&arguments)?;
@@ -42,7 +39,7 @@ pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
         }
         match first_event(&layout, &mut children, &mut stop).await {
             Event::Settled => {
-                announce::announce(&layout, &children, arguments.json)?;
+                announce(&layout, &children, arguments.json)?;
                 return watch(layout, children, stop).await;
             }
             Event::NotSettled(reason) => {
@@ -80,7 +77,7 @@ enum Event {
 
 async fn first_event(layout: &Layout, children: &mut Children, stop: &mut Stop) -> Event {
     tokio::select! {
-        settled = settled::wait(&layout.nodes) => match settled {
+        settled = readiness::wait(&layout.nodes) => match settled {
             Ok(()) => Event::Settled,
             Err(reason) => Event::NotSettled(reason),
         },
@@ -150,25 +147,80 @@ fn failed(layout: Layout, reason: &str) -> Failure {
     ))
 }
 
-/// Being told to stop, by Ctrl-C or SIGTERM.
-#[derive(Debug)]
-struct Stop {
-    interrupt: Signal,
-    terminate: Signal,
+/// What `--json` prints.
+#[derive(Debug, Serialize)]
+struct Announcement<'a> {
+    dir: String,
+    nodes: Vec<AnnouncedNode<'a>>,
 }
 
-impl Stop {
-    fn new() -> io::Result<Self> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-        })
-    }
+#[derive(Debug, Serialize)]
+struct AnnouncedNode<'a> {
+    id: &'a str,
+    pid: u32,
+    http: String,
+    quic: String,
+    grpc: String,
+    redis: String,
+    config: String,
+    log: String,
+}
 
-    async fn asked(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
+/// Prints addresses, process ids and a first check to try.
+fn announce(layout: &Layout, children: &Children, json: bool) -> Result<(), Failure> {
+    let nodes = layout.nodes.iter().zip(children.process_ids());
+    let nodes = nodes.map(|(node, process_id)| AnnouncedNode {
+        id: &node.id,
+        pid: *process_id,
+        http: format!("http://{}", node.ports.http),
+        quic: node.ports.quic.to_string(),
+        grpc: node.ports.grpc.to_string(),
+        redis: node.ports.redis.to_string(),
+        config: node.config.display().to_string(),
+        log: node.log.display().to_string(),
+    });
+    let announcement = Announcement {
+        dir: layout.folder().to_string(),
+        nodes: nodes.collect(),
+    };
+    if json {
+        output::json(&announcement)?;
+    } else {
+        output::line(text(&announcement, layout))?;
     }
+    Ok(())
+}
+
+fn text(announcement: &Announcement<'_>, layout: &Layout) -> String {
+    let mut table = Table::default();
+    table.row(["node", "process", "http", "quic", "grpc", "redis", "config"]);
+    for node in &announcement.nodes {
+        table.row([
+            node.id,
+            &node.pid.to_string(),
+            &node.http,
+            &node.quic,
+            &node.grpc,
+            &node.redis,
+            &node.config,
+        ]);
+    }
+    let first = announcement
+        .nodes
+        .first()
+        .map_or("", |node| node.http.as_str());
+    let dir = &announcement.dir;
+    let envoy = if layout.serves_envoy() {
+        format!("The Envoy configuration was copied to {dir}/{ENVOY_FOLDER}; edit it there.\n")
+    } else {
+        String::new()
+    };
+    format!(
+        "{table}\n\nThe cluster is ready. Send a check:\n\n  \
+         curl -i {first}/v1/check -H 'content-type: application/json' \
+         -d '{first_check}'\n\n\
+         Edit {dir}/policies.toml to change the limits; nodes reload it within two seconds.\n\
+         {envoy}Logs are in {dir}/*.log. Press Ctrl-C to stop all nodes.",
+        first_check = layout.first_check
+    )
 }

@@ -6,17 +6,12 @@
 //! The main thread runs replication and handoff, and a pool of workers serves all connections. With
 //! `workers = 1` there is no pool and the main thread does both.
 
-mod address_family;
 mod address_watch;
 mod former_peers;
 mod front_ends;
-mod grpc;
-mod hangup;
-mod memory_limit;
-mod open_files;
+mod resource_limits;
 mod saved_state;
 mod sockets;
-mod stop;
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,18 +35,18 @@ use tollgate_node::{
 };
 use tracing::{error, info, warn};
 
-use self::{
-    front_ends::FrontEnds, grpc::GrpcFiles, hangup::Hangup, sockets::BoundSockets, stop::Stop,
+use self::{front_ends::FrontEnds, sockets::BoundSockets};
+use super::{
+    Exit, Failure,
+    signals::{Hangup, Stop},
 };
-use super::{Exit, Failure};
 use crate::{
+    adapter::Edge,
     arguments::NodeArguments,
     config::{DataDir, DataDirError, Identity, NodeFile, SecretOrigin, Settings},
     http3,
-    telemetry::{Log, LogLines},
-    traces::Traces,
-    watch::{CertificateSource, PolicySource, SecretSource, Watch},
-    wiring::Edge,
+    reload::{CertificateSource, GrpcFiles, PolicySource, SecretSource, Watch},
+    telemetry::{Log, LogLines, Traces},
 };
 
 /// How long leaving may take.
@@ -69,8 +64,8 @@ const NO_CONTROL: &str =
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     let file = NodeFile::from_overrides(&arguments.overrides().or_variables()?)?;
     let log = Log::start(&file.log)?;
-    address_family::check(file.quic.listen, file.quic.advertise, &file.seeds)?;
-    open_files::allow_all();
+    sockets::check_address_family(file.quic.listen, file.quic.advertise, &file.seeds)?;
+    resource_limits::raise_open_file_limit();
     let seed = seed()?;
     let data = DataDir::open(&file.data_dir).map_err(|error| unusable(&error))?;
     let plan = Plan::new(file, &data, seed)?;
@@ -135,7 +130,7 @@ impl Plan {
             api_address: file.http.advertise,
             seeds: std::mem::take(&mut file.seeds),
             last_generation: data.last_generation().map_err(|error| unusable(&error))?,
-            max_memory_bytes: memory_limit::counter_budget(file.max_memory_bytes),
+            max_memory_bytes: resource_limits::counter_budget(file.max_memory_bytes),
             inline_limits: file.inline_limits,
             clients: file.quic.clients,
             timeouts: file.timeouts,

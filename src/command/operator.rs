@@ -3,6 +3,7 @@
 use http::Method;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tollgate_logs::format::Table;
 
 use super::{Exit, Failure, files};
 use crate::{
@@ -11,7 +12,7 @@ use crate::{
         SwitchState,
     },
     http_client::{Answer, Call, Connection},
-    output::{self, Table},
+    output,
 };
 
 /// The fields of `GET /v1/keys` in the table, in order.

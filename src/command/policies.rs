@@ -1,14 +1,13 @@
 //! `tollgate policies check`: whether a file is valid, and how its limits meet a request.
 
 mod envoy;
-mod meeting;
-mod words;
+mod explain;
 
 use std::borrow::Cow;
 
 use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
-use self::meeting::Meeting;
+use self::explain::Meeting;
 use super::{Exit, Failure};
 use crate::{arguments::PoliciesCheckArguments, config::PolicyFile, output};
 

@@ -2,7 +2,6 @@
 //!
 //! One thread reads the logs into a bounded queue, from which [`IN_FLIGHT`] workers send.
 
-mod checks;
 mod report;
 
 use std::{sync::Arc, time::Duration};
@@ -11,30 +10,44 @@ use tokio::{
     sync::{Mutex, mpsc},
     task::{JoinError, JoinSet},
 };
+use tollgate_limit::{HashKey, Policies};
+use tollgate_logs::{LogError, replay::CheckReader};
 use tollgate_node::{Clock as _, TokioClock};
 
-use self::{
-    checks::{Check, CheckReader},
-    report::Report,
+use self::report::Report;
+use super::{
+    Exit, Failure,
+    api_bodies::{CheckAnswer, CheckBody},
 };
-use super::{Exit, Failure, answers::CheckAnswer};
 use crate::{
     arguments::ReplayArguments,
+    config::PolicyFile,
     http_client::{Call, Connection, NodeUrl},
-    output, progress,
+    output,
 };
 
 /// Concurrent checks, over all nodes.
 const IN_FLIGHT: usize = 64;
 
+/// A check that is ready to send.
+#[derive(Debug)]
+struct Check {
+    /// Its position in the logs, which selects the node.
+    sequence: usize,
+    /// The client, as the report shows it.
+    client: String,
+    body: Vec<u8>,
+}
+
 pub(super) async fn run(arguments: ReplayArguments) -> Result<Exit, Failure> {
-    let progress = progress::start("replaying");
-    let reader = CheckReader::open(&arguments, &progress)?;
+    let progress = output::spinner("replaying");
+    let policy = arguments.policy.clone();
+    let reader = CheckReader::open(&arguments.logs(), &policy, policies(&arguments)?, &progress)?;
     let clock = TokioClock::system();
     let started = clock.now();
     let (sender, receiver) = mpsc::channel(IN_FLIGHT);
     // A slow pipe must not block the runtime, or checks in flight would time out.
-    let reading = tokio::task::spawn_blocking(move || reader.send_to(&sender));
+    let reading = tokio::task::spawn_blocking(move || enqueue(reader, &policy, &sender));
     let queue = Arc::new(Mutex::new(receiver));
     let mut workers: JoinSet<Report> = std::iter::repeat_n(queue, IN_FLIGHT)
         .map(|queue| worker(queue, arguments.to.clone()))
@@ -54,6 +67,49 @@ pub(super) async fn run(arguments: ReplayArguments) -> Result<Exit, Failure> {
     }
     read?;
     report.exit()
+}
+
+/// The policies of `--policies`; empty without that option.
+fn policies(arguments: &ReplayArguments) -> Result<Policies, Failure> {
+    let Some(path) = &arguments.policies else {
+        return Ok(Policies::new());
+    };
+    let policies = PolicyFile::load(path, &HashKey::new([0; 16]))?.policies;
+    if policies.policy(&arguments.policy).is_none() {
+        return Err(Failure::Usage(format!(
+            "{}: unknown policy {:?}; select one with --policy",
+            path.display(),
+            arguments.policy
+        )));
+    }
+    Ok(policies)
+}
+
+/// Queues every check, blocking while the queue is full. The report describes the logs only.
+fn enqueue(
+    mut reader: CheckReader,
+    policy: &str,
+    queue: &mpsc::Sender<Check>,
+) -> (Report, Result<(), LogError>) {
+    let stopped = |_| LogError::System("the replay workers stopped".to_owned());
+    let mut sequence = 0_usize;
+    let result = reader.read(|logged| {
+        let mut body = CheckBody::new(policy, logged.attributes);
+        body.cost = logged.cost;
+        sequence = sequence.wrapping_add(1);
+        let check = Check {
+            sequence,
+            client: logged.client,
+            body: body.bytes(),
+        };
+        queue.blocking_send(check).map_err(stopped)
+    });
+    let problems = reader.into_problems();
+    let mut report = Report::default();
+    report.unreadable = problems.unreadable;
+    report.unreadable_lines = problems.unreadable_lines;
+    report.warnings = problems.warnings;
+    (report, result)
 }
 
 /// Sends one check at a time until the queue closes.

@@ -9,6 +9,9 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::oneshot,
 };
+use tracing::info;
+
+use crate::reload::Watch;
 
 /// What tells this process to stop.
 #[derive(Debug)]
@@ -61,4 +64,27 @@ fn stdin_end() -> io::Result<oneshot::Receiver<()>> {
             drop(end);
         })?;
     Ok(ended)
+}
+
+/// What tells this process so. Once it is there, SIGHUP does not end the process any more.
+#[derive(Debug)]
+pub(super) struct Hangup(Signal);
+
+impl Hangup {
+    /// Listens from now on.
+    pub(super) fn new() -> io::Result<Self> {
+        for ignored in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
+            // Whoever listened once is not ended by it any more.
+            drop(signal(ignored)?);
+        }
+        signal(SignalKind::hangup()).map(Self)
+    }
+
+    /// Passes it on for as long as this runs, what came before, too.
+    pub(super) async fn run(mut self, watches: Vec<Watch>) {
+        while self.0.recv().await.is_some() {
+            info!("told to look at policies and certificates at once");
+            watches.iter().for_each(Watch::look_now);
+        }
+    }
 }

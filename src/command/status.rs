@@ -1,15 +1,17 @@
 //! `tollgate status`: the cluster as one node sees it.
 
+use tollgate_logs::format::Table;
+
 use super::{
     Exit, Failure,
-    answers::{ClusterAnswer, PersistenceAnswer},
+    api_bodies::{ClusterAnswer, PersistenceAnswer},
     files,
     operator::printable,
 };
 use crate::{
-    arguments::StatusArguments,
+    arguments::{HealthArguments, StatusArguments},
     http_client::{Call, Connection},
-    output::{self, Table},
+    output,
 };
 
 pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
@@ -145,4 +147,24 @@ fn members(cluster: &ClusterAnswer) -> Table {
 /// For how long the oldest change has waited that the member was not told.
 fn lag(millis: Option<u64>) -> String {
     millis.map_or_else(|| "-".to_owned(), |millis| format!("{millis}ms"))
+}
+
+/// `tollgate health`: reports through the exit code whether a node is ready.
+pub(super) async fn health(arguments: HealthArguments) -> Result<Exit, Failure> {
+    let mut node = Connection::new(arguments.to);
+    match node.call(Call::read("/readyz")).await {
+        Ok(answer) if answer.status.is_success() => {
+            output::line("ready")?;
+            Ok(Exit::Done)
+        }
+        Ok(answer) => {
+            let why = String::from_utf8_lossy(&answer.body);
+            output::note(format_args!("not ready: {} {}", answer.status, why.trim()));
+            Ok(Exit::Refused)
+        }
+        Err(error) => {
+            output::note(format_args!("not ready: {error}"));
+            Ok(Exit::Refused)
+        }
+    }
 }

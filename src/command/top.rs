@@ -3,9 +3,7 @@
 //! Asks one node for the members and each member for its traffic, and adds that up. A member whose address leads
 //! somewhere else, as that of a sidecar on another machine's loopback does, is named and left out.
 
-mod picture;
-#[cfg(test)]
-mod tests;
+mod frame;
 
 use std::{
     collections::BTreeMap,
@@ -16,8 +14,8 @@ use std::{
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{task::JoinSet, time::timeout};
 
-use self::picture::Picture;
-use super::{Exit, Failure, answers::ClusterAnswer, files};
+use self::frame::Picture;
+use super::{Exit, Failure, api_bodies::ClusterAnswer, files};
 use crate::{
     arguments::TopArguments,
     http_client::{Call, Connection, NodeUrl},

@@ -9,9 +9,7 @@ use tollgate_node::credentials::{CredentialPem, Credentials, CredentialsError, H
 
 use super::{
     error::ConfigError,
-    node_file::Secret,
-    policy_file::Digest,
-    source::{check_no_pipe, read_text},
+    source::{Digest, Secret, check_no_pipe, read_text},
 };
 
 /// Where the files are.

@@ -1,12 +1,6 @@
 //! The settings that flags and `TOLLGATE_*` variables put in place of those in `node.toml`.
 
-use std::{
-    ffi::OsString,
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    str::FromStr,
-    time::Duration,
-};
+use std::{ffi::OsString, net::SocketAddr, path::PathBuf, time::Duration};
 
 use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
@@ -14,8 +8,7 @@ use tollgate_node::Seed;
 
 use super::{
     error::ConfigError,
-    log_filter::{self, RIGHT_FORM},
-    values::{self, ValueError},
+    values::{self, Advertised, LOG_FILTER_FORM, ValueError},
 };
 
 /// Overrides of `node.toml`. Relative paths start at the working directory.
@@ -47,41 +40,6 @@ pub struct Environment {
     pub dns_ttl: Option<Duration>,
     /// `TOLLGATE_LOG`.
     pub log_level: Option<String>,
-}
-
-/// An address that others are told.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Advertised {
-    ip: IpAddr,
-    /// The one that the node listens on, if it is not told.
-    port: Option<u16>,
-}
-
-impl Advertised {
-    /// The address of a socket that listens at `listen`.
-    pub(super) fn of(self, listen: SocketAddr) -> SocketAddr {
-        SocketAddr::new(self.ip, self.port.unwrap_or_else(|| listen.port()))
-    }
-}
-
-/// A text that is no address that others could reach.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotReachable;
-
-impl FromStr for Advertised {
-    type Err = NotReachable;
-
-    fn from_str(text: &str) -> Result<Self, NotReachable> {
-        let whole = text.parse::<SocketAddr>().map(|address| Self {
-            ip: address.ip(),
-            port: Some(address.port()),
-        });
-        let told = whole.or_else(|_error| text.parse().map(|ip| Self { ip, port: None }));
-        let told = told
-            .ok()
-            .filter(|it| !it.ip.is_unspecified() && it.port != Some(0));
-        told.ok_or(NotReachable)
-    }
 }
 
 impl Environment {
@@ -140,9 +98,9 @@ fn or<T>(
 }
 
 fn log_level(text: &str) -> Result<String, ValueError> {
-    log_filter::check(text).map_err(|wrong| ValueError {
+    values::check_log_filter(text).map_err(|wrong| ValueError {
         wrong,
-        right: RIGHT_FORM,
+        right: LOG_FILTER_FORM,
     })?;
     Ok(text.to_owned())
 }

@@ -9,8 +9,7 @@ use tollgate_envoy::Config;
 
 use super::{
     error::ConfigError,
-    policy_file::Digest,
-    source::{Source, check_no_pipe, read_text},
+    source::{Digest, Source, check_no_pipe, read_text},
 };
 
 const MAX_FILES: usize = 4096;

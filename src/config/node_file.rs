@@ -1,11 +1,11 @@
 //! `node.toml`: what is one node's own.
 
+mod fields;
+mod front_ends;
 mod identity;
 pub(crate) mod own_address;
-mod parts;
 mod persistence;
-mod protocols;
-mod raw_node;
+mod raw;
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
@@ -13,18 +13,10 @@ use std::{
     time::Duration,
 };
 
-use ipnet::IpNet;
-use tollgate_api::Token;
 use tollgate_limit::NodeId;
 use tollgate_node::{Clients, InlineLimits, NodeOptions, Seed, Timeouts};
 
-pub use self::identity::{Identity, SecretOrigin};
-pub use self::persistence::PersistenceSettings;
-pub use self::protocols::{
-    Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, RedisSettings,
-    SocketSettings,
-};
-use self::raw_node::RawNode;
+use self::raw::RawNode;
 use super::{
     ClusterFile, DEFAULTS, Environment, PolicyFile,
     error::ConfigError,
@@ -32,6 +24,13 @@ use super::{
     values::{self, ValueError},
 };
 use crate::http_client::NodeUrl;
+
+pub use self::front_ends::{
+    Addresses, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings, RedisSettings,
+    SocketSettings,
+};
+pub use self::identity::{Identity, SecretOrigin};
+pub use self::{persistence::PersistenceSettings, raw::ChargeRefused};
 
 /// The `node.toml` of a node that runs without one.
 const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
@@ -83,23 +82,6 @@ pub struct NodeFile {
     pub collector: Option<NodeUrl>,
 }
 
-/// The HTTP interface.
-#[derive(Clone, Debug)]
-pub struct HttpSettings {
-    /// Where it listens.
-    pub listen: SocketAddr,
-    /// What other members are told of it.
-    pub advertise: SocketAddr,
-    /// An additional unix socket.
-    pub socket: Option<SocketSettings>,
-    /// Opens the operators' calls.
-    pub token: Option<Token>,
-    /// The networks of the proxies that are believed whom they speak for.
-    pub trusted_proxies: Vec<IpNet>,
-    /// The longest that a check may wait for its turn, `?wait=true`.
-    pub max_wait: Duration,
-}
-
 /// The QUIC port, and what this node proves itself with.
 #[derive(Clone, Debug)]
 pub struct QuicSettings {
@@ -115,16 +97,6 @@ pub struct QuicSettings {
     pub clients: Clients,
     /// Whether the port offers HTTP/3.
     pub http3: bool,
-}
-
-/// A text that is never shown.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(pub String);
-
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Secret")
-    }
 }
 
 /// What is logged, and how.
@@ -173,18 +145,18 @@ impl NodeFile {
         let policies_path = path(&environment.policies, &raw.policies, DEFAULTS.policy_file);
         let node_id = match &environment.node_id {
             Some(name) => Some(name.clone()),
-            None => parts::node_id(&source, raw.node_id.as_ref())?,
+            None => fields::node_id(&source, raw.node_id.as_ref())?,
         };
         let seeds = match &environment.join {
-            Some(seeds) => parts::joined(seeds)?,
-            None => parts::seeds(&source, &raw.seeds)?,
+            Some(seeds) => fields::joined(seeds)?,
+            None => fields::seeds(&source, &raw.seeds)?,
         };
         let identity = Identity::load(&source, &raw, environment, node_id.as_ref(), &data_dir)?;
         let cluster = identity.cluster(&source, &raw)?;
         let policies = PolicyFile::load(&policies_path, &cluster.hash_key)?;
         let quic = quic_settings(&source, &raw, environment, identity, &seeds)?;
-        let http = parts::http_settings(&source, &raw, environment, quic.advertise)?;
-        let mut log = parts::log_settings(&source, raw.log.as_ref())?;
+        let http = front_ends::http(&source, &raw, environment, quic.advertise)?;
+        let mut log = fields::log_settings(&source, raw.log.as_ref())?;
         if let Some(level) = &environment.log_level {
             log.level.clone_from(level);
         }
@@ -195,9 +167,9 @@ impl NodeFile {
             policies,
             policies_path,
             seeds,
-            weight: parts::weight(&source, raw.weight.as_ref())?,
-            workers: parts::workers(&source, raw.workers.as_ref())?,
-            max_memory_bytes: parts::max_memory_bytes(&source, raw.max_memory_mb.as_ref())?,
+            weight: fields::weight(&source, raw.weight.as_ref())?,
+            workers: fields::workers(&source, raw.workers.as_ref())?,
+            max_memory_bytes: fields::max_memory_bytes(&source, raw.max_memory_mb.as_ref())?,
             inline_limits: match raw.inline_limits {
                 Some(false) => InlineLimits::Refuse,
                 Some(true) | None => InlineLimits::Allow,
@@ -205,9 +177,12 @@ impl NodeFile {
             timeouts: timeouts(&source, &raw)?,
             options: options(&source, &raw, environment)?,
             http,
-            grpc: protocols::grpc(&source, &raw.grpc, quic.advertise)?,
-            redis: protocols::redis(&source, &raw.redis)?,
-            envoy: raw.envoy.as_ref().map(|raw| protocols::envoy(&source, raw)),
+            grpc: front_ends::grpc(&source, &raw.grpc, quic.advertise)?,
+            redis: front_ends::redis(&source, &raw.redis)?,
+            envoy: raw
+                .envoy
+                .as_ref()
+                .map(|raw| front_ends::envoy(&source, raw)),
             persistence: raw
                 .persistence
                 .as_ref()
@@ -216,7 +191,7 @@ impl NodeFile {
             open_refunds: raw.open_refunds,
             quic,
             log,
-            collector: parts::collector(&source, raw.traces.as_ref())?,
+            collector: fields::collector(&source, raw.traces.as_ref())?,
         })
     }
 }
@@ -229,7 +204,7 @@ fn quic_settings(
     seeds: &[Seed],
 ) -> Result<QuicSettings, ConfigError> {
     let table = raw.quic.get_ref();
-    let listen = parts::address(
+    let listen = fields::address(
         source,
         table.listen.as_ref(),
         "quic.listen",
@@ -244,7 +219,7 @@ fn quic_settings(
     }
     let advertise = match (overrides.quic_advertise, &table.advertise) {
         (Some(advertised), _) => advertised.of(listen),
-        (None, Some(written)) => parts::advertised(source, written)?,
+        (None, Some(written)) => fields::advertised(source, written)?,
         (None, None) if listen.ip().is_unspecified() => {
             SocketAddr::new(own_address::detect(listen.ip(), seeds)?, listen.port())
         }
@@ -260,7 +235,7 @@ fn quic_settings(
             && table.advertise.is_none()
             && listen.ip().is_unspecified(),
         identity,
-        clients: parts::clients(source, table.clients.as_ref())?,
+        clients: fields::clients(source, table.clients.as_ref())?,
         http3: table.http3.unwrap_or(true),
     })
 }
@@ -299,7 +274,7 @@ fn options(
 
 fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
     let deadline = raw.check_deadline_ms.as_ref();
-    let check_deadline = parts::millis(
+    let check_deadline = fields::millis(
         source,
         deadline,
         "check_deadline_ms",
@@ -309,7 +284,7 @@ fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
         let Some(span) = named.map(toml::Spanned::span) else {
             return Ok(Timeouts::ADAPTIVE);
         };
-        let timeout = parts::millis(source, named, name, 0)?;
+        let timeout = fields::millis(source, named, name, 0)?;
         if timeout <= check_deadline {
             return Ok(timeout);
         }
@@ -330,6 +305,6 @@ fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
         forward,
         standby,
         join,
-        connection_age: parts::connection_age(source, raw)?,
+        connection_age: fields::connection_age(source, raw)?,
     })
 }

@@ -5,32 +5,30 @@
 
 mod algorithm;
 mod attributes;
-mod conditions;
+mod limit;
 mod lint;
 mod raw_limit;
 mod settings;
-mod terms;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    ops::Range,
     path::Path,
     sync::Arc,
 };
 
-use tollgate_limit::{
-    AttributeRules, HashKey, KeyHash, KeyHasher, Limit, LimitNumber, LimitOptions, LimitSpec,
-    Policies, PolicyError,
+use tollgate_limit::{AttributeRules, HashKey, Policies};
+
+use self::{
+    limit::add_limit,
+    lint::Linter,
+    raw_limit::{RawFile, RawLimit},
 };
-use toml::Spanned;
+use super::{
+    error::ConfigError,
+    source::{Digest, Source},
+};
 
 pub use self::settings::{PolicySettings, Settings};
-use self::{
-    conditions::Conditions,
-    lint::Linter,
-    raw_limit::{Places, RawFile, RawLimit},
-};
-use super::{error::ConfigError, source::Source};
 
 /// The validated `policies.toml`.
 #[derive(Debug)]
@@ -41,20 +39,6 @@ pub struct PolicyFile {
     pub settings: Settings,
     /// What it was compiled from.
     pub digest: Digest,
-}
-
-/// A hash of the bytes of one or more files: equal for equal files of one build.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Digest(KeyHash);
-
-impl Digest {
-    pub(super) fn of<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut hasher = KeyHasher::new(&HashKey::new(*b"a file's content"));
-        for text in texts {
-            hasher.part(text.as_bytes());
-        }
-        Self(hasher.finish())
-    }
 }
 
 /// The file as it was read at one moment, not compiled yet.
@@ -189,73 +173,3 @@ const FORMS: [(&str, &str); 6] = [
     ),
     ("for", "write for = \"1h\""),
 ];
-
-fn add_limit(
-    source: &Source,
-    raw: &Spanned<RawLimit>,
-    rules: &Arc<AttributeRules>,
-    hash_key: &HashKey,
-    policies: &mut Policies,
-    earlier: &[&RawLimit],
-) -> Result<(), ConfigError> {
-    let places = Places::of(raw.get_ref(), raw.span());
-    let raw = raw.get_ref();
-    check_policy_name(source, raw.policy(), places.place("policy"))?;
-    let spec = spec_of(source, &places, raw)?;
-    let mut options = LimitOptions::default();
-    options.except = raw.except.0.iter().map(Conditions::to_spec).collect();
-    options.absent = raw
-        .absent
-        .iter()
-        .flat_map(|it| it.get_ref().0.clone())
-        .collect();
-    options.falls_back_in_minority = terms::falls_back_in_minority(source, raw.minority.as_ref())?;
-    options.rules = Arc::clone(rules);
-    let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
-        .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
-    policies.add(raw.policy(), limit).map_err(|error| {
-        let first = earlier.iter().find(|other| other.name == raw.name);
-        let right = match (error, first) {
-            (PolicyError::NameTwice, Some(first)) => {
-                format!(
-                    "the first is in line {}",
-                    source.line_of(&first.name.span())
-                )
-            }
-            (PolicyError::NameTwice | PolicyError::TooManyLimits, _) => String::new(),
-        };
-        source.mistake(places.place("name"), "name", error.to_string(), right)
-    })
-}
-
-fn spec_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitSpec, ConfigError> {
-    let limit = terms::number_of(source, places, raw)?;
-    let unlimited = limit == LimitNumber::Unlimited;
-    Ok(LimitSpec {
-        algorithm: algorithm::algorithm_of(source, places, raw, unlimited)?,
-        ipv6_prefix: terms::ipv6_prefix_of(source, raw)?,
-        fallback: terms::fallback_of(source, raw.fallback.as_ref(), raw.share.as_ref())?,
-        cost: terms::cost_of(raw.cost.as_ref()),
-        count: terms::counted_of(source, raw.count.as_ref())?,
-        ban: raw.ban.as_ref().map(|ban| terms::ban_of(ban.get_ref())),
-        set_aside: raw
-            .set_aside
-            .as_ref()
-            .map(|share| terms::set_aside_of(share.get_ref())),
-        limit,
-        name: raw.name.get_ref().clone(),
-        matches: raw.matches.to_spec(),
-        key: raw.key.clone().map(Spanned::into_inner).unwrap_or_default(),
-        required: raw.required,
-        shadow: raw.shadow,
-    })
-}
-
-fn check_policy_name(source: &Source, name: &str, span: &Range<usize>) -> Result<(), ConfigError> {
-    let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    if (1..=64).contains(&name.len()) && name.bytes().all(legal) {
-        return Ok(());
-    }
-    let right = "1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
-    Err(source.mistake(span, "policy", format!("{name:?} is not a name"), right))
-}

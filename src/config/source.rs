@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde::de::DeserializeOwned;
-use tollgate_limit::SpecError;
+use tollgate_limit::{HashKey, KeyHash, KeyHasher, SpecError};
 
 use super::error::{ConfigError, Mistake};
 
@@ -97,8 +97,8 @@ impl Source {
     }
 
     fn place(&self, span: &Range<usize>) -> Mistake {
-        let start = floor_boundary(&self.text, span.start);
-        let end = floor_boundary(&self.text, span.end);
+        let start = self.text.floor_char_boundary(span.start);
+        let end = self.text.floor_char_boundary(span.end);
         let before = self.text.get(..start).unwrap_or_default();
         let line_start = before.rfind('\n').map_or(0, |at| at + 1);
         let rest = self.text.get(line_start..).unwrap_or_default();
@@ -121,7 +121,7 @@ impl Source {
 
     /// The key that is set on the line of a place, if the place is behind its `=`.
     fn field_at(&self, span: &Range<usize>) -> Option<String> {
-        let before = self.text.get(..floor_boundary(&self.text, span.start))?;
+        let before = self.text.get(..self.text.floor_char_boundary(span.start))?;
         let line = before.rsplit('\n').next()?;
         let (key, _) = line.split_once('=')?;
         let key = key.trim();
@@ -162,6 +162,26 @@ pub(super) fn read_text(file: &Path) -> Result<String, ConfigError> {
     Ok(text)
 }
 
-fn floor_boundary(text: &str, at: usize) -> usize {
-    text.floor_char_boundary(at)
+/// A hash of the bytes of one or more files: equal for equal files of one build.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Digest(KeyHash);
+
+impl Digest {
+    pub(super) fn of<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut hasher = KeyHasher::new(&HashKey::new(*b"a file's content"));
+        for text in texts {
+            hasher.part(text.as_bytes());
+        }
+        Self(hasher.finish())
+    }
+}
+
+/// A text that is never shown.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(pub String);
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Secret")
+    }
 }

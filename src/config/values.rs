@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
+    str::FromStr,
     time::Duration,
 };
 
@@ -10,13 +11,47 @@ use tollgate_api::duration;
 use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
 use tollgate_node::Seed;
-
-use super::environment::{Advertised, NotReachable};
+use tracing_subscriber::EnvFilter;
 
 /// The QUIC port of a seed that names none.
 const DEFAULT_PORT: u16 = 7601;
 /// Less than the five minutes after which a node starts without a fresh answer.
 const MAX_DNS_TTL: Duration = Duration::from_secs(240);
+
+/// An address that others are told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Advertised {
+    ip: IpAddr,
+    /// The one that the node listens on, if it is not told.
+    port: Option<u16>,
+}
+
+impl Advertised {
+    /// The address of a socket that listens at `listen`.
+    pub(super) fn of(self, listen: SocketAddr) -> SocketAddr {
+        SocketAddr::new(self.ip, self.port.unwrap_or_else(|| listen.port()))
+    }
+}
+
+/// A text that is no address that others could reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NotReachable;
+
+impl FromStr for Advertised {
+    type Err = NotReachable;
+
+    fn from_str(text: &str) -> Result<Self, NotReachable> {
+        let whole = text.parse::<SocketAddr>().map(|address| Self {
+            ip: address.ip(),
+            port: Some(address.port()),
+        });
+        let told = whole.or_else(|_error| text.parse().map(|ip| Self { ip, port: None }));
+        let told = told
+            .ok()
+            .filter(|it| !it.ip.is_unspecified() && it.port != Some(0));
+        told.ok_or(NotReachable)
+    }
+}
 
 /// A value that cannot be parsed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -103,11 +138,32 @@ fn parse_seed(text: &str) -> Option<Seed> {
     })
 }
 
+/// What a filter must look like.
+pub(super) const LOG_FILTER_FORM: &str = "expected \"off\", \"error\", \"warn\", \"info\", \"debug\", \"trace\", or directives \
+         such as \"info,tollgate_node=debug\"";
+/// The names of levels.
+const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+
+/// Whether a text can be the filter of the log; if not, what is wrong with it.
+pub(super) fn check_log_filter(text: &str) -> Result<(), String> {
+    for directive in text.split(',') {
+        let (target, level) = directive.rsplit_once('=').unwrap_or(("-", directive));
+        let is_level = LEVELS.iter().any(|name| name.eq_ignore_ascii_case(level));
+        if target.is_empty() || !is_level {
+            return Err(format!("{directive:?} is not a log level"));
+        }
+    }
+    match text.parse::<EnvFilter>() {
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("{text:?} is not a log level: {error}")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tollgate_node::Seed;
 
-    use super::seed;
+    use super::{check_log_filter, seed};
 
     #[test]
     fn a_seed_is_a_host_with_an_optional_port() {
@@ -141,6 +197,36 @@ mod tests {
             "10.0.0.1:0",
         ] {
             assert!(seed(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn levels_and_targets_with_levels_are_taken() {
+        for text in [
+            "off",
+            "trace",
+            "warn,tollgate_node=debug",
+            "INFO",
+            "info,tollgate_api=off",
+        ] {
+            assert_eq!(check_log_filter(text), Ok(()), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_bare_word_is_a_level_and_nothing_else() {
+        for text in [
+            "",
+            "loud",
+            "info,loud",
+            "info,",
+            "info, tollgate_api=off",
+            "tollgate_node",
+            "tollgate_node=loud",
+            "=debug",
+            "a=b=debug",
+        ] {
+            assert!(check_log_filter(text).is_err(), "{text}");
         }
     }
 }

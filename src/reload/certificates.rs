@@ -7,13 +7,10 @@ use tollgate_node::{
     credentials::{CredentialsError, Lifetime},
 };
 
-use super::{
-    Source,
-    expiry::{Expiry, Warning},
-};
+use super::Source;
 use crate::{
+    adapter::Edge,
     config::{ConfigError, CredentialFiles, CredentialTexts, Digest},
-    wiring::Edge,
 };
 
 /// The credentials of a running node.
@@ -100,5 +97,95 @@ impl Source for CertificateSource {
             ),
             None => {}
         }
+    }
+}
+
+const DAY: u64 = 86_400;
+/// The first warning comes so long before.
+const AHEAD: u64 = 30 * DAY;
+/// But not before this part of the certificate's time is left: one that lives for a day is no reason to warn when it
+/// is new.
+const LAST_PART: u64 = 3;
+
+/// A warning that is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Warning {
+    /// So many whole days are left.
+    Soon { days: u64 },
+    /// None is.
+    Expired,
+}
+
+/// What was warned of last.
+#[derive(Debug, Default)]
+struct Expiry {
+    told: Option<(Lifetime, u64)>,
+}
+
+impl Expiry {
+    /// What to say now of the certificate in force, at this Unix time.
+    fn due(&mut self, now: u64, lifetime: Lifetime) -> Option<Warning> {
+        let Lifetime {
+            from_unix_seconds: from,
+            until_unix_seconds: until,
+        } = lifetime;
+        let ahead = AHEAD.min(until.saturating_sub(from) / LAST_PART);
+        let is_expired = now > until;
+        let is_told = |(of, at): (Lifetime, u64)| {
+            of == lifetime && now < at.saturating_add(DAY) && is_expired == (at > until)
+        };
+        if now < until.saturating_sub(ahead) || self.told.is_some_and(is_told) {
+            return None;
+        }
+        self.told = Some((lifetime, now));
+        Some(if is_expired {
+            Warning::Expired
+        } else {
+            Warning::Soon {
+                days: until.saturating_sub(now) / DAY,
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_node::credentials::Lifetime;
+
+    use super::{DAY, Expiry, Warning};
+
+    fn days(from: u64, until: u64) -> Lifetime {
+        Lifetime {
+            from_unix_seconds: from * DAY,
+            until_unix_seconds: until * DAY,
+        }
+    }
+
+    #[test]
+    fn a_warning_comes_thirty_days_before_and_then_daily() {
+        let (mut expiry, year) = (Expiry::default(), days(1000, 1366));
+        let soon = |days| Some(Warning::Soon { days });
+        assert_eq!(expiry.due(1000 * DAY, year), None);
+        assert_eq!(expiry.due(1336 * DAY - 1, year), None);
+        assert_eq!(expiry.due(1336 * DAY, year), soon(30));
+        assert_eq!(expiry.due(1337 * DAY - 1, year), None);
+        assert_eq!(expiry.due(1337 * DAY, year), soon(29));
+        assert_eq!(expiry.due(1366 * DAY - 1, year), soon(0));
+        assert_eq!(expiry.due(1366 * DAY + 1, year), Some(Warning::Expired));
+        assert_eq!(expiry.due(1366 * DAY + 2, year), None);
+        assert_eq!(expiry.due(1367 * DAY + 1, year), Some(Warning::Expired));
+    }
+
+    #[test]
+    fn a_short_life_is_warned_of_in_its_last_third() {
+        let (mut expiry, short) = (Expiry::default(), days(1000, 1003));
+        assert_eq!(expiry.due(1002 * DAY - 1, short), None);
+        assert!(expiry.due(1002 * DAY, short).is_some());
+        let next = days(1002, 1005);
+        assert_eq!(expiry.due(1002 * DAY + 1, next), None);
+        assert!(
+            expiry.due(1004 * DAY, next).is_some(),
+            "not told of this one"
+        );
     }
 }

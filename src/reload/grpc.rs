@@ -1,20 +1,84 @@
 //! Reloads the folder of Envoy rate limit configuration.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
-use tollgate_api::envoy::{Options, RateLimitService};
+use arc_swap::ArcSwap;
+use rustls::ServerConfig;
+use tollgate_api::{
+    envoy::{Options, RateLimitService},
+    grpc::GrpcConfig,
+};
 use tollgate_envoy::Config;
 use tracing::{error, info, warn};
 
-use super::Source;
+use super::{Source, Watch};
 use crate::{
-    config::{ConfigError, Digest, EnvoySettings, EnvoyTexts},
-    wiring::Edge,
+    adapter::Edge,
+    config::{
+        ChargeRefused, ConfigError, Digest, EnvoySettings, EnvoyTexts, GrpcTlsFiles, GrpcTlsTexts,
+        NodeFile,
+    },
 };
 
+/// The validated files, loaded before any port is bound.
+#[derive(Debug, Default)]
+pub(crate) struct GrpcFiles {
+    envoy: Option<(Config, Digest)>,
+    tls: Option<(ServerConfig, Digest)>,
+}
+
+impl GrpcFiles {
+    pub(crate) fn load(file: &NodeFile) -> Result<Self, ConfigError> {
+        let mut loaded = Self::default();
+        if let Some(settings) = &file.envoy {
+            let texts = EnvoyTexts::read(&settings.config)?;
+            loaded.envoy = Some((texts.parse(settings.merge_domains)?, texts.digest()));
+        }
+        if let Some(files) = &file.grpc.tls {
+            let texts = GrpcTlsTexts::read(files)?;
+            loaded.tls = Some((texts.server_config()?, texts.digest()));
+        }
+        Ok(loaded)
+    }
+
+    /// Returns the front end's configuration, and adds the watches that keep it current.
+    pub(crate) fn activate(
+        self,
+        file: &NodeFile,
+        edge: &Arc<Edge>,
+        watches: &mut Vec<Watch>,
+    ) -> io::Result<GrpcConfig> {
+        let mut grpc = GrpcConfig::default();
+        grpc.token.clone_from(&file.grpc.token);
+        if let (Some(settings), Some((config, digest))) = (file.envoy.clone(), self.envoy) {
+            let mut options = Options::default();
+            options.charge_only_exceeded = settings.charge_refused == ChargeRefused::Exceeded;
+            options.metadata = settings.metadata;
+            options.open_refunds = file.open_refunds;
+            let source = EnvoySource::new(settings, options, config, Arc::clone(edge));
+            grpc.envoy = Some(Arc::clone(&source.service));
+            watches.push(Watch::start(source, digest)?);
+        }
+        if let (Some(files), Some((config, digest))) = (file.grpc.tls.clone(), self.tls) {
+            let active = Arc::new(ArcSwap::from_pointee(config));
+            grpc.tls = Some(Arc::clone(&active));
+            grpc.verifies_clients = files.authority.is_some();
+            watches.push(Watch::start(
+                GrpcTlsSource {
+                    files,
+                    active,
+                    edge: Arc::clone(edge),
+                },
+                digest,
+            )?);
+        }
+        Ok(grpc)
+    }
+}
+
 #[derive(Debug)]
-pub(crate) struct EnvoySource {
-    pub(crate) service: Arc<RateLimitService>,
+struct EnvoySource {
+    service: Arc<RateLimitService>,
     settings: EnvoySettings,
     edge: Arc<Edge>,
     fingerprint: u64,
@@ -23,12 +87,7 @@ pub(crate) struct EnvoySource {
 
 impl EnvoySource {
     /// Creates the service with its first configuration.
-    pub(crate) fn new(
-        settings: EnvoySettings,
-        options: Options,
-        config: Config,
-        edge: Arc<Edge>,
-    ) -> Self {
+    fn new(settings: EnvoySettings, options: Options, config: Config, edge: Arc<Edge>) -> Self {
         if config.domains().len() == 0 {
             warn!(folder = %settings.config.display(), "the Envoy configuration folder has no files");
         }
@@ -89,6 +148,41 @@ impl Source for EnvoySource {
             Err(error) => {
                 self.edge.envoy_reloads.reject(&error);
                 error!(%error, "invalid Envoy configuration; keeping the previous one");
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+struct GrpcTlsSource {
+    files: GrpcTlsFiles,
+    active: Arc<ArcSwap<ServerConfig>>,
+    edge: Arc<Edge>,
+}
+
+impl Source for GrpcTlsSource {
+    type Text = GrpcTlsTexts;
+
+    const NAME: &'static str = "grpc-tls";
+
+    fn read(&self) -> Result<GrpcTlsTexts, ConfigError> {
+        GrpcTlsTexts::read(&self.files)
+    }
+
+    fn digest(texts: &GrpcTlsTexts) -> Digest {
+        texts.digest()
+    }
+
+    fn take(&mut self, read: Result<GrpcTlsTexts, ConfigError>) {
+        match read.and_then(|texts| texts.server_config()) {
+            Ok(config) => {
+                self.active.store(Arc::new(config));
+                self.edge.grpc_tls_reloads.take();
+                info!("reloaded the gRPC certificates");
+            }
+            Err(error) => {
+                self.edge.grpc_tls_reloads.reject(&error);
+                error!(%error, "invalid gRPC certificates; keeping the previous ones");
             }
         }
     }

@@ -4,8 +4,8 @@ use std::{path::PathBuf, sync::Arc};
 
 use super::Source;
 use crate::{
+    adapter::Edge,
     config::{ConfigError, Digest, PolicyText, check_no_pipe},
-    wiring::Edge,
 };
 
 /// The policies of a running node.

@@ -6,8 +6,8 @@ use tollgate_node::TokioClock;
 
 use super::Source;
 use crate::{
+    adapter::Edge,
     config::{ConfigError, Digest, SecretFile, check_no_pipe},
-    wiring::Edge,
 };
 
 /// The secrets of a running node.

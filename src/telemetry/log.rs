@@ -1,12 +1,20 @@
 //! Log lines on standard error.
 
-mod lines;
+use std::{
+    io::{self, Write},
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
-use std::{io, sync::Arc, time::Duration};
-
+use parking_lot::{Condvar, Mutex};
+use tracing::warn;
 use tracing_subscriber::{EnvFilter, fmt};
 
-pub(crate) use self::lines::LogLines;
 use crate::config::{LogFormat, LogSettings};
 
 /// How long the end of the process waits for the last lines to be written.
@@ -44,5 +52,177 @@ impl Log {
 impl Drop for Log {
     fn drop(&mut self) {
         self.0.flush(LAST_LINES);
+    }
+}
+
+/// The most bytes that wait; as many may be about to be written.
+const MAX_WAITING_BYTES: usize = 4 << 20;
+
+/// The lines that wait for the thread that writes them.
+#[derive(Debug, Default)]
+pub(crate) struct LogLines {
+    waiting: Mutex<Waiting>,
+    /// Tells of each change of `waiting`.
+    changed: Condvar,
+    dropped: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    text: Vec<u8>,
+    lines: u64,
+    /// Whether lines that waited before are about to be written.
+    is_writing: bool,
+}
+
+impl LogLines {
+    /// Lines that a new thread writes to `out`, as long as the process runs.
+    ///
+    /// # Errors
+    /// The system has no thread to give.
+    fn start(out: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
+        let lines = Arc::new(Self::default());
+        let written = Arc::clone(&lines);
+        thread::Builder::new()
+            .name("tollgate-log".to_owned())
+            .spawn(move || written.write_to(out))?;
+        Ok(lines)
+    }
+
+    /// How many lines were dropped since the start.
+    pub(crate) fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+
+    /// Waits until all lines are written, at most so long.
+    fn flush(&self, within: Duration) {
+        let is_behind = |waiting: &mut Waiting| waiting.is_writing || waiting.lines > 0;
+        let mut waiting = self.waiting.lock();
+        // What is not written by then is lost with the process.
+        self.changed.wait_while_for(&mut waiting, is_behind, within);
+    }
+
+    fn write_to(&self, mut out: impl Write) {
+        let mut told = 0;
+        loop {
+            let (text, lines) = self.take();
+            let written = out.write_all(&text).and_then(|()| out.flush());
+            if written.is_err() {
+                self.drop_lines(lines);
+            }
+            self.waiting.lock().is_writing = false;
+            self.changed.notify_all();
+            let dropped = self.dropped();
+            if written.is_ok() && dropped > told {
+                warn!(lines = dropped - told, "lines of this log were dropped");
+                told = dropped;
+            }
+        }
+    }
+
+    /// All lines that wait, once there are any.
+    fn take(&self) -> (Vec<u8>, u64) {
+        let mut waiting = self.waiting.lock();
+        self.changed
+            .wait_while(&mut waiting, |waiting| waiting.lines == 0);
+        waiting.is_writing = true;
+        (mem::take(&mut waiting.text), mem::take(&mut waiting.lines))
+    }
+
+    fn drop_lines(&self, lines: u64) {
+        self.dropped.fetch_add(lines, Ordering::Relaxed);
+    }
+}
+
+/// Each write is a line, and succeeds.
+impl Write for &LogLines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut waiting = self.waiting.lock();
+        if waiting.text.len() + line.len() > MAX_WAITING_BYTES {
+            drop(waiting);
+            self.drop_lines(1);
+        } else {
+            waiting.text.extend_from_slice(line);
+            waiting.lines += 1;
+            drop(waiting);
+            self.changed.notify_all();
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    const SOON: Duration = Duration::from_secs(10);
+
+    /// Hands on what is written, when it is let; fails once nobody takes it.
+    struct Reader(mpsc::SyncSender<Vec<u8>>);
+
+    impl Write for Reader {
+        fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+            let taken = self.0.send(text.to_vec());
+            taken.map_err(|_gone| io::ErrorKind::BrokenPipe)?;
+            Ok(text.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn lines_are_written_in_their_order() {
+        let (out, written) = mpsc::sync_channel(1_000);
+        let lines = LogLines::start(Reader(out)).unwrap();
+        let said: Vec<_> = (0..100).map(|number| format!("{number}\n")).collect();
+        for line in &said {
+            (&*lines).write_all(line.as_bytes()).unwrap();
+        }
+        lines.flush(SOON);
+        let text: Vec<u8> = written.try_iter().flatten().collect();
+        assert_eq!(String::from_utf8(text).unwrap(), said.concat());
+        assert_eq!(lines.dropped(), 0);
+    }
+
+    #[test]
+    fn a_reader_that_stands_still_holds_up_nobody_and_costs_no_more_than_the_bound() {
+        let (out, written) = mpsc::sync_channel(0);
+        let lines = LogLines::start(Reader(out)).unwrap();
+        let line = [b'.'; 1 << 10];
+        let fitting = u64::try_from(MAX_WAITING_BYTES / line.len()).unwrap();
+        let said = 3 * fitting;
+        for _ in 0..said {
+            (&*lines).write_all(&line).unwrap();
+        }
+        let dropped = lines.dropped();
+        assert!((fitting..=2 * fitting).contains(&dropped), "{dropped}");
+        lines.flush(Duration::from_millis(1));
+
+        let mut length = 0;
+        while length < (said - dropped) * 1024 {
+            length += u64::try_from(written.recv_timeout(SOON).unwrap().len()).unwrap();
+        }
+        lines.flush(SOON);
+        assert_eq!(lines.dropped(), dropped);
+    }
+
+    #[test]
+    fn lines_that_nobody_can_read_are_counted_as_dropped() {
+        let (out, written) = mpsc::sync_channel(0);
+        drop(written);
+        let lines = LogLines::start(Reader(out)).unwrap();
+        for _ in 0..3 {
+            (&*lines).write_all(b"unread\n").unwrap();
+        }
+        lines.flush(SOON);
+        assert_eq!(lines.dropped(), 3);
     }
 }

@@ -5,7 +5,6 @@
 
 mod exporter;
 mod settings;
-mod span_data;
 
 use std::{error::Error, thread, time::Duration};
 

@@ -47,7 +47,7 @@ fn every_module_has_a_header() {
 }
 
 /// What a crate of ours may know of the others.
-const EDGES: [(&str, &[&str]); 12] = [
+const EDGES: [(&str, &[&str]); 13] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -55,6 +55,7 @@ const EDGES: [(&str, &[&str]); 12] = [
     ("crates/node", &["limit", "wire", "cluster", "tls"]),
     ("crates/storage", &[]),
     ("crates/envoy", &[]),
+    ("crates/logs", &["limit"]),
     ("crates/api", &["limit", "wire", "envoy"]),
     ("crates/client", &["limit", "wire", "tls"]),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),

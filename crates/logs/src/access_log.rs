@@ -7,17 +7,15 @@
 //! it are held in memory.
 
 mod client;
-mod csv_records;
-mod csv_table;
+mod csv;
 mod entry;
 mod fields;
 mod form;
 mod input;
 mod json_line;
 mod line_parser;
-mod lines;
 mod log;
-mod log_set;
+pub(crate) mod log_set;
 mod names;
 mod prefix;
 mod proxy_formats;
@@ -29,19 +27,17 @@ mod tokens;
 
 pub(crate) use self::{
     client::ClientResolver,
-    fields::whole_number,
-    log::ReadOptions,
-    log_set::{LogError, LogSet},
+    fields::{TimeReader, field_value},
+    log_set::LogSet,
     record::Record,
     request::{pack, repeated_values},
-    text::{attributes_as_given, fitting, printable},
-    time::TimeReader,
+    text::{attributes_as_given, fitting},
 };
 pub use self::{
     entry::Entry,
     fields::{Fault, Fields},
     form::Form,
-    lines::Lines,
+    input::Lines,
     log::{Log, OpenError, Reading},
     request::Request,
     time::{TimeError, TimeFormat, parse_time},

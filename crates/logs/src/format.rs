@@ -1,25 +1,97 @@
 //! Spans, instants and shares as people read them.
 
+use std::fmt;
+
+use indicatif::{ProgressBar, ProgressStyle};
 use jiff::{SignedDuration, Timestamp};
 use tollgate_limit::Nanos;
 
-use crate::output::shown;
+/// Rows of cells as columns: the first column to the left, the others to the right.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Table {
+    rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    /// Adds a row.
+    pub fn row(&mut self, cells: impl IntoIterator<Item = impl ToString>) {
+        self.rows
+            .push(cells.into_iter().map(|cell| cell.to_string()).collect());
+    }
+
+    /// Whether there is no row but the head.
+    pub fn is_bare(&self) -> bool {
+        self.rows.len() < 2
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
+        let width = |column: usize| {
+            let cells = self.rows.iter().filter_map(|row| row.get(column));
+            cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
+        };
+        let widths: Vec<usize> = (0..columns).map(width).collect();
+        for (number, row) in self.rows.iter().enumerate() {
+            if number > 0 {
+                writeln!(f)?;
+            }
+            for (column, (cell, width)) in row.iter().zip(&widths).enumerate() {
+                if column == 0 {
+                    write!(f, "{cell:<width$}")?;
+                } else {
+                    write!(f, "  {cell:>width$}")?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A number in groups of three digits.
+pub fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let mut text = String::new();
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            text.push(' ');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+/// Escapes the control and text-direction characters that a terminal would interpret.
+pub fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        let is_bidi = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if character.is_control() || is_bidi {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
 
 /// An instant in UTC, to the second.
-pub(in super::super) fn instant(nanos: Nanos) -> String {
+pub(crate) fn instant(nanos: Nanos) -> String {
     let whole = nanos.as_nanos() / 1_000_000_000 * 1_000_000_000;
     // 64 bits of nanoseconds end in 2554, far before jiff's last year.
     Timestamp::from_nanosecond(whole.into()).map_or_else(|_late| String::new(), |it| it.to_string())
 }
 
 /// A span: `1h 30m`.
-pub(super) fn span(span: Nanos) -> String {
+pub(crate) fn span(span: Nanos) -> String {
     let nanos = i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     format!("{:#}", SignedDuration::from_nanos(nanos))
 }
 
 /// `per minute` or `per 1h`.
-pub(super) fn every(period: Nanos) -> String {
+pub(crate) fn every(period: Nanos) -> String {
     if period == Nanos::from_millis(60_000) {
         "per minute".to_owned()
     } else {
@@ -28,12 +100,21 @@ pub(super) fn every(period: Nanos) -> String {
 }
 
 /// A share in percent.
-pub(super) fn percent(share: f64) -> String {
+pub(crate) fn percent(share: f64) -> String {
     format!("{:.2} %", share * 100.0)
 }
 
 /// `1 request` or `2 requests`.
-pub(super) fn requests(count: u64) -> String {
+pub(crate) fn requests(count: u64) -> String {
     let noun = if count == 1 { "request" } else { "requests" };
-    format!("{} {noun}", shown(count))
+    format!("{} {noun}", grouped(count))
+}
+
+/// Restarts `progress` as a bar of `total` steps.
+pub(crate) fn restart_as_bar(progress: &ProgressBar, total: u64) {
+    progress.set_length(total);
+    progress.reset();
+    if let Ok(style) = ProgressStyle::with_template("{msg} {wide_bar} {percent}% ({eta} left)") {
+        progress.set_style(style);
+    }
 }

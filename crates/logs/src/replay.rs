@@ -1,122 +1,123 @@
-//! Turns logged requests into bodies for `POST /v1/check`.
+//! Turns logged requests into checks for a running cluster, in the order of the logs.
 
 use std::borrow::Cow;
 
 use indicatif::ProgressBar;
-use tokio::sync::mpsc;
-use tollgate_limit::{AttributeRules, HashKey, MAX_ATTRIBUTES, Policies, Policy};
+use tollgate_limit::{AttributeRules, MAX_ATTRIBUTES, Policies, Policy};
 
-use super::report::Report;
 use crate::{
+    LogError, LogOptions,
     access_log::{
-        ClientResolver, Fault, Fields, LogError, LogSet, ReadOptions, Record, attributes_as_given,
-        fitting, printable,
+        ClientResolver, Fault, Fields, LogSet, Record, attributes_as_given, field_value, fitting,
     },
-    arguments::ReplayArguments,
-    command::{Failure, answers::CheckBody, logs},
-    config::PolicyFile,
+    format::printable,
 };
 
 /// The most attribute names that are tried for one record. Some have no value or repeat.
 const MAX_OFFERED: usize = 4 * MAX_ATTRIBUTES;
 
-/// A check that is ready to send.
-#[derive(Debug)]
-pub(super) struct Check {
-    pub(super) sequence: usize,
-    /// The client, as the report shows it.
-    pub(super) client: String,
-    pub(super) body: Vec<u8>,
-}
-
 /// Reads checks from logs.
 #[derive(Debug)]
-pub(super) struct CheckReader {
+#[non_exhaustive]
+pub struct CheckReader {
     logs: LogSet,
     converter: Converter,
 }
 
+/// One logged request as a check.
 #[derive(Debug)]
-struct Converter {
-    policy: String,
-    /// The policies of `--policies`; empty without that option.
-    policies: Policies,
-    fields: Fields,
-    clients: ClientResolver,
-    as_given: bool,
-    sequence: usize,
-    /// Checks that reached [`MAX_ATTRIBUTES`], and so may lack some.
-    full: u64,
+#[non_exhaustive]
+pub struct Check {
+    /// The client address, escaped for display and masked if the policy masks `ip`.
+    pub client: String,
+    /// The names and values of the attributes.
+    pub attributes: Vec<(String, String)>,
+    /// The cost, if the options name cost fields.
+    pub cost: Option<u64>,
+}
+
+/// The problems in the logs that did not stop the reading.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct LogProblems {
+    /// The number of unreadable lines.
+    pub unreadable: u64,
+    /// The first unreadable lines, each with its cause.
+    pub unreadable_lines: Vec<String>,
+    /// Assumptions about client addresses, and checks that lost attributes.
+    pub warnings: Vec<String>,
 }
 
 impl CheckReader {
-    pub(super) fn open(
-        arguments: &ReplayArguments,
+    /// Creates a reader for the policy named `policy`. If `policies` contains it, checks have only the
+    /// attributes that it uses, normalised by its rules. Otherwise they have every logged attribute.
+    ///
+    /// # Errors
+    /// A log does not exist, or standard input is named twice.
+    pub fn open(
+        logs: &LogOptions,
+        policy: &str,
+        policies: Policies,
         progress: &ProgressBar,
-    ) -> Result<Self, Failure> {
-        let ReplayArguments {
-            log,
-            more_logs,
-            mapping,
-            policy,
-            ..
-        } = arguments;
-        let mut policies = Policies::new();
-        if let Some(path) = &arguments.policies {
-            policies = PolicyFile::load(path, &HashKey::new([0; 16]))?.policies;
-            if policies.policy(policy).is_none() {
-                return Err(Failure::Usage(format!(
-                    "{}: unknown policy {policy:?}; select one with --policy",
-                    path.display()
-                )));
-            }
-        }
+    ) -> Result<Self, LogError> {
         let header = policies
             .policy(policy)
             .and_then(|it| it.rules().client_ip_header.as_deref());
         let fields = Fields {
-            cost: arguments.cost.clone(),
+            cost: logs.cost.clone(),
             ..Fields::default()
         };
-        let options = ReadOptions {
-            form: arguments.format,
-            fields: fields.clone(),
-            ..ReadOptions::default()
-        };
         Ok(Self {
-            logs: logs::open(log, more_logs, mapping, options, progress)?,
+            logs: LogSet::new(logs, fields.clone(), false, progress)?,
             converter: Converter {
-                clients: logs::client_resolver(mapping, header),
-                policy: policy.clone(),
+                clients: logs.client_resolver(header),
+                policy: policy.to_owned(),
                 policies,
                 fields,
-                as_given: mapping.as_given,
-                sequence: 0,
+                as_given: logs.as_given,
                 full: 0,
             },
         })
     }
 
-    /// Queues every check, blocking while the queue is full. The report describes the logs only.
-    pub(super) fn send_to(mut self, queue: &mpsc::Sender<Check>) -> (Report, Result<(), LogError>) {
-        let stopped = |_| LogError::System("the replay workers stopped".to_owned());
-        let result = self.logs.read(
-            |record| self.converter.check(record),
-            |check| queue.blocking_send(check).map_err(stopped),
-        );
-        let mut report = Report::default();
-        report.unreadable = self.logs.summary.unreadable;
-        report.unreadable_lines = self.logs.summary.faults;
-        report.warnings = self.converter.clients.warnings();
+    /// Passes every check to `sink`.
+    ///
+    /// # Errors
+    /// A log is unreadable or does not fit the options, or `sink` fails.
+    pub fn read(
+        &mut self,
+        sink: impl FnMut(Check) -> Result<(), LogError>,
+    ) -> Result<(), LogError> {
+        self.logs.read(|record| self.converter.check(record), sink)
+    }
+
+    /// The problems found so far, also after [`Self::read`] has failed.
+    pub fn into_problems(self) -> LogProblems {
+        let mut warnings = self.converter.clients.warnings();
         if self.converter.full > 0 {
-            report.warnings.push(format!(
+            warnings.push(format!(
                 "{} checks were cut off at {MAX_ATTRIBUTES} attributes. Pass --policies to send only \
                  those that the policy uses.",
                 self.converter.full
             ));
         }
-        (report, result)
+        LogProblems {
+            unreadable: self.logs.summary.unreadable,
+            unreadable_lines: self.logs.summary.faults,
+            warnings,
+        }
     }
+}
+
+#[derive(Debug)]
+struct Converter {
+    policy: String,
+    policies: Policies,
+    fields: Fields,
+    clients: ClientResolver,
+    as_given: bool,
+    /// Checks that reached [`MAX_ATTRIBUTES`], and so may lack some.
+    full: u64,
 }
 
 impl Converter {
@@ -130,7 +131,7 @@ impl Converter {
             }
             record
                 .values(name)
-                .map(|value| logs::field_value(policy, name, value))
+                .map(|value| field_value(policy, name, value))
                 .collect()
         };
         let mut offered: Vec<String>;
@@ -151,11 +152,11 @@ impl Converter {
             self.full += u64::from(attributes.iter().count() == MAX_ATTRIBUTES);
             attributes
         };
-        let pairs = attributes
+        let attributes = attributes
             .iter()
-            .map(|(name, value)| (name, fitting(value)));
-        let mut body = CheckBody::new(&self.policy, pairs);
-        body.cost = (!self.fields.cost.is_empty()).then(|| cost.units());
+            .map(|(name, value)| (name.to_owned(), fitting(value).into_owned()))
+            .collect();
+        let cost = (!self.fields.cost.is_empty()).then(|| cost.units());
         let masks_ip = policy
             .map(Policy::rules)
             .is_some_and(|it| it.mask.iter().any(|name| name == "ip"));
@@ -164,11 +165,10 @@ impl Converter {
         } else {
             client.as_deref().unwrap_or("-")
         };
-        self.sequence = self.sequence.wrapping_add(1);
         Ok(Check {
-            sequence: self.sequence,
             client: printable(&fitting(shown)),
-            body: body.bytes(),
+            attributes,
+            cost,
         })
     }
 }

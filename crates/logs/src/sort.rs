@@ -6,17 +6,15 @@
 //!
 //! Bounds: [`SortBounds`] in memory; [`MAX_LEVELS`] times the fan-in of open files.
 
-mod run;
-
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, binary_heap::PeekMut},
-    io,
+    fs::File,
+    io::{self, BufReader, BufWriter, Read as _, Seek as _, Write as _},
 };
 
-use tollgate_limit::Nanos;
+use tollgate_limit::{Cost, Nanos};
 
-use self::run::{Run, RunWriter};
 use crate::access_log::Request;
 
 /// What a request's values cost beyond their bytes: the allocator's share.
@@ -26,11 +24,12 @@ const MAX_LEVELS: usize = 8;
 
 /// How much memory and how many files a sort takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SortBounds {
+#[non_exhaustive]
+pub struct SortBounds {
     /// Bytes of requests in memory.
-    pub(super) bytes: usize,
+    pub bytes: usize,
     /// Runs that are merged at once, at least 2.
-    pub(super) fan_in: usize,
+    pub fan_in: usize,
 }
 
 impl Default for SortBounds {
@@ -44,7 +43,7 @@ impl Default for SortBounds {
 
 /// Takes requests in any order.
 #[derive(Debug)]
-pub(super) struct Sorter {
+pub(crate) struct Sorter {
     bounds: SortBounds,
     gathered: Vec<Request>,
     /// Bytes of the values gathered.
@@ -56,7 +55,7 @@ pub(super) struct Sorter {
 
 impl Sorter {
     /// An empty one.
-    pub(super) const fn new(bounds: SortBounds) -> Self {
+    pub(crate) const fn new(bounds: SortBounds) -> Self {
         Self {
             bounds,
             gathered: Vec::new(),
@@ -67,7 +66,7 @@ impl Sorter {
     }
 
     /// Takes a request.
-    pub(super) fn push(&mut self, request: Request) -> io::Result<()> {
+    pub(crate) fn push(&mut self, request: Request) -> io::Result<()> {
         self.value_bytes = self
             .value_bytes
             .saturating_add(request.joined().len())
@@ -85,12 +84,12 @@ impl Sorter {
 
     /// How many runs were written to files.
     #[cfg(test)]
-    pub(super) const fn runs(&self) -> u64 {
+    pub(crate) const fn runs(&self) -> u64 {
         self.runs
     }
 
     /// All requests, in order.
-    pub(super) fn finish(mut self) -> io::Result<Merged> {
+    pub(crate) fn finish(mut self) -> io::Result<Merged> {
         sort(&mut self.gathered);
         let mut runs: Vec<Run> = self.levels.into_iter().flatten().collect();
         let fan_in = self.bounds.fan_in.max(2);
@@ -151,7 +150,7 @@ fn merge(runs: Vec<Run>) -> io::Result<Run> {
 
 /// Requests of several sorted sources, in order.
 #[derive(Debug)]
-pub(super) struct Merged {
+pub(crate) struct Merged {
     heads: BinaryHeap<Reverse<Head>>,
     sources: Vec<Source>,
 }
@@ -159,7 +158,7 @@ pub(super) struct Merged {
 #[derive(Debug)]
 enum Source {
     Memory(std::vec::IntoIter<Request>),
-    File(run::RunReader),
+    File(RunReader),
 }
 
 impl Source {
@@ -239,5 +238,170 @@ impl Iterator for Merged {
     }
 }
 
+/// A sanity bound on one request: 1,024 fields, each as long as a decoded line.
+const MAX_VALUES: u64 = 256 << 20;
+/// Bytes of a file that are read or written at once.
+const AT_ONCE: usize = 64 << 10;
+
+/// A run that is being written.
+#[derive(Debug)]
+struct RunWriter(BufWriter<File>);
+
+impl RunWriter {
+    fn new() -> io::Result<Self> {
+        Ok(Self(BufWriter::with_capacity(
+            AT_ONCE,
+            tempfile::tempfile()?,
+        )))
+    }
+
+    fn write(&mut self, request: &Request) -> io::Result<()> {
+        let values = request.joined();
+        let words = [
+            request.time.as_nanos(),
+            request.line,
+            request.cost.units(),
+            values.len() as u64,
+        ];
+        for word in words {
+            self.0.write_all(&word.to_le_bytes())?;
+        }
+        self.0.write_all(values.as_bytes())
+    }
+
+    fn finish(self) -> io::Result<Run> {
+        let file = self.0.into_inner();
+        Ok(Run(file.map_err(io::IntoInnerError::into_error)?))
+    }
+}
+
+/// A run that was written.
+#[derive(Debug)]
+struct Run(File);
+
+impl Run {
+    fn open(mut self) -> io::Result<RunReader> {
+        self.0.rewind()?;
+        Ok(RunReader(BufReader::with_capacity(AT_ONCE, self.0)))
+    }
+}
+
+/// A run that is being read.
+#[derive(Debug)]
+struct RunReader(BufReader<File>);
+
+impl RunReader {
+    fn next(&mut self) -> io::Result<Option<Request>> {
+        let Some(time) = self.word()? else {
+            return Ok(None);
+        };
+        let mut word = || self.word()?.ok_or_else(broken);
+        let (line, cost, length) = (word()?, word()?, word()?);
+        if length > MAX_VALUES {
+            return Err(broken());
+        }
+        let mut values = vec![0; usize::try_from(length).map_err(|_long| broken())?];
+        self.0.read_exact(&mut values)?;
+        let values = String::from_utf8(values).map_err(|_bytes| broken())?;
+        let cost = Cost::new(cost).map_err(|_large| broken())?;
+        Ok(Some(Request::new(
+            Nanos::new(time),
+            line,
+            cost,
+            values.into(),
+        )))
+    }
+
+    /// The next word; `None` if the file ends before it.
+    fn word(&mut self) -> io::Result<Option<u64>> {
+        let mut bytes = [0; 8];
+        match self.0.read_exact(&mut bytes) {
+            Ok(()) => Ok(Some(u64::from_le_bytes(bytes))),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// What was written is not what is read.
+fn broken() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a temporary file was changed")
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+    use tollgate_limit::{Cost, Nanos};
+
+    use super::{SortBounds, Sorter};
+    use crate::access_log::Request;
+
+    fn request(time: u64, line: u64, values: &str) -> Request {
+        let cost = Cost::new(line % 7).unwrap();
+        Request::new(Nanos::new(time), line, cost, values.into())
+    }
+
+    fn sorted(requests: &[Request], bounds: SortBounds) -> (Vec<Request>, u64) {
+        let mut sorter = Sorter::new(bounds);
+        for request in requests {
+            sorter.push(request.clone()).unwrap();
+        }
+        let runs = sorter.runs();
+        (sorter.finish().unwrap().map(Result::unwrap).collect(), runs)
+    }
+
+    /// Room for a handful of requests.
+    const TINY: SortBounds = SortBounds {
+        bytes: 600,
+        fan_in: 3,
+    };
+
+    #[test]
+    fn equal_times_keep_the_order_of_their_lines() {
+        let times = [5, 3, 5, 3, 9, 5, 0, 3];
+        let requests: Vec<_> = (1..)
+            .zip(times)
+            .map(|(line, time)| request(time, line, "v"))
+            .collect();
+        for bounds in [SortBounds::default(), TINY] {
+            let (sorted, _) = sorted(&requests, bounds);
+            let lines: Vec<_> = sorted.iter().map(|request| request.line).collect();
+            assert_eq!(lines, [7, 2, 4, 8, 1, 3, 6, 5]);
+        }
+    }
+
+    #[test]
+    fn little_memory_makes_many_runs_and_the_same_order() {
+        let mut state = 1_u64;
+        let requests: Vec<_> = (1..=5000)
+            .map(|line| {
+                state = state
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1);
+                let length = (state >> 59) as usize;
+                request(state >> 56, line, &"é\n".repeat(length))
+            })
+            .collect();
+        let (in_memory, none) = sorted(&requests, SortBounds::default());
+        let (in_files, runs) = sorted(&requests, TINY);
+        assert_eq!(none, 0);
+        assert!(runs > 500, "{runs} runs: the levels were not used");
+        assert_eq!(in_memory, in_files);
+    }
+
+    #[test]
+    fn nothing_sorts_to_nothing() {
+        assert_eq!(sorted(&[], TINY), (Vec::new(), 0));
+    }
+
+    proptest! {
+        #[test]
+        fn any_requests_come_out_once_and_in_order(times in vec(0_u64..50, 0..300), fan_in in 0_usize..5) {
+            let requests: Vec<_> = (1..).zip(&times).map(|(line, time)| request(*time, line, "")).collect();
+            let (sorted, _) = sorted(&requests, SortBounds { bytes: 500, fan_in });
+            let mut wanted = requests;
+            wanted.sort_by_key(|request| request.time);
+            prop_assert_eq!(sorted, wanted);
+        }
+    }
+}

@@ -1,10 +1,8 @@
 //! The files of a development cluster: certificates, policies and one configuration for each node.
 
-#[cfg(test)]
-mod tests;
-
 use std::{
-    fs,
+    ffi::OsStr,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -13,7 +11,6 @@ use tollgate_cluster::ClusterName;
 use tollgate_limit::HashKey;
 
 use super::{
-    envoy_config::{self, EnvoyFiles},
     first_check::first_check,
     ports::{self, Ports},
 };
@@ -23,7 +20,7 @@ use crate::{
         Failure, certs,
         files::{self, Readers},
     },
-    config::{DataDir, PolicyFile},
+    config::{DataDir, EnvoyTexts, PolicyFile},
 };
 
 /// The policies where none are named.
@@ -72,7 +69,7 @@ impl Layout {
         let envoy = arguments.envoy_config.as_deref();
         let envoy = envoy.map(EnvoyFiles::read).transpose()?;
         if let Some(files) = &envoy {
-            files.write(&path.join(envoy_config::FOLDER))?;
+            files.write(&path.join(ENVOY_FOLDER))?;
         }
         let ports = ports::choose(arguments.base_port, arguments.nodes)?;
         let mut nodes = Vec::new();
@@ -132,7 +129,7 @@ impl Layout {
 
     /// Whether the copy of the Envoy configuration was edited.
     pub(super) fn has_new_envoy_config(&self) -> bool {
-        let copy = self.folder.path().join(envoy_config::FOLDER);
+        let copy = self.folder.path().join(ENVOY_FOLDER);
         self.envoy
             .as_ref()
             .is_some_and(|files| files.differ_from(&copy))
@@ -196,7 +193,7 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
         }
     }
     let envoy = match arguments.envoy_config {
-        Some(_) => format!("\n[envoy]\nconfig = \"{}\"\n", envoy_config::FOLDER),
+        Some(_) => format!("\n[envoy]\nconfig = \"{}\"\n", ENVOY_FOLDER),
         None => String::new(),
     };
     text + &format!(
@@ -216,4 +213,50 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
         authority = certs::AUTHORITY_CERTIFICATE,
         id = node.id,
     )
+}
+
+/// The copy's name in the cluster's folder.
+pub(super) const ENVOY_FOLDER: &str = "envoy";
+
+/// The files that nodes load.
+#[derive(Debug)]
+struct EnvoyFiles(EnvoyTexts);
+
+impl EnvoyFiles {
+    /// Reads and validates a folder.
+    fn read(folder: &Path) -> Result<Self, Failure> {
+        let texts = EnvoyTexts::read(folder)?;
+        texts.parse(false)?;
+        Ok(Self(texts))
+    }
+
+    /// Creates `folder` with these files.
+    fn write(&self, folder: &Path) -> io::Result<()> {
+        fs::create_dir(folder)?;
+        by_name(&self.0).try_for_each(|(name, text)| fs::write(folder.join(name), text))
+    }
+
+    fn differ_from(&self, folder: &Path) -> bool {
+        EnvoyTexts::read(folder).is_ok_and(|texts| by_name(&texts).ne(by_name(&self.0)))
+    }
+}
+
+fn by_name(texts: &EnvoyTexts) -> impl Iterator<Item = (&OsStr, &str)> {
+    texts
+        .files()
+        .filter_map(|(path, text)| Some((path.file_name()?, text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::last_words;
+
+    #[test]
+    fn an_error_is_told_with_all_its_lines() {
+        let log =
+            "INFO the node starts\ntollgate: old\ntollgate: n1.toml:4:1: wrong\n 4 | x\n   | ^\n";
+        assert_eq!(last_words(log), "n1.toml:4:1: wrong\n 4 | x\n   | ^");
+        assert_eq!(last_words("first\nlast\n"), "last");
+        assert_eq!(last_words(""), "nothing was logged");
+    }
 }

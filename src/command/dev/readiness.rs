@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::layout::NodePlan;
 use crate::{
-    command::answers::ClusterAnswer,
+    command::api_bodies::ClusterAnswer,
     http_client::{Call, Connection},
 };
 

@@ -10,8 +10,8 @@ use tollgate_node::Node;
 use tracing::warn;
 
 use crate::{
+    adapter::Edge,
     config::{QuicSettings, own_address},
-    wiring::Edge,
 };
 
 const PERIOD: Duration = Duration::from_secs(3);

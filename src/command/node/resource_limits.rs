@@ -5,7 +5,8 @@
 
 use std::{fs, path::Path};
 
-use tracing::warn;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tracing::{debug, warn};
 
 const MIB: u64 = 1 << 20;
 /// Recommended memory for everything but the counters.
@@ -67,6 +68,21 @@ fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
     limits.min()
 }
 
+/// Raises the soft limit to the hard one. Where that is not allowed it stays.
+pub(super) fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current == limit.maximum {
+        return;
+    }
+    let raised = Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        debug!(%error, "the limit on open files stays as it is");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,5 +128,18 @@ mod tests {
             );
         }
         assert_eq!(cgroup_limit(&mount.path().join("pod"), "0::/\n"), Some(500));
+    }
+
+    #[test]
+    fn the_soft_limit_becomes_the_hard_one() {
+        let limit = getrlimit(Resource::Nofile);
+        // One less: other tests of this process open files meanwhile.
+        let lower = Rlimit {
+            current: limit.maximum.map(|most| most - 1),
+            ..limit
+        };
+        setrlimit(Resource::Nofile, lower).unwrap();
+        raise_open_file_limit();
+        assert_eq!(getrlimit(Resource::Nofile).current, limit.maximum);
     }
 }

@@ -4,7 +4,7 @@ use std::{
     fmt::Display,
     fs::{self, Permissions},
     io::{self, ErrorKind},
-    net::SocketAddr,
+    net::{Ipv6Addr, SocketAddr},
     os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
@@ -12,6 +12,7 @@ use std::{
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tollgate_api::front_end::{Tcp, Unix};
+use tollgate_node::Seed;
 use tracing::warn;
 
 use crate::{
@@ -156,4 +157,46 @@ fn nonblocking(domain: Domain) -> io::Result<Socket> {
 
 fn cannot_bind(address: impl Display, error: &io::Error) -> Failure {
     Failure::Runtime(format!("cannot bind {address}: {error}"))
+}
+
+/// Fails if neither the advertised address nor any peer among the seeds matches the listener's
+/// family. A lesser mismatch only warns: the node may be the only one, or join by another route.
+pub(super) fn check_address_family(
+    listen: SocketAddr,
+    advertise: SocketAddr,
+    seeds: &[Seed],
+) -> Result<(), Failure> {
+    let mut unreachable = Vec::new();
+    let mut has_usable_seed = false;
+    for seed in seeds {
+        match seed {
+            Seed::Address(address) if *address == advertise => {}
+            Seed::Address(address) if !supports_family(listen, *address) => {
+                unreachable.push(address)
+            }
+            Seed::Address(_) | Seed::Name { .. } => has_usable_seed = true,
+        }
+    }
+    if !supports_family(listen, advertise) {
+        if !unreachable.is_empty() && !has_usable_seed {
+            return Err(Failure::Usage(format!(
+                "quic.listen ({listen}) uses a different address family than the advertised address \
+                 ({advertise}) and all seeds; set quic.listen = \"[::]:{}\" for both IPv4 and IPv6",
+                listen.port()
+            )));
+        }
+        warn!(%listen, %advertise,
+            "quic.listen and the advertised address use different address families; listen on [::] for both");
+    }
+    for seed in unreachable {
+        warn!(%listen, %seed,
+            "quic.listen and a seed use different address families; listen on [::] for both");
+    }
+    Ok(())
+}
+
+/// Whether a socket bound to `listen` handles the family of `address`. `[::]` is dual-stack.
+fn supports_family(listen: SocketAddr, address: SocketAddr) -> bool {
+    let is_ipv4 = |address: SocketAddr| address.ip().to_canonical().is_ipv4();
+    listen.ip() == Ipv6Addr::UNSPECIFIED || is_ipv4(listen) == is_ipv4(address)
 }

@@ -2,9 +2,6 @@
 //!
 //! Bounds: [`MAX_CLIENTS`] clients are told apart, [`MAX_MESSAGES`] messages of errors are kept.
 
-#[cfg(test)]
-mod tests;
-
 use std::{
     collections::{BTreeMap, HashMap},
     fmt,
@@ -12,12 +9,9 @@ use std::{
 };
 
 use serde::Serialize;
+use tollgate_logs::format::{Table, grouped, printable};
 
-use crate::{
-    access_log::printable,
-    command::{Exit, Failure, answers::CheckAnswer},
-    output::{Table, shown},
-};
+use crate::command::{Exit, Failure, api_bodies::CheckAnswer};
 
 /// Clients that are told apart; what is refused to more is in the sums alone.
 const MAX_CLIENTS: usize = 1 << 20;
@@ -193,15 +187,19 @@ impl Report {
         for (name, count) in &self.limits {
             limits.row([
                 name,
-                &*shown(count.admitted),
-                &shown(count.refused),
-                &shown(count.degraded),
+                &*grouped(count.admitted),
+                &grouped(count.refused),
+                &grouped(count.degraded),
             ]);
         }
         let mut clients = Table::default();
         clients.row(["most refused", "sent", "refused"]);
         for client in self.most_refused() {
-            clients.row([client.client, &shown(client.sent), &shown(client.refused)]);
+            clients.row([
+                client.client,
+                &grouped(client.sent),
+                &grouped(client.refused),
+            ]);
         }
         sections.extend(
             [limits, clients]
@@ -230,14 +228,14 @@ impl Report {
             ("errors", self.totals.errors),
             ("degraded", self.totals.degraded),
         ] {
-            table.row([name.to_owned(), shown(count)]);
+            table.row([name.to_owned(), grouped(count)]);
         }
         if self.totals.no_limit_applied > 0 {
-            let count = shown(self.totals.no_limit_applied);
+            let count = grouped(self.totals.no_limit_applied);
             table.row(["no limit applied".to_owned(), count]);
         }
         if self.unreadable > 0 {
-            table.row(["unreadable lines".to_owned(), shown(self.unreadable)]);
+            table.row(["unreadable lines".to_owned(), grouped(self.unreadable)]);
         }
         table.row([
             "seconds".to_owned(),
@@ -272,5 +270,50 @@ impl Report {
         });
         sorted.truncate(SHOWN_CLIENTS);
         sorted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::Report;
+    use crate::command::{Exit, api_bodies::CheckAnswer};
+
+    #[test]
+    fn checks_that_no_limit_applied_to_are_told_apart() {
+        let free = CheckAnswer {
+            allowed: true,
+            limits: Vec::new(),
+        };
+        let mut lane = Report::default();
+        lane.answered("192.0.2.1", &free);
+        let mut report = Report::default();
+        report.answered("192.0.2.2", &free);
+        report.add(lane);
+        let table = format!("{}", report.table(Duration::ZERO));
+        let row = table
+            .lines()
+            .find(|row| row.starts_with("no limit applied"));
+        assert!(row.is_some_and(|row| row.ends_with(" 2")), "{table}");
+        let json = serde_json::to_value(report.summary(Duration::ZERO)).unwrap();
+        assert_eq!(json["no_limit_applied"], 2);
+    }
+
+    #[test]
+    fn only_failed_checks_are_an_error() {
+        let answered = CheckAnswer {
+            allowed: false,
+            limits: Vec::new(),
+        };
+        let mut report = Report {
+            unreadable: 3,
+            ..Report::default()
+        };
+        report.answered("192.0.2.1", &answered);
+        assert_eq!(report.exit().unwrap(), Exit::Done);
+        report.failed("192.0.2.1", "gone".to_owned());
+        let some = report.exit().unwrap_err();
+        assert_eq!(some.exit(), Exit::Runtime);
     }
 }

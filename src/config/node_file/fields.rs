@@ -1,36 +1,28 @@
 //! The single values of `node.toml`, checked.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    path::Path,
-    time::Duration,
-};
+use std::{net::SocketAddr, time::Duration};
 
-use ipnet::IpNet;
-use tollgate_api::Token;
 use tollgate_limit::NodeId;
 use tollgate_node::{Clients, Seed};
 use toml::Spanned;
 
 use super::{
-    HttpSettings, LogFormat, LogSettings, protocols,
-    raw_node::{RawLog, RawNode, RawTraces},
+    LogFormat, LogSettings,
+    raw::{RawLog, RawNode, RawTraces},
 };
 use crate::{
     config::{
-        DEFAULTS, Environment,
+        DEFAULTS,
         error::ConfigError,
-        log_filter::{self, RIGHT_FORM},
         raw::Whole,
-        source::{Source, read_text},
+        source::Source,
+        values::{self, LOG_FILTER_FORM},
     },
     http_client::NodeUrl,
 };
 
 /// The most seeds of a node.
 const MAX_SEEDS: usize = 64;
-/// The most networks of trusted proxies.
-const MAX_TRUSTED_PROXIES: usize = 256;
 /// The least memory for counters, in MiB.
 const MIN_MEMORY_MB: u64 = 1;
 /// The most memory for counters, in MiB: one TiB.
@@ -57,17 +49,6 @@ pub(super) fn node_id(
         return Err(source.mistake(&name.span(), "node_id", wrong, NAME_FORM));
     };
     Ok(Some(node))
-}
-
-/// What stands for the node's id in the paths of its certificate and key.
-const OWN: &str = "{node_id}";
-
-/// A path with the node's id in its place; `None` if it asks for one that is not told.
-pub(super) fn own_path(path: &str, node_id: Option<&NodeId>) -> Option<String> {
-    match node_id {
-        Some(node_id) => Some(path.replace(OWN, node_id.as_str())),
-        None => (!path.contains(OWN)).then(|| path.to_owned()),
-    }
 }
 
 pub(super) fn address(
@@ -104,101 +85,6 @@ pub(super) fn advertised(
         return Err(source.mistake(&raw.span(), "quic.advertise", wrong, right));
     }
     Ok(advertised)
-}
-
-pub(super) fn http_settings(
-    source: &Source,
-    raw: &RawNode,
-    overrides: &Environment,
-    peer: SocketAddr,
-) -> Result<HttpSettings, ConfigError> {
-    let table = &raw.http;
-    let listen = address(
-        source,
-        table.listen.as_ref(),
-        "http.listen",
-        DEFAULTS.http_listen,
-    )?;
-    let listen = overrides.http.unwrap_or(listen);
-    let advertise = match table.advertise.as_ref() {
-        Some(_) => address(source, table.advertise.as_ref(), "http.advertise", "")?,
-        None => reachable_at(listen, peer),
-    };
-    let (socket, mode) = (table.socket.as_ref(), table.socket_mode.as_ref());
-    let max_wait = table.max_wait_ms.as_ref();
-    Ok(HttpSettings {
-        listen,
-        advertise,
-        socket: protocols::socket(source, "http", socket, mode)?,
-        token: match &overrides.token_file {
-            Some(path) => Some(read_token(path, |reason| ConfigError::Secret {
-                file: path.clone(),
-                reason,
-            })?),
-            None => token(source, table.token_file.as_ref(), "http.token_file")?,
-        },
-        trusted_proxies: trusted_proxies(source, table.trusted_proxies.as_deref())?,
-        max_wait: millis(source, max_wait, "http.max_wait_ms", DEFAULTS.max_wait_ms)?,
-    })
-}
-
-/// The address of a listener, with the peer address's IP in place of a wildcard.
-pub(super) const fn reachable_at(listen: SocketAddr, peer: SocketAddr) -> SocketAddr {
-    if listen.ip().is_unspecified() {
-        SocketAddr::new(peer.ip(), listen.port())
-    } else {
-        listen
-    }
-}
-
-fn trusted_proxies(
-    source: &Source,
-    raw: Option<&[Spanned<String>]>,
-) -> Result<Vec<IpNet>, ConfigError> {
-    let Some(raw) = raw else {
-        return Ok(DEFAULTS.trusted_proxies.to_vec());
-    };
-    if let Some(extra) = raw.get(MAX_TRUSTED_PROXIES) {
-        let right = format!("the maximum is {MAX_TRUSTED_PROXIES}");
-        let wrong = "too many networks";
-        return Err(source.mistake(&extra.span(), "http.trusted_proxies", wrong, right));
-    }
-    let network = |text: &Spanned<String>| {
-        let written = text.get_ref();
-        let one = || written.parse().map(|address: IpAddr| address.into());
-        let parsed = written.parse().or_else(|_error| one());
-        // Bits below the prefix have no meaning, and are as a rule a mistake in the prefix.
-        match parsed {
-            Ok(network) if network == IpNet::trunc(&network) => Ok(network),
-            Ok(_) | Err(_) => {
-                let wrong = format!("{written:?} is not a network");
-                let right = "expected CIDR notation without host bits, such as \"10.0.0.0/8\" or \"::1/128\"";
-                Err(source.mistake(&text.span(), "http.trusted_proxies", wrong, right))
-            }
-        }
-    };
-    raw.iter().map(network).collect()
-}
-
-pub(super) fn token(
-    source: &Source,
-    path: Option<&Spanned<String>>,
-    field: &str,
-) -> Result<Option<Token>, ConfigError> {
-    let Some(path) = path else {
-        return Ok(None);
-    };
-    let invalid = |reason| source.mistake(&path.span(), field, reason, "");
-    read_token(&source.resolve(path.get_ref()), invalid).map(Some)
-}
-
-fn read_token(
-    path: &Path,
-    invalid: impl FnOnce(String) -> ConfigError,
-) -> Result<Token, ConfigError> {
-    let text = read_text(path)?;
-    Token::new(text.trim_start_matches('\u{feff}').trim())
-        .map_err(|error| invalid(error.to_string()))
 }
 
 pub(super) fn joined(seeds: &[Seed]) -> Result<Vec<Seed>, ConfigError> {
@@ -281,8 +167,8 @@ pub(super) fn log_settings(
     };
     let level = raw.and_then(|table| table.level.as_ref());
     if let Some(level) = level {
-        log_filter::check(level.get_ref())
-            .map_err(|wrong| source.mistake(&level.span(), "log.level", wrong, RIGHT_FORM))?;
+        values::check_log_filter(level.get_ref())
+            .map_err(|wrong| source.mistake(&level.span(), "log.level", wrong, LOG_FILTER_FORM))?;
     }
     Ok(LogSettings {
         format,

@@ -1,18 +1,48 @@
 //! The `[grpc]`, `[redis]` and `[envoy]` tables of `node.toml`, and unix sockets.
 
-use std::{net::SocketAddr, os::unix, path::PathBuf};
+use std::{
+    net::{IpAddr, SocketAddr},
+    os::unix,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
+use ipnet::IpNet;
 use tollgate_api::Token;
 use toml::Spanned;
 
 use super::{
-    parts,
-    raw_node::{RawEnvoy, RawGrpc, RawRedis},
+    fields,
+    raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
 };
-use crate::config::{error::ConfigError, source::Source};
+use crate::config::{
+    DEFAULTS, Environment,
+    error::ConfigError,
+    source::{Source, read_text},
+};
 
 /// Read and write access for the owner and the group.
 const DEFAULT_SOCKET_MODE: u32 = 0o660;
+
+/// The most networks of trusted proxies.
+const MAX_TRUSTED_PROXIES: usize = 256;
+
+/// The HTTP interface.
+#[derive(Clone, Debug)]
+pub struct HttpSettings {
+    /// Where it listens.
+    pub listen: SocketAddr,
+    /// What other members are told of it.
+    pub advertise: SocketAddr,
+    /// An additional unix socket.
+    pub socket: Option<SocketSettings>,
+    /// Opens the operators' calls.
+    pub token: Option<Token>,
+    /// The networks of the proxies that are believed whom they speak for.
+    pub trusted_proxies: Vec<IpNet>,
+    /// The longest that a check may wait for its turn, `?wait=true`.
+    pub max_wait: Duration,
+}
 
 /// Where a protocol listens. With neither address, it is off.
 #[derive(Clone, Debug)]
@@ -78,15 +108,40 @@ pub struct EnvoySettings {
     pub metadata: bool,
 }
 
-/// The values of `envoy.charge_refused`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ChargeRefused {
-    /// Every counter of the request.
-    #[default]
-    All,
-    /// Only the counters that refused it.
-    Exceeded,
+pub(super) fn http(
+    source: &Source,
+    raw: &RawNode,
+    overrides: &Environment,
+    peer: SocketAddr,
+) -> Result<HttpSettings, ConfigError> {
+    let table = &raw.http;
+    let listen = fields::address(
+        source,
+        table.listen.as_ref(),
+        "http.listen",
+        DEFAULTS.http_listen,
+    )?;
+    let listen = overrides.http.unwrap_or(listen);
+    let advertise = match table.advertise.as_ref() {
+        Some(_) => fields::address(source, table.advertise.as_ref(), "http.advertise", "")?,
+        None => reachable_at(listen, peer),
+    };
+    let (path, mode) = (table.socket.as_ref(), table.socket_mode.as_ref());
+    let max_wait = table.max_wait_ms.as_ref();
+    Ok(HttpSettings {
+        listen,
+        advertise,
+        socket: socket(source, "http", path, mode)?,
+        token: match &overrides.token_file {
+            Some(path) => Some(read_token(path, |reason| ConfigError::Secret {
+                file: path.clone(),
+                reason,
+            })?),
+            None => token(source, table.token_file.as_ref(), "http.token_file")?,
+        },
+        trusted_proxies: trusted_proxies(source, table.trusted_proxies.as_deref())?,
+        max_wait: fields::millis(source, max_wait, "http.max_wait_ms", DEFAULTS.max_wait_ms)?,
+    })
 }
 
 pub(super) fn grpc(
@@ -104,8 +159,8 @@ pub(super) fn grpc(
     let advertise = address(source, raw.advertise.as_ref(), "grpc.advertise")?;
     Ok(GrpcSettings {
         addresses: Addresses { listen, socket },
-        advertise: advertise.or_else(|| Some(parts::reachable_at(listen?, peer))),
-        token: parts::token(source, raw.token_file.as_ref(), "grpc.token_file")?,
+        advertise: advertise.or_else(|| Some(reachable_at(listen?, peer))),
+        token: token(source, raw.token_file.as_ref(), "grpc.token_file")?,
         tls: grpc_tls(source, raw)?,
     })
 }
@@ -140,7 +195,7 @@ pub(super) fn redis(source: &Source, raw: &RawRedis) -> Result<RedisSettings, Co
                 raw.socket_mode.as_ref(),
             )?,
         },
-        token: parts::token(source, raw.token_file.as_ref(), "redis.token_file")?,
+        token: token(source, raw.token_file.as_ref(), "redis.token_file")?,
     })
 }
 
@@ -158,12 +213,12 @@ fn address(
     raw: Option<&Spanned<String>>,
     field: &str,
 ) -> Result<Option<SocketAddr>, ConfigError> {
-    raw.map(|_| parts::address(source, raw, field, ""))
+    raw.map(|_| fields::address(source, raw, field, ""))
         .transpose()
 }
 
 /// The `socket` and `socket_mode` of a table.
-pub(super) fn socket(
+fn socket(
     source: &Source,
     table: &str,
     path: Option<&Spanned<String>>,
@@ -198,4 +253,63 @@ fn socket_mode(source: &Source, table: &str, raw: &Spanned<String>) -> Result<u3
             "expected three octal digits, such as \"660\"",
         )),
     }
+}
+
+/// The address of a listener, with the peer address's IP in place of a wildcard.
+const fn reachable_at(listen: SocketAddr, peer: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() {
+        SocketAddr::new(peer.ip(), listen.port())
+    } else {
+        listen
+    }
+}
+
+fn trusted_proxies(
+    source: &Source,
+    raw: Option<&[Spanned<String>]>,
+) -> Result<Vec<IpNet>, ConfigError> {
+    let Some(raw) = raw else {
+        return Ok(DEFAULTS.trusted_proxies.to_vec());
+    };
+    if let Some(extra) = raw.get(MAX_TRUSTED_PROXIES) {
+        let right = format!("the maximum is {MAX_TRUSTED_PROXIES}");
+        let wrong = "too many networks";
+        return Err(source.mistake(&extra.span(), "http.trusted_proxies", wrong, right));
+    }
+    let network = |text: &Spanned<String>| {
+        let written = text.get_ref();
+        let one = || written.parse().map(|address: IpAddr| address.into());
+        let parsed = written.parse().or_else(|_error| one());
+        // Bits below the prefix have no meaning, and are as a rule a mistake in the prefix.
+        match parsed {
+            Ok(network) if network == IpNet::trunc(&network) => Ok(network),
+            Ok(_) | Err(_) => {
+                let wrong = format!("{written:?} is not a network");
+                let right = "expected CIDR notation without host bits, such as \"10.0.0.0/8\" or \"::1/128\"";
+                Err(source.mistake(&text.span(), "http.trusted_proxies", wrong, right))
+            }
+        }
+    };
+    raw.iter().map(network).collect()
+}
+
+fn token(
+    source: &Source,
+    path: Option<&Spanned<String>>,
+    field: &str,
+) -> Result<Option<Token>, ConfigError> {
+    let Some(path) = path else {
+        return Ok(None);
+    };
+    let invalid = |reason| source.mistake(&path.span(), field, reason, "");
+    read_token(&source.resolve(path.get_ref()), invalid).map(Some)
+}
+
+fn read_token(
+    path: &Path,
+    invalid: impl FnOnce(String) -> ConfigError,
+) -> Result<Token, ConfigError> {
+    let text = read_text(path)?;
+    Token::new(text.trim_start_matches('\u{feff}').trim())
+        .map_err(|error| invalid(error.to_string()))
 }

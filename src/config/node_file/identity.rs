@@ -8,7 +8,7 @@ use std::{
 use tollgate_limit::NodeId;
 use tollgate_node::credentials::{Credentials, Holder};
 
-use super::{parts, raw_node::RawNode};
+use super::raw::RawNode;
 use crate::config::{
     ClusterFile, ConfigError, CredentialFiles, CredentialTexts, DEFAULTS, DataDir, Environment,
     SecretFile, check_no_pipe, source::Source,
@@ -135,7 +135,7 @@ fn certificate_files(
         return Err(source.mistake(&raw.quic_span(), "quic", "incomplete TLS settings", right));
     };
     let own = |name, path: &str| -> Result<PathBuf, ConfigError> {
-        let path = parts::own_path(path, node_id).ok_or_else(|| {
+        let path = own_path(path, node_id).ok_or_else(|| {
             let wrong = format!("{path:?} uses the node id, but none is configured");
             source.mistake(
                 &raw.quic_span(),
@@ -168,4 +168,15 @@ fn lifetime(source: &Source, raw: &RawNode) -> Result<Duration, ConfigError> {
         ));
     }
     Ok(lifetime)
+}
+
+/// What stands for the node's id in the paths of its certificate and key.
+const OWN: &str = "{node_id}";
+
+/// A path with the node's id in its place; `None` if it asks for one that is not told.
+fn own_path(path: &str, node_id: Option<&NodeId>) -> Option<String> {
+    match node_id {
+        Some(node_id) => Some(path.replace(OWN, node_id.as_str())),
+        None => (!path.contains(OWN)).then(|| path.to_owned()),
+    }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{ChargeRefused, persistence::RawPersistence};
+use super::persistence::RawPersistence;
 use crate::config::raw::{Span, Whole};
 
 #[derive(Debug, Deserialize)]
@@ -125,4 +125,15 @@ impl RawNode {
     pub(super) fn quic_span(&self) -> Range<usize> {
         self.quic.span()
     }
+}
+
+/// The values of `envoy.charge_refused`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ChargeRefused {
+    /// Every counter of the request.
+    #[default]
+    All,
+    /// Only the counters that refused it.
+    Exceeded,
 }

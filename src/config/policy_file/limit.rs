@@ -1,23 +1,96 @@
 //! What a limit says beside its algorithm: how much, what it counts, what follows, what happens without
 //! the owner.
 
+use std::{ops::Range, sync::Arc};
+
 use tollgate_limit::{
-    BanSpec, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback, LimitNumber, SetAsideSpec,
+    AttributeRules, BanSpec, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback, HashKey, Limit,
+    LimitNumber, LimitOptions, LimitSpec, Policies, PolicyError, SetAsideSpec,
 };
 use toml::Spanned;
 
-use super::raw_limit::{Places, RawBan, RawLimit, RawNumber, RawSetAside};
+use super::{
+    algorithm,
+    raw_limit::{Conditions, Places, RawBan, RawLimit, RawNumber, RawSetAside},
+};
 use crate::config::{error::ConfigError, source::Source};
 
 /// The attribute whose values are grouped by network.
 const ADDRESS: &str = "ip";
 
-/// How much: `limit`, or `unlimited` in its place.
-pub(super) fn number_of(
+/// Compiles one limit and adds it to `policies`. `earlier` holds the previous limits of its policy.
+pub(super) fn add_limit(
     source: &Source,
-    places: &Places,
-    raw: &RawLimit,
-) -> Result<LimitNumber, ConfigError> {
+    raw: &Spanned<RawLimit>,
+    rules: &Arc<AttributeRules>,
+    hash_key: &HashKey,
+    policies: &mut Policies,
+    earlier: &[&RawLimit],
+) -> Result<(), ConfigError> {
+    let places = Places::of(raw.get_ref(), raw.span());
+    let raw = raw.get_ref();
+    check_policy_name(source, raw.policy(), places.place("policy"))?;
+    let spec = spec_of(source, &places, raw)?;
+    let mut options = LimitOptions::default();
+    options.except = raw.except.0.iter().map(Conditions::to_spec).collect();
+    options.absent = raw
+        .absent
+        .iter()
+        .flat_map(|it| it.get_ref().0.clone())
+        .collect();
+    options.falls_back_in_minority = falls_back_in_minority(source, raw.minority.as_ref())?;
+    options.rules = Arc::clone(rules);
+    let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
+        .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
+    policies.add(raw.policy(), limit).map_err(|error| {
+        let first = earlier.iter().find(|other| other.name == raw.name);
+        let right = match (error, first) {
+            (PolicyError::NameTwice, Some(first)) => {
+                format!(
+                    "the first is in line {}",
+                    source.line_of(&first.name.span())
+                )
+            }
+            (PolicyError::NameTwice | PolicyError::TooManyLimits, _) => String::new(),
+        };
+        source.mistake(places.place("name"), "name", error.to_string(), right)
+    })
+}
+
+fn spec_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitSpec, ConfigError> {
+    let limit = number_of(source, places, raw)?;
+    let unlimited = limit == LimitNumber::Unlimited;
+    Ok(LimitSpec {
+        algorithm: algorithm::algorithm_of(source, places, raw, unlimited)?,
+        ipv6_prefix: ipv6_prefix_of(source, raw)?,
+        fallback: fallback_of(source, raw.fallback.as_ref(), raw.share.as_ref())?,
+        cost: cost_of(raw.cost.as_ref()),
+        count: counted_of(source, raw.count.as_ref())?,
+        ban: raw.ban.as_ref().map(|ban| ban_of(ban.get_ref())),
+        set_aside: raw
+            .set_aside
+            .as_ref()
+            .map(|share| set_aside_of(share.get_ref())),
+        limit,
+        name: raw.name.get_ref().clone(),
+        matches: raw.matches.to_spec(),
+        key: raw.key.clone().map(Spanned::into_inner).unwrap_or_default(),
+        required: raw.required,
+        shadow: raw.shadow,
+    })
+}
+
+fn check_policy_name(source: &Source, name: &str, span: &Range<usize>) -> Result<(), ConfigError> {
+    let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    if (1..=64).contains(&name.len()) && name.bytes().all(legal) {
+        return Ok(());
+    }
+    let right = "1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
+    Err(source.mistake(span, "policy", format!("{name:?} is not a name"), right))
+}
+
+/// How much: `limit`, or `unlimited` in its place.
+fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitNumber, ConfigError> {
     let unlimited = raw.is_unlimited();
     match raw.limit.as_ref().map(Spanned::get_ref) {
         Some(_) if unlimited => {
@@ -45,7 +118,7 @@ pub(super) fn number_of(
 }
 
 /// How addresses are grouped, which only a limit by address can say.
-pub(super) fn ipv6_prefix_of(source: &Source, raw: &RawLimit) -> Result<u8, ConfigError> {
+fn ipv6_prefix_of(source: &Source, raw: &RawLimit) -> Result<u8, ConfigError> {
     let Some(prefix) = &raw.ipv6_prefix else {
         return Ok(DEFAULT_IPV6_PREFIX);
     };
@@ -65,16 +138,13 @@ pub(super) fn ipv6_prefix_of(source: &Source, raw: &RawLimit) -> Result<u8, Conf
     }
 }
 
-pub(super) fn cost_of(raw: Option<&Spanned<String>>) -> CostSource {
+fn cost_of(raw: Option<&Spanned<String>>) -> CostSource {
     raw.map_or(CostSource::Request, |attribute| {
         CostSource::Attribute(attribute.get_ref().clone())
     })
 }
 
-pub(super) fn counted_of(
-    source: &Source,
-    raw: Option<&Spanned<String>>,
-) -> Result<Counted, ConfigError> {
+fn counted_of(source: &Source, raw: Option<&Spanned<String>>) -> Result<Counted, ConfigError> {
     match raw.map(|text| (text.get_ref().as_str(), text.span())) {
         None | Some(("requests", _)) => Ok(Counted::Requests),
         Some(("failures", _)) => Ok(Counted::Failures),
@@ -86,7 +156,7 @@ pub(super) fn counted_of(
     }
 }
 
-pub(super) fn ban_of(raw: &RawBan) -> BanSpec {
+fn ban_of(raw: &RawBan) -> BanSpec {
     BanSpec {
         length: raw.length.get_ref().0,
         escalate: raw.escalate.as_ref().map_or(1.0, |by| by.get_ref().0),
@@ -94,7 +164,7 @@ pub(super) fn ban_of(raw: &RawBan) -> BanSpec {
     }
 }
 
-pub(super) fn set_aside_of(raw: &RawSetAside) -> SetAsideSpec {
+fn set_aside_of(raw: &RawSetAside) -> SetAsideSpec {
     SetAsideSpec {
         attribute: raw.by.get_ref().clone(),
         values: raw.values.get_ref().0.clone(),
@@ -102,7 +172,7 @@ pub(super) fn set_aside_of(raw: &RawSetAside) -> SetAsideSpec {
     }
 }
 
-pub(super) fn fallback_of(
+fn fallback_of(
     source: &Source,
     fallback: Option<&Spanned<String>>,
     share: Option<&Spanned<String>>,
@@ -134,7 +204,7 @@ pub(super) fn fallback_of(
     }
 }
 
-pub(super) fn falls_back_in_minority(
+fn falls_back_in_minority(
     source: &Source,
     minority: Option<&Spanned<String>>,
 ) -> Result<bool, ConfigError> {

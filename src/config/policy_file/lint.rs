@@ -10,8 +10,7 @@ use toml::Spanned;
 
 use super::{
     attributes::RawAttributes,
-    conditions::Conditions,
-    raw_limit::{RawLimit, RawNumber, RawPolicy},
+    raw_limit::{Conditions, RawLimit, RawNumber, RawPolicy},
 };
 use crate::config::{error::ConfigError, source::Source};
 

@@ -1,23 +1,34 @@
 //! The OTLP/HTTP exporter, with this node's resource attributes and TLS settings.
 
-use std::{fs, io, sync::Arc, time::Duration};
+use std::{
+    fs, io,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use http::{Request, Response};
-use opentelemetry::KeyValue;
+use opentelemetry::{
+    InstrumentationScope, KeyValue,
+    trace::{SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState},
+};
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{
     ExporterBuildError, SpanExporter, WithExportConfig as _, WithHttpConfig as _,
 };
-use opentelemetry_sdk::{Resource, resource::EnvResourceDetector, trace::SpanExporter as _};
+use opentelemetry_sdk::{
+    Resource,
+    resource::EnvResourceDetector,
+    trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
+};
 use parking_lot::Mutex;
 use reqwest::{Certificate, Client, Identity};
 use thiserror::Error;
 use tokio::time::timeout;
 use tollgate_limit::NodeId;
-use tollgate_node::Span;
+use tollgate_node::{Did, Span};
 
-use super::{settings::Settings, span_data};
+use super::settings::Settings;
 use crate::http_client::{client_builder, root_cause};
 
 pub(super) struct Exporter {
@@ -61,9 +72,7 @@ impl Exporter {
 
     /// Sends one batch, with retries. The error is the cause, for the log.
     pub(super) async fn export(&self, batch: &[Span]) -> Result<(), String> {
-        let export = self
-            .otlp
-            .export(batch.iter().map(span_data::convert).collect());
+        let export = self.otlp.export(batch.iter().map(span_data).collect());
         let result = timeout(self.timeout, export).await;
         let cause = self.transport.last_error.lock().take();
         result
@@ -131,4 +140,49 @@ fn resource(node: &NodeId, settings: &Settings) -> Resource {
         .with_detector(Box::new(EnvResourceDetector::new()))
         .with_attributes(name.map(|name| KeyValue::new("service.name", name)))
         .build()
+}
+
+/// Converts a span of the node to the OpenTelemetry data model.
+fn span_data(span: &Span) -> SpanData {
+    SpanData {
+        span_context: SpanContext::new(
+            TraceId::from_bytes(span.context.trace),
+            SpanId::from(span.context.span.get()),
+            TraceFlags::SAMPLED,
+            false,
+            TraceState::NONE,
+        ),
+        parent_span_id: SpanId::from(span.parent.get()),
+        parent_span_is_remote: true,
+        span_kind: SpanKind::Server,
+        name: match span.did {
+            Did::Answer(_) => "tollgate check".into(),
+            Did::Decide(_) => "tollgate decide".into(),
+            Did::Relay(_) => "tollgate relay".into(),
+        },
+        start_time: UNIX_EPOCH + Duration::from_nanos(span.since),
+        end_time: UNIX_EPOCH + Duration::from_nanos(span.until),
+        attributes: attributes(span),
+        dropped_attributes_count: 0,
+        events: SpanEvents::default(),
+        links: SpanLinks::default(),
+        status: Status::Unset,
+        instrumentation_scope: InstrumentationScope::builder("tollgate").build(),
+    }
+}
+
+fn attributes(span: &Span) -> Vec<KeyValue> {
+    let mut attributes = vec![KeyValue::new("tollgate.allowed", span.is_allowed)];
+    match &span.did {
+        Did::Answer(limits) => {
+            attributes.extend(limits.iter().map(|(limit, by)| {
+                KeyValue::new(format!("tollgate.decided_by.{limit}"), by.as_str())
+            }));
+        }
+        Did::Decide(count) | Did::Relay(count) => {
+            let count = i64::try_from(*count).unwrap_or(i64::MAX);
+            attributes.push(KeyValue::new("tollgate.limits", count));
+        }
+    }
+    attributes
 }

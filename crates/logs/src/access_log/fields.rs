@@ -1,13 +1,16 @@
 //! The fields that are read from each record, and the reasons why a record can be unreadable.
 
+use std::borrow::Cow;
+
 use thiserror::Error;
-use tollgate_limit::{Cost, MAX_UNITS};
+use tollgate_limit::{Cost, CostSource, MAX_UNITS, Nanos, Policy};
 
 use super::{
     MAX_LINE,
+    names::TIME_NAMES,
     record::Record,
     text::{is_digits, quotable_value},
-    time::TimeError,
+    time::{DAY, TimeError, TimeFormat, decimal, parse},
 };
 
 /// The fields to read from each record.
@@ -103,10 +106,91 @@ impl Fields {
 }
 
 /// The digits of a whole number such as `12`, `12.0` or `12,00`. Rejects `12.000`, which may be 12000.
-pub(crate) fn whole_number(text: &str) -> Option<&str> {
+fn whole_number(text: &str) -> Option<&str> {
     let text = text.trim().trim_start_matches('+');
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let may_be_grouped = fraction.len() == 3 && whole.len() <= 3 && whole != "0";
     let is_whole = is_digits(whole) && fraction.bytes().all(|digit| digit == b'0');
     (is_whole && !may_be_grouped).then_some(whole)
+}
+
+/// Reads the time of each record, and notices numbers that may not be Unix times.
+#[derive(Debug)]
+pub(crate) struct TimeReader<'a> {
+    field: Option<&'a str>,
+    format: Option<&'a TimeFormat>,
+    /// The first number that looked like a date.
+    date_like: Option<String>,
+    /// Whether another time was near 1970, as in a trace that counts seconds from its start.
+    is_relative: bool,
+    /// Whether a record had no time field.
+    pub(crate) was_missing: bool,
+}
+
+impl<'a> TimeReader<'a> {
+    pub(crate) const fn new(field: Option<&'a str>, format: Option<&'a TimeFormat>) -> Self {
+        Self {
+            field,
+            format,
+            date_like: None,
+            is_relative: false,
+            was_missing: false,
+        }
+    }
+
+    pub(crate) fn read(&mut self, record: &Record<'_>) -> Result<Nanos, Fault> {
+        let text = record.time(self.field);
+        self.was_missing |= text.is_none();
+        let text = text.ok_or_else(|| Fault::Absent {
+            name: self.field.unwrap_or("time").to_owned(),
+        })?;
+        let time = parse(&text, self.format)?;
+        if self.field.is_none() && is_near_epoch(time) {
+            // Beside a timestamp, a small number is a duration. A date alone is too coarse to use.
+            let names = TIME_NAMES.iter().filter(|name| **name != "date");
+            let mut times = names.filter_map(|name| parse(record.value(name)?, self.format).ok());
+            if let Some(timestamp) = times.find(|time| !is_near_epoch(*time)) {
+                return Ok(timestamp);
+            }
+        }
+        // Serial dates, YYYYMMDD and YYYYMMDDhhmm from 2000 to 2099.
+        if let Some((
+            36_526..73_051 | 20_000_101..21_000_000 | 200_001_010_000..210_000_000_000,
+            _,
+        )) = decimal(&text)
+        {
+            self.date_like.get_or_insert_with(|| quotable_value(&text));
+        } else {
+            self.is_relative |= is_near_epoch(time);
+        }
+        Ok(time)
+    }
+
+    /// An error message if the times read so far are more likely dates than Unix times.
+    pub(crate) fn ambiguity(&self) -> Option<String> {
+        let example = self
+            .date_like
+            .as_ref()
+            .filter(|_| self.format.is_none() && !self.is_relative)?;
+        Some(format!(
+            "times such as {example} look like dates rather than Unix times; pass --time-format \
+             spreadsheet, a pattern such as %Y%m%d, or a unit (s, ms)"
+        ))
+    }
+}
+
+fn is_near_epoch(time: Nanos) -> bool {
+    u128::from(time.as_nanos()) < 365 * DAY
+}
+
+/// A logged value as `policy` should see it: exports write a cost of 12 as `12.0`.
+pub(crate) fn field_value<'a>(policy: Option<&Policy>, name: &str, value: &'a str) -> Cow<'a, str> {
+    let mut limits = policy.into_iter().flat_map(Policy::limits);
+    let is_cost =
+        limits.any(|limit| matches!(limit.cost_source(), CostSource::Attribute(it) if it == name));
+    is_cost
+        .then(|| whole_number(value))
+        .flatten()
+        .unwrap_or(value)
+        .into()
 }

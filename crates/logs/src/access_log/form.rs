@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-use super::{csv_table::Header, fields::Fault, line_parser::LineParser};
+use super::{csv::Header, fields::Fault, line_parser::LineParser};
 
 /// A family of log formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -11,18 +11,15 @@ use thiserror::Error;
 use tollgate_limit::AttributeRules;
 
 use super::{
-    csv_records::CsvRecords,
-    csv_table::Header,
-    fields::{Fault, Fields},
+    csv::{CsvRecords, Header},
+    fields::{Fault, Fields, TimeReader},
     form::Form,
-    input::{Input, Text, stored_size},
+    input::{Input, Lines, Text, stored_size},
     line_parser::LineParser,
-    lines::Lines,
     names::TIME_NAMES,
     record::Record,
     request::{Request, pack},
     text::{fitting, quotable_name},
-    time::TimeReader,
 };
 
 /// The most columns that an error lists.
@@ -39,14 +36,14 @@ pub struct Log {
 
 /// How to read a log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ReadOptions {
+pub(super) struct ReadOptions {
     /// The format; detected if `None`.
-    pub(crate) form: Option<Form>,
-    pub(crate) fields: Fields,
+    pub(super) form: Option<Form>,
+    pub(super) fields: Fields,
     /// Pairs of an attribute and the field that holds it.
-    pub(crate) renames: Vec<(String, String)>,
+    pub(super) renames: Vec<(String, String)>,
     /// Whether a CSV file must have a time column.
-    pub(crate) needs_time: bool,
+    pub(super) needs_time: bool,
 }
 
 #[derive(Debug)]

@@ -7,15 +7,19 @@ use std::{
 };
 
 use indicatif::ProgressBar;
+use ipnet::IpNet;
 use thiserror::Error;
 
 use super::{
-    fields::Fault,
+    client::ClientResolver,
+    fields::{Fault, Fields},
+    form::Form,
     input::{Input, is_stdin, stored_size},
     log::{Log, ReadOptions},
     record::Record,
-    text::{printable, quotable_name},
+    text::quotable_name,
 };
+use crate::format::{printable, restart_as_bar};
 
 /// The most unreadable lines that are described.
 const MAX_FAULTS: usize = 5;
@@ -23,6 +27,37 @@ const MAX_FAULTS: usize = 5;
 const SAMPLED_RECORDS: u64 = 1000;
 /// The most field names that are collected.
 const MAX_FIELD_NAMES: usize = 100;
+
+/// The logs of one command, and how their fields map to request attributes.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct LogOptions {
+    /// The files, in reading order; `-` is standard input.
+    pub paths: Vec<PathBuf>,
+    /// The format; detected for each file if `None`.
+    pub form: Option<Form>,
+    /// Pairs of an attribute and the field that holds it.
+    pub renames: Vec<(String, String)>,
+    /// The fields whose sum is a request's cost; without any, the cost is 1.
+    pub cost: Vec<String>,
+    /// The header that holds the client address. Overrides the policy's setting.
+    pub client_ip_header: Option<String>,
+    /// The proxies that are skipped in a list of forwarded addresses.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Whether logged values are used without normalisation.
+    pub as_given: bool,
+}
+
+impl LogOptions {
+    /// The resolver for a policy whose `client_ip_header` setting is `configured`.
+    pub(crate) fn client_resolver(&self, configured: Option<&str>) -> ClientResolver {
+        if self.as_given {
+            return ClientResolver::as_given();
+        }
+        let header = self.client_ip_header.as_deref().or(configured);
+        ClientResolver::new(header, &self.trusted_proxies)
+    }
+}
 
 /// Several logs, of which one at a time is open.
 #[derive(Debug)]
@@ -52,7 +87,8 @@ pub(crate) struct ReadSummary {
 
 /// Reading had to stop.
 #[derive(Debug, Error)]
-pub(crate) enum LogError {
+#[non_exhaustive]
+pub enum LogError {
     /// A log or an option is wrong.
     #[error("{0}")]
     Invalid(String),
@@ -62,12 +98,14 @@ pub(crate) enum LogError {
 }
 
 impl LogSet {
-    /// Checks that all `paths` exist, and sets the length of `progress` to their total size.
+    /// Checks that all logs exist, and sets the length of `progress` to their total size.
     pub(crate) fn new(
-        paths: &[PathBuf],
-        options: ReadOptions,
+        logs: &LogOptions,
+        fields: Fields,
+        needs_time: bool,
         progress: &ProgressBar,
     ) -> Result<Self, LogError> {
+        let paths = &logs.paths;
         if paths.iter().filter(|path| is_stdin(path)).count() > 1 {
             return Err(LogError::Invalid(
                 "standard input (`-`) can be read only once".to_owned(),
@@ -78,26 +116,30 @@ impl LogSet {
             .map(|path| stored_size(path).map_err(|error| invalid(path, error)));
         let total = sizes.sum::<Result<u64, LogError>>()?;
         if total > 0 {
-            crate::progress::set_total(progress, total);
+            restart_as_bar(progress, total);
         }
-        let renames = options.renames.iter();
+        let renames = logs
+            .renames
+            .iter()
+            .map(|(name, field)| (name.clone(), format!("--field {name}={field}")));
+        let header = logs.client_ip_header.iter().map(|header| {
+            (
+                format!("header.{header}"),
+                format!("--client-ip-header {header}"),
+            )
+        });
         Ok(Self {
-            paths: paths.to_vec(),
-            unseen: renames
-                .map(|(name, field)| (name.clone(), format!("--field {name}={field}")))
-                .collect(),
-            options,
+            paths: paths.clone(),
+            unseen: renames.chain(header).collect(),
+            options: ReadOptions {
+                form: logs.form,
+                fields,
+                renames: logs.renames.clone(),
+                needs_time,
+            },
             progress: progress.clone(),
             summary: ReadSummary::default(),
         })
-    }
-
-    /// Makes reading fail if no record has the header that `--client-ip-header` names.
-    pub(crate) fn require_client_header(&mut self, header: &str) {
-        self.unseen.push((
-            format!("header.{header}"),
-            format!("--client-ip-header {header}"),
-        ));
     }
 
     /// Passes every record through `convert` and then to `sink`. Records that `convert` rejects count

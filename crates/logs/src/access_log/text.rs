@@ -5,6 +5,8 @@ use std::borrow::Cow;
 use encoding_rs::WINDOWS_1252;
 use tollgate_limit::{Attributes, HashKey, KeyHasher, MAX_VALUE_LENGTH};
 
+use crate::format::printable;
+
 /// The most characters of a value or field name that a message quotes.
 const MAX_QUOTED: usize = 64;
 const MASK: &str = "***";
@@ -52,20 +54,6 @@ pub(crate) fn attributes_as_given<'a>(
         }
     }
     attributes
-}
-
-/// Escapes the control and text-direction characters that a terminal would interpret.
-pub(crate) fn printable(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        let is_bidi = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if character.is_control() || is_bidi {
-            escaped.extend(character.escape_default());
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped
 }
 
 /// An invalid time or cost, for a message. A shifted column can put a credential in its place, so

@@ -11,12 +11,7 @@ use jiff::{
 use thiserror::Error;
 use tollgate_limit::Nanos;
 
-use super::{
-    fields::Fault,
-    names::TIME_NAMES,
-    record::Record,
-    text::{is_digits, quotable_value},
-};
+use super::text::{is_digits, quotable_value};
 
 /// Unambiguous layouts other than ISO 8601 and RFC 2822.
 const LAYOUTS: [&str; 8] = [
@@ -32,7 +27,7 @@ const LAYOUTS: [&str; 8] = [
 const SECOND: u128 = 1_000_000_000;
 const MILLISECOND: u128 = 1_000_000;
 const MICROSECOND: u128 = 1_000;
-const DAY: u128 = 86_400 * SECOND;
+pub(super) const DAY: u128 = 86_400 * SECOND;
 /// 1970-01-01 as a spreadsheet serial date.
 const SPREADSHEET_EPOCH: u128 = 25_569;
 
@@ -84,75 +79,6 @@ impl FromStr for TimeFormat {
     }
 }
 
-/// Reads the time of each record, and notices numbers that may not be Unix times.
-#[derive(Debug)]
-pub(crate) struct TimeReader<'a> {
-    field: Option<&'a str>,
-    format: Option<&'a TimeFormat>,
-    /// The first number that looked like a date.
-    date_like: Option<String>,
-    /// Whether another time was near 1970, as in a trace that counts seconds from its start.
-    is_relative: bool,
-    /// Whether a record had no time field.
-    pub(crate) was_missing: bool,
-}
-
-impl<'a> TimeReader<'a> {
-    pub(crate) const fn new(field: Option<&'a str>, format: Option<&'a TimeFormat>) -> Self {
-        Self {
-            field,
-            format,
-            date_like: None,
-            is_relative: false,
-            was_missing: false,
-        }
-    }
-
-    pub(crate) fn read(&mut self, record: &Record<'_>) -> Result<Nanos, Fault> {
-        let text = record.time(self.field);
-        self.was_missing |= text.is_none();
-        let text = text.ok_or_else(|| Fault::Absent {
-            name: self.field.unwrap_or("time").to_owned(),
-        })?;
-        let time = parse(&text, self.format)?;
-        if self.field.is_none() && is_near_epoch(time) {
-            // Beside a timestamp, a small number is a duration. A date alone is too coarse to use.
-            let names = TIME_NAMES.iter().filter(|name| **name != "date");
-            let mut times = names.filter_map(|name| parse(record.value(name)?, self.format).ok());
-            if let Some(timestamp) = times.find(|time| !is_near_epoch(*time)) {
-                return Ok(timestamp);
-            }
-        }
-        // Serial dates, YYYYMMDD and YYYYMMDDhhmm from 2000 to 2099.
-        if let Some((
-            36_526..73_051 | 20_000_101..21_000_000 | 200_001_010_000..210_000_000_000,
-            _,
-        )) = decimal(&text)
-        {
-            self.date_like.get_or_insert_with(|| quotable_value(&text));
-        } else {
-            self.is_relative |= is_near_epoch(time);
-        }
-        Ok(time)
-    }
-
-    /// An error message if the times read so far are more likely dates than Unix times.
-    pub(crate) fn ambiguity(&self) -> Option<String> {
-        let example = self
-            .date_like
-            .as_ref()
-            .filter(|_| self.format.is_none() && !self.is_relative)?;
-        Some(format!(
-            "times such as {example} look like dates rather than Unix times; pass --time-format \
-             spreadsheet, a pattern such as %Y%m%d, or a unit (s, ms)"
-        ))
-    }
-}
-
-fn is_near_epoch(time: Nanos) -> bool {
-    u128::from(time.as_nanos()) < 365 * DAY
-}
-
 /// Parses a timestamp in any of the usual formats. A time without a zone is UTC.
 ///
 /// # Errors
@@ -185,7 +111,7 @@ pub(super) const fn is_iso_time(text: &str) -> bool {
     )
 }
 
-fn parse(text: &str, format: Option<&TimeFormat>) -> Result<Nanos, TimeError> {
+pub(super) fn parse(text: &str, format: Option<&TimeFormat>) -> Result<Nanos, TimeError> {
     let text = text.trim();
     let since_epoch = |stamp: Timestamp| u128::try_from(stamp.as_nanosecond()).ok();
     // The outer `None` is a malformed time, the inner one a time out of range.
@@ -249,7 +175,7 @@ fn with_layout(layout: &str, text: &str) -> Option<Timestamp> {
 }
 
 /// The whole part and the fraction digits of a number with a decimal point or comma.
-fn decimal(text: &str) -> Option<(u128, &str)> {
+pub(super) fn decimal(text: &str) -> Option<(u128, &str)> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let is_number = is_digits(whole) && (fraction.is_empty() || is_digits(fraction));
     is_number.then(|| (whole.parse().unwrap_or(u128::MAX), fraction))

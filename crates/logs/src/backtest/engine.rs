@@ -4,9 +4,7 @@
 //! those of the log, in nanoseconds since 1970, so that windows aligned to the epoch are aligned here.
 //! Must not know of logs or reports.
 //!
-//! Bounds: [`STORE_BYTES`] for all counters, [`plan::MAX_WANTED`] attributes.
-
-mod plan;
+//! Bounds: [`STORE_BYTES`] for all counters.
 
 use std::sync::Arc;
 
@@ -15,11 +13,8 @@ use tollgate_limit::{
     Policies, Policy, Rule, Store, StoreConfig, StoreStats, Verdict,
 };
 
-pub(super) use self::plan::{Plan, Plans};
-use crate::{
-    access_log::{attributes_as_given, repeated_values},
-    command::logs::field_value,
-};
+use super::plan::Plan;
+use crate::access_log::{attributes_as_given, field_value, repeated_values};
 
 /// Memory for all counters.
 pub(super) const STORE_BYTES: u64 = 256 << 20;

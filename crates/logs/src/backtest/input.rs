@@ -6,17 +6,12 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use tollgate_limit::{Cost, Nanos};
 
-use super::{
-    engine::Plans,
-    report::instant,
-    sort::{Merged, SortBounds, Sorter},
-};
+use super::{Options, plan::Plans};
 use crate::{
-    access_log::{
-        ClientResolver, Fault, Fields, LogError, ReadOptions, Record, Request, TimeReader, pack,
-    },
-    arguments::BacktestArguments,
-    command::logs,
+    LogError,
+    access_log::{ClientResolver, Fault, Fields, LogSet, Record, Request, TimeReader, pack},
+    format::instant,
+    sort::{Merged, Sorter},
 };
 
 /// The `log` section of a report.
@@ -49,26 +44,13 @@ pub(super) struct Ordered {
 
 /// Reads all logs. Fails if most of any log is unreadable, since a report on the rest would mislead.
 pub(super) fn read(
-    arguments: &BacktestArguments,
+    options: &Options,
     plans: &Plans,
-    bounds: SortBounds,
     progress: &ProgressBar,
 ) -> Result<Ordered, LogError> {
-    let BacktestArguments {
-        log,
-        more_logs,
-        mapping,
-        ..
-    } = arguments;
-    let mut converter = Converter::new(arguments, plans);
-    let options = ReadOptions {
-        form: arguments.format,
-        fields: converter.fields.clone(),
-        needs_time: true,
-        ..ReadOptions::default()
-    };
-    let mut logs = logs::open(log, more_logs, mapping, options, progress)?;
-    let mut sorter = Sorter::new(bounds);
+    let mut converter = Converter::new(options, plans);
+    let mut logs = LogSet::new(&options.logs, converter.fields.clone(), true, progress)?;
+    let mut sorter = Sorter::new(options.sort);
     let (mut first, mut last, mut has_costs) = (Nanos::MAX, Nanos::ZERO, false);
     let result = logs.read(
         |record| converter.request(record),
@@ -134,18 +116,18 @@ struct Converter<'a> {
 }
 
 impl<'a> Converter<'a> {
-    fn new(arguments: &'a BacktestArguments, plans: &Plans) -> Self {
+    fn new(options: &'a Options, plans: &Plans) -> Self {
         let clients = plans.wanted.iter().map(|field| {
             let header = field.client_ip_header.as_deref();
-            (field.name == "ip").then(|| logs::client_resolver(&arguments.mapping, header))
+            (field.name == "ip").then(|| options.logs.client_resolver(header))
         });
         Self {
             fields: Fields {
                 attributes: plans.field_names(),
-                time: arguments.time.clone(),
-                cost: arguments.cost.clone(),
+                time: options.time.clone(),
+                cost: options.logs.cost.clone(),
             },
-            times: TimeReader::new(arguments.time.as_deref(), arguments.time_format.as_ref()),
+            times: TimeReader::new(options.time.as_deref(), options.time_format.as_ref()),
             clients: clients.collect(),
             sequence: 0,
         }

@@ -6,28 +6,28 @@ use thiserror::Error;
 use tollgate_limit::{Limit, Policies};
 
 /// The most fields that all policies together may need.
-pub(in super::super) const MAX_WANTED: usize = 1024;
+const MAX_WANTED: usize = 1024;
 
 /// The policies to check.
 #[derive(Debug)]
-pub(in super::super) struct Plans {
+pub(super) struct Plans {
     /// The fields that they need, each once.
-    pub(in super::super) wanted: Vec<WantedField>,
+    pub(super) wanted: Vec<WantedField>,
     /// The policies by their names.
-    pub(in super::super) plans: Vec<Plan>,
+    pub(super) plans: Vec<Plan>,
 }
 
 /// A raw field of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(in super::super) struct WantedField {
-    pub(in super::super) name: String,
+pub(super) struct WantedField {
+    pub(super) name: String,
     /// For `ip`, the header that the policy takes it from.
-    pub(in super::super) client_ip_header: Option<String>,
+    pub(super) client_ip_header: Option<String>,
 }
 
 /// One policy to check.
 #[derive(Debug)]
-pub(in super::super) struct Plan {
+pub(super) struct Plan {
     policy: String,
     limits: Vec<Arc<Limit>>,
     /// The fields that it needs, each with its index in [`Plans::wanted`].
@@ -36,7 +36,8 @@ pub(in super::super) struct Plan {
 
 /// Policies that cannot be checked. The caller's fault.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub(in super::super) enum PlanError {
+#[non_exhaustive]
+pub enum PlanError {
     /// There is no such policy.
     #[error("unknown policy {name:?}; the file defines: {}", .known.join(", "))]
     UnknownPolicy {
@@ -58,10 +59,7 @@ const MAX_NAMED: usize = 20;
 
 impl Plans {
     /// All policies, or the one of this name.
-    pub(in super::super) fn new(
-        policies: &Policies,
-        only: Option<&str>,
-    ) -> Result<Self, PlanError> {
+    pub(super) fn new(policies: &Policies, only: Option<&str>) -> Result<Self, PlanError> {
         let mut chosen: Vec<_> = policies.iter().collect();
         chosen.sort_unstable_by_key(|(name, _)| *name);
         if let Some(only) = only {
@@ -108,19 +106,19 @@ impl Plans {
     }
 
     /// The names of the wanted fields, in order.
-    pub(in super::super) fn field_names(&self) -> Vec<String> {
+    pub(super) fn field_names(&self) -> Vec<String> {
         self.wanted.iter().map(|field| field.name.clone()).collect()
     }
 }
 
 impl Plan {
     /// The policy's name.
-    pub(in super::super) fn policy(&self) -> &str {
+    pub(super) fn policy(&self) -> &str {
         &self.policy
     }
 
     /// Its limits, in the order of the file.
-    pub(in super::super) fn limits(&self) -> &[Arc<Limit>] {
+    pub(super) fn limits(&self) -> &[Arc<Limit>] {
         &self.limits
     }
 

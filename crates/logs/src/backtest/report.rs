@@ -1,48 +1,43 @@
 //! What a backtest found, as plain values that JSON, text and HTML are made of.
 
-mod page;
+mod html;
 mod text;
-mod words;
 
 use serde::{Serialize, Serializer};
 use tollgate_limit::{CostSource, Counted, Limit, Nanos, StoreStats};
 
-use self::words::every;
-pub(super) use self::words::instant;
 use super::{
-    coverage::Coverage,
-    engine::Plan,
-    peaks::PeakSummary,
-    reading::LogSummary,
-    tally::{LimitTally, PolicyTally},
-    timeline::Timeline,
+    input::LogSummary,
+    plan::Plan,
+    tally::{LimitTally, PolicyTally, coverage::Coverage, peaks::PeakSummary, timeline::Timeline},
 };
-use crate::output::shown;
+use crate::format::{every, grouped, instant};
 
 /// Keys that are shown.
 const SHOWN_KEYS: usize = 10;
 
 /// What a backtest found.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
-    pub(super) log: LogSummary,
-    pub(super) policies: Vec<PolicyReport>,
-    pub(super) counters: Counters,
+#[non_exhaustive]
+pub struct Report {
+    log: LogSummary,
+    policies: Vec<PolicyReport>,
+    counters: Counters,
     /// Whether requests cost other than 1, so that units are worth telling.
     #[serde(skip)]
-    pub(super) has_costs: bool,
+    has_costs: bool,
     /// The limits that refused a larger share than they may.
-    pub(super) exceeded: Vec<String>,
+    exceeded: Vec<String>,
     /// One warning for each limit that uses attributes that no request has.
-    pub(super) attribute_warnings: Vec<String>,
+    attribute_warnings: Vec<String>,
     /// Whether the notes may list the log's fields; not if an error does.
     #[serde(skip)]
-    pub(super) lists_fields: bool,
+    lists_fields: bool,
 }
 
 /// The counters that were kept, and those that had to go.
 #[derive(Debug, Serialize)]
-pub(super) struct Counters {
+struct Counters {
     keys: u64,
     max_bytes: u64,
     evicted: u64,
@@ -51,7 +46,7 @@ pub(super) struct Counters {
 
 /// What became of a policy's checks.
 #[derive(Debug, Serialize)]
-pub(super) struct PolicyReport {
+struct PolicyReport {
     name: String,
     admitted: u64,
     refused: u64,
@@ -65,7 +60,7 @@ pub(super) struct PolicyReport {
 
 /// What one limit said.
 #[derive(Debug, Serialize)]
-pub(super) struct LimitReport {
+struct LimitReport {
     name: String,
     algorithm: &'static str,
     /// What a reader must know of it.
@@ -102,7 +97,7 @@ enum Caveat {
 
 /// A key and how often it was refused.
 #[derive(Debug, Serialize)]
-pub(super) struct KeyReport {
+struct KeyReport {
     values: Vec<String>,
     refused: u64,
     too_high_by: u64,
@@ -110,14 +105,14 @@ pub(super) struct KeyReport {
 
 /// The busiest minute.
 #[derive(Debug, Serialize)]
-pub(super) struct MinuteReport {
+struct MinuteReport {
     start: String,
     requests: u64,
 }
 
 /// What keys ask for at most in one period.
 #[derive(Debug, Serialize)]
-pub(super) struct PeakReport {
+struct PeakReport {
     #[serde(rename = "period_ms", serialize_with = "millis")]
     period: Nanos,
     keys: u64,
@@ -170,13 +165,28 @@ impl Report {
         }
     }
 
+    /// Whether a limit refused more than the allowed share of its requests.
+    pub const fn is_exceeded(&self) -> bool {
+        !self.exceeded.is_empty()
+    }
+
+    /// One warning for each limit that uses attributes that no request has.
+    pub fn attribute_warnings(&self) -> &[String] {
+        &self.attribute_warnings
+    }
+
+    /// Omits [`Self::fields_hint`] from the text, for a caller that prints the hint itself.
+    pub const fn omit_fields_hint(&mut self) {
+        self.lists_fields = false;
+    }
+
     /// Whether no limit admitted or refused any request.
-    pub(super) fn decided_nothing(&self) -> bool {
+    pub fn decided_nothing(&self) -> bool {
         self.limits().all(LimitReport::is_unused)
     }
 
     /// Lists the log's fields, for when a limit did not find its attributes.
-    pub(super) fn fields_hint(&self) -> String {
+    pub fn fields_hint(&self) -> String {
         format!(
             "The log has these fields: {}. Map one to an attribute with --field ATTRIBUTE=FIELD.",
             self.log.fields.join(", ")
@@ -283,16 +293,16 @@ impl PeakReport {
         let unit = if has_costs { " units" } else { "" };
         let period = every(self.period);
         if self.keys == 1 {
-            let most = shown(self.most);
+            let most = grouped(self.most);
             return format!("the only key peaks at {most}{unit} {period}");
         }
         let about = if self.exact { "" } else { "about " };
         format!(
             "99.9 % of keys stay within {}{unit} {period}, 99 % within {} ({about}{} keys, maximum {})",
-            shown(self.p999),
-            shown(self.p99),
-            shown(self.keys),
-            shown(self.most),
+            grouped(self.p999),
+            grouped(self.p99),
+            grouped(self.keys),
+            grouped(self.most),
         )
     }
 }

@@ -3,14 +3,17 @@
 //! Must not know how anything was decided. Bounds: [`PEAK_KEYS`] keys with their peaks and
 //! [`REFUSED_KEYS`] refused keys, over all limits of all policies.
 
+pub(super) mod coverage;
+pub(super) mod most_refused;
+pub(super) mod peaks;
+pub(super) mod timeline;
+
 use tollgate_limit::{Algorithm, Alignment, Attributes, Limit, Nanos, Rule};
 
+use self::{coverage::Coverage, most_refused::MostRefused, peaks::Peaks, timeline::Timeline};
 use super::{
-    coverage::Coverage,
-    engine::{Outcome, Plan, counted_rule},
-    peaks::Peaks,
-    refused::MostRefused,
-    timeline::Timeline,
+    engine::{Outcome, counted_rule},
+    plan::Plan,
 };
 
 /// Keys whose peaks are kept, over all limits; of more a fair part.

@@ -5,7 +5,8 @@ use tollgate_limit::{
     Policies, SetAsideSpec, TierNumber,
 };
 
-use super::{Engine, Outcome, Plans, plan::PlanError};
+use super::{Engine, Outcome};
+use crate::backtest::plan::{PlanError, Plans};
 
 fn spec(name: &str, key: &str, limit: u64) -> LimitSpec {
     let algorithm = AlgorithmSpec::FixedWindow {

@@ -6,17 +6,14 @@ mod chart;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::{
-    LimitReport, PeakReport, PolicyReport, Report,
-    words::{every, percent, requests, span},
-};
-use crate::output::shown;
+use super::{LimitReport, PeakReport, PolicyReport, Report};
+use crate::format::{every, grouped, percent, requests, span};
 
-const STYLE: &str = include_str!("page/style.css");
+const STYLE: &str = include_str!("html/style.css");
 
 impl Report {
     /// The page.
-    pub(in super::super) fn page(&self) -> String {
+    pub fn html(&self) -> String {
         html! {
             (DOCTYPE)
             html lang="en" {
@@ -47,7 +44,7 @@ impl Report {
         html! {
             p { (requests(log.requests)) " from " (log.from) " to " (log.to) " (" (log.form) ")" }
             @if log.unreadable > 0 {
-                p { "Unreadable lines: " (shown(log.unreadable)) }
+                p { "Unreadable lines: " (grouped(log.unreadable)) }
                 ul { @for fault in &log.faults { li { (fault) } } }
             }
             @for note in self.attribute_warnings.iter().cloned().chain(self.notes()) { p.note { (note) } }
@@ -66,12 +63,12 @@ impl Report {
                     @for limit in &policy.limits {
                         tr {
                             td { (policy.name) "/" (limit.name) } td { (limit.algorithm) }
-                            td.n { (shown(limit.capacity)) } td.n { (span(limit.window)) }
-                            td.n { (shown(limit.admitted)) } td.n { (shown(limit.refused)) }
+                            td.n { (grouped(limit.capacity)) } td.n { (span(limit.window)) }
+                            td.n { (grouped(limit.admitted)) } td.n { (grouped(limit.refused)) }
                             td.n { (percent(limit.refused_share)) }
                             @if self.has_costs {
-                                td.n { (shown(limit.admitted_units)) }
-                                td.n { (shown(limit.refused_units)) }
+                                td.n { (grouped(limit.admitted_units)) }
+                                td.n { (grouped(limit.refused_units)) }
                             }
                         }
                     }

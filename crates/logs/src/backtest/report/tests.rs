@@ -6,9 +6,9 @@ use tollgate_limit::{
 };
 
 use super::{LogSummary, Report, share};
-use crate::command::backtest::{
-    engine::Plans,
-    tally::{self, PolicyTally},
+use crate::backtest::{
+    plan::Plans,
+    tally::{self, PolicyTally, most_refused::MostRefused},
 };
 
 fn plans(change: impl FnOnce(&mut LimitSpec)) -> Plans {
@@ -61,7 +61,7 @@ fn nothing_is_noted_where_all_is_well() {
         text.contains("applies to no request (no matching request has ip)"),
         "{text}"
     );
-    assert!(report.page().contains("Applies to no request"));
+    assert!(report.html().contains("Applies to no request"));
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn counters_that_were_dropped_are_told() {
     let report = report(|_| (), &stats);
     let told = "exceeded 256 MiB: 1 007 were evicted, 7 of them at their limit";
     assert!(report.to_string().contains(told), "{report}");
-    assert!(report.page().contains(told));
+    assert!(report.html().contains(told));
     let json = serde_json::to_value(&report).unwrap();
     assert_eq!(json["counters"]["evicted_at_limit"], 7);
 }
@@ -123,7 +123,7 @@ fn limits_that_are_tested_in_another_way_than_they_run_are_told() {
 fn counts_of_a_sketch_are_told_as_ranges() {
     let change = |tally: &mut PolicyTally| {
         let limit = tally.limits[0].as_mut().unwrap();
-        limit.most_refused = crate::command::backtest::refused::MostRefused::new(1);
+        limit.most_refused = MostRefused::new(1);
         for (key, value) in [(1, "a"), (1, "a"), (2, "b")] {
             let key = KeyHash::from_halves(key, key);
             limit.most_refused.count(key, [value].into_iter());

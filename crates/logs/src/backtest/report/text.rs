@@ -2,11 +2,8 @@
 
 use std::fmt;
 
-use super::{
-    Caveat, LimitReport, PolicyReport, Report,
-    words::{percent, requests, span},
-};
-use crate::output::{Table, shown};
+use super::{Caveat, LimitReport, PolicyReport, Report};
+use crate::format::{Table, grouped, percent, requests, span};
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +31,7 @@ impl Report {
             log.form
         )];
         if log.unreadable > 0 {
-            lines.push(format!("unreadable lines: {}", shown(log.unreadable)));
+            lines.push(format!("unreadable lines: {}", grouped(log.unreadable)));
             lines.extend(log.faults.iter().map(|fault| format!("  {fault}")));
         }
         lines.join("\n")
@@ -60,21 +57,21 @@ impl Report {
                 let mut row = vec![
                     format!("{}/{}", policy.name, limit.name),
                     limit.algorithm.to_owned(),
-                    shown(limit.capacity),
+                    grouped(limit.capacity),
                     span(limit.window),
-                    shown(limit.admitted),
-                    shown(limit.refused),
+                    grouped(limit.admitted),
+                    grouped(limit.refused),
                     percent(limit.refused_share),
                 ];
                 if self.has_costs {
-                    row.extend([shown(limit.admitted_units), shown(limit.refused_units)]);
+                    row.extend([grouped(limit.admitted_units), grouped(limit.refused_units)]);
                 }
                 table.row(row);
             }
             if policy.limits.len() > 1 {
                 let mut row = vec![format!("{}, all limits", policy.name)];
                 row.extend([(); 3].map(|()| String::new()));
-                row.extend([shown(policy.admitted), shown(policy.refused)]);
+                row.extend([grouped(policy.admitted), grouped(policy.refused)]);
                 table.row(row);
             }
         }
@@ -122,12 +119,12 @@ impl Report {
                 "The counters exceeded {} MiB: {} were evicted, {} of them at their limit. \
                  Refusals may be under-counted.",
                 self.counters.max_bytes >> 20,
-                shown(
+                grouped(
                     self.counters
                         .evicted
                         .saturating_add(self.counters.evicted_at_limit)
                 ),
-                shown(self.counters.evicted_at_limit),
+                grouped(self.counters.evicted_at_limit),
             ));
         }
         if !self.exceeded.is_empty() {
@@ -192,11 +189,11 @@ impl super::KeyReport {
     /// How often it was refused, and how exact that is.
     pub(super) fn count(&self) -> String {
         match self.too_high_by {
-            0 => shown(self.refused),
+            0 => grouped(self.refused),
             too_high_by => format!(
                 "{} to {}",
-                shown(self.refused.saturating_sub(too_high_by)),
-                shown(self.refused)
+                grouped(self.refused.saturating_sub(too_high_by)),
+                grouped(self.refused)
             ),
         }
     }

@@ -6,7 +6,7 @@ use tollgate_limit::{AMBIGUOUS_PATH, Attributes, Limit};
 
 /// What the requests so far have offered to one limit.
 #[derive(Debug)]
-pub(super) struct Coverage {
+pub(crate) struct Coverage {
     /// The limit's attributes that no request has had.
     missing: BTreeSet<String>,
     has_match: bool,
@@ -15,7 +15,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    pub(super) fn new(limit: &Limit) -> Self {
+    pub(crate) fn new(limit: &Limit) -> Self {
         // Any log with paths can show an ambiguous one.
         let names = limit
             .attributes()
@@ -27,7 +27,7 @@ impl Coverage {
         }
     }
 
-    pub(super) fn observe(&mut self, limit: &Limit, attributes: &Attributes<'_>) {
+    pub(crate) fn observe(&mut self, limit: &Limit, attributes: &Attributes<'_>) {
         self.missing.retain(|name| attributes.value(name).is_none());
         if !self.has_key && limit.matches(attributes) {
             self.has_match = true;
@@ -39,7 +39,7 @@ impl Coverage {
     }
 
     /// A warning if the limit uses attributes that no request had.
-    pub(super) fn warning(&self, limit: &Limit) -> Option<String> {
+    pub(crate) fn warning(&self, limit: &Limit) -> Option<String> {
         let names = self.missing_names().filter(|_| !limit.is_concurrency())?;
         Some(format!(
             "{}/{} uses {names}, which no request in the log has. If live requests do, the results will differ.",
@@ -49,7 +49,7 @@ impl Coverage {
     }
 
     /// The cause, for a limit that decided no request.
-    pub(super) fn why_unused(&self, limit: &Limit) -> String {
+    pub(crate) fn why_unused(&self, limit: &Limit) -> String {
         if self.has_key {
             "matching requests are exempt, unlimited, invalid or without a cost".to_owned()
         } else if self.has_match {

@@ -10,14 +10,14 @@ use std::collections::{BTreeSet, HashMap};
 
 use tollgate_limit::KeyHash;
 
-use crate::access_log::printable;
+use crate::format::printable;
 
 /// The most characters that are kept of a value.
 const MAX_SHOWN: usize = 64;
 
 /// The keys that are refused most.
 #[derive(Debug)]
-pub(super) struct MostRefused {
+pub(crate) struct MostRefused {
     places: usize,
     keys: HashMap<KeyHash, Place>,
     /// The same keys by their refusals.
@@ -34,18 +34,18 @@ struct Place {
 
 /// A key and how often it was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct RefusedKey {
+pub(crate) struct RefusedKey {
     /// The values of the key's attributes.
-    pub(super) values: Vec<String>,
+    pub(crate) values: Vec<String>,
     /// How often it was refused.
-    pub(super) refused: u64,
+    pub(crate) refused: u64,
     /// What the count may be too high by.
-    pub(super) too_high_by: u64,
+    pub(crate) too_high_by: u64,
 }
 
 impl MostRefused {
     /// Nothing refused.
-    pub(super) fn new(places: usize) -> Self {
+    pub(crate) fn new(places: usize) -> Self {
         Self {
             places: places.max(1),
             keys: HashMap::new(),
@@ -55,12 +55,12 @@ impl MostRefused {
     }
 
     /// Whether every key has its own count.
-    pub(super) const fn is_exact(&self) -> bool {
+    pub(crate) const fn is_exact(&self) -> bool {
         self.exact
     }
 
     /// Counts a refusal of a key that has these values.
-    pub(super) fn count(&mut self, key: KeyHash, values: impl Iterator<Item = impl AsRef<str>>) {
+    pub(crate) fn count(&mut self, key: KeyHash, values: impl Iterator<Item = impl AsRef<str>>) {
         if let Some(place) = self.keys.get_mut(&key) {
             self.by_count.remove(&(place.count, key));
             place.count = place.count.saturating_add(1);
@@ -88,7 +88,7 @@ impl MostRefused {
     }
 
     /// The keys with the most refusals, the most first; equal ones by their values.
-    pub(super) fn first(&self, wanted: usize) -> Vec<RefusedKey> {
+    pub(crate) fn first(&self, wanted: usize) -> Vec<RefusedKey> {
         let mut all: Vec<_> = self.keys.values().collect();
         all.sort_unstable_by(|one, other| {
             let more = other.count.cmp(&one.count);

@@ -13,7 +13,7 @@ use tollgate_limit::{KeyHash, Nanos};
 
 /// Peaks of many keys.
 #[derive(Debug)]
-pub(super) struct Peaks {
+pub(crate) struct Peaks {
     period: Nanos,
     most_keys: usize,
     keys: HashMap<KeyHash, Peak>,
@@ -31,26 +31,26 @@ struct Peak {
 
 /// What keys ask for at most in one period.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PeakSummary {
+pub(crate) struct PeakSummary {
     /// The period.
-    pub(super) period: Nanos,
+    pub(crate) period: Nanos,
     /// Keys, or how many there are about.
-    pub(super) keys: u64,
+    pub(crate) keys: u64,
     /// Whether every key was looked at.
-    pub(super) exact: bool,
+    pub(crate) exact: bool,
     /// 99 % of keys ask for at most this.
-    pub(super) p99: u64,
+    pub(crate) p99: u64,
     /// 99.9 % of keys ask for at most this.
-    pub(super) p999: u64,
+    pub(crate) p999: u64,
     /// The most that a key asks for, of those looked at.
-    pub(super) most: u64,
+    pub(crate) most: u64,
     /// How many of the keys looked at have a peak of 0, 1, up to 3, up to 7, and so on.
-    pub(super) by_power: Vec<u64>,
+    pub(crate) by_power: Vec<u64>,
 }
 
 impl Peaks {
     /// Nothing counted.
-    pub(super) fn new(period: Nanos, most_keys: usize) -> Self {
+    pub(crate) fn new(period: Nanos, most_keys: usize) -> Self {
         Self {
             period,
             most_keys: most_keys.max(1),
@@ -60,7 +60,7 @@ impl Peaks {
     }
 
     /// Counts what a key asked for. Times must not go back.
-    pub(super) fn count(&mut self, now: Nanos, key: KeyHash, units: u64) {
+    pub(crate) fn count(&mut self, now: Nanos, key: KeyHash, units: u64) {
         if !ends_in(key, self.zeros) {
             return;
         }
@@ -79,7 +79,7 @@ impl Peaks {
     }
 
     /// What most keys stay within; `None` if there was no key.
-    pub(super) fn summary(&self) -> Option<PeakSummary> {
+    pub(crate) fn summary(&self) -> Option<PeakSummary> {
         let mut peaks: Vec<u64> = self.keys.values().map(|peak| peak.most).collect();
         peaks.sort_unstable();
         let most = *peaks.last()?;

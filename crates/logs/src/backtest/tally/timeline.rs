@@ -14,7 +14,7 @@ const STEPS: [u64; 19] = [
 
 /// Counts of equal steps of time.
 #[derive(Clone, Debug)]
-pub(super) struct Timeline {
+pub(crate) struct Timeline {
     start: Nanos,
     step: Nanos,
     steps: Vec<Step>,
@@ -22,16 +22,16 @@ pub(super) struct Timeline {
 
 /// What came in one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Step {
+pub(crate) struct Step {
     /// Requests admitted.
-    pub(super) admitted: u64,
+    pub(crate) admitted: u64,
     /// Requests refused.
-    pub(super) refused: u64,
+    pub(crate) refused: u64,
 }
 
 impl Timeline {
     /// The steps from the first request to the last one, aligned to the epoch.
-    pub(super) fn new(first: Nanos, last: Nanos) -> Self {
+    pub(crate) fn new(first: Nanos, last: Nanos) -> Self {
         let span = last.saturating_sub(first).as_nanos();
         let fits =
             |seconds: &u64| span / Nanos::from_millis(seconds * 1000).as_nanos() < MOST_STEPS - 1;
@@ -48,7 +48,7 @@ impl Timeline {
     }
 
     /// Counts a request.
-    pub(super) fn count(&mut self, now: Nanos, is_admitted: bool) {
+    pub(crate) fn count(&mut self, now: Nanos, is_admitted: bool) {
         let step = now.saturating_sub(self.start).as_nanos() / self.step.as_nanos().max(1);
         let step = usize::try_from(step.min(MOST_STEPS)).unwrap_or(0);
         if self.steps.len() <= step {
@@ -61,17 +61,17 @@ impl Timeline {
     }
 
     /// When the first step starts.
-    pub(super) const fn start(&self) -> Nanos {
+    pub(crate) const fn start(&self) -> Nanos {
         self.start
     }
 
     /// How long a step is.
-    pub(super) const fn step(&self) -> Nanos {
+    pub(crate) const fn step(&self) -> Nanos {
         self.step
     }
 
     /// The steps up to the last one with a request.
-    pub(super) fn steps(&self) -> &[Step] {
+    pub(crate) fn steps(&self) -> &[Step] {
         &self.steps
     }
 }

@@ -6,10 +6,9 @@
 use maud::{Markup, html};
 use tollgate_limit::Nanos;
 
-use super::super::words::instant;
 use crate::{
-    command::backtest::timeline::{Step, Timeline},
-    output::shown,
+    backtest::tally::timeline::{Step, Timeline},
+    format::{grouped, instant},
 };
 
 /// A drawing's width and height, and the height of its bars.
@@ -38,7 +37,7 @@ pub(super) fn timeline(timeline: &Timeline) -> Markup {
                 @if all(step) > 0 {
                     g {
                         title {
-                            (at(place)) ": " (shown(step.admitted)) " admitted, " (shown(step.refused))
+                            (at(place)) ": " (grouped(step.admitted)) " admitted, " (grouped(step.refused))
                             " refused"
                         }
                         (bar("admitted", (place, count), (0, step.admitted), most))
@@ -64,7 +63,7 @@ pub(super) fn peaks(by_power: &[u64], capacity: Option<u64>) -> Markup {
                 @let (low, high) = range(place);
                 @let class = if capacity.is_some_and(|capacity| low > capacity) { "refused" } else { "admitted" };
                 g {
-                    title { (shown(*keys)) " keys peak at " (shown(low)) " to " (shown(high)) }
+                    title { (grouped(*keys)) " keys peak at " (grouped(low)) " to " (grouped(high)) }
                     (bar(class, (place, count), (0, *keys), most))
                 }
                 text x=(middle(place)) y=(HEIGHT - 4) text-anchor="middle" { (short(low)) }
@@ -79,7 +78,7 @@ fn drawing(most: u64, content: Markup) -> Markup {
         svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img" {
             line x1="0" y1=(TOP) x2=(WIDTH) y2=(TOP) {}
             line x1="0" y1=(ground) x2=(WIDTH) y2=(ground) {}
-            text x="0" y=(TOP - 5) { (shown(most)) }
+            text x="0" y=(TOP - 5) { (grouped(most)) }
             (content)
         }
     }

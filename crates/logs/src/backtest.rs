@@ -1,0 +1,88 @@
+//! Evaluates policies against logs, in virtual time and without a cluster.
+//!
+//! Requests are sorted by time, and each is checked against every policy at its logged time. Memory is
+//! bounded; only the sort's temporary files grow with the logs.
+
+mod engine;
+mod input;
+mod plan;
+mod report;
+mod tally;
+
+use indicatif::ProgressBar;
+use tollgate_limit::Policies;
+
+use self::{engine::Engine, plan::Plans};
+pub use self::{plan::PlanError, report::Report};
+pub use crate::sort::SortBounds;
+use crate::{LogError, LogOptions, access_log::TimeFormat, format::restart_as_bar};
+
+/// The policies that a backtest evaluates.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Backtest {
+    policies: Policies,
+    plans: Plans,
+}
+
+/// The settings of a backtest.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// The logs to read.
+    pub logs: LogOptions,
+    /// The time field; by default the first of the usual names.
+    pub time: Option<String>,
+    /// The format of the time field; detected if `None`.
+    pub time_format: Option<TimeFormat>,
+    /// The share of its requests, from 0 to 1, that a limit may refuse without being reported as exceeded.
+    pub max_refused_share: Option<f64>,
+    /// The resources for sorting the requests by time.
+    pub sort: SortBounds,
+}
+
+impl Backtest {
+    /// Selects the policy named `only`, or else every policy. Policies are evaluated independently.
+    ///
+    /// # Errors
+    /// The policy does not exist, there is no limit, or the limits use too many attributes.
+    pub fn new(policies: Policies, only: Option<&str>) -> Result<Self, PlanError> {
+        let plans = Plans::new(&policies, only)?;
+        Ok(Self { policies, plans })
+    }
+
+    /// Reads the logs and checks their requests in time order.
+    ///
+    /// # Errors
+    /// A log is unreadable or does not fit the options, or the sort cannot use its temporary files.
+    pub fn run(self, options: &Options, progress: &ProgressBar) -> Result<Report, LogError> {
+        let Self { policies, plans } = self;
+        let ordered = input::read(options, &plans, progress)?;
+        restart_as_bar(progress, ordered.summary.requests);
+        progress.set_message("evaluating");
+        let mut engine = Engine::new(policies);
+        engine.as_given = options.logs.as_given;
+        let mut tallies = tally::new(&plans.plans, ordered.first, ordered.last);
+        let mut outcomes = Vec::new();
+        for request in progress.wrap_iter(ordered.requests) {
+            let request = request.map_err(input::sort_error)?;
+            let values: Vec<&str> = request.values().collect();
+            for (plan, tally) in plans.plans.iter().zip(&mut tallies) {
+                outcomes.clear();
+                match engine.check(plan, request.time, (&values, request.cost), &mut outcomes) {
+                    Ok(attributes) => tally.count(plan, request.time, &attributes, &outcomes),
+                    Err(error) => {
+                        tally.observe(plan, &engine.attributes(plan, &values));
+                        tally.count_fault(&error);
+                    }
+                }
+            }
+        }
+        Ok(Report::new(
+            ordered.summary,
+            (&plans.plans, &tallies),
+            &engine.stats(),
+            options.max_refused_share,
+        ))
+    }
+}

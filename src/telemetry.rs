@@ -1,0 +1,9 @@
+//! The node's log and its trace export.
+
+mod log;
+mod traces;
+
+pub(crate) use self::{
+    log::{Log, LogLines},
+    traces::Traces,
+};
