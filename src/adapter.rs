@@ -31,37 +31,37 @@ use tollgate_node::{
 };
 use tracing::{error, info, warn};
 
-use self::reload_state::{Certificates, InForce, Reloads};
+use self::reload_state::{ActiveCertificate, ActivePolicies, Reloads};
 use crate::{
     config::{ConfigError, CredentialTexts, Identity, PolicyFile, Settings},
-    telemetry::LogLines,
+    telemetry::LogQueue,
 };
 
 /// A running node, and what the edges need beside it.
 #[derive(Debug)]
-pub(crate) struct Edge {
+pub(crate) struct NodeAdapter {
     node: Arc<Node>,
-    policies: InForce,
-    certificates: Certificates,
+    policies: ActivePolicies,
+    certificates: ActiveCertificate,
     pub(crate) envoy_reloads: Reloads,
     pub(crate) grpc_tls_reloads: Reloads,
-    log: Arc<LogLines>,
+    log: Arc<LogQueue>,
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
 }
 
-impl Edge {
+impl NodeAdapter {
     pub(crate) fn new(
         node: Arc<Node>,
         settings: Settings,
         certificate: Lifetime,
         identity: &Identity,
-        log: Arc<LogLines>,
+        log: Arc<LogQueue>,
     ) -> Self {
         Self {
             node,
-            policies: InForce::new(settings),
-            certificates: Certificates::new(certificate, identity),
+            policies: ActivePolicies::new(settings),
+            certificates: ActiveCertificate::new(certificate, identity),
             envoy_reloads: Reloads::default(),
             grpc_tls_reloads: Reloads::default(),
             log,
@@ -92,8 +92,8 @@ impl Edge {
 
     /// Puts other policies in force; counters and tallies go on.
     pub(crate) fn replace_policies(&self, file: PolicyFile) {
-        let in_force = self.node.policies();
-        let gone = in_force.iter().map(|(name, _)| name);
+        let active = self.node.policies();
+        let gone = active.iter().map(|(name, _)| name);
         let gone: Vec<_> = gone
             .filter(|name| file.policies.policy(name).is_none())
             .collect();
@@ -103,7 +103,7 @@ impl Edge {
                 "policies are gone: checks that name them are errors now"
             );
         }
-        let old = in_force.fingerprint();
+        let old = active.fingerprint();
         let new = file.policies.fingerprint();
         // A policy that is new is never answered with another's settings.
         self.policies.replace(file.settings);
@@ -119,7 +119,7 @@ impl Edge {
 
     /// Tells of policies that cannot be put in force.
     pub(crate) fn reject_policies(&self, error: &ConfigError) {
-        self.policies.reloads.reject(error);
+        self.policies.reloads.record_failure(error);
         error!(%error, "the new policies are wrong: the last good ones stay in force");
     }
 
@@ -157,7 +157,7 @@ impl Edge {
     fn activate(&self, credentials: &Credentials) -> bool {
         if let Err(error) = self.node.replace_credentials(credentials) {
             // They were checked: a bug, which must not end the node.
-            error!(%error, "checked certificates cannot be used");
+            error!(%error, "cannot activate the validated certificates");
             return false;
         }
         self.certificates
@@ -171,19 +171,19 @@ impl Edge {
         if !self.activate(credentials) {
             return;
         }
-        self.certificates.reloads.take();
+        self.certificates.reloads.record_success();
         let days = self.certificates.remaining().as_secs() / 86_400;
         info!(days, "new certificates are in force");
     }
 
     /// Tells of credentials that cannot be put in force.
     pub(crate) fn reject_credentials(&self, error: &ConfigError) {
-        self.certificates.reloads.reject(error);
+        self.certificates.reloads.record_failure(error);
         error!(%error, "the new certificates are wrong: the last good ones stay in force");
     }
 }
 
-impl Checker for Edge {
+impl Checker for NodeAdapter {
     fn now(&self) -> Nanos {
         self.node.now()
     }
@@ -268,7 +268,7 @@ fn switches(node: &Node) -> Switches {
     }
 }
 
-impl DirectLimiter for Edge {
+impl DirectLimiter for NodeAdapter {
     fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting {
         match self.node.count(operations, timeout) {
             tollgate_node::Counting::Now(states) => Counting::Now(states),

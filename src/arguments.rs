@@ -90,10 +90,10 @@ pub struct DevArguments {
     #[arg(long, value_name = "DIR")]
     pub envoy_config: Option<PathBuf>,
     /// Maximum time for a check (default: 50ms)
-    #[arg(long, value_name = "DURATION", value_parser = span)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub check_deadline: Option<Duration>,
     /// Time to wait for a key's owner before failing over (default: 20ms, more on a slow network)
-    #[arg(long, value_name = "DURATION", value_parser = span)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub forward_timeout: Option<Duration>,
     /// Counter memory per node, in MiB (default: 256)
     #[arg(long, value_name = "MIB")]
@@ -208,7 +208,7 @@ pub struct TopArguments {
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Refresh interval, at least 100ms
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = pause)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = refresh_interval)]
     pub interval: Duration,
     /// Exit after N refreshes; the first shows no rates
     #[arg(long, value_name = "N")]
@@ -242,7 +242,7 @@ pub struct CertsInitArguments {
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,
     /// Validity period of the CA (default: 3653d)
-    #[arg(long, value_name = "DURATION", value_parser = span)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub valid_for: Option<Duration>,
     /// Succeed without changes if all files already exist
     #[arg(long)]
@@ -272,7 +272,7 @@ pub struct CertsIssueArguments {
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub out: PathBuf,
     /// Validity period of the certificate (default: 366d)
-    #[arg(long, value_name = "DURATION", value_parser = span)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub valid_for: Option<Duration>,
     /// Overwrite existing certificate and key files
     #[arg(long)]
@@ -312,17 +312,17 @@ pub struct PoliciesCheckArguments {
     pub domain: Option<String>,
 }
 
-fn span(text: &str) -> Result<Duration, String> {
-    let span = duration::parse(text).map_err(|error| error.to_string())?;
-    Ok(span.into())
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let nanos = duration::parse(text).map_err(|error| error.to_string())?;
+    Ok(nanos.into())
 }
 
-fn pause(text: &str) -> Result<Duration, String> {
-    let pause = span(text)?;
-    if pause < Duration::from_millis(100) {
+fn refresh_interval(text: &str) -> Result<Duration, String> {
+    let interval = parse_duration(text)?;
+    if interval < Duration::from_millis(100) {
         return Err("must be at least 100ms".to_owned());
     }
-    Ok(pause)
+    Ok(interval)
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {

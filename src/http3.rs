@@ -26,7 +26,7 @@ use tollgate_node::transport::Http3Connection;
 use tracing::debug;
 
 use self::bounded::{BoundedConnection, BoundedStream};
-use crate::adapter::Edge;
+use crate::adapter::NodeAdapter;
 
 /// The most concurrent requests of one connection.
 const MAX_STREAMS: u16 = 128;
@@ -42,7 +42,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// Serves `connections` until `draining` is set, and returns once their requests are answered.
 pub(crate) async fn serve(
     mut connections: mpsc::Receiver<Http3Connection>,
-    http: Arc<Http<Edge, Edge>>,
+    http: Arc<Http<NodeAdapter, NodeAdapter>>,
     draining: watch::Receiver<bool>,
 ) {
     let mut tasks = JoinSet::new();
@@ -73,7 +73,7 @@ pub(crate) async fn serve(
 
 async fn serve_connection(
     accepted: Http3Connection,
-    http: Arc<Http<Edge, Edge>>,
+    http: Arc<Http<NodeAdapter, NodeAdapter>>,
     draining: watch::Receiver<bool>,
 ) -> Result<(), BoxError> {
     let quic = accepted.connection;
@@ -147,7 +147,7 @@ type Stream = RequestStream<BoundedStream<BidiStream<Bytes>>, Bytes>;
 /// Serves one request, bounded in size and time.
 async fn serve_request(
     resolver: RequestResolver<BoundedConnection, Bytes>,
-    handler: Arc<Multiplexed<Edge, Edge>>,
+    handler: Arc<Multiplexed<NodeAdapter, NodeAdapter>>,
 ) -> Result<(), BoxError> {
     let config = handler.config();
     let (request, mut stream) =

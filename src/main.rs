@@ -14,7 +14,7 @@ fn main() -> ExitCode {
         Ok(exit) => exit.into(),
         Err(failure) => {
             if !failure.is_closed_pipe() {
-                // Nowhere is left to say that standard error is gone.
+                // A failure to write to standard error cannot be reported.
                 drop(writeln!(std::io::stderr(), "tollgate: {failure}"));
             }
             failure.exit().into()

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use self::debounce::{Content, Look, Settling};
+use self::debounce::{Content, Debouncer, Poll};
 use crate::config::{ConfigError, Digest};
 
 pub(crate) use self::{
@@ -28,7 +28,7 @@ pub(crate) use self::{
 /// Between two looks at files that have not changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Between two looks at files that have: they may be half written.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(250);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Files that make one thing together.
 pub(crate) trait Source: Send + 'static {
@@ -45,75 +45,75 @@ pub(crate) trait Source: Send + 'static {
     fn digest(text: &Self::Text) -> Digest;
 
     /// Puts a new text in force, or tells why not.
-    fn take(&mut self, read: Result<Self::Text, ConfigError>);
+    fn apply(&mut self, read: Result<Self::Text, ConfigError>);
 
     /// Called after every look.
-    fn looked(&mut self) {}
+    fn after_poll(&mut self) {}
 }
 
 /// A watch that goes on until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    asked: mpsc::Sender<LookNow>,
+    requests: mpsc::Sender<ReloadNow>,
 }
 
 /// What the files say now is whole.
 #[derive(Clone, Copy, Debug)]
-struct LookNow;
+struct ReloadNow;
 
 impl Watch {
     /// Watches files of which the content `in_force` was read last.
-    pub(crate) fn start<S: Source>(source: S, in_force: Digest) -> io::Result<Self> {
-        let (asked, asks) = mpsc::channel();
+    pub(crate) fn start<S: Source>(source: S, active: Digest) -> io::Result<Self> {
+        let (requests, receiver) = mpsc::channel();
         let thread = thread::Builder::new().name(S::NAME.to_owned());
         // It is never joined: a file that cannot be read to its end must not hold up the node's.
-        thread.spawn(move || watch(source, in_force, &asks))?;
-        Ok(Self { asked })
+        thread.spawn(move || watch(source, active, &receiver))?;
+        Ok(Self { requests })
     }
 
     /// Looks at once, and takes what is there without a second look.
-    pub(crate) fn look_now(&self) {
-        if self.asked.send(LookNow).is_err() {
+    pub(crate) fn reload_now(&self) {
+        if self.requests.send(ReloadNow).is_err() {
             tracing::error!("files are not watched any more: restart the node");
         }
     }
 }
 
-fn watch<S: Source>(mut source: S, in_force: Digest, asks: &mpsc::Receiver<LookNow>) {
-    let mut settling = Settling::new(Content::Text(in_force));
+fn watch<S: Source>(mut source: S, active: Digest, receiver: &mpsc::Receiver<ReloadNow>) {
+    let mut debouncer = Debouncer::new(Content::Text(active));
     let mut pause = POLL_INTERVAL;
     loop {
-        let is_whole = match asks.recv_timeout(pause) {
+        let is_complete = match receiver.recv_timeout(pause) {
             Err(RecvTimeoutError::Timeout) => false,
             Err(RecvTimeoutError::Disconnected) => return,
-            Ok(LookNow) => true,
+            Ok(ReloadNow) => true,
         };
         let read = source.read();
         let content = match &read {
             Ok(text) => Content::Text(S::digest(text)),
             Err(error) => Content::Unreadable(error.clone()),
         };
-        let look = if is_whole {
-            settling.look_at_whole(content)
+        let poll = if is_complete {
+            debouncer.poll_complete(content)
         } else {
-            settling.look(content)
+            debouncer.poll(content)
         };
-        pause = match look {
-            Look::Known => POLL_INTERVAL,
-            Look::Unsettled => SETTLE_INTERVAL,
-            Look::Restless => {
+        pause = match poll {
+            Poll::Unchanged => POLL_INTERVAL,
+            Poll::Unconfirmed => CONFIRM_INTERVAL,
+            Poll::KeepsChanging => {
                 let files = S::NAME;
                 tracing::warn!(
                     files,
                     "files change all the time: nothing new of them is taken"
                 );
-                SETTLE_INTERVAL
+                CONFIRM_INTERVAL
             }
-            Look::New => {
-                source.take(read);
+            Poll::Stable => {
+                source.apply(read);
                 POLL_INTERVAL
             }
         };
-        source.looked();
+        source.after_poll();
     }
 }

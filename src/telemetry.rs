@@ -4,6 +4,6 @@ mod log;
 mod traces;
 
 pub(crate) use self::{
-    log::{Log, LogLines},
+    log::{Log, LogQueue},
     traces::Traces,
 };

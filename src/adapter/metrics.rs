@@ -30,7 +30,7 @@ pub(super) fn snapshot(node: &Node) -> MetricsSnapshot {
             given_back: report.given_back,
         },
         replicas: replicas(&report.replicas, report.store.foreign),
-        known_denials: number(report.known_denials),
+        known_denials: to_u64(report.known_denials),
         switches: super::switches(node),
         degraded_admissions: report.degraded_admissions,
         local_shares: report.local_shares,
@@ -102,7 +102,7 @@ fn peer(report: PeerReport) -> PeerMetrics {
         } else {
             Breaker::Open
         },
-        forwarded: answered(&report.latencies).saturating_add(report.timeouts),
+        forwarded: response_count(&report.latencies).saturating_add(report.timeouts),
         timeouts: report.timeouts,
         openings: report.openings,
         connects: report.connects,
@@ -112,43 +112,43 @@ fn peer(report: PeerReport) -> PeerMetrics {
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "a lag of months needs no nanosecond"
+    reason = "metrics do not need nanosecond precision"
 )]
 fn follower(report: &FollowerReport) -> FollowerMetrics {
     FollowerMetrics {
         lag_seconds: report.lag.as_nanos() as f64 / 1e9,
-        waiting_series: number(report.waiting_series),
-        slots_to_copy: number(report.slots_to_copy),
+        waiting_series: to_u64(report.waiting_series),
+        slots_to_copy: to_u64(report.slots_to_copy),
     }
 }
 
 fn replicas(report: &ReplicaReport, foreign: u64) -> ReplicaMetrics {
     ReplicaMetrics {
-        incoming_slots: number(report.incoming_slots),
-        outgoing_slots: number(report.outgoing_slots),
+        incoming_slots: to_u64(report.incoming_slots),
+        outgoing_slots: to_u64(report.outgoing_slots),
         sent: report.sent,
         handed_over_slots: report.handed_over_slots,
         taken_in: report.taken_in,
         reconciled: report.reconciled,
         lost: report.lost,
-        owed_slots: number(report.owed_slots),
+        owed_slots: to_u64(report.owed_slots),
         foreign_counters: foreign,
     }
 }
 
 /// A number as metrics have it.
-pub(super) fn number(count: usize) -> u64 {
+pub(super) fn to_u64(count: usize) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }
 
-fn answered(latencies: &LatencyReading) -> u64 {
+fn response_count(latencies: &LatencyReading) -> u64 {
     latencies.buckets.iter().sum()
 }
 
 /// The latencies of all peers together.
 #[expect(
     clippy::cast_precision_loss,
-    reason = "a sum of latencies needs no nanosecond after months"
+    reason = "metrics do not need nanosecond precision"
 )]
 fn forward_latency(peers: &[PeerReport]) -> LatencyHistogram {
     let of_bucket = |at: usize| {
@@ -164,6 +164,9 @@ fn forward_latency(peers: &[PeerReport]) -> LatencyHistogram {
             .map(|(at, bound)| (*bound as f64 / 1e6, of_bucket(at)))
             .collect(),
         sum_seconds: sum_nanos as f64 / 1e9,
-        count: peers.iter().map(|peer| answered(&peer.latencies)).sum(),
+        count: peers
+            .iter()
+            .map(|peer| response_count(&peer.latencies))
+            .sum(),
     }
 }

@@ -13,9 +13,9 @@ use tollgate_api::{
 use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
 use tollgate_node::{Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport};
 
-use super::{Edge, metrics, read_counter, switches};
+use super::{NodeAdapter, metrics, read_counter, switches};
 
-impl Operator for Edge {
+impl Operator for NodeAdapter {
     fn cluster(&self) -> ClusterView {
         let report = self.node.report();
         ClusterView {
@@ -27,8 +27,8 @@ impl Operator for Edge {
             certificate_remaining: self.certificates.remaining().into(),
             switches: switches(&self.node),
             motion: MotionView {
-                incoming: metrics::number(report.replicas.incoming_slots),
-                outgoing: metrics::number(report.replicas.outgoing_slots),
+                incoming: metrics::to_u64(report.replicas.incoming_slots),
+                outgoing: metrics::to_u64(report.replicas.outgoing_slots),
                 is_warm: report.replicas.is_warm,
             },
             members: report
@@ -216,8 +216,8 @@ fn traffic_view(node: &Node) -> TrafficView {
 }
 
 fn limit_traffic(metrics: LimitMetrics) -> LimitTraffic {
-    let sum = |said: &[(DecidedBy, u64)]| {
-        let counts = said.iter().map(|(_, count)| *count);
+    let sum = |totals: &[(DecidedBy, u64)]| {
+        let counts = totals.iter().map(|(_, count)| *count);
         counts.fold(0, u64::saturating_add)
     };
     let by_fallback = metrics.allowed.iter().chain(&metrics.refused);

@@ -21,19 +21,19 @@ use crate::config::{ConfigError, Identity, PolicySettings, Settings};
 pub(crate) struct Reloads {
     /// Why the newest is not in force, in one line.
     rejection: ArcSwapOption<String>,
-    taken: AtomicU64,
+    successes: AtomicU64,
     failures: AtomicU64,
 }
 
 impl Reloads {
     /// The newest is in force.
-    pub(crate) fn take(&self) {
+    pub(crate) fn record_success(&self) {
         self.rejection.store(None);
-        self.taken.fetch_add(1, Ordering::Relaxed);
+        self.successes.fetch_add(1, Ordering::Relaxed);
     }
 
     /// The newest is not.
-    pub(crate) fn reject(&self, error: &ConfigError) {
+    pub(crate) fn record_failure(&self, error: &ConfigError) {
         let text = error.to_string();
         let line = text.lines().next().unwrap_or_default();
         self.rejection.store(Some(Arc::new(line.to_owned())));
@@ -52,7 +52,7 @@ impl Reloads {
         let sum =
             |a: &AtomicU64, b: &AtomicU64| a.load(Ordering::Relaxed) + b.load(Ordering::Relaxed);
         ReloadMetrics {
-            reloads: sum(&self.taken, &other.taken),
+            reloads: sum(&self.successes, &other.successes),
             failures: sum(&self.failures, &other.failures),
             is_rejected: self.rejection(other).is_some(),
         }
@@ -61,12 +61,12 @@ impl Reloads {
 
 /// The policies in force, without their limits.
 #[derive(Debug)]
-pub(super) struct InForce {
+pub(super) struct ActivePolicies {
     settings: ArcSwap<Settings>,
     pub(super) reloads: Reloads,
 }
 
-impl InForce {
+impl ActivePolicies {
     pub(super) fn new(settings: Settings) -> Self {
         log_warnings(&settings);
         Self {
@@ -82,7 +82,7 @@ impl InForce {
     pub(super) fn replace(&self, settings: Settings) {
         log_warnings(&settings);
         self.settings.store(Arc::new(settings));
-        self.reloads.take();
+        self.reloads.record_success();
     }
 }
 
@@ -94,13 +94,13 @@ fn log_warnings(settings: &Settings) {
 
 /// When the certificate in force is valid, and what became of newer ones.
 #[derive(Debug)]
-pub(super) struct Certificates {
+pub(super) struct ActiveCertificate {
     pub(super) lifetime: ArcSwap<Lifetime>,
     pub(super) reloads: Reloads,
     pub(super) renews: bool,
 }
 
-impl Certificates {
+impl ActiveCertificate {
     pub(super) fn new(lifetime: Lifetime, identity: &Identity) -> Self {
         Self {
             lifetime: ArcSwap::from_pointee(lifetime),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 const HOUR_MS: u64 = 3_600_000;
 /// From so long before its end a certificate is told of: 30 days.
-const SOON_MS: u64 = 30 * 24 * HOUR_MS;
+const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
 
 /// A check, as it is sent.
 #[derive(Debug, Serialize)]
@@ -45,15 +45,15 @@ impl<'a> CheckBody<'a> {
 
 /// The answer to a check.
 #[derive(Debug, Deserialize)]
-pub(super) struct CheckAnswer {
+pub(super) struct CheckResponse {
     pub(super) allowed: bool,
     #[serde(default)]
-    pub(super) limits: Vec<LimitAnswer>,
+    pub(super) limits: Vec<LimitResult>,
 }
 
 /// What one limit said.
 #[derive(Debug, Deserialize)]
-pub(super) struct LimitAnswer {
+pub(super) struct LimitResult {
     pub(super) name: String,
     pub(super) allowed: bool,
     pub(super) degraded: bool,
@@ -61,7 +61,7 @@ pub(super) struct LimitAnswer {
 
 /// `GET /v1/cluster`.
 #[derive(Debug, Deserialize)]
-pub(super) struct ClusterAnswer {
+pub(super) struct ClusterResponse {
     #[serde(rename = "self")]
     pub(super) this: String,
     pub(super) placement: String,
@@ -76,18 +76,18 @@ pub(super) struct ClusterAnswer {
     certificate_renews: bool,
     // Nodes of an older version do not say what follows.
     #[serde(default)]
-    pub(super) switches: SwitchesAnswer,
-    #[serde(default)]
-    pub(super) motion: MotionAnswer,
+    pub(super) switches: SwitchStates,
+    #[serde(default, rename = "motion")]
+    pub(super) handoff: HandoffProgress,
     #[serde(default)]
     pub(super) warnings: Vec<String>,
-    pub(super) persistence: Option<PersistenceAnswer>,
-    pub(super) members: Vec<MemberAnswer>,
+    pub(super) persistence: Option<PersistenceStatus>,
+    pub(super) members: Vec<Member>,
 }
 
 /// How the cluster's switches stand.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct SwitchesAnswer {
+pub(super) struct SwitchStates {
     #[serde(default)]
     pub(super) kill: bool,
     #[serde(default)]
@@ -96,13 +96,13 @@ pub(super) struct SwitchesAnswer {
 
 /// Slots on their way to the node that answers and away from it.
 #[derive(Debug, Deserialize)]
-pub(super) struct MotionAnswer {
+pub(super) struct HandoffProgress {
     pub(super) slots_in: u64,
     pub(super) slots_out: u64,
     pub(super) warm: bool,
 }
 
-impl Default for MotionAnswer {
+impl Default for HandoffProgress {
     fn default() -> Self {
         Self {
             slots_in: 0,
@@ -114,7 +114,7 @@ impl Default for MotionAnswer {
 
 /// A member of the cluster.
 #[derive(Debug, Deserialize)]
-pub(super) struct MemberAnswer {
+pub(super) struct Member {
     pub(super) id: String,
     pub(super) phase: String,
     pub(super) reachable: bool,
@@ -133,15 +133,19 @@ pub(super) struct MemberAnswer {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct PersistenceAnswer {
+pub(super) struct PersistenceStatus {
     pub(super) last_write_age_ms: Option<u64>,
     pub(super) disk_bytes: u64,
 }
 
-impl ClusterAnswer {
+impl ClusterResponse {
     /// When the certificate of the node that answers expires, if that is soon.
-    pub(super) fn expiry(&self) -> Option<String> {
-        let soon = if self.certificate_renews { 0 } else { SOON_MS };
+    pub(super) fn expiry_warning(&self) -> Option<String> {
+        let soon = if self.certificate_renews {
+            0
+        } else {
+            EXPIRY_WARNING_MS
+        };
         let remaining = self.certificate_remaining_ms.filter(|ms| *ms <= soon)?;
         let this = &self.this;
         Some(match remaining / HOUR_MS {
@@ -152,13 +156,13 @@ impl ClusterAnswer {
     }
 
     /// What is not as it is in a settled cluster, a line for each: switches that are on, slots that move.
-    pub(super) fn unsettled(&self) -> Vec<String> {
-        let SwitchesAnswer { kill, shadow } = self.switches;
-        let MotionAnswer {
+    pub(super) fn notices(&self) -> Vec<String> {
+        let SwitchStates { kill, shadow } = self.switches;
+        let HandoffProgress {
             slots_in,
             slots_out,
             warm,
-        } = self.motion;
+        } = self.handoff;
         let switches = [
             (
                 kill,
@@ -191,9 +195,9 @@ impl ClusterAnswer {
 
     /// The members that told of other policies than this one's.
     pub(super) fn with_other_policies(&self) -> Vec<&str> {
-        let differs = |member: &&MemberAnswer| {
-            let told = member.policies.as_ref();
-            told.is_some_and(|policies| *policies != self.policies)
+        let differs = |member: &&Member| {
+            let reported = member.policies.as_ref();
+            reported.is_some_and(|policies| *policies != self.policies)
         };
         let differing = self.members.iter().filter(differs);
         differing.map(|member| member.id.as_str()).collect()
@@ -204,9 +208,9 @@ impl ClusterAnswer {
 mod tests {
     use serde_json::json;
 
-    use super::ClusterAnswer;
+    use super::ClusterResponse;
 
-    fn cluster(more: serde_json::Value) -> ClusterAnswer {
+    fn cluster(more: serde_json::Value) -> ClusterResponse {
         let mut answer = json!({"self": "n1", "placement": "p", "policies": "a", "members": []});
         let (into, more) = (answer.as_object_mut(), more.as_object().cloned());
         into.unwrap().extend(more.unwrap());
@@ -214,18 +218,15 @@ mod tests {
     }
 
     #[test]
-    fn switches_and_moving_slots_are_told_and_nothing_of_a_settled_cluster() {
-        let unsettled = |more| cluster(more).unsettled();
+    fn only_active_switches_and_handoffs_cause_notices() {
+        let notices = |more| cluster(more).notices();
         let still = json!({"slots_in": 0, "slots_out": 0, "warm": true});
-        assert_eq!(unsettled(json!({})), [""; 0]);
+        assert_eq!(notices(json!({})), [""; 0]);
         let off = json!({"kill": false, "shadow": false});
-        assert_eq!(
-            unsettled(json!({"switches": off, "motion": still})),
-            [""; 0]
-        );
+        assert_eq!(notices(json!({"switches": off, "motion": still})), [""; 0]);
         let on = json!({"kill": true, "shadow": true});
         assert_eq!(
-            unsettled(json!({"switches": on, "motion": still})),
+            notices(json!({"switches": on, "motion": still})),
             [
                 "the kill switch is ON: everything is admitted, nothing is counted",
                 "the shadow switch is ON: nothing is denied"
@@ -233,7 +234,7 @@ mod tests {
         );
         let moving = json!({"slots_in": 7, "slots_out": 0, "warm": false});
         assert_eq!(
-            unsettled(json!({"switches": off, "motion": moving})),
+            notices(json!({"switches": off, "motion": moving})),
             [
                 "slots are moving: 7 on their way to n1, 0 away from it",
                 "n1 still copies the counts of its slots"
@@ -241,7 +242,7 @@ mod tests {
         );
         let leaving = json!({"slots_in": 0, "slots_out": 9, "warm": true});
         assert_eq!(
-            unsettled(json!({"motion": leaving})),
+            notices(json!({"motion": leaving})),
             ["slots are moving: 0 on their way to n1, 9 away from it"]
         );
     }
@@ -261,7 +262,7 @@ mod tests {
             member("n3", None),
         ];
         let answer = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
-        let cluster: ClusterAnswer = serde_json::from_value(answer).unwrap();
+        let cluster: ClusterResponse = serde_json::from_value(answer).unwrap();
         assert_eq!(cluster.with_other_policies(), ["n2"]);
     }
 }

@@ -21,10 +21,12 @@ use crate::{arguments::BenchArguments, output};
 
 pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
     let seconds = arguments.seconds;
-    let say = || format!("{seconds} s of load");
+    let message = || format!("{seconds} s of load");
     let report = match arguments.quic {
-        Some(address) => output::with_spinner(run_quic(quic_load(address, &arguments)?), say).await,
-        None => output::with_spinner(run_http(http_load(&arguments).await?), say).await,
+        Some(address) => {
+            output::with_spinner(run_quic(quic_load(address, &arguments)?), message).await
+        }
+        None => output::with_spinner(run_http(http_load(&arguments).await?), message).await,
     };
     let report = report.map_err(|error| failed(&error))?;
     let summary = Summary::of(&report);

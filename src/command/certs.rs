@@ -39,7 +39,7 @@ pub(super) const CLUSTER_FILE: &str = "cluster.toml";
 /// All that belongs to a new cluster.
 const CLUSTER_FILES: [&str; 4] = [AUTHORITY_CERTIFICATE, AUTHORITY_KEY, HASH_KEY, CLUSTER_FILE];
 /// The shortest that a certificate may be valid.
-const MIN_SPAN: Duration = Duration::from_secs(1);
+const MIN_VALIDITY: Duration = Duration::from_secs(1);
 
 pub(super) fn init(arguments: &CertsInitArguments) -> Result<Exit, Failure> {
     let cluster = ClusterName::new(&arguments.cluster).ok_or_else(|| {
@@ -49,9 +49,9 @@ pub(super) fn init(arguments: &CertsInitArguments) -> Result<Exit, Failure> {
             arguments.cluster
         ))
     })?;
-    check_span(arguments.valid_for)?;
-    let is_there = |name: &&str| arguments.out.join(name).is_file();
-    if arguments.keep && CLUSTER_FILES.iter().all(is_there) {
+    check_validity(arguments.valid_for)?;
+    let exists = |name: &&str| arguments.out.join(name).is_file();
+    if arguments.keep && CLUSTER_FILES.iter().all(exists) {
         output::note("all files already exist; nothing was changed");
         return Ok(Exit::Done);
     }
@@ -94,7 +94,7 @@ pub(super) fn make_cluster(
 }
 
 pub(super) fn issue(arguments: &CertsIssueArguments) -> Result<Exit, Failure> {
-    check_span(arguments.valid_for)?;
+    check_validity(arguments.valid_for)?;
     let secret = arguments
         .secret_file
         .as_deref()
@@ -202,11 +202,11 @@ fn pem_files(folder: &Path, name: &str) -> [PathBuf; 2] {
 }
 
 /// Refuses a certificate that would have expired when it is made.
-fn check_span(valid_for: Option<Duration>) -> Result<(), Failure> {
+fn check_validity(valid_for: Option<Duration>) -> Result<(), Failure> {
     match valid_for {
-        Some(span) if span < MIN_SPAN => Err(Failure::Usage(format!(
+        Some(span) if span < MIN_VALIDITY => Err(Failure::Usage(format!(
             "--valid-for must be at least {} s, for example 90d",
-            MIN_SPAN.as_secs()
+            MIN_VALIDITY.as_secs()
         ))),
         Some(_) | None => Ok(()),
     }

@@ -6,7 +6,7 @@ use http::StatusCode;
 
 use super::{
     Exit, Failure,
-    api_bodies::{CheckAnswer, CheckBody},
+    api_bodies::{CheckBody, CheckResponse},
 };
 use crate::{
     arguments::CheckArguments,
@@ -29,20 +29,20 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     body.peek = arguments.peek;
     let mut node = Connection::new(arguments.to);
     let call = Call::post("/v1/check", body.bytes());
-    let answer = node
+    let response = node
         .call(call)
         .await
         .map_err(|error| Failure::Unanswered(error.to_string()))?;
-    let text = String::from_utf8_lossy(&answer.body);
-    let Ok(parsed) = serde_json::from_slice::<CheckAnswer>(&answer.body) else {
+    let text = String::from_utf8_lossy(&response.body);
+    let Ok(parsed) = serde_json::from_slice::<CheckResponse>(&response.body) else {
         return Err(Failure::Unanswered(format!(
             "{}: {}",
-            answer.status,
+            response.status,
             text.trim()
         )));
     };
-    output::line(indented(&answer.body).as_deref().unwrap_or(&text))?;
-    match (parsed.allowed, answer.status) {
+    output::line(indented(&response.body).as_deref().unwrap_or(&text))?;
+    match (parsed.allowed, response.status) {
         (true, StatusCode::OK) => Ok(Exit::Done),
         (_, status) if status.is_client_error() || status.is_server_error() => Ok(Exit::Refused),
         (_, status) => Err(Failure::Unanswered(format!("unexpected status {status}"))),

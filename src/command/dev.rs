@@ -15,21 +15,21 @@ use tollgate_logs::format::Table;
 
 use self::{
     layout::{ENVOY_FOLDER, Layout},
-    processes::{Children, Ended},
-    readiness::NotSettled,
+    processes::{Exited, Processes},
+    readiness::NotReady,
 };
-use super::{Exit, Failure, signals::Stop};
+use super::{Exit, Failure, signals::StopSignal};
 use crate::{arguments::DevArguments, output};
 
 /// How often free ports are looked for, when others take them in between.
 const MAX_ATTEMPTS: u32 = 5;
 
 pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
-    let mut stop = Stop::new(false)?;
+    let mut stop = StopSignal::new(false)?;
     let mut attempt = 1;
     loop {
         let layout = Layout::make(&arguments)?;
-        let mut children = Children::start(&layout)?;
+        let mut processes = Processes::start(&layout)?;
         if !arguments.json {
             output::note(format_args!(
                 "starting a {}-node cluster, files in {}",
@@ -37,29 +37,29 @@ pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
                 layout.folder()
             ));
         }
-        match first_event(&layout, &mut children, &mut stop).await {
-            Event::Settled => {
-                announce(&layout, &children, arguments.json)?;
-                return watch(layout, children, stop).await;
+        match wait_for_startup(&layout, &mut processes, &mut stop).await {
+            Startup::Ready => {
+                announce(&layout, &processes, arguments.json)?;
+                return supervise(layout, processes, stop).await;
             }
-            Event::NotSettled(reason) => {
-                children.end().await;
+            Startup::NotReady(reason) => {
+                processes.stop().await;
                 return Err(failed(layout, &reason.to_string()));
             }
-            Event::Died(ended)
+            Startup::Died(exited)
                 if arguments.base_port == 0
                     && attempt < MAX_ATTEMPTS
-                    && !ended.was_misconfigured() =>
+                    && !exited.was_misconfigured() =>
             {
-                children.end().await;
+                processes.stop().await;
                 attempt += 1;
             }
-            Event::Died(ended) => {
-                children.end().await;
-                return Err(died(layout, &ended));
+            Startup::Died(exited) => {
+                processes.stop().await;
+                return Err(died(layout, &exited));
             }
-            Event::Stopped => {
-                children.end().await;
+            Startup::Stopped => {
+                processes.stop().await;
                 return Ok(Exit::Done);
             }
         }
@@ -68,35 +68,43 @@ pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
 
 /// What ends the start of a cluster.
 #[derive(Debug)]
-enum Event {
-    Settled,
-    NotSettled(NotSettled),
-    Died(Ended),
+enum Startup {
+    Ready,
+    NotReady(NotReady),
+    Died(Exited),
     Stopped,
 }
 
-async fn first_event(layout: &Layout, children: &mut Children, stop: &mut Stop) -> Event {
+async fn wait_for_startup(
+    layout: &Layout,
+    processes: &mut Processes,
+    stop: &mut StopSignal,
+) -> Startup {
     tokio::select! {
-        settled = readiness::wait(&layout.nodes) => match settled {
-            Ok(()) => Event::Settled,
-            Err(reason) => Event::NotSettled(reason),
+        ready = readiness::wait(&layout.nodes) => match ready {
+            Ok(()) => Startup::Ready,
+            Err(reason) => Startup::NotReady(reason),
         },
-        Some(ended) = children.next_ended() => Event::Died(ended),
-        () = stop.asked() => Event::Stopped,
+        Some(exited) = processes.next_exit() => Startup::Died(exited),
+        () = stop.received() => Startup::Stopped,
     }
 }
 
 /// Tells of nodes that die, until this process is told to stop or none is left.
-async fn watch(layout: Layout, mut children: Children, mut stop: Stop) -> Result<Exit, Failure> {
+async fn supervise(
+    layout: Layout,
+    mut processes: Processes,
+    mut stop: StopSignal,
+) -> Result<Exit, Failure> {
     loop {
         tokio::select! {
-            ended = children.next_ended() => match ended {
-                Some(ended) => output::note(&ended),
+            exited = processes.next_exit() => match exited {
+                Some(exited) => output::note(&exited),
                 None => return Err(failed(layout, "all nodes have exited")),
             },
-            () = stop.asked() => {
+            () = stop.received() => {
                 output::note("stopping all nodes; handoff can take up to ten seconds");
-                children.end().await;
+                processes.stop().await;
                 keep_if_used(layout);
                 return Ok(Exit::Done);
             }
@@ -110,9 +118,9 @@ fn keep_if_used(layout: Layout) {
     let running = layout.still_running().join(", ");
     let reason = if !running.is_empty() {
         format!("manually started nodes are still running: {running}")
-    } else if layout.has_new_policies() {
+    } else if layout.has_edited_policies() {
         "policies.toml was changed".to_owned()
-    } else if layout.has_new_envoy_config() {
+    } else if layout.has_edited_envoy_config() {
         "the Envoy configuration was changed".to_owned()
     } else {
         return;
@@ -125,10 +133,10 @@ fn keep_if_used(layout: Layout) {
 }
 
 /// A node that ended while starting, with all that it said of it.
-fn died(layout: Layout, ended: &Ended) -> Failure {
-    let words = layout.last_words(&ended.id);
-    let reason = format!("{ended} while starting: {words}\n");
-    if !ended.was_misconfigured() {
+fn died(layout: Layout, exited: &Exited) -> Failure {
+    let error = layout.last_error(&exited.id);
+    let reason = format!("{exited} while starting: {error}\n");
+    if !exited.was_misconfigured() {
         return failed(layout, reason.trim_end());
     }
     let folder = layout.keep();
@@ -167,8 +175,8 @@ struct AnnouncedNode<'a> {
 }
 
 /// Prints addresses, process ids and a first check to try.
-fn announce(layout: &Layout, children: &Children, json: bool) -> Result<(), Failure> {
-    let nodes = layout.nodes.iter().zip(children.process_ids());
+fn announce(layout: &Layout, processes: &Processes, json: bool) -> Result<(), Failure> {
+    let nodes = layout.nodes.iter().zip(processes.process_ids());
     let nodes = nodes.map(|(node, process_id)| AnnouncedNode {
         id: &node.id,
         pid: *process_id,

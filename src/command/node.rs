@@ -38,15 +38,15 @@ use tracing::{error, info, warn};
 use self::{front_ends::FrontEnds, sockets::BoundSockets};
 use super::{
     Exit, Failure,
-    signals::{Hangup, Stop},
+    signals::{ReloadSignal, StopSignal},
 };
 use crate::{
-    adapter::Edge,
+    adapter::NodeAdapter,
     arguments::NodeArguments,
     config::{DataDir, DataDirError, Identity, NodeFile, SecretOrigin, Settings},
     http3,
     reload::{CertificateSource, GrpcFiles, PolicySource, SecretSource, Watch},
-    telemetry::{Log, LogLines, Traces},
+    telemetry::{Log, LogQueue, Traces},
 };
 
 /// How long leaving may take.
@@ -54,11 +54,11 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
 /// The same including the last write to disk, within the documented ten seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(9_700);
 /// Whoever has not taken the answer then is left: peers are still to be told of the last counts.
-const ANSWERS_END: Duration = Duration::from_secs(7);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long nobody can connect by HTTP, at most, until the owners of the keys can be asked. Mostly it takes a tenth of that.
-const REACH_TIMEOUT: Duration = Duration::from_secs(1);
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Without control a node would go on, and know nothing of the others: a new one is better.
-const NO_CONTROL: &str =
+const MEMBERSHIP_STOPPED: &str =
     "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
@@ -67,12 +67,12 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     sockets::check_address_family(file.quic.listen, file.quic.advertise, &file.seeds)?;
     resource_limits::raise_open_file_limit();
     let seed = seed()?;
-    let data = DataDir::open(&file.data_dir).map_err(|error| unusable(&error))?;
-    let plan = Plan::new(file, &data, seed)?;
+    let data = DataDir::open(&file.data_dir).map_err(|error| data_dir_failure(&error))?;
+    let startup = Startup::new(file, &data, seed)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let pool = (plan.file.workers > 1).then(|| {
+    let pool = (startup.file.workers > 1).then(|| {
         Builder::new_multi_thread()
-            .worker_threads(plan.file.workers.into())
+            .worker_threads(startup.file.workers.into())
             .thread_name("worker")
             .enable_all()
             .build()
@@ -80,7 +80,13 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     let pool = pool.transpose()?;
     let workers = pool.as_ref().unwrap_or(&runtime).handle();
     let until_stdin_ends = arguments.until_stdin_ends;
-    let exit = runtime.block_on(run_node(plan, data, workers, log.lines(), until_stdin_ends));
+    let exit = runtime.block_on(run_node(
+        startup,
+        data,
+        workers,
+        log.queue(),
+        until_stdin_ends,
+    ));
     // Whatever still runs has had its time.
     for runtime in pool.into_iter().chain([runtime]) {
         runtime.shutdown_background();
@@ -90,7 +96,7 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
 
 /// All that a node is made of, checked.
 #[derive(Debug)]
-struct Plan {
+struct Startup {
     file: NodeFile,
     config: NodeConfig,
     credentials: Credentials,
@@ -100,11 +106,13 @@ struct Plan {
     seed: u64,
 }
 
-impl Plan {
+impl Startup {
     fn new(mut file: NodeFile, data: &DataDir, seed: u64) -> Result<Self, Failure> {
         let node = match file.node_id.take() {
             Some(node) => node,
-            None => data.node_id(seed).map_err(|error| unusable(&error))?,
+            None => data
+                .node_id(seed)
+                .map_err(|error| data_dir_failure(&error))?,
         };
         let holder = Holder {
             cluster: &file.cluster.name,
@@ -119,7 +127,7 @@ impl Plan {
         } = &file.quic.identity
         {
             data.keep_secret(file.current())
-                .map_err(|error| unusable(&error))?;
+                .map_err(|error| data_dir_failure(&error))?;
         }
         let config = NodeConfig {
             cluster: file.cluster.name.clone(),
@@ -129,7 +137,9 @@ impl Plan {
             peer_address: file.quic.advertise,
             api_address: file.http.advertise,
             seeds: std::mem::take(&mut file.seeds),
-            last_generation: data.last_generation().map_err(|error| unusable(&error))?,
+            last_generation: data
+                .last_generation()
+                .map_err(|error| data_dir_failure(&error))?,
             max_memory_bytes: resource_limits::counter_budget(file.max_memory_bytes),
             inline_limits: file.inline_limits,
             clients: file.quic.clients,
@@ -148,83 +158,93 @@ impl Plan {
 }
 
 async fn run_node(
-    mut plan: Plan,
+    mut startup: Startup,
     data: DataDir,
     workers: &Handle,
-    log: Arc<LogLines>,
+    log: Arc<LogQueue>,
     until_stdin_ends: bool,
 ) -> Result<Exit, Failure> {
-    let mut stop = Stop::new(until_stdin_ends)?;
-    let hangup = Hangup::new()?;
+    let mut stop = StopSignal::new(until_stdin_ends)?;
+    let reload_signal = ReloadSignal::new()?;
     let failed = |error: &dyn std::fmt::Display| Failure::Runtime(error.to_string());
-    let http_address = plan.file.http.listen;
-    let bound = BoundSockets::bind(&plan.file)?;
-    let mut surroundings = bind_quic(&plan, workers)?;
-    let traces = Traces::start(&plan.config.node, plan.file.collector.as_ref());
+    let http_address = startup.file.http.listen;
+    let bound = BoundSockets::bind(&startup.file)?;
+    let mut surroundings = bind_quic(&startup, workers)?;
+    let traces = Traces::start(&startup.config.node, startup.file.collector.as_ref());
     surroundings.spans = traces.as_ref().map(Traces::sender);
-    let policies = Arc::new(std::mem::take(&mut plan.file.policies.policies));
-    let name = plan.config.node.clone();
-    let certificate = plan.credentials.lifetime();
+    let policies = Arc::new(std::mem::take(&mut startup.file.policies.policies));
+    let name = startup.config.node.clone();
+    let certificate = startup.credentials.lifetime();
     let node = Node::start_with_options(
         workers,
-        (plan.config, plan.file.options.clone()),
-        plan.credentials.clone(),
+        (startup.config, startup.file.options.clone()),
+        startup.credentials.clone(),
         policies,
         surroundings,
-        plan.persistence,
+        startup.persistence,
     );
     let node = node.map_err(|error| failed(&error))?;
-    let http3 = plan
+    let http3 = startup
         .file
         .quic
         .http3
-        .then(|| node.offer_http3(&plan.credentials));
+        .then(|| node.offer_http3(&startup.credentials));
     let http3 = http3.transpose().map_err(|error| failed(&error))?;
-    info!(node_id = %name, cluster = %plan.file.cluster.name, http = %http_address,
-        quic = %plan.file.quic.listen, grpc = plan.file.grpc.advertise.map(display),
-        redis = plan.file.redis.addresses.listen.map(display), advertise = %plan.file.quic.advertise, seed = plan.seed,
+    info!(node_id = %name, cluster = %startup.file.cluster.name, http = %http_address,
+        quic = %startup.file.quic.listen, grpc = startup.file.grpc.advertise.map(display),
+        redis = startup.file.redis.addresses.listen.map(display), advertise = %startup.file.quic.advertise, seed = startup.seed,
         "the node has started");
-    let edge = Arc::new(Edge::new(
+    let adapter = Arc::new(NodeAdapter::new(
         Arc::clone(&node),
-        plan.settings,
+        startup.settings,
         certificate,
-        &plan.file.quic.identity,
+        &startup.file.quic.identity,
         log,
     ));
-    let mut watches = Vec::from(watch_files(&plan.file, &edge)?);
-    let grpc = plan.grpc.activate(&plan.file, &edge, &mut watches)?;
-    tokio::spawn(hangup.run(watches));
-    let watch = address_watch::run(Arc::clone(&node), Arc::clone(&edge), plan.file.quic.clone());
+    let mut watches = Vec::from(watch_files(&startup.file, &adapter)?);
+    let grpc = startup
+        .grpc
+        .activate(&startup.file, &adapter, &mut watches)?;
+    tokio::spawn(reload_signal.run(watches));
+    let watch = address_watch::run(
+        Arc::clone(&node),
+        Arc::clone(&adapter),
+        startup.file.quic.clone(),
+    );
     tokio::spawn(watch);
     // The directory stays locked until the last write.
     let data = Arc::new(data);
     former_peers::start(Arc::clone(&node), Arc::clone(&data));
     warm_up(&node).await;
-    let front_ends = start_front_ends(workers, &plan.file, &edge, bound, grpc, http3)?;
-    let watched = tokio::spawn(keep_generation(Arc::clone(&node), Arc::clone(&data)));
-    workers.spawn(serve_clients(Arc::clone(&node), Arc::clone(&edge)));
+    let front_ends = start_front_ends(workers, &startup.file, &adapter, bound, grpc, http3)?;
+    let membership = tokio::spawn(save_generations(Arc::clone(&node), Arc::clone(&data)));
+    workers.spawn(serve_clients(Arc::clone(&node), Arc::clone(&adapter)));
     let exit = tokio::select! {
-        () = stop.asked() => Ok(Exit::Done),
-        _ = watched => Err(Failure::Runtime(NO_CONTROL.to_owned())),
+        () = stop.received() => Ok(Exit::Done),
+        _ = membership => Err(Failure::Runtime(MEMBERSHIP_STOPPED.to_owned())),
     };
     info!(node_id = %name, "the node leaves");
-    edge.leave();
+    adapter.leave();
     shut_down(&node, front_ends, traces).await;
     info!(node_id = %name, "the node has left");
     exit
 }
 
-fn bind_quic(plan: &Plan, workers: &Handle) -> Result<Surroundings, Failure> {
+fn bind_quic(startup: &Startup, workers: &Handle) -> Result<Surroundings, Failure> {
     let _context = workers.enter();
-    Surroundings::system(plan.file.quic.listen, plan.seed)
+    Surroundings::system(startup.file.quic.listen, startup.seed)
         .map_err(|error| Failure::Runtime(format!("{error}: {}", error.source)))
 }
 
 /// Waits briefly for owners and saved counters, without which responses would be degraded.
 async fn warm_up(node: &Node) {
-    let restored = timeout(REACH_TIMEOUT, node.restored());
+    let restored = timeout(WARM_UP_TIMEOUT, node.restored());
     let config = node.config();
-    if !config.seeds.is_empty() && timeout(REACH_TIMEOUT, node.owners_reached()).await.is_err() {
+    if !config.seeds.is_empty()
+        && timeout(WARM_UP_TIMEOUT, node.owners_reached())
+            .await
+            .is_err()
+    {
         info!(node_id = %config.node, "serving before all owners of keys could be reached");
     }
     drop(restored.await);
@@ -233,7 +253,7 @@ async fn warm_up(node: &Node) {
 fn start_front_ends(
     workers: &Handle,
     file: &NodeFile,
-    edge: &Arc<Edge>,
+    adapter: &Arc<NodeAdapter>,
     bound: BoundSockets,
     grpc: GrpcConfig,
     http3: Option<mpsc::Receiver<Http3Connection>>,
@@ -245,17 +265,17 @@ fn start_front_ends(
         max_wait: file.http.max_wait,
         ..HttpConfig::default()
     };
-    let http = Arc::new(Http::new(config, Arc::clone(edge), Arc::clone(edge)));
+    let http = Arc::new(Http::new(config, Arc::clone(adapter), Arc::clone(adapter)));
     let mut front_ends = FrontEnds::default();
     if let Some(service) = &grpc.envoy {
         http.enable_envoy(Arc::clone(service));
     }
-    let grpc = Grpc::new(grpc, edge.clone(), http.protocols());
+    let grpc = Grpc::new(grpc, adapter.clone(), http.protocols());
     front_ends.start(Arc::new(grpc), bound.grpc)?;
     let mut config = RedisConfig::default();
     config.token.clone_from(&file.redis.token);
     config.open_refunds = file.open_refunds;
-    let redis = Redis::new(config, edge.clone(), http.protocols());
+    let redis = Redis::new(config, adapter.clone(), http.protocols());
     front_ends.start(Arc::new(redis), bound.redis)?;
     if let Some(connections) = http3 {
         front_ends.spawn(|draining| http3::serve(connections, Arc::clone(&http), draining));
@@ -282,12 +302,12 @@ async fn shut_down(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
 /// Hands off the node's keys, drains its front ends and leaves the cluster.
 async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
     front_ends.leave();
-    let too_late = sleep(ANSWERS_END);
+    let drain_deadline = sleep(DRAIN_TIMEOUT);
     node.hand_over().await;
     // Before the peers are gone, so that whoever asks here until the end gets their answers.
     tokio::select! {
         () = front_ends.drain() => {}
-        () = too_late => warn!("leaving before all clients have taken their answers"),
+        () = drain_deadline => warn!("leaving before all clients have taken their answers"),
     }
     node.depart().await;
     if let Some(traces) = traces {
@@ -296,22 +316,22 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
 }
 
 /// Takes what changes in the files that may change while the node runs.
-fn watch_files(file: &NodeFile, edge: &Arc<Edge>) -> std::io::Result<[Watch; 2]> {
+fn watch_files(file: &NodeFile, adapter: &Arc<NodeAdapter>) -> std::io::Result<[Watch; 2]> {
     let policies = PolicySource {
         file: file.policies_path.clone(),
-        edge: Arc::clone(edge),
+        adapter: Arc::clone(adapter),
     };
-    let edge = Arc::clone(edge);
+    let adapter = Arc::clone(adapter);
     let certificates = match &file.quic.identity {
         Identity::Certificates(texts) => Watch::start(
-            CertificateSource::new(texts.files().clone(), edge),
+            CertificateSource::new(texts.files().clone(), adapter),
             texts.digest(),
         )?,
         Identity::Secret { file, lifetime, .. } => {
             let source = SecretSource {
                 active: file.clone(),
                 lifetime: *lifetime,
-                edge,
+                adapter,
             };
             Watch::start(source, file.digest())?
         }
@@ -320,17 +340,17 @@ fn watch_files(file: &NodeFile, edge: &Arc<Edge>) -> std::io::Result<[Watch; 2]>
 }
 
 /// Keeps the largest generation that the node has had, so that its next start has a larger one.
-async fn keep_generation(node: Arc<Node>, data: Arc<DataDir>) {
+async fn save_generations(node: Arc<Node>, data: Arc<DataDir>) {
     let mut changes = node.view_changes();
-    let mut kept = 0;
+    let mut saved = 0;
     loop {
         let generation = changes.borrow_and_update().identity.generation;
-        if generation > kept {
-            kept = generation;
+        if generation > saved {
+            saved = generation;
             let data = Arc::clone(&data);
             // A disk may take seconds, and this thread serves.
-            let keeping = spawn_blocking(move || data.keep_generation(generation));
-            if let Ok(Err(error)) = keeping.await {
+            let saving = spawn_blocking(move || data.keep_generation(generation));
+            if let Ok(Err(error)) = saving.await {
                 error!(%error, "the generation cannot be kept: a restart may be taken for the old node");
             }
         }
@@ -341,7 +361,7 @@ async fn keep_generation(node: Arc<Node>, data: Arc<DataDir>) {
 }
 
 /// Serves the client protocol. Its streams share the QUIC endpoint of the peers and end with it, after the drain.
-async fn serve_clients(node: Arc<Node>, edge: Arc<Edge>) {
+async fn serve_clients(node: Arc<Node>, adapter: Arc<NodeAdapter>) {
     while let Some(authorized) = node.next_authorized_stream().await {
         let access = if authorized.may_adjust {
             ClientAccess::Adjust
@@ -349,7 +369,7 @@ async fn serve_clients(node: Arc<Node>, edge: Arc<Edge>) {
             ClientAccess::Check
         };
         let stream = authorized.stream;
-        let serving = serve_stream_with(stream.receive, stream.send, Arc::clone(&edge), access);
+        let serving = serve_stream_with(stream.receive, stream.send, Arc::clone(&adapter), access);
         tokio::spawn(async move {
             if let Err(error) = serving.await {
                 tracing::debug!(%error, client = stream.client, "a client's stream ended early");
@@ -364,6 +384,6 @@ fn seed() -> Result<u64, Failure> {
     random.map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))
 }
 
-fn unusable(error: &DataDirError) -> Failure {
+fn data_dir_failure(error: &DataDirError) -> Failure {
     Failure::Runtime(error.to_string())
 }

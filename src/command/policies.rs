@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
-use self::explain::Meeting;
+use self::explain::Explanation;
 use super::{Exit, Failure};
 use crate::{arguments::PoliciesCheckArguments, config::PolicyFile, output};
 
@@ -58,8 +58,8 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
             normalized(policy, &arguments.attributes)
         };
         for limit in policy.limits() {
-            let meeting = Meeting::of(policy, limit, &attributes);
-            output::line(format_args!("{name}/{}: {meeting}", limit.name()))?;
+            let explanation = Explanation::of(policy, limit, &attributes);
+            output::line(format_args!("{name}/{}: {explanation}", limit.name()))?;
         }
     }
     Ok(Exit::Done)

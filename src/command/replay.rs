@@ -17,7 +17,7 @@ use tollgate_node::{Clock as _, TokioClock};
 use self::report::Report;
 use super::{
     Exit, Failure,
-    api_bodies::{CheckAnswer, CheckBody},
+    api_bodies::{CheckBody, CheckResponse},
 };
 use crate::{
     arguments::ReplayArguments,
@@ -130,14 +130,14 @@ async fn worker(queue: Arc<Mutex<mpsc::Receiver<Check>>>, nodes: Vec<NodeUrl>) -
             return report;
         };
         match node.call(Call::post("/v1/check", body)).await {
-            Ok(response) => match serde_json::from_slice::<CheckAnswer>(&response.body) {
-                Ok(parsed) => report.answered(&client, &parsed),
+            Ok(response) => match serde_json::from_slice::<CheckResponse>(&response.body) {
+                Ok(parsed) => report.count_decision(&client, &parsed),
                 Err(_) => {
                     let text = String::from_utf8_lossy(&response.body);
-                    report.failed(&client, format!("{}: {}", response.status, text.trim()));
+                    report.count_error(&client, format!("{}: {}", response.status, text.trim()));
                 }
             },
-            Err(error) => report.failed(&client, error.to_string()),
+            Err(error) => report.count_error(&client, error.to_string()),
         }
     }
 }

@@ -15,13 +15,13 @@ use crate::reload::Watch;
 
 /// What tells this process to stop.
 #[derive(Debug)]
-pub(super) struct Stop {
+pub(super) struct StopSignal {
     interrupt: Signal,
     terminate: Signal,
     stdin: Option<oneshot::Receiver<()>>,
 }
 
-impl Stop {
+impl StopSignal {
     /// Listens from now on.
     pub(super) fn new(until_stdin_ends: bool) -> io::Result<Self> {
         Ok(Self {
@@ -36,7 +36,7 @@ impl Stop {
     }
 
     /// Waits until told to stop.
-    pub(super) async fn asked(&mut self) {
+    pub(super) async fn received(&mut self) {
         let stdin = async {
             match self.stdin.as_mut() {
                 Some(end) => drop(end.await),
@@ -68,9 +68,9 @@ fn stdin_end() -> io::Result<oneshot::Receiver<()>> {
 
 /// What tells this process so. Once it is there, SIGHUP does not end the process any more.
 #[derive(Debug)]
-pub(super) struct Hangup(Signal);
+pub(super) struct ReloadSignal(Signal);
 
-impl Hangup {
+impl ReloadSignal {
     /// Listens from now on.
     pub(super) fn new() -> io::Result<Self> {
         for ignored in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
@@ -84,7 +84,7 @@ impl Hangup {
     pub(super) async fn run(mut self, watches: Vec<Watch>) {
         while self.0.recv().await.is_some() {
             info!("told to look at policies and certificates at once");
-            watches.iter().for_each(Watch::look_now);
+            watches.iter().for_each(Watch::reload_now);
         }
     }
 }

@@ -4,7 +4,7 @@ use tollgate_logs::format::Table;
 
 use super::{
     Exit, Failure,
-    api_bodies::{ClusterAnswer, PersistenceAnswer},
+    api_bodies::{ClusterResponse, PersistenceStatus},
     files,
     operator::printable,
 };
@@ -22,16 +22,16 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
         .transpose()?;
     let mut node = Connection::new(arguments.to);
     let call = Call::read("/v1/cluster").with_token(token.as_deref().map(str::trim));
-    let answer = node
+    let response = node
         .call(call)
         .await
         .map_err(|error| Failure::Runtime(error.to_string()))?;
-    let text = String::from_utf8_lossy(&answer.body);
-    if !answer.status.is_success() {
-        let advice = advice(answer.status);
+    let text = String::from_utf8_lossy(&response.body);
+    if !response.status.is_success() {
+        let advice = advice(response.status);
         return Err(Failure::Runtime(format!(
             "{}: {}{advice}",
-            answer.status,
+            response.status,
             text.trim()
         )));
     }
@@ -39,7 +39,7 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
         output::line(text.trim())?;
         return Ok(Exit::Done);
     }
-    let cluster: ClusterAnswer = serde_json::from_slice(&answer.body)
+    let cluster: ClusterResponse = serde_json::from_slice(&response.body)
         .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))?;
     output::line(format_args!(
         "as {} sees it: {} active, placement {}, policies {}",
@@ -55,7 +55,7 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
     for warning in &cluster.warnings {
         output::line(format_args!("\nwarning: {}", printable(warning)))?;
     }
-    for line in cluster.unsettled() {
+    for line in cluster.notices() {
         output::line(format_args!("\n{line}"))?;
     }
     if let Some(error) = &cluster.policies_error {
@@ -70,7 +70,7 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
             cluster.this
         ))?;
     }
-    if let Some(line) = cluster.expiry() {
+    if let Some(line) = cluster.expiry_warning() {
         output::line(format_args!("\n{line}"))?;
     }
     let others = cluster.with_other_policies();
@@ -84,7 +84,7 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-fn last_write(persistence: &PersistenceAnswer) -> String {
+fn last_write(persistence: &PersistenceStatus) -> String {
     let Some(millis) = persistence.last_write_age_ms else {
         return "counters not saved yet".to_owned();
     };
@@ -100,7 +100,7 @@ fn advice(status: http::StatusCode) -> &'static str {
     }
 }
 
-fn members(cluster: &ClusterAnswer) -> Table {
+fn members(cluster: &ClusterResponse) -> Table {
     let mut table = Table::default();
     table.row([
         "node",
@@ -153,13 +153,17 @@ fn lag(millis: Option<u64>) -> String {
 pub(super) async fn health(arguments: HealthArguments) -> Result<Exit, Failure> {
     let mut node = Connection::new(arguments.to);
     match node.call(Call::read("/readyz")).await {
-        Ok(answer) if answer.status.is_success() => {
+        Ok(response) if response.status.is_success() => {
             output::line("ready")?;
             Ok(Exit::Done)
         }
-        Ok(answer) => {
-            let why = String::from_utf8_lossy(&answer.body);
-            output::note(format_args!("not ready: {} {}", answer.status, why.trim()));
+        Ok(response) => {
+            let why = String::from_utf8_lossy(&response.body);
+            output::note(format_args!(
+                "not ready: {} {}",
+                response.status,
+                why.trim()
+            ));
             Ok(Exit::Refused)
         }
         Err(error) => {

@@ -160,17 +160,17 @@ impl DataDir {
     /// Writes beside the file, then renames: the rename is atomic.
     fn write(&self, name: &str, text: &str) -> Result<(), DataDirError> {
         let path = self.path.join(name);
-        let beside = self.path.join(format!("{name}.new"));
+        let temporary = self.path.join(format!("{name}.new"));
         let write = || -> io::Result<()> {
             let mut file = File::options()
                 .write(true)
                 .create(true)
                 .truncate(true)
                 .mode(0o600)
-                .open(&beside)?;
+                .open(&temporary)?;
             writeln!(file, "{text}")?;
             file.sync_all()?;
-            fs::rename(&beside, &path)?;
+            fs::rename(&temporary, &path)?;
             File::open(&self.path)?.sync_all()
         };
         write().map_err(|error| failed(&path, "write", error))
@@ -190,7 +190,7 @@ mod tests {
     use super::{DataDir, DataDirError};
 
     #[test]
-    fn a_made_name_and_a_generation_stay() {
+    fn a_generated_id_and_the_generation_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let first = DataDir::open(folder.path()).unwrap();
         assert_eq!(first.last_generation().unwrap(), 0);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_told_and_not_replaced() {
+    fn a_damaged_file_is_reported_and_not_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let opened = DataDir::open(folder.path()).unwrap();
         for damaged in ["many", "-1", "", "18446744073709551615"] {

@@ -66,7 +66,7 @@ impl PolicyText {
     /// [`ConfigError`]: the operator's fault.
     pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
         let source = &self.0;
-        let raw: RawFile = source.parse().map_err(with_form)?;
+        let raw: RawFile = source.parse().map_err(with_advice)?;
         let mut linter = Linter::new(source);
         let shared = Arc::new(raw.attributes.clone().over(AttributeRules::default()));
         let mut overrides = HashMap::new();
@@ -127,22 +127,24 @@ impl PolicyFile {
 }
 
 /// Adds what a field looks like to the word that it is missing.
-fn with_form(error: ConfigError) -> ConfigError {
+fn with_advice(error: ConfigError) -> ConfigError {
     let ConfigError::Mistake(mut mistake) = error else {
         return error;
     };
     let missing = mistake.wrong.strip_prefix("missing field `");
     let missing = missing.and_then(|rest| rest.strip_suffix('`'));
-    let form = FORMS.iter().find(|(name, _)| Some(*name) == missing);
+    let form = REQUIRED_FIELDS
+        .iter()
+        .find(|(name, _)| Some(*name) == missing);
     if let Some((_, form)) = form {
         (*form).clone_into(&mut mistake.right);
     }
     let wrong = &mistake.wrong;
     let advice = match mistake.field.as_deref() {
-        None if wrong == ONE_TABLE && mistake.excerpt.contains("attributes") => {
+        None if wrong == SINGLE_TABLE_ERROR && mistake.excerpt.contains("attributes") => {
             "put it below a [[policy]], or write [attributes] for all policies"
         }
-        None if wrong == ONE_TABLE => {
+        None if wrong == SINGLE_TABLE_ERROR => {
             "write [[limit]] and [[policy]] with two brackets: there may be several"
         }
         Some("key") if wrong.ends_with("expected a sequence") => "write a list: key = [\"ip\"]",
@@ -159,10 +161,10 @@ fn with_form(error: ConfigError) -> ConfigError {
 }
 
 /// What is said of `[limit]`, which in TOML is one table and not the first of a list.
-const ONE_TABLE: &str = "invalid type: map, expected a sequence";
+const SINGLE_TABLE_ERROR: &str = "invalid type: map, expected a sequence";
 
 /// The fields that must be there, and what they look like.
-const FORMS: [(&str, &str); 6] = [
+const REQUIRED_FIELDS: [(&str, &str); 6] = [
     ("name", "write name = \"per-ip\""),
     ("by", "write by = \"plan\", the name of an attribute"),
     ("values", "write values of that attribute"),

@@ -197,7 +197,7 @@ impl Visitor<'_> for TextVisitor {
 
     // As the numbers of checks: 1.0 is `1`, and beyond 2^53 a number is not the one that was written.
     fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<Text, E> {
-        if number.abs() >= EXACT || number.is_nan() {
+        if number.abs() >= EXACT_FLOAT_LIMIT || number.is_nan() {
             return Err(E::custom(format!(
                 "{number:e} is not exact; use a number below 2^53, or a string"
             )));
@@ -210,4 +210,4 @@ impl Visitor<'_> for TextVisitor {
 }
 
 /// From here on, 2^53, a fraction cannot tell all whole numbers apart.
-const EXACT: f64 = 9_007_199_254_740_992.0;
+const EXACT_FLOAT_LIMIT: f64 = 9_007_199_254_740_992.0;

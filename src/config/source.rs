@@ -58,7 +58,7 @@ impl Source {
     pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         toml::from_str(&self.text).map_err(|error| {
             let span = error.span().unwrap_or(0..0);
-            let mut mistake = self.place(&span);
+            let mut mistake = self.locate(&span);
             mistake.field = self.field_at(&span);
             mistake.wrong = match error.message().trim_end() {
                 // What the parser calls every word that begins like `true` or `false`.
@@ -79,7 +79,7 @@ impl Source {
         wrong: impl Into<String>,
         right: impl Into<String>,
     ) -> ConfigError {
-        let mut mistake = self.place(span);
+        let mut mistake = self.locate(span);
         mistake.field = Some(field.to_owned());
         mistake.wrong = wrong.into();
         mistake.right = right.into();
@@ -93,10 +93,10 @@ impl Source {
 
     /// The line that a place lies on, from 1.
     pub(super) fn line_of(&self, span: &Range<usize>) -> usize {
-        self.place(span).line
+        self.locate(span).line
     }
 
-    fn place(&self, span: &Range<usize>) -> Mistake {
+    fn locate(&self, span: &Range<usize>) -> Mistake {
         let start = self.text.floor_char_boundary(span.start);
         let end = self.text.floor_char_boundary(span.end);
         let before = self.text.get(..start).unwrap_or_default();
@@ -105,8 +105,8 @@ impl Source {
         let line = rest.lines().next().unwrap_or_default();
         let column = before.get(line_start..).unwrap_or_default().chars().count() + 1;
         let on_line = line.chars().count().saturating_sub(column - 1);
-        let meant = self.text.get(start..end).unwrap_or_default();
-        let meant = meant.lines().next().unwrap_or_default().chars().count();
+        let marked = self.text.get(start..end).unwrap_or_default();
+        let marked = marked.lines().next().unwrap_or_default().chars().count();
         Mistake {
             file: self.file.clone(),
             line: before.matches('\n').count() + 1,
@@ -115,7 +115,7 @@ impl Source {
             wrong: String::new(),
             right: String::new(),
             excerpt: line.chars().take(MAX_EXCERPT).collect(),
-            width: meant.min(on_line).clamp(1, MAX_EXCERPT),
+            width: marked.min(on_line).clamp(1, MAX_EXCERPT),
         }
     }
 

@@ -41,15 +41,15 @@ impl FromStr for Advertised {
     type Err = NotReachable;
 
     fn from_str(text: &str) -> Result<Self, NotReachable> {
-        let whole = text.parse::<SocketAddr>().map(|address| Self {
+        let with_port = text.parse::<SocketAddr>().map(|address| Self {
             ip: address.ip(),
             port: Some(address.port()),
         });
-        let told = whole.or_else(|_error| text.parse().map(|ip| Self { ip, port: None }));
-        let told = told
+        let advertised = with_port.or_else(|_error| text.parse().map(|ip| Self { ip, port: None }));
+        let advertised = advertised
             .ok()
             .filter(|it| !it.ip.is_unspecified() && it.port != Some(0));
-        told.ok_or(NotReachable)
+        advertised.ok_or(NotReachable)
     }
 }
 
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_and_targets_with_levels_are_taken() {
+    fn a_log_filter_may_have_levels_and_targets() {
         for text in [
             "off",
             "trace",
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_word_is_a_level_and_nothing_else() {
+    fn a_bare_word_in_a_log_filter_must_be_a_level() {
         for text in [
             "",
             "loud",

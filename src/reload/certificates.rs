@@ -9,7 +9,7 @@ use tollgate_node::{
 
 use super::Source;
 use crate::{
-    adapter::Edge,
+    adapter::NodeAdapter,
     config::{ConfigError, CredentialFiles, CredentialTexts, Digest},
 };
 
@@ -17,26 +17,26 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct CertificateSource {
     files: CredentialFiles,
-    edge: Arc<Edge>,
-    expiry: Expiry,
+    adapter: Arc<NodeAdapter>,
+    expiry: ExpiryWarnings,
     /// What was refused for no other reason than that its time has not come.
-    early: Option<CredentialTexts>,
+    not_yet_valid: Option<CredentialTexts>,
 }
 
 impl CertificateSource {
-    pub(crate) fn new(files: CredentialFiles, edge: Arc<Edge>) -> Self {
+    pub(crate) fn new(files: CredentialFiles, adapter: Arc<NodeAdapter>) -> Self {
         Self {
             files,
-            edge,
-            expiry: Expiry::default(),
-            early: None,
+            adapter,
+            expiry: ExpiryWarnings::default(),
+            not_yet_valid: None,
         }
     }
 
     /// Whether it was put in force.
-    fn put_in_force(&self, texts: &CredentialTexts) -> Result<(), ConfigError> {
-        let credentials = self.edge.check_credentials(texts)?;
-        self.edge.replace_credentials(&credentials);
+    fn activate(&self, texts: &CredentialTexts) -> Result<(), ConfigError> {
+        let credentials = self.adapter.check_credentials(texts)?;
+        self.adapter.replace_credentials(&credentials);
         Ok(())
     }
 }
@@ -54,33 +54,33 @@ impl Source for CertificateSource {
         texts.digest()
     }
 
-    fn take(&mut self, read: Result<CredentialTexts, ConfigError>) {
-        self.early = None;
-        let taken = read.and_then(|texts| {
-            let taken = self.put_in_force(&texts);
+    fn apply(&mut self, read: Result<CredentialTexts, ConfigError>) {
+        self.not_yet_valid = None;
+        let result = read.and_then(|texts| {
+            let result = self.activate(&texts);
             if let Err(ConfigError::Credentials {
                 reason: CredentialsError::NotValidYet,
                 ..
-            }) = &taken
+            }) = &result
             {
-                self.early = Some(texts);
+                self.not_yet_valid = Some(texts);
             }
-            taken
+            result
         });
-        if let Err(error) = taken {
-            self.edge.reject_credentials(&error);
+        if let Err(error) = result {
+            self.adapter.reject_credentials(&error);
         }
     }
 
-    fn looked(&mut self) {
+    fn after_poll(&mut self) {
         // The authority's clock may be ahead of this one by a moment.
         if let Some(texts) = self
-            .early
-            .take_if(|texts| self.edge.check_credentials(texts).is_ok())
+            .not_yet_valid
+            .take_if(|texts| self.adapter.check_credentials(texts).is_ok())
         {
-            self.take(Ok(texts));
+            self.apply(Ok(texts));
         }
-        let lifetime = self.edge.certificate();
+        let lifetime = self.adapter.certificate();
         let Lifetime {
             until_unix_seconds, ..
         } = lifetime;
@@ -102,10 +102,10 @@ impl Source for CertificateSource {
 
 const DAY: u64 = 86_400;
 /// The first warning comes so long before.
-const AHEAD: u64 = 30 * DAY;
+const WARNING_PERIOD: u64 = 30 * DAY;
 /// But not before this part of the certificate's time is left: one that lives for a day is no reason to warn when it
 /// is new.
-const LAST_PART: u64 = 3;
+const LIFETIME_DIVISOR: u64 = 3;
 
 /// A warning that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,26 +118,26 @@ enum Warning {
 
 /// What was warned of last.
 #[derive(Debug, Default)]
-struct Expiry {
-    told: Option<(Lifetime, u64)>,
+struct ExpiryWarnings {
+    last_warning: Option<(Lifetime, u64)>,
 }
 
-impl Expiry {
+impl ExpiryWarnings {
     /// What to say now of the certificate in force, at this Unix time.
     fn due(&mut self, now: u64, lifetime: Lifetime) -> Option<Warning> {
         let Lifetime {
             from_unix_seconds: from,
             until_unix_seconds: until,
         } = lifetime;
-        let ahead = AHEAD.min(until.saturating_sub(from) / LAST_PART);
+        let ahead = WARNING_PERIOD.min(until.saturating_sub(from) / LIFETIME_DIVISOR);
         let is_expired = now > until;
-        let is_told = |(of, at): (Lifetime, u64)| {
+        let is_recent = |(of, at): (Lifetime, u64)| {
             of == lifetime && now < at.saturating_add(DAY) && is_expired == (at > until)
         };
-        if now < until.saturating_sub(ahead) || self.told.is_some_and(is_told) {
+        if now < until.saturating_sub(ahead) || self.last_warning.is_some_and(is_recent) {
             return None;
         }
-        self.told = Some((lifetime, now));
+        self.last_warning = Some((lifetime, now));
         Some(if is_expired {
             Warning::Expired
         } else {
@@ -152,7 +152,7 @@ impl Expiry {
 mod tests {
     use tollgate_node::credentials::Lifetime;
 
-    use super::{DAY, Expiry, Warning};
+    use super::{DAY, ExpiryWarnings, Warning};
 
     fn days(from: u64, until: u64) -> Lifetime {
         Lifetime {
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_warning_comes_thirty_days_before_and_then_daily() {
-        let (mut expiry, year) = (Expiry::default(), days(1000, 1366));
+        let (mut expiry, year) = (ExpiryWarnings::default(), days(1000, 1366));
         let soon = |days| Some(Warning::Soon { days });
         assert_eq!(expiry.due(1000 * DAY, year), None);
         assert_eq!(expiry.due(1336 * DAY - 1, year), None);
@@ -177,15 +177,15 @@ mod tests {
     }
 
     #[test]
-    fn a_short_life_is_warned_of_in_its_last_third() {
-        let (mut expiry, short) = (Expiry::default(), days(1000, 1003));
+    fn a_short_lifetime_warns_only_in_its_last_third() {
+        let (mut expiry, short) = (ExpiryWarnings::default(), days(1000, 1003));
         assert_eq!(expiry.due(1002 * DAY - 1, short), None);
         assert!(expiry.due(1002 * DAY, short).is_some());
         let next = days(1002, 1005);
         assert_eq!(expiry.due(1002 * DAY + 1, next), None);
         assert!(
             expiry.due(1004 * DAY, next).is_some(),
-            "not told of this one"
+            "a new certificate gets its own warning"
         );
     }
 }

@@ -7,7 +7,7 @@
 use crate::config::{ConfigError, Digest};
 
 /// So many looks in a row that each saw another content are told.
-const MANY_LOOKS: u32 = 20;
+const WARN_AFTER_CHANGES: u32 = 20;
 
 /// What a look at the file has seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,65 +18,65 @@ pub(super) enum Content {
 
 /// What to do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum Poll {
     /// Nothing: it was taken before.
-    Known,
+    Unchanged,
     /// Look again soon.
-    Unsettled,
+    Unconfirmed,
     /// The same, and tell that it does not come to rest: once, until it has.
-    Restless,
+    KeepsChanging,
     /// Take it.
-    New,
+    Stable,
 }
 
 /// What was taken last, and what was seen since.
 #[derive(Debug)]
-pub(super) struct Settling {
-    taken: Content,
-    seen: Option<Content>,
+pub(super) struct Debouncer {
+    accepted: Content,
+    candidate: Option<Content>,
     /// Looks in a row that saw a new content.
-    unsettled: u32,
+    changes: u32,
 }
 
-impl Settling {
-    pub(super) fn new(taken: Content) -> Self {
+impl Debouncer {
+    pub(super) fn new(accepted: Content) -> Self {
         Self {
-            taken,
-            seen: None,
-            unsettled: 0,
+            accepted,
+            candidate: None,
+            changes: 0,
         }
     }
 
     /// Tells what a look has seen.
-    pub(super) fn look(&mut self, content: Content) -> Look {
-        if content == self.taken {
-            (self.seen, self.unsettled) = (None, 0);
-            return Look::Known;
+    pub(super) fn poll(&mut self, content: Content) -> Poll {
+        if content == self.accepted {
+            (self.candidate, self.changes) = (None, 0);
+            return Poll::Unchanged;
         }
-        if self.seen.as_ref() != Some(&content) {
-            self.seen = Some(content);
-            self.unsettled = self.unsettled.saturating_add(1);
-            return if self.unsettled == MANY_LOOKS {
-                Look::Restless
+        if self.candidate.as_ref() != Some(&content) {
+            self.candidate = Some(content);
+            self.changes = self.changes.saturating_add(1);
+            return if self.changes == WARN_AFTER_CHANGES {
+                Poll::KeepsChanging
             } else {
-                Look::Unsettled
+                Poll::Unconfirmed
             };
         }
-        self.take(content)
+        self.accept(content)
     }
 
     /// The same of a content that is known to be whole.
-    pub(super) fn look_at_whole(&mut self, content: Content) -> Look {
-        if content == self.taken {
-            return self.look(content);
+    pub(super) fn poll_complete(&mut self, content: Content) -> Poll {
+        if content == self.accepted {
+            return self.poll(content);
         }
-        self.take(content)
+        self.accept(content)
     }
 
-    fn take(&mut self, content: Content) -> Look {
-        self.taken = content;
-        (self.seen, self.unsettled) = (None, 0);
-        Look::New
+    fn accept(&mut self, content: Content) -> Poll {
+        self.accepted = content;
+        (self.candidate, self.changes) = (None, 0);
+        Poll::Stable
     }
 }
 
@@ -84,7 +84,7 @@ impl Settling {
 mod tests {
     use std::path::PathBuf;
 
-    use super::{Content, Look, Settling};
+    use super::{Content, Debouncer, Poll};
     use crate::config::{ConfigError, PolicyFile};
 
     fn text(text: &str) -> Content {
@@ -104,49 +104,49 @@ mod tests {
     }
 
     #[test]
-    fn a_content_is_taken_once_when_it_was_seen_twice() {
-        let mut file = Settling::new(text("a"));
-        assert_eq!(file.look(text("a")), Look::Known);
-        assert_eq!(file.look(text("b")), Look::Unsettled);
-        assert_eq!(file.look(text("b")), Look::New);
-        assert_eq!(file.look(text("b")), Look::Known);
-        assert_eq!(file.look(text("a")), Look::Unsettled);
-        assert_eq!(file.look(text("a")), Look::New);
+    fn content_is_applied_once_after_two_equal_polls() {
+        let mut file = Debouncer::new(text("a"));
+        assert_eq!(file.poll(text("a")), Poll::Unchanged);
+        assert_eq!(file.poll(text("b")), Poll::Unconfirmed);
+        assert_eq!(file.poll(text("b")), Poll::Stable);
+        assert_eq!(file.poll(text("b")), Poll::Unchanged);
+        assert_eq!(file.poll(text("a")), Poll::Unconfirmed);
+        assert_eq!(file.poll(text("a")), Poll::Stable);
     }
 
     #[test]
-    fn a_file_that_is_empty_for_a_moment_is_not_taken() {
-        let mut file = Settling::new(text("a"));
-        assert_eq!(file.look(text("")), Look::Unsettled);
-        assert_eq!(file.look(text("b")), Look::Unsettled);
-        assert_eq!(file.look(text("b")), Look::New);
-        assert_eq!(file.look(gone()), Look::Unsettled);
-        assert_eq!(file.look(text("b")), Look::Known);
-        assert_eq!(file.look(gone()), Look::Unsettled);
-        assert_eq!(file.look(gone()), Look::New);
-        assert_eq!(file.look(gone()), Look::Known);
+    fn a_briefly_empty_file_is_not_applied() {
+        let mut file = Debouncer::new(text("a"));
+        assert_eq!(file.poll(text("")), Poll::Unconfirmed);
+        assert_eq!(file.poll(text("b")), Poll::Unconfirmed);
+        assert_eq!(file.poll(text("b")), Poll::Stable);
+        assert_eq!(file.poll(gone()), Poll::Unconfirmed);
+        assert_eq!(file.poll(text("b")), Poll::Unchanged);
+        assert_eq!(file.poll(gone()), Poll::Unconfirmed);
+        assert_eq!(file.poll(gone()), Poll::Stable);
+        assert_eq!(file.poll(gone()), Poll::Unchanged);
     }
 
     #[test]
-    fn a_content_that_is_whole_is_taken_at_once_and_once() {
-        let mut file = Settling::new(text("a"));
-        assert_eq!(file.look_at_whole(text("a")), Look::Known);
-        assert_eq!(file.look_at_whole(text("b")), Look::New);
-        assert_eq!(file.look(text("b")), Look::Known);
-        assert_eq!(file.look(text("c")), Look::Unsettled);
-        assert_eq!(file.look_at_whole(text("c")), Look::New);
-        assert_eq!(file.look_at_whole(text("c")), Look::Known);
+    fn complete_content_is_applied_immediately_and_once() {
+        let mut file = Debouncer::new(text("a"));
+        assert_eq!(file.poll_complete(text("a")), Poll::Unchanged);
+        assert_eq!(file.poll_complete(text("b")), Poll::Stable);
+        assert_eq!(file.poll(text("b")), Poll::Unchanged);
+        assert_eq!(file.poll(text("c")), Poll::Unconfirmed);
+        assert_eq!(file.poll_complete(text("c")), Poll::Stable);
+        assert_eq!(file.poll_complete(text("c")), Poll::Unchanged);
     }
 
     #[test]
-    fn of_a_file_that_never_rests_nothing_is_taken_until_it_does_and_that_is_told_once() {
-        let mut file = Settling::new(text("a"));
+    fn a_changing_file_warns_once_and_is_applied_when_stable() {
+        let mut file = Debouncer::new(text("a"));
         for numbers in [0..100, 100..200] {
             let last = text(&(numbers.end - 1).to_string());
-            let looks = numbers.map(|number| file.look(text(&number.to_string())));
-            let told: Vec<_> = looks.filter(|look| *look != Look::Unsettled).collect();
-            assert_eq!(told, [Look::Restless]);
-            assert_eq!(file.look(last), Look::New);
+            let polls = numbers.map(|number| file.poll(text(&number.to_string())));
+            let warnings: Vec<_> = polls.filter(|poll| *poll != Poll::Unconfirmed).collect();
+            assert_eq!(warnings, [Poll::KeepsChanging]);
+            assert_eq!(file.poll(last), Poll::Stable);
         }
     }
 }

@@ -13,7 +13,7 @@ use tracing::{error, info, warn};
 
 use super::{Source, Watch};
 use crate::{
-    adapter::Edge,
+    adapter::NodeAdapter,
     config::{
         ChargeRefused, ConfigError, Digest, EnvoySettings, EnvoyTexts, GrpcTlsFiles, GrpcTlsTexts,
         NodeFile,
@@ -45,7 +45,7 @@ impl GrpcFiles {
     pub(crate) fn activate(
         self,
         file: &NodeFile,
-        edge: &Arc<Edge>,
+        adapter: &Arc<NodeAdapter>,
         watches: &mut Vec<Watch>,
     ) -> io::Result<GrpcConfig> {
         let mut grpc = GrpcConfig::default();
@@ -55,7 +55,7 @@ impl GrpcFiles {
             options.charge_only_exceeded = settings.charge_refused == ChargeRefused::Exceeded;
             options.metadata = settings.metadata;
             options.open_refunds = file.open_refunds;
-            let source = EnvoySource::new(settings, options, config, Arc::clone(edge));
+            let source = EnvoySource::new(settings, options, config, Arc::clone(adapter));
             grpc.envoy = Some(Arc::clone(&source.service));
             watches.push(Watch::start(source, digest)?);
         }
@@ -67,7 +67,7 @@ impl GrpcFiles {
                 GrpcTlsSource {
                     files,
                     active,
-                    edge: Arc::clone(edge),
+                    adapter: Arc::clone(adapter),
                 },
                 digest,
             )?);
@@ -80,26 +80,31 @@ impl GrpcFiles {
 struct EnvoySource {
     service: Arc<RateLimitService>,
     settings: EnvoySettings,
-    edge: Arc<Edge>,
+    adapter: Arc<NodeAdapter>,
     fingerprint: u64,
     domains: usize,
 }
 
 impl EnvoySource {
     /// Creates the service with its first configuration.
-    fn new(settings: EnvoySettings, options: Options, config: Config, edge: Arc<Edge>) -> Self {
+    fn new(
+        settings: EnvoySettings,
+        options: Options,
+        config: Config,
+        adapter: Arc<NodeAdapter>,
+    ) -> Self {
         if config.domains().len() == 0 {
             warn!(folder = %settings.config.display(), "the Envoy configuration folder has no files");
         }
         let service = Arc::new(RateLimitService::new(
             Config::default(),
             options,
-            edge.clone(),
+            adapter.clone(),
         ));
         let mut source = Self {
             service,
             settings,
-            edge,
+            adapter,
             fingerprint: 0,
             domains: 0,
         };
@@ -121,7 +126,8 @@ impl EnvoySource {
         let old = std::mem::replace(&mut self.fingerprint, config.fingerprint());
         self.domains = config.domains().len();
         self.service.replace_config(config);
-        self.edge.replace_envoy_fingerprint(old, self.fingerprint);
+        self.adapter
+            .replace_envoy_fingerprint(old, self.fingerprint);
     }
 }
 
@@ -138,15 +144,15 @@ impl Source for EnvoySource {
         texts.digest()
     }
 
-    fn take(&mut self, read: Result<EnvoyTexts, ConfigError>) {
+    fn apply(&mut self, read: Result<EnvoyTexts, ConfigError>) {
         match read.and_then(|texts| self.parse(&texts)) {
             Ok(config) => {
                 self.activate(config);
-                self.edge.envoy_reloads.take();
+                self.adapter.envoy_reloads.record_success();
                 info!(domains = self.domains, "reloaded the Envoy configuration");
             }
             Err(error) => {
-                self.edge.envoy_reloads.reject(&error);
+                self.adapter.envoy_reloads.record_failure(&error);
                 error!(%error, "invalid Envoy configuration; keeping the previous one");
             }
         }
@@ -157,7 +163,7 @@ impl Source for EnvoySource {
 struct GrpcTlsSource {
     files: GrpcTlsFiles,
     active: Arc<ArcSwap<ServerConfig>>,
-    edge: Arc<Edge>,
+    adapter: Arc<NodeAdapter>,
 }
 
 impl Source for GrpcTlsSource {
@@ -173,15 +179,15 @@ impl Source for GrpcTlsSource {
         texts.digest()
     }
 
-    fn take(&mut self, read: Result<GrpcTlsTexts, ConfigError>) {
+    fn apply(&mut self, read: Result<GrpcTlsTexts, ConfigError>) {
         match read.and_then(|texts| texts.server_config()) {
             Ok(config) => {
                 self.active.store(Arc::new(config));
-                self.edge.grpc_tls_reloads.take();
+                self.adapter.grpc_tls_reloads.record_success();
                 info!("reloaded the gRPC certificates");
             }
             Err(error) => {
-                self.edge.grpc_tls_reloads.reject(&error);
+                self.adapter.grpc_tls_reloads.record_failure(&error);
                 error!(%error, "invalid gRPC certificates; keeping the previous ones");
             }
         }

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use super::Source;
 use crate::{
-    adapter::Edge,
+    adapter::NodeAdapter,
     config::{ConfigError, Digest, PolicyText, check_no_pipe},
 };
 
@@ -12,7 +12,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct PolicySource {
     pub(crate) file: PathBuf,
-    pub(crate) edge: Arc<Edge>,
+    pub(crate) adapter: Arc<NodeAdapter>,
 }
 
 impl Source for PolicySource {
@@ -29,15 +29,15 @@ impl Source for PolicySource {
         text.digest()
     }
 
-    fn take(&mut self, read: Result<PolicyText, ConfigError>) {
-        match read.and_then(|text| text.compile(self.edge.hash_key())) {
+    fn apply(&mut self, read: Result<PolicyText, ConfigError>) {
+        match read.and_then(|text| text.compile(self.adapter.hash_key())) {
             // Every check that names a policy would be an error: a truncated file must not be an outage.
-            Ok(new) if new.policies.is_empty() && self.edge.has_policies() => {
+            Ok(new) if new.policies.is_empty() && self.adapter.has_policies() => {
                 let file = self.file.clone();
-                self.edge.reject_policies(&ConfigError::Emptied { file });
+                self.adapter.reject_policies(&ConfigError::Emptied { file });
             }
-            Ok(file) => self.edge.replace_policies(file),
-            Err(error) => self.edge.reject_policies(&error),
+            Ok(file) => self.adapter.replace_policies(file),
+            Err(error) => self.adapter.reject_policies(&error),
         }
     }
 }

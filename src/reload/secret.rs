@@ -6,7 +6,7 @@ use tollgate_node::TokioClock;
 
 use super::Source;
 use crate::{
-    adapter::Edge,
+    adapter::NodeAdapter,
     config::{ConfigError, Digest, SecretFile, check_no_pipe},
 };
 
@@ -15,7 +15,7 @@ use crate::{
 pub(crate) struct SecretSource {
     pub(crate) active: SecretFile,
     pub(crate) lifetime: Duration,
-    pub(crate) edge: Arc<Edge>,
+    pub(crate) adapter: Arc<NodeAdapter>,
 }
 
 impl Source for SecretSource {
@@ -32,27 +32,30 @@ impl Source for SecretSource {
         file.digest()
     }
 
-    fn take(&mut self, read: Result<SecretFile, ConfigError>) {
+    fn apply(&mut self, read: Result<SecretFile, ConfigError>) {
         let loaded = read.and_then(|file| {
             file.check_replaces(&self.active)?;
-            let credentials = file.credentials(&self.edge.holder(), self.lifetime)?;
-            self.edge.replace_credentials(&credentials);
+            let credentials = file.credentials(&self.adapter.holder(), self.lifetime)?;
+            self.adapter.replace_credentials(&credentials);
             Ok(file)
         });
         match loaded {
             Ok(file) => self.active = file,
-            Err(error) => self.edge.reject_credentials(&error),
+            Err(error) => self.adapter.reject_credentials(&error),
         }
     }
 
-    fn looked(&mut self) {
-        let expiry = self.edge.certificate().until_unix_seconds;
+    fn after_poll(&mut self) {
+        let expiry = self.adapter.certificate().until_unix_seconds;
         if !is_renewal_due(TokioClock::system_unix_seconds(), expiry, self.lifetime) {
             return;
         }
-        match self.active.credentials(&self.edge.holder(), self.lifetime) {
-            Ok(credentials) => self.edge.renew_credentials(&credentials),
-            Err(error) => self.edge.reject_credentials(&error),
+        match self
+            .active
+            .credentials(&self.adapter.holder(), self.lifetime)
+        {
+            Ok(credentials) => self.adapter.renew_credentials(&credentials),
+            Err(error) => self.adapter.reject_credentials(&error),
         }
     }
 }

@@ -18,11 +18,11 @@ use tracing_subscriber::{EnvFilter, fmt};
 use crate::config::{LogFormat, LogSettings};
 
 /// How long the end of the process waits for the last lines to be written.
-const LAST_LINES: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The log of this process. Dropped last, so that its last lines are written.
 #[derive(Debug)]
-pub(crate) struct Log(Arc<LogLines>);
+pub(crate) struct Log(Arc<LogQueue>);
 
 impl Log {
     /// Starts logging for the whole process. A second start changes nothing.
@@ -30,7 +30,7 @@ impl Log {
     /// # Errors
     /// The system has no thread to give.
     pub(crate) fn start(settings: &LogSettings) -> io::Result<Self> {
-        let lines = LogLines::start(io::stderr())?;
+        let lines = LogQueue::start(io::stderr())?;
         let filter = EnvFilter::new(&settings.level);
         let subscriber = fmt()
             .with_env_filter(filter)
@@ -44,38 +44,38 @@ impl Log {
     }
 
     /// The lines on their way.
-    pub(crate) fn lines(&self) -> Arc<LogLines> {
+    pub(crate) fn queue(&self) -> Arc<LogQueue> {
         Arc::clone(&self.0)
     }
 }
 
 impl Drop for Log {
     fn drop(&mut self) {
-        self.0.flush(LAST_LINES);
+        self.0.flush(FLUSH_TIMEOUT);
     }
 }
 
 /// The most bytes that wait; as many may be about to be written.
-const MAX_WAITING_BYTES: usize = 4 << 20;
+const MAX_PENDING_BYTES: usize = 4 << 20;
 
 /// The lines that wait for the thread that writes them.
 #[derive(Debug, Default)]
-pub(crate) struct LogLines {
-    waiting: Mutex<Waiting>,
+pub(crate) struct LogQueue {
+    pending: Mutex<Pending>,
     /// Tells of each change of `waiting`.
     changed: Condvar,
     dropped: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct Pending {
     text: Vec<u8>,
     lines: u64,
     /// Whether lines that waited before are about to be written.
     is_writing: bool,
 }
 
-impl LogLines {
+impl LogQueue {
     /// Lines that a new thread writes to `out`, as long as the process runs.
     ///
     /// # Errors
@@ -96,37 +96,37 @@ impl LogLines {
 
     /// Waits until all lines are written, at most so long.
     fn flush(&self, within: Duration) {
-        let is_behind = |waiting: &mut Waiting| waiting.is_writing || waiting.lines > 0;
-        let mut waiting = self.waiting.lock();
+        let is_behind = |pending: &mut Pending| pending.is_writing || pending.lines > 0;
+        let mut pending = self.pending.lock();
         // What is not written by then is lost with the process.
-        self.changed.wait_while_for(&mut waiting, is_behind, within);
+        self.changed.wait_while_for(&mut pending, is_behind, within);
     }
 
     fn write_to(&self, mut out: impl Write) {
-        let mut told = 0;
+        let mut reported = 0;
         loop {
             let (text, lines) = self.take();
             let written = out.write_all(&text).and_then(|()| out.flush());
             if written.is_err() {
                 self.drop_lines(lines);
             }
-            self.waiting.lock().is_writing = false;
+            self.pending.lock().is_writing = false;
             self.changed.notify_all();
             let dropped = self.dropped();
-            if written.is_ok() && dropped > told {
-                warn!(lines = dropped - told, "lines of this log were dropped");
-                told = dropped;
+            if written.is_ok() && dropped > reported {
+                warn!(lines = dropped - reported, "lines of this log were dropped");
+                reported = dropped;
             }
         }
     }
 
     /// All lines that wait, once there are any.
     fn take(&self) -> (Vec<u8>, u64) {
-        let mut waiting = self.waiting.lock();
+        let mut pending = self.pending.lock();
         self.changed
-            .wait_while(&mut waiting, |waiting| waiting.lines == 0);
-        waiting.is_writing = true;
-        (mem::take(&mut waiting.text), mem::take(&mut waiting.lines))
+            .wait_while(&mut pending, |pending| pending.lines == 0);
+        pending.is_writing = true;
+        (mem::take(&mut pending.text), mem::take(&mut pending.lines))
     }
 
     fn drop_lines(&self, lines: u64) {
@@ -135,16 +135,16 @@ impl LogLines {
 }
 
 /// Each write is a line, and succeeds.
-impl Write for &LogLines {
+impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut waiting = self.waiting.lock();
-        if waiting.text.len() + line.len() > MAX_WAITING_BYTES {
-            drop(waiting);
+        let mut pending = self.pending.lock();
+        if pending.text.len() + line.len() > MAX_PENDING_BYTES {
+            drop(pending);
             self.drop_lines(1);
         } else {
-            waiting.text.extend_from_slice(line);
-            waiting.lines += 1;
-            drop(waiting);
+            pending.text.extend_from_slice(line);
+            pending.lines += 1;
+            drop(pending);
             self.changed.notify_all();
         }
         Ok(line.len())
@@ -161,12 +161,12 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// Hands on what is written, when it is let; fails once nobody takes it.
-    struct Reader(mpsc::SyncSender<Vec<u8>>);
+    struct Pipe(mpsc::SyncSender<Vec<u8>>);
 
-    impl Write for Reader {
+    impl Write for Pipe {
         fn write(&mut self, text: &[u8]) -> io::Result<usize> {
             let taken = self.0.send(text.to_vec());
             taken.map_err(|_gone| io::ErrorKind::BrokenPipe)?;
@@ -181,25 +181,25 @@ mod tests {
     #[test]
     fn lines_are_written_in_their_order() {
         let (out, written) = mpsc::sync_channel(1_000);
-        let lines = LogLines::start(Reader(out)).unwrap();
-        let said: Vec<_> = (0..100).map(|number| format!("{number}\n")).collect();
-        for line in &said {
+        let lines = LogQueue::start(Pipe(out)).unwrap();
+        let logged: Vec<_> = (0..100).map(|number| format!("{number}\n")).collect();
+        for line in &logged {
             (&*lines).write_all(line.as_bytes()).unwrap();
         }
-        lines.flush(SOON);
+        lines.flush(TIMEOUT);
         let text: Vec<u8> = written.try_iter().flatten().collect();
-        assert_eq!(String::from_utf8(text).unwrap(), said.concat());
+        assert_eq!(String::from_utf8(text).unwrap(), logged.concat());
         assert_eq!(lines.dropped(), 0);
     }
 
     #[test]
-    fn a_reader_that_stands_still_holds_up_nobody_and_costs_no_more_than_the_bound() {
+    fn a_stalled_reader_blocks_no_logger_and_memory_stays_bounded() {
         let (out, written) = mpsc::sync_channel(0);
-        let lines = LogLines::start(Reader(out)).unwrap();
+        let lines = LogQueue::start(Pipe(out)).unwrap();
         let line = [b'.'; 1 << 10];
-        let fitting = u64::try_from(MAX_WAITING_BYTES / line.len()).unwrap();
-        let said = 3 * fitting;
-        for _ in 0..said {
+        let fitting = u64::try_from(MAX_PENDING_BYTES / line.len()).unwrap();
+        let logged = 3 * fitting;
+        for _ in 0..logged {
             (&*lines).write_all(&line).unwrap();
         }
         let dropped = lines.dropped();
@@ -207,22 +207,22 @@ mod tests {
         lines.flush(Duration::from_millis(1));
 
         let mut length = 0;
-        while length < (said - dropped) * 1024 {
-            length += u64::try_from(written.recv_timeout(SOON).unwrap().len()).unwrap();
+        while length < (logged - dropped) * 1024 {
+            length += u64::try_from(written.recv_timeout(TIMEOUT).unwrap().len()).unwrap();
         }
-        lines.flush(SOON);
+        lines.flush(TIMEOUT);
         assert_eq!(lines.dropped(), dropped);
     }
 
     #[test]
-    fn lines_that_nobody_can_read_are_counted_as_dropped() {
+    fn lines_that_cannot_be_written_are_counted_as_dropped() {
         let (out, written) = mpsc::sync_channel(0);
         drop(written);
-        let lines = LogLines::start(Reader(out)).unwrap();
+        let lines = LogQueue::start(Pipe(out)).unwrap();
         for _ in 0..3 {
             (&*lines).write_all(b"unread\n").unwrap();
         }
-        lines.flush(SOON);
+        lines.flush(TIMEOUT);
         assert_eq!(lines.dropped(), 3);
     }
 }

@@ -31,7 +31,7 @@ pub(crate) use self::{
     log_set::LogSet,
     record::Record,
     request::{pack, repeated_values},
-    text::{attributes_as_given, fitting},
+    text::{attributes_as_given, fit_value},
 };
 pub use self::{
     entry::Entry,

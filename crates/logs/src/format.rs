@@ -21,7 +21,7 @@ impl Table {
     }
 
     /// Whether there is no row but the head.
-    pub fn is_bare(&self) -> bool {
+    pub fn is_header_only(&self) -> bool {
         self.rows.len() < 2
     }
 }
@@ -78,24 +78,24 @@ pub fn printable(text: &str) -> String {
 }
 
 /// An instant in UTC, to the second.
-pub(crate) fn instant(nanos: Nanos) -> String {
+pub(crate) fn format_time(nanos: Nanos) -> String {
     let whole = nanos.as_nanos() / 1_000_000_000 * 1_000_000_000;
     // 64 bits of nanoseconds end in 2554, far before jiff's last year.
     Timestamp::from_nanosecond(whole.into()).map_or_else(|_late| String::new(), |it| it.to_string())
 }
 
 /// A span: `1h 30m`.
-pub(crate) fn span(span: Nanos) -> String {
+pub(crate) fn format_duration(span: Nanos) -> String {
     let nanos = i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     format!("{:#}", SignedDuration::from_nanos(nanos))
 }
 
 /// `per minute` or `per 1h`.
-pub(crate) fn every(period: Nanos) -> String {
+pub(crate) fn per_period(period: Nanos) -> String {
     if period == Nanos::from_millis(60_000) {
         "per minute".to_owned()
     } else {
-        format!("per {}", span(period))
+        format!("per {}", format_duration(period))
     }
 }
 

@@ -8,7 +8,7 @@ use tollgate_limit::{AttributeRules, MAX_ATTRIBUTES, Policies, Policy};
 use crate::{
     LogError, LogOptions,
     access_log::{
-        ClientResolver, Fault, Fields, LogSet, Record, attributes_as_given, field_value, fitting,
+        ClientResolver, Fault, Fields, LogSet, Record, attributes_as_given, field_value, fit_value,
     },
     format::printable,
 };
@@ -154,7 +154,7 @@ impl Converter {
         };
         let attributes = attributes
             .iter()
-            .map(|(name, value)| (name.to_owned(), fitting(value).into_owned()))
+            .map(|(name, value)| (name.to_owned(), fit_value(value).into_owned()))
             .collect();
         let cost = (!self.fields.cost.is_empty()).then(|| cost.units());
         let masks_ip = policy
@@ -166,7 +166,7 @@ impl Converter {
             client.as_deref().unwrap_or("-")
         };
         Ok(Check {
-            client: printable(&fitting(shown)),
+            client: printable(&fit_value(shown)),
             attributes,
             cost,
         })

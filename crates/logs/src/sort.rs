@@ -18,7 +18,7 @@ use tollgate_limit::{Cost, Nanos};
 use crate::access_log::Request;
 
 /// What a request's values cost beyond their bytes: the allocator's share.
-const BYTES_FOR_EACH: usize = 16;
+const ALLOCATION_OVERHEAD: usize = 16;
 /// Levels of runs: with the default bounds these hold more than any disk does.
 const MAX_LEVELS: usize = 8;
 
@@ -45,7 +45,7 @@ impl Default for SortBounds {
 #[derive(Debug)]
 pub(crate) struct Sorter {
     bounds: SortBounds,
-    gathered: Vec<Request>,
+    buffer: Vec<Request>,
     /// Bytes of the values gathered.
     value_bytes: usize,
     /// Runs that were made of lines, runs that were made of those, and so on.
@@ -58,7 +58,7 @@ impl Sorter {
     pub(crate) const fn new(bounds: SortBounds) -> Self {
         Self {
             bounds,
-            gathered: Vec::new(),
+            buffer: Vec::new(),
             value_bytes: 0,
             levels: Vec::new(),
             runs: 0,
@@ -70,12 +70,9 @@ impl Sorter {
         self.value_bytes = self
             .value_bytes
             .saturating_add(request.joined().len())
-            .saturating_add(BYTES_FOR_EACH);
-        self.gathered.push(request);
-        let fixed = self
-            .gathered
-            .capacity()
-            .saturating_mul(Request::FIXED_BYTES);
+            .saturating_add(ALLOCATION_OVERHEAD);
+        self.buffer.push(request);
+        let fixed = self.buffer.capacity().saturating_mul(Request::FIXED_BYTES);
         if fixed.saturating_add(self.value_bytes) >= self.bounds.bytes {
             self.write_run()?;
         }
@@ -90,7 +87,7 @@ impl Sorter {
 
     /// All requests, in order.
     pub(crate) fn finish(mut self) -> io::Result<Merged> {
-        sort(&mut self.gathered);
+        sort(&mut self.buffer);
         let mut runs: Vec<Run> = self.levels.into_iter().flatten().collect();
         let fan_in = self.bounds.fan_in.max(2);
         while runs.len() > fan_in {
@@ -98,15 +95,15 @@ impl Sorter {
             let short: Vec<Run> = runs.drain(..fan_in).collect();
             runs.push(merge(short)?);
         }
-        let mut sources = opened(runs)?;
-        sources.push(Source::Memory(self.gathered.into_iter()));
+        let mut sources = open_runs(runs)?;
+        sources.push(Source::Memory(self.buffer.into_iter()));
         Merged::new(sources)
     }
 
     fn write_run(&mut self) -> io::Result<()> {
-        sort(&mut self.gathered);
+        sort(&mut self.buffer);
         let mut writer = RunWriter::new()?;
-        for request in self.gathered.drain(..) {
+        for request in self.buffer.drain(..) {
             writer.write(&request)?;
         }
         self.value_bytes = 0;
@@ -135,14 +132,14 @@ fn sort(requests: &mut [Request]) {
     requests.sort_unstable_by_key(|request| (request.time, request.line));
 }
 
-fn opened(runs: Vec<Run>) -> io::Result<Vec<Source>> {
+fn open_runs(runs: Vec<Run>) -> io::Result<Vec<Source>> {
     let files = runs.into_iter().map(|run| Ok(Source::File(run.open()?)));
     files.collect()
 }
 
 fn merge(runs: Vec<Run>) -> io::Result<Run> {
     let mut writer = RunWriter::new()?;
-    for request in Merged::new(opened(runs)?)? {
+    for request in Merged::new(open_runs(runs)?)? {
         writer.write(&request?)?;
     }
     writer.finish()
@@ -239,9 +236,9 @@ impl Iterator for Merged {
 }
 
 /// A sanity bound on one request: 1,024 fields, each as long as a decoded line.
-const MAX_VALUES: u64 = 256 << 20;
+const MAX_VALUE_BYTES: u64 = 256 << 20;
 /// Bytes of a file that are read or written at once.
-const AT_ONCE: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// A run that is being written.
 #[derive(Debug)]
@@ -250,7 +247,7 @@ struct RunWriter(BufWriter<File>);
 impl RunWriter {
     fn new() -> io::Result<Self> {
         Ok(Self(BufWriter::with_capacity(
-            AT_ONCE,
+            BUFFER_BYTES,
             tempfile::tempfile()?,
         )))
     }
@@ -282,7 +279,7 @@ struct Run(File);
 impl Run {
     fn open(mut self) -> io::Result<RunReader> {
         self.0.rewind()?;
-        Ok(RunReader(BufReader::with_capacity(AT_ONCE, self.0)))
+        Ok(RunReader(BufReader::with_capacity(BUFFER_BYTES, self.0)))
     }
 }
 
@@ -295,15 +292,15 @@ impl RunReader {
         let Some(time) = self.word()? else {
             return Ok(None);
         };
-        let mut word = || self.word()?.ok_or_else(broken);
+        let mut word = || self.word()?.ok_or_else(corrupt);
         let (line, cost, length) = (word()?, word()?, word()?);
-        if length > MAX_VALUES {
-            return Err(broken());
+        if length > MAX_VALUE_BYTES {
+            return Err(corrupt());
         }
-        let mut values = vec![0; usize::try_from(length).map_err(|_long| broken())?];
+        let mut values = vec![0; usize::try_from(length).map_err(|_long| corrupt())?];
         self.0.read_exact(&mut values)?;
-        let values = String::from_utf8(values).map_err(|_bytes| broken())?;
-        let cost = Cost::new(cost).map_err(|_large| broken())?;
+        let values = String::from_utf8(values).map_err(|_bytes| corrupt())?;
+        let cost = Cost::new(cost).map_err(|_large| corrupt())?;
         Ok(Some(Request::new(
             Nanos::new(time),
             line,
@@ -324,7 +321,7 @@ impl RunReader {
 }
 
 /// What was written is not what is read.
-fn broken() -> io::Error {
+fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a temporary file was changed")
 }
 
@@ -390,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_sorts_to_nothing() {
+    fn empty_input_gives_empty_output() {
         assert_eq!(sorted(&[], TINY), (Vec::new(), 0));
     }
 

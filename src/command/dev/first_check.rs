@@ -32,11 +32,13 @@ pub(super) fn first_check(policies: &Policies) -> String {
         .filter(|(_, _, limit)| !limit.is_concurrency() && !limit.exempts())
         .map(|(name, policy, limit)| (policy, body(name, limit)))
         .collect();
-    let met = candidates.iter().position(|(policy, it)| meets(policy, it));
+    let applicable = candidates
+        .iter()
+        .position(|(policy, it)| applies(policy, it));
     let body = if candidates.is_empty() {
         body_of(DEFAULT_POLICY, ["ip"])
     } else {
-        candidates.swap_remove(met.unwrap_or(0)).1
+        candidates.swap_remove(applicable.unwrap_or(0)).1
     };
     let json = serde_json::to_string(&body).unwrap_or_default();
     // As JSON says it, since a shell would end the quotes there.
@@ -60,7 +62,7 @@ fn body_of<'a>(policy: &'a str, names: impl IntoIterator<Item = &'a str>) -> Bod
 }
 
 /// Whether a limit applies to such a check.
-fn meets(policy: &Policy, body: &Body<'_>) -> bool {
+fn applies(policy: &Policy, body: &Body<'_>) -> bool {
     let mut attributes = Attributes::new();
     for (name, value) in &body.attributes {
         if attributes.insert(*name, *value).is_err() {
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_is_met_goes_before_one_that_is_not() {
+    fn an_applicable_limit_is_preferred() {
         let text = r#"
             limit = [
                 { policy = "a", name = "a", match = { path = "/v1/*" }, key = ["x"], limit = 1, window = "1m" },

@@ -32,7 +32,7 @@ const CLIENT: &str = "client";
 /// In a larger cluster on one host, worker pools would only add context switches.
 const MAX_NODES_WITH_POOL: usize = 5;
 /// What the program's own errors start with.
-const ERROR: &str = "tollgate:";
+const ERROR_PREFIX: &str = "tollgate:";
 
 /// A development cluster's folder, removed when it is dropped, and its nodes.
 #[derive(Debug)]
@@ -105,9 +105,9 @@ impl Layout {
     }
 
     /// What a node said last: its error with all of its lines, if there is one.
-    pub(super) fn last_words(&self, id: &str) -> String {
+    pub(super) fn last_error(&self, id: &str) -> String {
         let log = fs::read_to_string(self.folder.path().join(format!("{id}.log")));
-        last_words(&log.unwrap_or_default())
+        last_error(&log.unwrap_or_default())
     }
 
     /// The nodes whose data folders are held by a process.
@@ -118,7 +118,7 @@ impl Layout {
     }
 
     /// Whether somebody has written other limits since: work that nobody wants to lose.
-    pub(super) fn has_new_policies(&self) -> bool {
+    pub(super) fn has_edited_policies(&self) -> bool {
         let policies = fs::read_to_string(self.folder.path().join(POLICIES));
         policies.is_ok_and(|policies| policies != self.policies)
     }
@@ -128,7 +128,7 @@ impl Layout {
     }
 
     /// Whether the copy of the Envoy configuration was edited.
-    pub(super) fn has_new_envoy_config(&self) -> bool {
+    pub(super) fn has_edited_envoy_config(&self) -> bool {
         let copy = self.folder.path().join(ENVOY_FOLDER);
         self.envoy
             .as_ref()
@@ -142,14 +142,20 @@ impl Layout {
 }
 
 /// The lines of a log from its last error on, else its last line.
-fn last_words(log: &str) -> String {
+fn last_error(log: &str) -> String {
     let lines: Vec<_> = log.lines().collect();
-    let error = lines.iter().rposition(|line| line.starts_with(ERROR));
+    let error = lines
+        .iter()
+        .rposition(|line| line.starts_with(ERROR_PREFIX));
     let from = error.unwrap_or_else(|| lines.len().saturating_sub(1));
-    let words = lines.get(from..).unwrap_or_default().join("\n");
-    match words.strip_prefix(ERROR).unwrap_or(&words).trim() {
+    let message = lines.get(from..).unwrap_or_default().join("\n");
+    match message
+        .strip_prefix(ERROR_PREFIX)
+        .unwrap_or(&message)
+        .trim()
+    {
         "" => "nothing was logged".to_owned(),
-        words => words.to_owned(),
+        message => message.to_owned(),
     }
 }
 
@@ -249,14 +255,14 @@ fn by_name(texts: &EnvoyTexts) -> impl Iterator<Item = (&OsStr, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::last_words;
+    use super::last_error;
 
     #[test]
-    fn an_error_is_told_with_all_its_lines() {
+    fn an_error_is_extracted_with_all_its_lines() {
         let log =
             "INFO the node starts\ntollgate: old\ntollgate: n1.toml:4:1: wrong\n 4 | x\n   | ^\n";
-        assert_eq!(last_words(log), "n1.toml:4:1: wrong\n 4 | x\n   | ^");
-        assert_eq!(last_words("first\nlast\n"), "last");
-        assert_eq!(last_words(""), "nothing was logged");
+        assert_eq!(last_error(log), "n1.toml:4:1: wrong\n 4 | x\n   | ^");
+        assert_eq!(last_error("first\nlast\n"), "last");
+        assert_eq!(last_error(""), "nothing was logged");
     }
 }

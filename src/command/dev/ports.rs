@@ -37,7 +37,7 @@ pub(super) fn choose(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
     if base == 0 {
         return free(nodes);
     }
-    let mut chosen = from(base, nodes)?;
+    let mut chosen = starting_at(base, nodes)?;
     if let Some(Ports { http, quic, .. }) = chosen.iter().find(|ports| !are_required_free(ports)) {
         return Err(Failure::Runtime(format!(
             "port {} or {} is in use, possibly by another cluster; use `--base-port 0` to pick free ports",
@@ -58,7 +58,7 @@ pub(super) fn choose(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
     Ok(chosen)
 }
 
-fn from(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
+fn starting_at(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
     (0..nodes)
         .map(|number| consecutive(base.checked_add(number.checked_mul(STEP)?)?))
         .collect::<Option<_>>()
@@ -108,11 +108,11 @@ fn loopback(port: u16) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
-    use super::{choose, free, from};
+    use super::{choose, free, starting_at};
 
     #[test]
     fn nodes_are_ten_ports_apart_and_quic_follows_http() {
-        let ports = from(7600, 3).unwrap();
+        let ports = starting_at(7600, 3).unwrap();
         let pairs: Vec<_> = ports
             .iter()
             .map(|it| (it.http.port(), it.quic.port()))
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_told_before_any_node_is_started() {
+    fn a_taken_port_is_reported_before_any_node_starts() {
         let ports = free(1).unwrap();
         let base = ports[0].http.port();
         assert_eq!(choose(base, 1).unwrap(), ports);

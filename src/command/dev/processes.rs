@@ -1,7 +1,7 @@
 //! The node processes.
 //!
 //! Invariants: the write end of each one's standard input is held here and nowhere else; after
-//! [`Children::end`] none of them runs.
+//! [`Processes::stopping`] none of them runs.
 
 use std::{
     fmt,
@@ -24,25 +24,25 @@ use crate::{command::Failure, config::Environment};
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The exit code of a node whose configuration is wrong.
-const USAGE: i32 = 2;
+const USAGE_EXIT_CODE: i32 = 2;
 
 /// All nodes that were started.
 #[derive(Debug)]
-pub(super) struct Children {
-    waiting: JoinSet<Ended>,
-    end: watch::Sender<bool>,
+pub(super) struct Processes {
+    tasks: JoinSet<Exited>,
+    stopping: watch::Sender<bool>,
     process_ids: Vec<u32>,
 }
 
 /// A node that has ended.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct Exited {
     pub(super) id: String,
     process_id: u32,
     status: Option<ExitStatus>,
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for Exited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (process {}) terminated", self.id, self.process_id)?;
         match self.status {
@@ -52,36 +52,36 @@ impl fmt::Display for Ended {
     }
 }
 
-impl Ended {
+impl Exited {
     /// Whether what it was told is wrong: it would end so again.
     pub(super) fn was_misconfigured(&self) -> bool {
-        self.status.and_then(|status| status.code()) == Some(USAGE)
+        self.status.and_then(|status| status.code()) == Some(USAGE_EXIT_CODE)
     }
 }
 
-impl Children {
+impl Processes {
     /// Starts all nodes. If one cannot be started, those that were are killed.
     pub(super) fn start(layout: &Layout) -> Result<Self, Failure> {
-        let mut children = Self {
-            waiting: JoinSet::new(),
-            end: watch::Sender::new(false),
+        let mut processes = Self {
+            tasks: JoinSet::new(),
+            stopping: watch::Sender::new(false),
             process_ids: Vec::new(),
         };
         for node in &layout.nodes {
             let (child, stdin) = start(node)?;
             let process_id = child.id().unwrap_or(0);
-            children.process_ids.push(process_id);
-            let mut one = One {
+            processes.process_ids.push(process_id);
+            let mut process = Process {
                 id: node.id.clone(),
                 process_id,
                 child,
             };
-            let end = children.end.subscribe();
-            children
-                .waiting
-                .spawn(async move { one.run(stdin, end).await });
+            let stopping = processes.stopping.subscribe();
+            processes
+                .tasks
+                .spawn(async move { process.run(stdin, stopping).await });
         }
-        Ok(children)
+        Ok(processes)
     }
 
     /// The process ids, in the order of the nodes.
@@ -90,44 +90,44 @@ impl Children {
     }
 
     /// The next node that ends; `None` if none is left.
-    pub(super) async fn next_ended(&mut self) -> Option<Ended> {
+    pub(super) async fn next_exit(&mut self) -> Option<Exited> {
         // A task that waits for a child neither panics nor is aborted.
-        self.waiting.join_next().await?.ok()
+        self.tasks.join_next().await?.ok()
     }
 
     /// Lets all nodes leave, and kills those that take too long.
-    pub(super) async fn end(mut self) {
-        self.end.send_replace(true);
-        while self.next_ended().await.is_some() {}
+    pub(super) async fn stop(mut self) {
+        self.stopping.send_replace(true);
+        while self.next_exit().await.is_some() {}
     }
 }
 
 /// One node process.
 #[derive(Debug)]
-struct One {
+struct Process {
     id: String,
     process_id: u32,
     child: Child,
 }
 
-impl One {
+impl Process {
     /// Waits for the process; ends its standard input, and then itself, when told to.
-    async fn run(&mut self, stdin: ChildStdin, mut end: watch::Receiver<bool>) -> Ended {
+    async fn run(&mut self, stdin: ChildStdin, mut stopping: watch::Receiver<bool>) -> Exited {
         tokio::select! {
-            status = self.child.wait() => return self.ended(status.ok()),
-            _ = end.wait_for(|end| *end) => drop(stdin),
+            status = self.child.wait() => return self.exited(status.ok()),
+            _ = stopping.wait_for(|stopping| *stopping) => drop(stdin),
         }
         if let Ok(status) = timeout(LEAVE_TIMEOUT, self.child.wait()).await {
-            return self.ended(status.ok());
+            return self.exited(status.ok());
         }
         // Fails only if the process has just ended.
         drop(self.child.kill().await);
         let status = self.child.wait().await;
-        self.ended(status.ok())
+        self.exited(status.ok())
     }
 
-    fn ended(&self, status: Option<ExitStatus>) -> Ended {
-        Ended {
+    fn exited(&self, status: Option<ExitStatus>) -> Exited {
+        Exited {
             id: self.id.clone(),
             process_id: self.process_id,
             status,

@@ -7,49 +7,49 @@ use tokio::time::{sleep, timeout};
 
 use super::layout::NodePlan;
 use crate::{
-    command::api_bodies::ClusterAnswer,
+    command::api_bodies::ClusterResponse,
     http_client::{Call, Connection},
 };
 
 /// How long a cluster may take to settle.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a node is asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cluster that did not settle.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub(super) enum NotSettled {
+pub(super) enum NotReady {
     /// A URL of ours is not one: a bug.
     #[error("invalid node URL {0}")]
     Url(String),
     /// It takes too long.
-    #[error("the nodes did not agree on a placement within {} s", SETTLE_TIMEOUT.as_secs())]
+    #[error("the nodes did not agree on a placement within {} s", READY_TIMEOUT.as_secs())]
     Timeout,
 }
 
 /// Waits until every node names every node as active, all name one placement, and no slot is on its way.
-pub(super) async fn wait(nodes: &[NodePlan]) -> Result<(), NotSettled> {
+pub(super) async fn wait(nodes: &[NodePlan]) -> Result<(), NotReady> {
     let mut connections = Vec::new();
     for node in nodes {
         let url = format!("http://{}", node.ports.http);
-        let parsed = url.parse().map_err(|_error| NotSettled::Url(url))?;
+        let parsed = url.parse().map_err(|_error| NotReady::Url(url))?;
         connections.push(Connection::new(parsed));
     }
-    timeout(SETTLE_TIMEOUT, async {
-        while !is_settled(&mut connections).await {
+    timeout(READY_TIMEOUT, async {
+        while !is_ready(&mut connections).await {
             sleep(POLL_INTERVAL).await;
         }
     })
     .await
-    .map_err(|_elapsed| NotSettled::Timeout)
+    .map_err(|_elapsed| NotReady::Timeout)
 }
 
 /// Moves the first unsettled node to the front, so that polling costs one request until that node settles.
-async fn is_settled(nodes: &mut [Connection]) -> bool {
+async fn is_ready(nodes: &mut [Connection]) -> bool {
     let wanted = nodes.len();
     let mut first = None;
     for (index, node) in nodes.iter_mut().enumerate() {
-        let placement = settled_placement(node, wanted).await;
+        let placement = ready_placement(node, wanted).await;
         if placement.is_none() || (index > 0 && placement != first) {
             nodes.rotate_left(index);
             return false;
@@ -59,9 +59,9 @@ async fn is_settled(nodes: &mut [Connection]) -> bool {
     true
 }
 
-async fn settled_placement(node: &mut Connection, wanted: usize) -> Option<String> {
+async fn ready_placement(node: &mut Connection, wanted: usize) -> Option<String> {
     let answer = node.call(Call::read("/v1/cluster")).await.ok()?;
-    let cluster: ClusterAnswer = serde_json::from_slice(&answer.body).ok()?;
-    let is_moving = cluster.motion.slots_in + cluster.motion.slots_out > 0;
+    let cluster: ClusterResponse = serde_json::from_slice(&answer.body).ok()?;
+    let is_moving = cluster.handoff.slots_in + cluster.handoff.slots_out > 0;
     (cluster.active() == wanted && !is_moving).then_some(cluster.placement)
 }

@@ -10,7 +10,7 @@ use tollgate_node::Node;
 use tracing::warn;
 
 use crate::{
-    adapter::Edge,
+    adapter::NodeAdapter,
     config::{QuicSettings, own_address},
 };
 
@@ -19,7 +19,7 @@ const PERIOD: Duration = Duration::from_secs(3);
 const NOTICE_PERIODS: u32 = 20;
 
 /// Runs for as long as the node, unless the address was never local, as behind NAT.
-pub(super) async fn run(node: Arc<Node>, edge: Arc<Edge>, quic: QuicSettings) {
+pub(super) async fn run(node: Arc<Node>, edge: Arc<NodeAdapter>, quic: QuicSettings) {
     let mut ip = quic.advertise.ip();
     if ip.is_loopback() || own_address::is_local(ip) != Some(true) {
         return;

@@ -9,7 +9,7 @@ use super::sockets::{SocketFile, Sockets};
 use crate::command::Failure;
 
 /// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
-const WAITS_END: Duration = Duration::from_secs(5);
+const DELAYED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct FrontEnds {
@@ -67,7 +67,7 @@ impl FrontEnds {
             let front_end = Arc::clone(front_end);
             front_end.leave();
             tokio::spawn(async move {
-                sleep(WAITS_END).await;
+                sleep(DELAYED_RESPONSE_TIMEOUT).await;
                 front_end.end_waits();
             });
         }

@@ -79,7 +79,7 @@ pub(super) fn raise_open_file_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        debug!(%error, "the limit on open files stays as it is");
+        debug!(%error, "cannot raise the limit on open files");
     }
 }
 

@@ -12,7 +12,7 @@ use tollgate_limit::{
 
 /// How one limit meets a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Meeting {
+pub(super) enum Explanation {
     /// It is asked.
     Applies {
         /// The rule of the request's tier.
@@ -25,20 +25,20 @@ pub(super) enum Meeting {
     /// No limit of the policy is asked.
     Exempts,
     /// It is not asked.
-    PassedBy {
+    Skipped {
         /// Why.
-        because: String,
+        reason: String,
     },
     /// The request is at fault.
-    Faulty {
+    Invalid {
         /// Why.
-        because: String,
+        reason: String,
     },
 }
 
-impl Meeting {
+impl Explanation {
     pub(super) fn of(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) -> Self {
-        let passed_by = |because: String| Self::PassedBy { because };
+        let skipped = |reason: String| Self::Skipped { reason };
         if let Some(Mismatch {
             attribute, cause, ..
         }) = limit.explain_mismatch(attributes)
@@ -49,7 +49,7 @@ impl Meeting {
                 MismatchCause::Except => "is excluded by `except`",
                 MismatchCause::Absent => "is excluded by `absent`",
             };
-            return passed_by(match attributes.value(attribute) {
+            return skipped(match attributes.value(attribute) {
                 Some(value) => format!("{attribute}={} {cause}", value.escape_debug()),
                 None => format!("{attribute} is absent, so it does not match"),
             });
@@ -58,26 +58,26 @@ impl Meeting {
             return Self::Exempts;
         }
         if let Some(other) = policy.exemption(attributes) {
-            return passed_by(format!("{} exempts this request", other.name()));
+            return skipped(format!("{} exempts this request", other.name()));
         }
         let Some(rule) = limit.rule_of(attributes) else {
-            return passed_by("its tier is unlimited".to_owned());
+            return skipped("its tier is unlimited".to_owned());
         };
         match limit.apply(attributes, Cost::ONE) {
             Ok(Some(application)) => Self::Applies {
-                rule: rule_of(limit, &rule),
-                cost: cost_of(limit, application.cost),
-                counter: counter_of(limit, attributes),
+                rule: describe_terms(limit, &rule),
+                cost: describe_cost(limit, application.cost),
+                counter: describe_counter(limit, attributes),
             },
-            Ok(None) => passed_by(absence(limit, attributes)),
-            Err(error) => Self::Faulty {
-                because: error.to_string(),
+            Ok(None) => skipped(missing_attribute(limit, attributes)),
+            Err(error) => Self::Invalid {
+                reason: error.to_string(),
             },
         }
     }
 }
 
-fn rule_of(limit: &Limit, rule: &Rule) -> String {
+fn describe_terms(limit: &Limit, rule: &Rule) -> String {
     let mut text = describe_rule(rule);
     if limit.counted() == Counted::Failures {
         text.push_str(", counts failures");
@@ -94,7 +94,7 @@ fn rule_of(limit: &Limit, rule: &Rule) -> String {
     text
 }
 
-fn cost_of(limit: &Limit, cost: Cost) -> String {
+fn describe_cost(limit: &Limit, cost: Cost) -> String {
     match limit.cost_source() {
         CostSource::Request => "from the check (default 1)".to_owned(),
         CostSource::Attribute(_) if cost == Cost::ZERO => "0: admitted, not counted".to_owned(),
@@ -102,7 +102,7 @@ fn cost_of(limit: &Limit, cost: Cost) -> String {
     }
 }
 
-fn counter_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
+fn describe_counter(limit: &Limit, attributes: &Attributes<'_>) -> String {
     if limit.key().is_empty() {
         return "one for all".to_owned();
     }
@@ -112,7 +112,7 @@ fn counter_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
     parts.collect::<Vec<_>>().join(", ")
 }
 
-fn absence(limit: &Limit, attributes: &Attributes<'_>) -> String {
+fn missing_attribute(limit: &Limit, attributes: &Attributes<'_>) -> String {
     let absent = |name: &&String| attributes.value(name).is_none();
     match (limit.key().iter().find(absent), limit.cost_source()) {
         (Some(name), _) => format!("key attribute {name} is absent"),
@@ -121,7 +121,7 @@ fn absence(limit: &Limit, attributes: &Attributes<'_>) -> String {
     }
 }
 
-impl fmt::Display for Meeting {
+impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Applies {
@@ -132,8 +132,8 @@ impl fmt::Display for Meeting {
             Self::Exempts => {
                 f.write_str("applies: unlimited, exempt from every limit of this policy")
             }
-            Self::PassedBy { because } => write!(f, "passed by: {because}"),
-            Self::Faulty { because } => write!(f, "refuses the check as faulty: {because}"),
+            Self::Skipped { reason } => write!(f, "passed by: {reason}"),
+            Self::Invalid { reason } => write!(f, "refuses the check as faulty: {reason}"),
         }
     }
 }

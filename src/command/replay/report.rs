@@ -11,7 +11,7 @@ use std::{
 use serde::Serialize;
 use tollgate_logs::format::{Table, grouped, printable};
 
-use crate::command::{Exit, Failure, api_bodies::CheckAnswer};
+use crate::command::{Exit, Failure, api_bodies::CheckResponse};
 
 /// Clients that are told apart; what is refused to more is in the sums alone.
 const MAX_CLIENTS: usize = 1 << 20;
@@ -88,13 +88,13 @@ struct ClientSummary<'a> {
 
 impl Report {
     /// Counts a check that was answered.
-    pub(super) fn answered(&mut self, client: &str, answer: &CheckAnswer) {
+    pub(super) fn count_decision(&mut self, client: &str, response: &CheckResponse) {
         self.totals.sent += 1;
-        self.totals.admitted += u64::from(answer.allowed);
-        self.totals.refused += u64::from(!answer.allowed);
-        self.totals.degraded += u64::from(answer.limits.iter().any(|limit| limit.degraded));
-        self.totals.no_limit_applied += u64::from(answer.limits.is_empty());
-        for limit in &answer.limits {
+        self.totals.admitted += u64::from(response.allowed);
+        self.totals.refused += u64::from(!response.allowed);
+        self.totals.degraded += u64::from(response.limits.iter().any(|limit| limit.degraded));
+        self.totals.no_limit_applied += u64::from(response.limits.is_empty());
+        for limit in &response.limits {
             let count = self.limits.entry(limit.name.clone()).or_default();
             count.admitted += u64::from(limit.allowed);
             count.refused += u64::from(!limit.allowed);
@@ -102,12 +102,12 @@ impl Report {
         }
         if let Some(count) = self.client(client) {
             count.sent += 1;
-            count.refused += u64::from(!answer.allowed);
+            count.refused += u64::from(!response.allowed);
         }
     }
 
     /// Counts a check that was not answered.
-    pub(super) fn failed(&mut self, client: &str, message: String) {
+    pub(super) fn count_error(&mut self, client: &str, message: String) {
         self.totals.sent += 1;
         self.totals.errors += 1;
         if self.messages.len() < MAX_MESSAGES && !self.messages.contains(&message) {
@@ -204,7 +204,7 @@ impl Report {
         sections.extend(
             [limits, clients]
                 .into_iter()
-                .filter(|table| !table.is_bare()),
+                .filter(|table| !table.is_header_only()),
         );
         let mut texts: Vec<String> = sections.iter().map(Table::to_string).collect();
         if !self.unreadable_lines.is_empty() {
@@ -278,19 +278,19 @@ mod tests {
     use std::time::Duration;
 
     use super::Report;
-    use crate::command::{Exit, api_bodies::CheckAnswer};
+    use crate::command::{Exit, api_bodies::CheckResponse};
 
     #[test]
-    fn checks_that_no_limit_applied_to_are_told_apart() {
-        let free = CheckAnswer {
+    fn checks_without_an_applicable_limit_are_counted_separately() {
+        let unlimited = CheckResponse {
             allowed: true,
             limits: Vec::new(),
         };
-        let mut lane = Report::default();
-        lane.answered("192.0.2.1", &free);
+        let mut worker = Report::default();
+        worker.count_decision("192.0.2.1", &unlimited);
         let mut report = Report::default();
-        report.answered("192.0.2.2", &free);
-        report.add(lane);
+        report.count_decision("192.0.2.2", &unlimited);
+        report.add(worker);
         let table = format!("{}", report.table(Duration::ZERO));
         let row = table
             .lines()
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn only_failed_checks_are_an_error() {
-        let answered = CheckAnswer {
+        let refused = CheckResponse {
             allowed: false,
             limits: Vec::new(),
         };
@@ -310,9 +310,9 @@ mod tests {
             unreadable: 3,
             ..Report::default()
         };
-        report.answered("192.0.2.1", &answered);
+        report.count_decision("192.0.2.1", &refused);
         assert_eq!(report.exit().unwrap(), Exit::Done);
-        report.failed("192.0.2.1", "gone".to_owned());
+        report.count_error("192.0.2.1", "gone".to_owned());
         let some = report.exit().unwrap_err();
         assert_eq!(some.exit(), Exit::Runtime);
     }

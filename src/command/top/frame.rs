@@ -6,15 +6,15 @@ use std::{collections::BTreeMap, fmt};
 
 use tollgate_logs::format::Table;
 
-use super::{Round, TrafficAnswer};
-use crate::command::api_bodies::ClusterAnswer;
+use super::{Sample, TrafficResponse};
+use crate::command::api_bodies::ClusterResponse;
 
 /// Rows of each table.
-const MOST_ROWS: usize = 12;
+const MAX_ROWS: usize = 12;
 
 /// One picture.
 #[derive(Debug)]
-pub(super) struct Picture {
+pub(super) struct Frame {
     summary: Vec<String>,
     members: Table,
     limits: Table,
@@ -41,9 +41,9 @@ impl Rates {
     }
 }
 
-impl Picture {
+impl Frame {
     /// What came between two rounds; rates are zero in the first.
-    pub(super) fn new(cluster: &ClusterAnswer, before: Option<&Round>, now: &Round) -> Self {
+    pub(super) fn new(cluster: &ClusterResponse, before: Option<&Sample>, now: &Sample) -> Self {
         let rates = rates(before, now);
         let mut summary = vec![format!(
             "{} of {} members active, as {} sees it",
@@ -51,11 +51,11 @@ impl Picture {
             cluster.members.len(),
             cluster.this
         )];
-        summary.extend(cluster.unsettled());
-        if !now.silent.is_empty() {
-            let silent = now.silent.join(", ");
+        summary.extend(cluster.notices());
+        if !now.unreachable.is_empty() {
+            let unreachable = now.unreachable.join(", ");
             summary.push(format!(
-                "unreachable over HTTP and excluded from the totals: {silent}"
+                "unreachable over HTTP and excluded from the totals: {unreachable}"
             ));
         }
         Self {
@@ -68,7 +68,7 @@ impl Picture {
 }
 
 /// By member, policy and limit.
-fn rates(before: Option<&Round>, now: &Round) -> BTreeMap<(String, String, String), Rates> {
+fn rates(before: Option<&Sample>, now: &Sample) -> BTreeMap<(String, String, String), Rates> {
     let mut rates = BTreeMap::new();
     let Some(before) = before else {
         return rates;
@@ -98,7 +98,7 @@ fn rates(before: Option<&Round>, now: &Round) -> BTreeMap<(String, String, Strin
     rates
 }
 
-fn members(cluster: &ClusterAnswer, rates: &BTreeMap<(String, String, String), Rates>) -> Table {
+fn members(cluster: &ClusterResponse, rates: &BTreeMap<(String, String, String), Rates>) -> Table {
     let mut table = Table::default();
     table.row([
         "node",
@@ -117,8 +117,8 @@ fn members(cluster: &ClusterAnswer, rates: &BTreeMap<(String, String, String), R
             member.phase.clone(),
             if member.reachable { "yes" } else { "no" }.to_owned(),
             member.slots.to_string(),
-            shown(sum.checks()),
-            shown(sum.refused),
+            format_rate(sum.checks()),
+            format_rate(sum.refused),
         ]);
     }
     table
@@ -139,22 +139,22 @@ fn limits(rates: &BTreeMap<(String, String, String), Rates>) -> Table {
         "refused/s",
         "by fallback/s",
     ]);
-    for ((policy, limit), rates) in sums.into_iter().take(MOST_ROWS) {
+    for ((policy, limit), rates) in sums.into_iter().take(MAX_ROWS) {
         table.row([
             limit.to_owned(),
             if policy.is_empty() { "-" } else { policy }.to_owned(),
-            shown(rates.admitted),
-            shown(rates.refused),
-            shown(rates.by_fallback),
+            format_rate(rates.admitted),
+            format_rate(rates.refused),
+            format_rate(rates.by_fallback),
         ]);
     }
     table
 }
 
 /// The keys that all members together were asked for most.
-fn keys(now: &Round) -> Table {
+fn keys(now: &Sample) -> Table {
     let mut sums = BTreeMap::<(&str, &str), Rates>::new();
-    for TrafficAnswer {
+    for TrafficResponse {
         counted_ms,
         hottest,
         ..
@@ -180,18 +180,18 @@ fn keys(now: &Round) -> Table {
         "checks/s",
         "refused/s",
     ]);
-    for ((key, limit), rates) in sums.into_iter().take(MOST_ROWS) {
+    for ((key, limit), rates) in sums.into_iter().take(MAX_ROWS) {
         table.row([
             key.escape_debug().to_string(),
             limit.to_owned(),
-            shown(rates.checks()),
-            shown(rates.refused),
+            format_rate(rates.checks()),
+            format_rate(rates.refused),
         ]);
     }
     table
 }
 
-fn shown(rate: f64) -> String {
+fn format_rate(rate: f64) -> String {
     if rate < 10.0 {
         format!("{rate:.1}")
     } else {
@@ -199,19 +199,16 @@ fn shown(rate: f64) -> String {
     }
 }
 
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "nobody sees the difference of a check in millions of billions"
-)]
+#[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
 const fn float(number: u64) -> f64 {
     number as f64
 }
 
-impl fmt::Display for Picture {
+impl fmt::Display for Frame {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}\n\n{}", self.summary.join("\n"), self.members)?;
         for table in [&self.limits, &self.keys] {
-            if !table.is_bare() {
+            if !table.is_header_only() {
                 writeln!(f, "\n{table}")?;
             }
         }
@@ -226,46 +223,46 @@ mod tests {
     use serde_json::json;
 
     use crate::command::{
-        api_bodies::ClusterAnswer,
-        top::{Picture, Round, TrafficAnswer, now},
+        api_bodies::ClusterResponse,
+        top::{Frame, Sample, TrafficResponse, now},
     };
 
-    fn cluster() -> ClusterAnswer {
+    fn cluster() -> ClusterResponse {
         let member = |id: &str| {
             json!({"id": id, "phase": "active", "reachable": true, "peer": "127.0.0.1:1", "api": "127.0.0.1:2",
                    "weight": 1, "slots": 32768, "placement": "p", "policies": "a"})
         };
         let members = [member("n1"), member("n2"), member("n3")];
-        let answer = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
-        serde_json::from_value(answer).unwrap()
+        let response = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
+        serde_json::from_value(response).unwrap()
     }
 
-    fn traffic(id: &str, admitted: u64, refused: u64) -> (String, TrafficAnswer) {
-        let answer = json!({
+    fn traffic(id: &str, admitted: u64, refused: u64) -> (String, TrafficResponse) {
+        let response = json!({
             "self": id, "counted_ms": 10_000,
             "limits": [{"policy": "api", "name": "per-ip", "admitted": admitted, "refused": refused,
                         "by_fallback": 0}],
             "hottest": [{"policy": "api", "limit": "per-ip", "key": "ip=\u{1b}[2J", "checks": 200, "refused": 50}],
             "most_refused": [],
         });
-        (id.to_owned(), serde_json::from_value(answer).unwrap())
+        (id.to_owned(), serde_json::from_value(response).unwrap())
     }
 
     #[test]
-    fn rates_are_what_came_between_two_rounds_on_all_members_together() {
-        let first = Round {
+    fn rates_cover_all_members_between_two_samples() {
+        let first = Sample {
             at: now(),
             traffic: BTreeMap::from([traffic("n1", 1_000, 100), traffic("n2", 9_000, 900)]),
-            silent: Vec::new(),
+            unreachable: Vec::new(),
         };
         // The second one has restarted.
-        let second = Round {
+        let second = Sample {
             at: first.at + Duration::from_secs(2),
             traffic: BTreeMap::from([traffic("n1", 1_200, 140), traffic("n2", 10, 0)]),
-            silent: vec!["n3".to_owned()],
+            unreachable: vec!["n3".to_owned()],
         };
-        let picture = Picture::new(&cluster(), Some(&first), &second).to_string();
-        let rows: Vec<Vec<_>> = picture
+        let frame = Frame::new(&cluster(), Some(&first), &second).to_string();
+        let rows: Vec<Vec<_>> = frame
             .lines()
             .map(|line| line.split_whitespace().collect())
             .collect();
@@ -275,9 +272,9 @@ mod tests {
             &["per-ip", "api", "100", "20", "0.0"],
             &["ip=\\u{1b}[2J", "per-ip", "40", "10"],
         ] {
-            assert!(rows.iter().any(|seen| seen == row), "{row:?} in\n{picture}");
+            assert!(rows.iter().any(|seen| seen == row), "{row:?} in\n{frame}");
         }
-        assert!(picture.contains("excluded from the totals: n3"));
-        assert!(!picture.contains('\u{1b}'));
+        assert!(frame.contains("excluded from the totals: n3"));
+        assert!(!frame.contains('\u{1b}'));
     }
 }

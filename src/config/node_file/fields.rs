@@ -187,7 +187,7 @@ pub(super) fn collector(
     };
     let parsed = collector.get_ref().parse::<NodeUrl>();
     parsed.map(Some).map_err(|error| {
-        let wrong = format!("{:?} is no address of a collector", collector.get_ref());
+        let wrong = format!("{:?} is not a collector URL", collector.get_ref());
         let right = error.to_string().replace("7600", "4318");
         source.mistake(&collector.span(), "traces.collector", wrong, right)
     })

@@ -134,8 +134,8 @@ fn certificate_files(
         let right = "set all of quic.authority, quic.certificate and quic.key";
         return Err(source.mistake(&raw.quic_span(), "quic", "incomplete TLS settings", right));
     };
-    let own = |name, path: &str| -> Result<PathBuf, ConfigError> {
-        let path = own_path(path, node_id).ok_or_else(|| {
+    let resolve = |name, path: &str| -> Result<PathBuf, ConfigError> {
+        let path = with_node_id(path, node_id).ok_or_else(|| {
             let wrong = format!("{path:?} uses the node id, but none is configured");
             source.mistake(
                 &raw.quic_span(),
@@ -148,8 +148,8 @@ fn certificate_files(
     };
     Ok(CredentialFiles {
         authority: source.resolve(authority.get_ref()),
-        certificate: own("quic.certificate", certificate.get_ref())?,
-        key: own("quic.key", key.get_ref())?,
+        certificate: resolve("quic.certificate", certificate.get_ref())?,
+        key: resolve("quic.key", key.get_ref())?,
     })
 }
 
@@ -171,12 +171,12 @@ fn lifetime(source: &Source, raw: &RawNode) -> Result<Duration, ConfigError> {
 }
 
 /// What stands for the node's id in the paths of its certificate and key.
-const OWN: &str = "{node_id}";
+const NODE_ID_PLACEHOLDER: &str = "{node_id}";
 
 /// A path with the node's id in its place; `None` if it asks for one that is not told.
-fn own_path(path: &str, node_id: Option<&NodeId>) -> Option<String> {
+fn with_node_id(path: &str, node_id: Option<&NodeId>) -> Option<String> {
     match node_id {
-        Some(node_id) => Some(path.replace(OWN, node_id.as_str())),
-        None => (!path.contains(OWN)).then(|| path.to_owned()),
+        Some(node_id) => Some(path.replace(NODE_ID_PLACEHOLDER, node_id.as_str())),
+        None => (!path.contains(NODE_ID_PLACEHOLDER)).then(|| path.to_owned()),
     }
 }

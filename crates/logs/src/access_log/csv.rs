@@ -24,7 +24,7 @@ const MAX_COLUMNS: usize = 1024;
 
 /// A CSV file that is read record by record.
 #[derive(Debug)]
-pub(super) struct CsvRecords<R> {
+pub(super) struct CsvReader<R> {
     input: R,
     reader: Reader,
     text: Vec<u8>,
@@ -69,7 +69,7 @@ impl<'a> Columns<'a> {
     }
 }
 
-impl<R: BufRead> CsvRecords<R> {
+impl<R: BufRead> CsvReader<R> {
     /// The records of a text.
     pub(super) fn new(input: R, separator: u8) -> Self {
         Self {
@@ -88,7 +88,7 @@ impl<R: BufRead> CsvRecords<R> {
     }
 
     /// The next record; `None` at the end. Empty lines are passed over.
-    pub(super) fn next_record(&mut self) -> io::Result<Option<CsvRow<'_>>> {
+    pub(super) fn next_row(&mut self) -> io::Result<Option<CsvRow<'_>>> {
         self.skip_empty_lines()?;
         let before = self.lines;
         let (mut text_length, mut count) = (0_usize, 0_usize);
@@ -204,9 +204,9 @@ impl Header {
     /// The first `count` rows under each separator.
     fn rows(head: &str, count: usize) -> impl Iterator<Item = Self> {
         SEPARATORS.into_iter().flat_map(move |separator| {
-            let mut records = CsvRecords::new(head.as_bytes(), separator);
+            let mut records = CsvReader::new(head.as_bytes(), separator);
             let rows = std::iter::from_fn(move || {
-                let row = records.next_record().ok()??;
+                let row = records.next_row().ok()??;
                 let names = cells(row.columns?).map(Cow::into_owned).collect();
                 Some(Self {
                     separator,

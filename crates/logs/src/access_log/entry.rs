@@ -5,7 +5,7 @@ use std::{borrow::Cow, net::IpAddr};
 use super::{
     fields::Fault,
     record::Record,
-    text::{fitting, is_digits},
+    text::{fit_value, is_digits},
     time::is_iso_time,
     tokens::{address, quoted, split_request, tokens, unescape, word},
 };
@@ -65,14 +65,17 @@ impl<'a> Entry<'a> {
     /// The entry as check attributes, truncated to fit but not normalised.
     pub fn attributes(&self) -> impl Iterator<Item = (&'static str, Cow<'_, str>)> {
         [
-            ("ip", Some(fitting(self.client))),
-            ("method", self.method.map(fitting)),
-            ("path", self.path.as_deref().map(fitting)),
+            ("ip", Some(fit_value(self.client))),
+            ("method", self.method.map(fit_value)),
+            ("path", self.path.as_deref().map(fit_value)),
             ("status", Some(Cow::Owned(self.status.to_string()))),
-            ("user", self.user.as_deref().map(fitting)),
-            ("host", self.host.map(fitting)),
-            ("header.referer", self.referrer.as_deref().map(fitting)),
-            ("header.user-agent", self.user_agent.as_deref().map(fitting)),
+            ("user", self.user.as_deref().map(fit_value)),
+            ("host", self.host.map(fit_value)),
+            ("header.referer", self.referrer.as_deref().map(fit_value)),
+            (
+                "header.user-agent",
+                self.user_agent.as_deref().map(fit_value),
+            ),
         ]
         .into_iter()
         .filter_map(|(name, value)| Some((name, value?)))
@@ -238,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_common_form_is_read() {
+    fn parses_the_common_format() {
         let line =
             r#"10.0.0.1 - frank [10/Oct/2000:13:55:36 -0700] "GET /a.gif HTTP/1.0" 200 2326"#;
         let wanted = [
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_combined_form_is_read_and_the_query_left_out() {
+    fn parses_the_combined_format_without_the_query() {
         let line = r#"2001:db8::1 - - [17/May/2015:10:05:03 +0000] "POST /s?q=1 HTTP/2.0" 429 - "http://a/" "curl/8 (\"x\")""#;
         let wanted = [
             ("ip", "2001:db8::1"),
@@ -290,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_none_has_no_method_or_path() {
+    fn an_invalid_request_line_has_no_method_or_path() {
         for request in ["-", "", r"\x16\x03\x01", "garbage"] {
             let line = format!(r#"10.0.0.1 - - [t] "{request}" 400 0 "-" "-""#);
             assert_eq!(
@@ -311,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn all_else_is_refused() {
+    fn other_lines_are_rejected() {
         for line in [
             "",
             " ",

@@ -60,7 +60,7 @@ mod tests {
     use super::Form;
 
     #[test]
-    fn a_form_is_found_by_the_first_lines() {
+    fn the_format_is_detected_from_the_first_lines() {
         let entry = r#"10.0.0.1 - - [17/May/2015:10:05:03 +0000] "GET / HTTP/1.1" 200 0"#;
         for (head, named, form) in [
             (entry, "", Some(Form::AccessLog)),

@@ -11,7 +11,7 @@ use thiserror::Error;
 use tollgate_limit::AttributeRules;
 
 use super::{
-    csv::{CsvRecords, Header},
+    csv::{CsvReader, Header},
     fields::{Fault, Fields, TimeReader},
     form::Form,
     input::{Input, Lines, Text, stored_size},
@@ -19,7 +19,7 @@ use super::{
     names::TIME_NAMES,
     record::Record,
     request::{Request, pack},
-    text::{fitting, quotable_name},
+    text::{fit_value, quotable_name},
 };
 
 /// The most columns that an error lists.
@@ -49,7 +49,7 @@ pub(super) struct ReadOptions {
 #[derive(Debug)]
 enum Source {
     Lines(Lines<BufReader<Text>>, LineParser),
-    Csv(Box<CsvRecords<BufReader<Text>>>, Header),
+    Csv(Box<CsvReader<BufReader<Text>>>, Header),
 }
 
 /// One line, or the lines of one CSV record.
@@ -139,7 +139,7 @@ impl Log {
                 let header = Header::find(&head, &named).or_else(|| Header::first_row(&head));
                 let header = header.ok_or(OpenError::UnknownForm)?;
                 options.check_columns(&header)?;
-                Source::Csv(Box::new(CsvRecords::new(text, header.separator)), header)
+                Source::Csv(Box::new(CsvReader::new(text, header.separator)), header)
             }
         };
         Ok(Self {
@@ -194,7 +194,7 @@ impl Log {
                 let attributes = rules.extract(&fields.attributes, |field| {
                     record.values(field).map(Cow::Borrowed)
                 });
-                let values = names.map(|name| attributes.value(name).map(fitting));
+                let values = names.map(|name| attributes.value(name).map(fit_value));
                 Ok(Request::new(time, line, cost, pack(values)))
             });
             return Ok(Some(match request {
@@ -220,7 +220,7 @@ impl Log {
                 (line, 1, record)
             }
             Source::Csv(records, header) => {
-                let Some(row) = records.next_record()? else {
+                let Some(row) = records.next_row()? else {
                     return Ok(None);
                 };
                 let record = match row.columns {

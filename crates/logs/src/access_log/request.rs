@@ -3,9 +3,9 @@
 use tollgate_limit::{Cost, Nanos};
 
 /// Separates fields.
-const BETWEEN: char = '\n';
+const FIELD_SEPARATOR: char = '\n';
 /// Separates the values of a repeated header.
-const REPEATED: char = '\r';
+const VALUE_SEPARATOR: char = '\r';
 
 /// One request of a log: when, what it costs, and the values of the wanted attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Request {
 
     /// The values of the wanted attributes, in their order; an absent one is empty.
     pub fn values(&self) -> impl Iterator<Item = &str> {
-        self.values.split(BETWEEN)
+        self.values.split(FIELD_SEPARATOR)
     }
 
     /// All values, separated by line breaks.
@@ -54,11 +54,15 @@ pub(crate) fn pack(
     for values in fields {
         for (index, value) in values.into_iter().enumerate() {
             if index > 0 {
-                text.push(REPEATED);
+                text.push(VALUE_SEPARATOR);
             }
-            text.push_str(&value.as_ref().replace([BETWEEN, REPEATED], "?"));
+            text.push_str(
+                &value
+                    .as_ref()
+                    .replace([FIELD_SEPARATOR, VALUE_SEPARATOR], "?"),
+            );
         }
-        text.push(BETWEEN);
+        text.push(FIELD_SEPARATOR);
     }
     text.pop();
     text.into()
@@ -66,5 +70,7 @@ pub(crate) fn pack(
 
 /// Splits an item of [`Request::values`] into the values that [`pack`] was given.
 pub(crate) fn repeated_values(field: &str) -> impl Iterator<Item = &str> {
-    field.split(REPEATED).filter(|value| !value.is_empty())
+    field
+        .split(VALUE_SEPARATOR)
+        .filter(|value| !value.is_empty())
 }

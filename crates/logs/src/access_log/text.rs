@@ -26,7 +26,7 @@ pub(super) fn decode(bytes: &[u8]) -> Cow<'_, str> {
 
 /// Shortens a value and replaces its control characters, so that `/v1/check` accepts it.
 /// A shortened value ends with a hash of the whole, so that distinct keys stay distinct.
-pub(crate) fn fitting(value: &str) -> Cow<'_, str> {
+pub(crate) fn fit_value(value: &str) -> Cow<'_, str> {
     let mut cut = Cow::Borrowed(value);
     if value.len() > MAX_VALUE_LENGTH {
         let mut hasher = KeyHasher::new(&HashKey::new([0; 16]));
@@ -50,7 +50,7 @@ pub(crate) fn attributes_as_given<'a>(
     for name in names {
         if let Some(value) = field(name) {
             // Repeated, illegal and surplus names are left out, as for a proxied request.
-            drop(attributes.insert(name, fitting(&value).into_owned()));
+            drop(attributes.insert(name, fit_value(&value).into_owned()));
         }
     }
     attributes

@@ -204,7 +204,7 @@ mod tests {
     use super::{TimeError, parse_time};
 
     #[test]
-    fn every_form_keeps_its_nanoseconds() {
+    fn every_format_keeps_its_nanoseconds() {
         for (text, nanos) in [
             ("17/May/2015:10:05:03 +0000", 1_431_857_103_000_000_000),
             ("17/May/2015:12:05:03 +0200", 1_431_857_103_000_000_000),
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn all_else_says_what_is_right() {
+    fn invalid_times_are_malformed_or_out_of_range() {
         for text in [
             "",
             "-",

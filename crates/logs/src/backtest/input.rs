@@ -10,7 +10,7 @@ use super::{Options, plan::Plans};
 use crate::{
     LogError,
     access_log::{ClientResolver, Fault, Fields, LogSet, Record, Request, TimeReader, pack},
-    format::instant,
+    format::format_time,
     sort::{Merged, Sorter},
 };
 
@@ -83,8 +83,8 @@ pub(super) fn read(
         requests: read.requests,
         unreadable: read.unreadable,
         faults: read.faults,
-        from: instant(first),
-        to: instant(last),
+        from: format_time(first),
+        to: format_time(last),
         fields: Vec::from_iter(read.fields),
         warnings: clients.flat_map(ClientResolver::warnings).collect(),
         has_costs,

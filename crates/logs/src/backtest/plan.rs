@@ -74,7 +74,7 @@ impl Plans {
         if chosen.is_empty() {
             return Err(PlanError::NoLimit);
         }
-        let mut places = HashMap::new();
+        let mut indices = HashMap::new();
         let mut plans = Vec::new();
         for (name, policy) in chosen {
             let fields = policy.request_fields().into_iter().map(|name| {
@@ -87,8 +87,8 @@ impl Plans {
                     name: name.clone(),
                     client_ip_header,
                 };
-                let next = places.len();
-                (name, *places.entry(field).or_insert(next))
+                let next = indices.len();
+                (name, *indices.entry(field).or_insert(next))
             });
             plans.push(Plan {
                 policy: name.to_owned(),
@@ -96,11 +96,11 @@ impl Plans {
                 fields: fields.collect(),
             });
         }
-        if places.len() > MAX_WANTED {
+        if indices.len() > MAX_WANTED {
             return Err(PlanError::TooManyAttributes);
         }
-        let mut wanted: Vec<_> = places.into_iter().collect();
-        wanted.sort_unstable_by_key(|(_, place)| *place);
+        let mut wanted: Vec<_> = indices.into_iter().collect();
+        wanted.sort_unstable_by_key(|(_, index)| *index);
         let wanted = wanted.into_iter().map(|(name, _)| name).collect();
         Ok(Self { wanted, plans })
     }

@@ -11,7 +11,7 @@ use super::{
     plan::Plan,
     tally::{LimitTally, PolicyTally, coverage::Coverage, peaks::PeakSummary, timeline::Timeline},
 };
-use crate::format::{every, grouped, instant};
+use crate::format::{format_time, grouped, per_period};
 
 /// Keys that are shown.
 const SHOWN_KEYS: usize = 10;
@@ -121,16 +121,16 @@ struct PeakReport {
     p999: u64,
     most: u64,
     #[serde(skip)]
-    by_power: Vec<u64>,
+    histogram: Vec<u64>,
 }
 
 impl Report {
-    /// Gathers all that was counted. A limit that refuses more than `may_refuse` of its requests is told.
+    /// Gathers all that was counted. A limit that refuses more than `max_refused_share` of its requests is told.
     pub(super) fn new(
         log: LogSummary,
         (plans, tallies): (&[Plan], &[PolicyTally]),
         stats: &StoreStats,
-        may_refuse: Option<f64>,
+        max_refused_share: Option<f64>,
     ) -> Self {
         let policies: Vec<_> = plans
             .iter()
@@ -139,8 +139,9 @@ impl Report {
             .collect();
         let mut exceeded = Vec::new();
         for policy in &policies {
-            let above =
-                |limit: &&LimitReport| may_refuse.is_some_and(|may| limit.refused_share > may);
+            let above = |limit: &&LimitReport| {
+                max_refused_share.is_some_and(|max| limit.refused_share > max)
+            };
             let names = policy.limits.iter().filter(above);
             exceeded.extend(names.map(|limit| format!("{}/{}", policy.name, limit.name)));
         }
@@ -229,7 +230,7 @@ impl LimitReport {
     }
 
     fn new(limit: &Limit, tally: &LimitTally, coverage: &Coverage) -> Self {
-        let most_refused = tally.most_refused.first(SHOWN_KEYS).into_iter();
+        let most_refused = tally.most_refused.top(SHOWN_KEYS).into_iter();
         let (admitted, refused) = (tally.admitted, tally.refused);
         Self {
             name: limit.name().to_owned(),
@@ -251,10 +252,13 @@ impl LimitReport {
                 })
                 .collect(),
             most_refused_exact: tally.most_refused.is_exact(),
-            busiest_minute: tally.busiest.found().map(|(start, requests)| MinuteReport {
-                start: instant(start),
-                requests,
-            }),
+            busiest_minute: tally
+                .busiest
+                .busiest()
+                .map(|(start, requests)| MinuteReport {
+                    start: format_time(start),
+                    requests,
+                }),
             peaks: tally
                 .peaks
                 .iter()
@@ -284,14 +288,14 @@ impl PeakReport {
             p99: summary.p99,
             p999: summary.p999,
             most: summary.most,
-            by_power: summary.by_power,
+            histogram: summary.histogram,
         }
     }
 
     /// The proposal of numbers, in words.
-    fn proposal(&self, has_costs: bool) -> String {
+    fn describe(&self, has_costs: bool) -> String {
         let unit = if has_costs { " units" } else { "" };
-        let period = every(self.period);
+        let period = per_period(self.period);
         if self.keys == 1 {
             let most = grouped(self.most);
             return format!("the only key peaks at {most}{unit} {period}");

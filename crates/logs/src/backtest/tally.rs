@@ -21,7 +21,7 @@ const PEAK_KEYS: usize = 1 << 19;
 /// Refused keys that are told apart, over all limits.
 const REFUSED_KEYS: usize = 1 << 16;
 /// A minute, which peaks are told of.
-pub(super) const MINUTE: Nanos = Nanos::from_millis(60_000);
+const MINUTE: Nanos = Nanos::from_millis(60_000);
 
 /// What the limits of one policy said.
 #[derive(Debug)]
@@ -65,10 +65,10 @@ pub(super) struct Sum {
 /// The minute, aligned to the epoch, with the most requests; of equal ones the first.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BusiestMinute {
-    number: u64,
+    current: u64,
     requests: u64,
     busiest: u64,
-    most: u64,
+    busiest_requests: u64,
 }
 
 /// Tallies of all policies, with nothing counted.
@@ -186,19 +186,19 @@ impl LimitTally {
 
 impl BusiestMinute {
     fn count(&mut self, now: Nanos) {
-        let number = now.as_nanos() / MINUTE.as_nanos();
-        if number != self.number {
-            (self.number, self.requests) = (number, 0);
+        let minute = now.as_nanos() / MINUTE.as_nanos();
+        if minute != self.current {
+            (self.current, self.requests) = (minute, 0);
         }
         self.requests += 1;
-        if self.requests > self.most {
-            (self.busiest, self.most) = (number, self.requests);
+        if self.requests > self.busiest_requests {
+            (self.busiest, self.busiest_requests) = (minute, self.requests);
         }
     }
 
     /// When it starts, and how many requests came; `None` if there was none.
-    pub(super) fn found(&self) -> Option<(Nanos, u64)> {
+    pub(super) fn busiest(&self) -> Option<(Nanos, u64)> {
         let start = Nanos::new(self.busiest.saturating_mul(MINUTE.as_nanos()));
-        (self.most > 0).then_some((start, self.most))
+        (self.busiest_requests > 0).then_some((start, self.busiest_requests))
     }
 }

@@ -148,7 +148,7 @@ fn csv_is_read_by_the_names_of_its_columns() {
 }
 
 #[test]
-fn a_quote_that_is_never_closed_takes_bounded_memory_and_is_told() {
+fn an_unclosed_quote_takes_bounded_memory_and_is_reported() {
     let mut text = "time,user\n1,a\n2,\"open\n".to_owned();
     for second in 0..20_000 {
         text.push_str(&format!("{second},b\n"));
@@ -164,7 +164,7 @@ fn a_quote_that_is_never_closed_takes_bounded_memory_and_is_told() {
 }
 
 #[test]
-fn the_end_of_a_line_that_is_too_long_is_not_looked_at() {
+fn an_overlong_line_is_truncated() {
     let long = "x".repeat(2 * MAX_LINE);
     let text = format!(
         "10.0.0.1 - - [01/Jan/1970:00:00:05 +0000] \"GET /{long} HTTP/1.1\" 200 1\n\
@@ -193,7 +193,7 @@ fn the_end_of_a_line_that_is_too_long_is_not_looked_at() {
 }
 
 #[test]
-fn columns_that_are_not_there_are_told_before_anything_is_read() {
+fn missing_columns_are_reported_on_opening() {
     let open = |text: &str, time: Option<&str>, cost: &[&str]| {
         let file = file(text);
         let mut fields = fields(&[], cost);
@@ -201,10 +201,13 @@ fn columns_that_are_not_there_are_told_before_anything_is_read() {
         Log::open(file.path(), None, fields).unwrap_err()
     };
     let csv = "time,user\n1,a\n";
-    let told = open(csv, Some("when"), &[]).to_string();
-    assert_eq!(told, "has no column `when`; its columns are time, user");
-    let told = open(csv, None, &["tokens"]).to_string();
-    assert_eq!(told, "has no column `tokens`; its columns are time, user");
+    let message = open(csv, Some("when"), &[]).to_string();
+    assert_eq!(message, "has no column `when`; its columns are time, user");
+    let message = open(csv, None, &["tokens"]).to_string();
+    assert_eq!(
+        message,
+        "has no column `tokens`; its columns are time, user"
+    );
     let log = "10.0.0.1 - - [01/Jan/1970:00:00:05 +0000] \"GET / HTTP/1.1\" 200 1\n";
     assert!(matches!(
         open(log, Some("time"), &[]),
@@ -229,7 +232,7 @@ fn costs_are_bounded() {
 }
 
 #[test]
-fn bytes_of_any_kind_are_read_or_refused() {
+fn arbitrary_bytes_are_parsed_or_rejected() {
     for form in [Form::AccessLog, Form::Json, Form::Csv] {
         let mut bytes = match form {
             Form::Csv => b"time,a\n".to_vec(),

@@ -29,9 +29,10 @@ fn engine(limits: impl IntoIterator<Item = (&'static str, LimitSpec)>) -> (Engin
 }
 
 /// The limits that were asked, and whether each admitted.
-fn outcome(said: &[Outcome]) -> Vec<(usize, bool)> {
-    said.iter()
-        .map(|said| (said.limit, said.is_admitted))
+fn decisions(outcomes: &[Outcome]) -> Vec<(usize, bool)> {
+    outcomes
+        .iter()
+        .map(|it| (it.limit, it.is_admitted))
         .collect()
 }
 
@@ -44,13 +45,13 @@ fn a_check_is_all_or_nothing_and_names_its_limits() {
     let (engine, plans) = engine(limits);
     assert_eq!(plans.field_names(), ["method", "user", "ip"]);
     let check = |user: &str, ip: &str| {
-        let mut said = Vec::new();
+        let mut outcomes = Vec::new();
         let values = ["GET", user, ip];
-        let asked = (&values[..], Cost::ONE);
+        let request = (&values[..], Cost::ONE);
         engine
-            .check(&plans.plans[0], Nanos::ZERO, asked, &mut said)
+            .check(&plans.plans[0], Nanos::ZERO, request, &mut outcomes)
             .unwrap();
-        outcome(&said)
+        decisions(&outcomes)
     };
     assert_eq!(check("u", "a"), [(0, true), (1, true)]);
     for _ in 0..5 {
@@ -75,18 +76,18 @@ fn a_check_is_all_or_nothing_and_names_its_limits() {
 }
 
 #[test]
-fn what_does_not_match_is_asked_nothing_and_a_missing_attribute_is_told() {
+fn an_unmatched_limit_is_skipped_and_a_missing_attribute_is_an_error() {
     let mut required = spec("r", "ip", 1);
     required.required = true;
     let (engine, plans) = engine([("p", required)]);
-    let mut said = Vec::new();
+    let mut outcomes = Vec::new();
     let mut check = |values: [&str; 2]| {
         engine
             .check(
                 &plans.plans[0],
                 Nanos::ZERO,
                 (&values, Cost::ONE),
-                &mut said,
+                &mut outcomes,
             )
             .map(drop)
     };
@@ -96,19 +97,19 @@ fn what_does_not_match_is_asked_nothing_and_a_missing_attribute_is_told() {
         Err(CheckError::Required { .. })
     ));
     assert_eq!(check(["GET", "a"]), Ok(()));
-    assert_eq!(outcome(&said), [(0, true)]);
+    assert_eq!(decisions(&outcomes), [(0, true)]);
 }
 
 #[test]
-fn a_limit_in_shadow_is_told_and_refuses_nothing() {
+fn a_shadow_limit_is_reported_and_refuses_nothing() {
     let mut shadow = spec("s", "ip", 1);
     shadow.shadow = true;
     let (engine, plans) = engine([("p", shadow), ("p", spec("l", "ip", 3))]);
-    let mut said = Vec::new();
+    let mut outcomes = Vec::new();
     for _ in 0..3 {
-        let asked = (&["GET", "x"][..], Cost::ONE);
+        let request = (&["GET", "x"][..], Cost::ONE);
         engine
-            .check(&plans.plans[0], Nanos::ZERO, asked, &mut said)
+            .check(&plans.plans[0], Nanos::ZERO, request, &mut outcomes)
             .unwrap();
     }
     let all = [
@@ -119,12 +120,12 @@ fn a_limit_in_shadow_is_told_and_refuses_nothing() {
         (0, false),
         (1, true),
     ];
-    assert_eq!(outcome(&said), all);
-    assert!(said.iter().all(|said| !said.refuses));
+    assert_eq!(decisions(&outcomes), all);
+    assert!(outcomes.iter().all(|it| !it.refuses));
 }
 
 #[test]
-fn a_limit_looks_at_every_attribute_that_it_needs() {
+fn a_plan_includes_every_attribute_that_a_limit_uses() {
     let mut wide = spec("w", "ip", 1);
     wide.limit = LimitNumber::By {
         attribute: "plan".to_owned(),
@@ -150,16 +151,16 @@ fn a_limit_looks_at_every_attribute_that_it_needs() {
             _ => "x",
         };
         let values: Vec<&str> = plans.field_names().iter().map(value).collect();
-        let mut said = Vec::new();
+        let mut outcomes = Vec::new();
         engine
             .check(
                 &plans.plans[0],
                 Nanos::ZERO,
                 (&values, Cost::ONE),
-                &mut said,
+                &mut outcomes,
             )
             .unwrap();
-        (outcome(&said), said[0].cost.units())
+        (decisions(&outcomes), outcomes[0].cost.units())
     };
     assert_eq!(
         check("free", ""),
@@ -172,18 +173,20 @@ fn a_limit_looks_at_every_attribute_that_it_needs() {
 }
 
 #[test]
-fn policies_do_not_touch_each_other() {
+fn policies_are_independent() {
     let (engine, plans) = engine([("a", spec("l", "ip", 1)), ("b", spec("l", "ip", 1))]);
     for plan in &plans.plans {
-        let mut said = Vec::new();
-        let asked = (&["GET", "x"][..], Cost::ONE);
-        engine.check(plan, Nanos::ZERO, asked, &mut said).unwrap();
-        assert_eq!(outcome(&said), [(0, true)], "{}", plan.policy());
+        let mut outcomes = Vec::new();
+        let request = (&["GET", "x"][..], Cost::ONE);
+        engine
+            .check(plan, Nanos::ZERO, request, &mut outcomes)
+            .unwrap();
+        assert_eq!(decisions(&outcomes), [(0, true)], "{}", plan.policy());
     }
 }
 
 #[test]
-fn plans_that_cannot_be_made_say_why() {
+fn invalid_selections_are_rejected() {
     let mut policies = Policies::new();
     assert_eq!(Plans::new(&policies, None).unwrap_err(), PlanError::NoLimit);
     let limit = Limit::new("p", spec("l", "ip", 1), &HashKey::new([0; 16])).unwrap();

@@ -7,7 +7,7 @@ mod chart;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{LimitReport, PeakReport, PolicyReport, Report};
-use crate::format::{every, grouped, percent, requests, span};
+use crate::format::{format_duration, grouped, per_period, percent, requests};
 
 const STYLE: &str = include_str!("html/style.css");
 
@@ -63,7 +63,7 @@ impl Report {
                     @for limit in &policy.limits {
                         tr {
                             td { (policy.name) "/" (limit.name) } td { (limit.algorithm) }
-                            td.n { (grouped(limit.capacity)) } td.n { (span(limit.window)) }
+                            td.n { (grouped(limit.capacity)) } td.n { (format_duration(limit.window)) }
                             td.n { (grouped(limit.admitted)) } td.n { (grouped(limit.refused)) }
                             td.n { (percent(limit.refused_share)) }
                             @if self.has_costs {
@@ -84,12 +84,12 @@ impl LimitReport {
             section {
                 h2 { (policy.name) "/" (self.name) }
                 @match &self.busiest_minute {
-                    None => p { "Applies to no request" (self.why_none()) "." }
+                    None => p { "Applies to no request" (self.unused_reason()) "." }
                     Some(busiest) => {
                         p { "Busiest minute: " (busiest.start) ", " (requests(busiest.requests)) "." }
                         figure {
                             figcaption {
-                                "Requests " (every(self.timeline.step())) ": "
+                                "Requests " (per_period(self.timeline.step())) ": "
                                 span.admitted { "admitted" } " and " span.refused { "refused" }
                             }
                             (chart::timeline(&self.timeline))
@@ -105,13 +105,13 @@ impl LimitReport {
     fn peak(&self, peak: &PeakReport, has_costs: bool) -> Markup {
         let capacity = (peak.period == self.window).then_some(self.capacity);
         html! {
-            p { (peak.proposal(has_costs)) "." }
+            p { (peak.describe(has_costs)) "." }
             figure {
                 figcaption {
-                    "Keys by peak demand " (every(peak.period))
+                    "Keys by peak demand " (per_period(peak.period))
                     @if capacity.is_some() { ", " span.refused { "above the limit" } }
                 }
-                (chart::peaks(&peak.by_power, capacity))
+                (chart::peaks(&peak.histogram, capacity))
             }
         }
     }

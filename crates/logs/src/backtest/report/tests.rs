@@ -51,7 +51,7 @@ fn report_of(
 }
 
 #[test]
-fn nothing_is_noted_where_all_is_well() {
+fn a_report_without_problems_has_no_notes() {
     let observe =
         |tally: &mut PolicyTally| tally.observe(&plans(|_| ()).plans[0], &Attributes::new());
     let report = report(observe, &StoreStats::default());
@@ -65,7 +65,7 @@ fn nothing_is_noted_where_all_is_well() {
 }
 
 #[test]
-fn counters_that_were_dropped_are_told() {
+fn evictions_are_noted() {
     let stats = StoreStats {
         max_bytes: 256 << 20,
         evicted: 1000,
@@ -73,15 +73,15 @@ fn counters_that_were_dropped_are_told() {
         ..StoreStats::default()
     };
     let report = report(|_| (), &stats);
-    let told = "exceeded 256 MiB: 1 007 were evicted, 7 of them at their limit";
-    assert!(report.to_string().contains(told), "{report}");
-    assert!(report.html().contains(told));
+    let expected = "exceeded 256 MiB: 1 007 were evicted, 7 of them at their limit";
+    assert!(report.to_string().contains(expected), "{report}");
+    assert!(report.html().contains(expected));
     let json = serde_json::to_value(&report).unwrap();
     assert_eq!(json["counters"]["evicted_at_limit"], 7);
 }
 
 #[test]
-fn limits_that_are_passed_over_and_requests_that_are_no_check_are_told() {
+fn skipped_limits_and_invalid_requests_are_noted() {
     let permits = |spec: &mut LimitSpec| {
         spec.algorithm = AlgorithmSpec::Concurrency {
             ttl: Nanos::from_millis(1000),
@@ -97,14 +97,14 @@ fn limits_that_are_passed_over_and_requests_that_are_no_check_are_told() {
         text.contains("api/per-ip was skipped: it limits concurrency"),
         "{text}"
     );
-    let told = "2 requests are invalid for policy api: limit `per-ip` requires attribute `ip`.";
-    assert!(text.contains(told), "{text}");
+    let expected = "2 requests are invalid for policy api: limit `per-ip` requires attribute `ip`.";
+    assert!(text.contains(expected), "{text}");
     let json = serde_json::to_value(&report).unwrap();
     assert_eq!(json["policies"][0]["skipped"][0], "per-ip");
 }
 
 #[test]
-fn limits_that_are_tested_in_another_way_than_they_run_are_told() {
+fn shadow_and_failure_limits_have_caveats() {
     let change = |spec: &mut LimitSpec| {
         spec.shadow = true;
         spec.count = Counted::Failures;
@@ -120,7 +120,7 @@ fn limits_that_are_tested_in_another_way_than_they_run_are_told() {
 }
 
 #[test]
-fn counts_of_a_sketch_are_told_as_ranges() {
+fn estimated_counts_are_shown_as_ranges() {
     let change = |tally: &mut PolicyTally| {
         let limit = tally.limits[0].as_mut().unwrap();
         limit.most_refused = MostRefused::new(1);
@@ -137,7 +137,7 @@ fn counts_of_a_sketch_are_told_as_ranges() {
 }
 
 #[test]
-fn a_share_of_nothing_is_nothing() {
+fn a_share_is_defined_for_zero_and_huge_counts() {
     assert!(share(0, 0).abs() < f64::EPSILON);
     assert!((share(1, 3) - 0.25).abs() < f64::EPSILON);
     assert!((share(u64::MAX, u64::MAX) - 1.0).abs() < f64::EPSILON);

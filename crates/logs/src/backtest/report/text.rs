@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Caveat, LimitReport, PolicyReport, Report};
-use crate::format::{Table, grouped, percent, requests, span};
+use crate::format::{Table, format_duration, grouped, percent, requests};
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -58,7 +58,7 @@ impl Report {
                     format!("{}/{}", policy.name, limit.name),
                     limit.algorithm.to_owned(),
                     grouped(limit.capacity),
-                    span(limit.window),
+                    format_duration(limit.window),
                     grouped(limit.admitted),
                     grouped(limit.refused),
                     percent(limit.refused_share),
@@ -141,7 +141,7 @@ impl LimitReport {
     fn details(&self, policy: &PolicyReport, has_costs: bool) -> String {
         let mut lines = vec![format!("{}/{}", policy.name, self.name)];
         let Some(busiest) = &self.busiest_minute else {
-            lines.push(format!("  applies to no request{}", self.why_none()));
+            lines.push(format!("  applies to no request{}", self.unused_reason()));
             return lines.join("\n");
         };
         lines.push(format!(
@@ -149,8 +149,8 @@ impl LimitReport {
             busiest.start,
             requests(busiest.requests)
         ));
-        let proposals = self.peaks.iter().map(|peak| peak.proposal(has_costs));
-        lines.extend(proposals.map(|proposal| format!("  {proposal}")));
+        let peaks = self.peaks.iter().map(|peak| peak.describe(has_costs));
+        lines.extend(peaks.map(|line| format!("  {line}")));
         if !self.most_refused.is_empty() {
             let mut table = Table::default();
             table.row(["  most refused".to_owned(), self.refused_title().to_owned()]);
@@ -163,7 +163,7 @@ impl LimitReport {
     }
 
     /// What a limit that applied to nothing waits for.
-    pub(super) fn why_none(&self) -> String {
+    pub(super) fn unused_reason(&self) -> String {
         format!(" ({})", self.why_unused)
     }
 

@@ -18,15 +18,15 @@ const MAX_SHOWN: usize = 64;
 /// The keys that are refused most.
 #[derive(Debug)]
 pub(crate) struct MostRefused {
-    places: usize,
-    keys: HashMap<KeyHash, Place>,
+    capacity: usize,
+    keys: HashMap<KeyHash, Entry>,
     /// The same keys by their refusals.
     by_count: BTreeSet<(u64, KeyHash)>,
     exact: bool,
 }
 
 #[derive(Debug)]
-struct Place {
+struct Entry {
     count: u64,
     too_high_by: u64,
     values: Vec<String>,
@@ -45,9 +45,9 @@ pub(crate) struct RefusedKey {
 
 impl MostRefused {
     /// Nothing refused.
-    pub(crate) fn new(places: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
-            places: places.max(1),
+            capacity: capacity.max(1),
             keys: HashMap::new(),
             by_count: BTreeSet::new(),
             exact: true,
@@ -61,49 +61,49 @@ impl MostRefused {
 
     /// Counts a refusal of a key that has these values.
     pub(crate) fn count(&mut self, key: KeyHash, values: impl Iterator<Item = impl AsRef<str>>) {
-        if let Some(place) = self.keys.get_mut(&key) {
-            self.by_count.remove(&(place.count, key));
-            place.count = place.count.saturating_add(1);
-            self.by_count.insert((place.count, key));
+        if let Some(entry) = self.keys.get_mut(&key) {
+            self.by_count.remove(&(entry.count, key));
+            entry.count = entry.count.saturating_add(1);
+            self.by_count.insert((entry.count, key));
             return;
         }
         let mut inherited = 0;
-        if self.keys.len() >= self.places
-            && let Some((least, out)) = self.by_count.pop_first()
+        if self.keys.len() >= self.capacity
+            && let Some((least, evicted)) = self.by_count.pop_first()
         {
-            self.keys.remove(&out);
+            self.keys.remove(&evicted);
             self.exact = false;
             inherited = least;
         }
         let count = inherited.saturating_add(1);
         self.by_count.insert((count, key));
-        let place = Place {
+        let entry = Entry {
             count,
             too_high_by: inherited,
             values: values
-                .map(|value| printable(&short(value.as_ref())))
+                .map(|value| printable(&truncate(value.as_ref())))
                 .collect(),
         };
-        self.keys.insert(key, place);
+        self.keys.insert(key, entry);
     }
 
     /// The keys with the most refusals, the most first; equal ones by their values.
-    pub(crate) fn first(&self, wanted: usize) -> Vec<RefusedKey> {
+    pub(crate) fn top(&self, wanted: usize) -> Vec<RefusedKey> {
         let mut all: Vec<_> = self.keys.values().collect();
         all.sort_unstable_by(|one, other| {
             let more = other.count.cmp(&one.count);
             more.then_with(|| one.values.cmp(&other.values))
         });
-        let first = all.into_iter().take(wanted).map(|place| RefusedKey {
-            values: place.values.clone(),
-            refused: place.count,
-            too_high_by: place.too_high_by,
+        let first = all.into_iter().take(wanted).map(|entry| RefusedKey {
+            values: entry.values.clone(),
+            refused: entry.count,
+            too_high_by: entry.too_high_by,
         });
         first.collect()
     }
 }
 
-fn short(value: &str) -> String {
+fn truncate(value: &str) -> String {
     match value.char_indices().nth(MAX_SHOWN) {
         Some((end, _)) => format!("{}…", value.get(..end).unwrap_or_default()),
         None => value.to_owned(),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     fn first(sketch: &MostRefused, wanted: usize) -> Vec<(String, u64, u64)> {
-        let first = sketch.first(wanted).into_iter();
+        let first = sketch.top(wanted).into_iter();
         first
             .map(|key| (key.values.concat(), key.refused, key.too_high_by))
             .collect()

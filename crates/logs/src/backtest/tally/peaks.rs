@@ -15,16 +15,16 @@ use tollgate_limit::{KeyHash, Nanos};
 #[derive(Debug)]
 pub(crate) struct Peaks {
     period: Nanos,
-    most_keys: usize,
+    max_keys: usize,
     keys: HashMap<KeyHash, Peak>,
     /// Keys are kept whose hash ends in so many zeros.
-    zeros: u32,
+    sample_bits: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Peak {
     /// The period that was counted last.
-    number: u64,
+    period: u64,
     units: u64,
     most: u64,
 }
@@ -45,36 +45,36 @@ pub(crate) struct PeakSummary {
     /// The most that a key asks for, of those looked at.
     pub(crate) most: u64,
     /// How many of the keys looked at have a peak of 0, 1, up to 3, up to 7, and so on.
-    pub(crate) by_power: Vec<u64>,
+    pub(crate) histogram: Vec<u64>,
 }
 
 impl Peaks {
     /// Nothing counted.
-    pub(crate) fn new(period: Nanos, most_keys: usize) -> Self {
+    pub(crate) fn new(period: Nanos, max_keys: usize) -> Self {
         Self {
             period,
-            most_keys: most_keys.max(1),
+            max_keys: max_keys.max(1),
             keys: HashMap::new(),
-            zeros: 0,
+            sample_bits: 0,
         }
     }
 
     /// Counts what a key asked for. Times must not go back.
     pub(crate) fn count(&mut self, now: Nanos, key: KeyHash, units: u64) {
-        if !ends_in(key, self.zeros) {
+        if !is_sampled(key, self.sample_bits) {
             return;
         }
         let number = now.as_nanos() / self.period.as_nanos().max(1);
         let peak = self.keys.entry(key).or_default();
-        if peak.number != number {
-            (peak.number, peak.units) = (number, 0);
+        if peak.period != number {
+            (peak.period, peak.units) = (number, 0);
         }
         peak.units = peak.units.saturating_add(units);
         peak.most = peak.most.max(peak.units);
-        while self.keys.len() > self.most_keys && self.zeros < u64::BITS {
-            self.zeros = self.zeros.saturating_add(1);
-            let zeros = self.zeros;
-            self.keys.retain(|key, _| ends_in(*key, zeros));
+        while self.keys.len() > self.max_keys && self.sample_bits < u64::BITS {
+            self.sample_bits = self.sample_bits.saturating_add(1);
+            let sample_bits = self.sample_bits;
+            self.keys.retain(|key, _| is_sampled(*key, sample_bits));
         }
     }
 
@@ -83,35 +83,35 @@ impl Peaks {
         let mut peaks: Vec<u64> = self.keys.values().map(|peak| peak.most).collect();
         peaks.sort_unstable();
         let most = *peaks.last()?;
-        let mut by_power = Vec::new();
+        let mut histogram = Vec::new();
         for peak in &peaks {
             let power = (u64::BITS - peak.leading_zeros()) as usize;
-            if by_power.len() <= power {
-                by_power.resize(power.saturating_add(1), 0_u64);
+            if histogram.len() <= power {
+                histogram.resize(power.saturating_add(1), 0_u64);
             }
-            if let Some(count) = by_power.get_mut(power) {
+            if let Some(count) = histogram.get_mut(power) {
                 *count = count.saturating_add(1);
             }
         }
         let kept = peaks.len() as u64;
         Some(PeakSummary {
             period: self.period,
-            keys: kept.checked_shl(self.zeros).unwrap_or(u64::MAX),
-            exact: self.zeros == 0,
-            p99: at_thousandth(&peaks, 990),
-            p999: at_thousandth(&peaks, 999),
+            keys: kept.checked_shl(self.sample_bits).unwrap_or(u64::MAX),
+            exact: self.sample_bits == 0,
+            p99: quantile(&peaks, 990),
+            p999: quantile(&peaks, 999),
             most,
-            by_power,
+            histogram,
         })
     }
 }
 
-fn ends_in(key: KeyHash, zeros: u32) -> bool {
-    key.low().trailing_zeros() >= zeros
+fn is_sampled(key: KeyHash, sample_bits: u32) -> bool {
+    key.low().trailing_zeros() >= sample_bits
 }
 
 /// The least of the sorted values that so many thousandths of them are at most.
-fn at_thousandth(sorted: &[u64], thousandths: usize) -> u64 {
+fn quantile(sorted: &[u64], thousandths: usize) -> u64 {
     let rank = sorted.len().saturating_mul(thousandths).div_ceil(1000);
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(0)
 }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peak_is_of_one_aligned_minute() {
+    fn a_peak_covers_one_aligned_minute() {
         let mut peaks = Peaks::new(MINUTE, 10);
         assert_eq!(peaks.summary(), None);
         for (millis, units) in [(0, 2), (59_999, 3), (60_000, 4), (120_000, 1)] {
@@ -140,11 +140,11 @@ mod tests {
         peaks.count(Nanos::from_millis(120_000), key(2), 1);
         let summary = peaks.summary().unwrap();
         assert_eq!((summary.keys, summary.exact, summary.most), (2, true, 5));
-        assert_eq!(summary.by_power, [0, 1, 0, 1]);
+        assert_eq!(summary.histogram, [0, 1, 0, 1]);
     }
 
     #[test]
-    fn so_many_of_a_thousand_keys_stay_within() {
+    fn percentiles_use_the_nearest_rank() {
         let mut peaks = Peaks::new(MINUTE, 1000);
         for number in 1..=1000 {
             peaks.count(Nanos::ZERO, key(number), number);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn with_too_many_keys_a_fair_part_is_kept() {
+    fn too_many_keys_are_sampled_uniformly() {
         let mut peaks = Peaks::new(MINUTE, 1000);
         for request in 0..10 {
             for number in 1..=20_000 {
@@ -166,6 +166,10 @@ mod tests {
         assert!(!summary.exact);
         assert!(peaks.keys.len() <= 1000, "{}", peaks.keys.len());
         assert!((16_000..25_000).contains(&summary.keys), "{}", summary.keys);
-        assert_eq!((summary.p99, summary.most), (9, 9), "kept peaks are whole");
+        assert_eq!(
+            (summary.p99, summary.most),
+            (9, 9),
+            "sampled peaks are exact"
+        );
     }
 }

@@ -1,13 +1,13 @@
 //! Requests over time, admitted and refused, in few equal steps.
 //!
-//! Must not know of limits. Bound: [`MOST_STEPS`].
+//! Must not know of limits. Bound: [`MAX_STEPS`].
 
 use tollgate_limit::Nanos;
 
 /// The most steps of a timeline.
-const MOST_STEPS: u64 = 240;
+const MAX_STEPS: u64 = 240;
 /// Lengths of steps that people read easily, in seconds.
-const STEPS: [u64; 19] = [
+const STEP_SECONDS: [u64; 19] = [
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400,
     604_800,
 ];
@@ -34,10 +34,10 @@ impl Timeline {
     pub(crate) fn new(first: Nanos, last: Nanos) -> Self {
         let span = last.saturating_sub(first).as_nanos();
         let fits =
-            |seconds: &u64| span / Nanos::from_millis(seconds * 1000).as_nanos() < MOST_STEPS - 1;
-        let step = match STEPS.iter().find(|seconds| fits(seconds)) {
+            |seconds: &u64| span / Nanos::from_millis(seconds * 1000).as_nanos() < MAX_STEPS - 1;
+        let step = match STEP_SECONDS.iter().find(|seconds| fits(seconds)) {
             Some(seconds) => Nanos::from_millis(seconds * 1000),
-            None => Nanos::new(span.div_ceil(MOST_STEPS - 1)),
+            None => Nanos::new(span.div_ceil(MAX_STEPS - 1)),
         };
         let nanos = step.as_nanos().max(1);
         Self {
@@ -50,7 +50,7 @@ impl Timeline {
     /// Counts a request.
     pub(crate) fn count(&mut self, now: Nanos, is_admitted: bool) {
         let step = now.saturating_sub(self.start).as_nanos() / self.step.as_nanos().max(1);
-        let step = usize::try_from(step.min(MOST_STEPS)).unwrap_or(0);
+        let step = usize::try_from(step.min(MAX_STEPS)).unwrap_or(0);
         if self.steps.len() <= step {
             self.steps.resize(step.saturating_add(1), Step::default());
         }
@@ -80,7 +80,7 @@ impl Timeline {
 mod tests {
     use tollgate_limit::Nanos;
 
-    use super::{MOST_STEPS, Step, Timeline};
+    use super::{MAX_STEPS, Step, Timeline};
 
     #[test]
     fn steps_are_aligned_and_hold_everything() {
@@ -113,7 +113,7 @@ mod tests {
             let mut timeline = Timeline::new(Nanos::new(first), Nanos::new(last));
             timeline.count(Nanos::new(first), true);
             timeline.count(Nanos::new(last), false);
-            assert!(timeline.steps().len() as u64 <= MOST_STEPS + 1);
+            assert!(timeline.steps().len() as u64 <= MAX_STEPS + 1);
             let all: u64 = timeline
                 .steps()
                 .iter()

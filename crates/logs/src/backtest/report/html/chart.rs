@@ -8,40 +8,40 @@ use tollgate_limit::Nanos;
 
 use crate::{
     backtest::tally::timeline::{Step, Timeline},
-    format::{grouped, instant},
+    format::{format_time, grouped},
 };
 
 /// A drawing's width and height, and the height of its bars.
 const WIDTH: u64 = 720;
 const HEIGHT: u64 = 170;
-const BARS: u64 = 130;
+const BAR_HEIGHT: u64 = 130;
 /// Where bars begin, below the number at the top.
 const TOP: u64 = 18;
 /// Hundredths of a unit.
-const PARTS: u64 = 100;
+const SCALE: u64 = 100;
 
 /// Requests over time.
 pub(super) fn timeline(timeline: &Timeline) -> Markup {
     let steps = timeline.steps();
     let all = |step: &Step| step.admitted.saturating_add(step.refused);
-    let most = steps.iter().map(all).max().unwrap_or(0);
-    let at = |place: u64| {
-        let since = timeline.step().as_nanos().saturating_mul(place);
-        instant(timeline.start().saturating_add(Nanos::new(since)))
+    let max = steps.iter().map(all).max().unwrap_or(0);
+    let at = |column: u64| {
+        let since = timeline.step().as_nanos().saturating_mul(column);
+        format_time(timeline.start().saturating_add(Nanos::new(since)))
     };
     let count = steps.len() as u64;
-    drawing(
-        most,
+    chart(
+        max,
         html! {
-            @for (place, step) in (0..).zip(steps) {
+            @for (column, step) in (0..).zip(steps) {
                 @if all(step) > 0 {
                     g {
                         title {
-                            (at(place)) ": " (grouped(step.admitted)) " admitted, " (grouped(step.refused))
+                            (at(column)) ": " (grouped(step.admitted)) " admitted, " (grouped(step.refused))
                             " refused"
                         }
-                        (bar("admitted", (place, count), (0, step.admitted), most))
-                        (bar("refused", (place, count), (step.admitted, step.refused), most))
+                        (bar("admitted", (column, count), (0, step.admitted), max))
+                        (bar("refused", (column, count), (step.admitted, step.refused), max))
                     }
                 }
             }
@@ -52,67 +52,70 @@ pub(super) fn timeline(timeline: &Timeline) -> Markup {
 }
 
 /// How many keys have peaks of 0, 1, up to 3, up to 7, and so on; those above the capacity apart.
-pub(super) fn peaks(by_power: &[u64], capacity: Option<u64>) -> Markup {
-    let most = by_power.iter().copied().max().unwrap_or(0);
-    let count = by_power.len() as u64;
-    let middle = |place: u64| hundredths((place * 2 + 1) * WIDTH * PARTS / (count * 2).max(1));
-    drawing(
-        most,
+pub(super) fn peaks(histogram: &[u64], capacity: Option<u64>) -> Markup {
+    let max = histogram.iter().copied().max().unwrap_or(0);
+    let count = histogram.len() as u64;
+    let middle = |column: u64| hundredths((column * 2 + 1) * WIDTH * SCALE / (count * 2).max(1));
+    chart(
+        max,
         html! {
-            @for (place, keys) in (0_u64..).zip(by_power) {
-                @let (low, high) = range(place);
+            @for (column, keys) in (0_u64..).zip(histogram) {
+                @let (low, high) = bucket_range(column);
                 @let class = if capacity.is_some_and(|capacity| low > capacity) { "refused" } else { "admitted" };
                 g {
                     title { (grouped(*keys)) " keys peak at " (grouped(low)) " to " (grouped(high)) }
-                    (bar(class, (place, count), (0, *keys), most))
+                    (bar(class, (column, count), (0, *keys), max))
                 }
-                text x=(middle(place)) y=(HEIGHT - 4) text-anchor="middle" { (short(low)) }
+                text x=(middle(column)) y=(HEIGHT - 4) text-anchor="middle" { (abbreviate(low)) }
             }
         },
     )
 }
 
-fn drawing(most: u64, content: Markup) -> Markup {
-    let ground = TOP + BARS;
+fn chart(max: u64, content: Markup) -> Markup {
+    let baseline = TOP + BAR_HEIGHT;
     html! {
         svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img" {
             line x1="0" y1=(TOP) x2=(WIDTH) y2=(TOP) {}
-            line x1="0" y1=(ground) x2=(WIDTH) y2=(ground) {}
-            text x="0" y=(TOP - 5) { (grouped(most)) }
+            line x1="0" y1=(baseline) x2=(WIDTH) y2=(baseline) {}
+            text x="0" y=(TOP - 5) { (grouped(max)) }
             (content)
         }
     }
 }
 
 /// A bar at one of several places, from one height to one above it, of the most that there is.
-fn bar(class: &str, (place, places): (u64, u64), (from, length): (u64, u64), most: u64) -> Markup {
-    let across = |place: u64| WIDTH * PARTS * place / places.max(1);
-    let (left, right) = (across(place), across(place + 1));
+fn bar(class: &str, (column, columns): (u64, u64), (from, length): (u64, u64), max: u64) -> Markup {
+    let left_edge = |column: u64| WIDTH * SCALE * column / columns.max(1);
+    let (left, right) = (left_edge(column), left_edge(column + 1));
     // A tenth of its width lies between a bar and the next.
     let width = (right - left) * 9 / 10;
-    let (bottom, top) = (up(from, most), up(from.saturating_add(length), most));
+    let (bottom, top) = (
+        bar_height(from, max),
+        bar_height(from.saturating_add(length), max),
+    );
     html! {
         @if length > 0 {
             rect class=(class) x=(hundredths(left)) width=(hundredths(width))
-                y=(hundredths((TOP + BARS) * PARTS - top)) height=(hundredths((top - bottom).max(PARTS / 2))) {}
+                y=(hundredths((TOP + BAR_HEIGHT) * SCALE - top)) height=(hundredths((top - bottom).max(SCALE / 2))) {}
         }
     }
 }
 
 /// The height of a count, in hundredths.
-fn up(count: u64, most: u64) -> u64 {
-    let height = u128::from(count) * u128::from(BARS * PARTS) / u128::from(most.max(1));
+fn bar_height(count: u64, max: u64) -> u64 {
+    let height = u128::from(count) * u128::from(BAR_HEIGHT * SCALE) / u128::from(max.max(1));
     u64::try_from(height)
-        .unwrap_or(BARS * PARTS)
-        .min(BARS * PARTS)
+        .unwrap_or(BAR_HEIGHT * SCALE)
+        .min(BAR_HEIGHT * SCALE)
 }
 
 fn hundredths(length: u64) -> String {
-    format!("{}.{:02}", length / PARTS, length % PARTS)
+    format!("{}.{:02}", length / SCALE, length % SCALE)
 }
 
 /// The numbers that have so many binary digits.
-fn range(digits: u64) -> (u64, u64) {
+fn bucket_range(digits: u64) -> (u64, u64) {
     match digits {
         0 => (0, 0),
         1..=63 => (1 << (digits - 1), (1 << digits) - 1),
@@ -121,7 +124,7 @@ fn range(digits: u64) -> (u64, u64) {
 }
 
 /// A power of two, short: 512, 4k, 2M.
-fn short(number: u64) -> String {
+fn abbreviate(number: u64) -> String {
     for (unit, name) in [
         (1_u64 << 40, "T"),
         (1 << 30, "G"),
