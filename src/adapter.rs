@@ -1,6 +1,8 @@
-//! The node as the edges see it: `api`'s two traits over `tollgate-node`'s [`Node`].
+//! Adapts a [`Node`] to the traits that the front ends of `tollgate-api` call.
 //!
-//! The only file that knows both sides. It translates and decides nothing.
+//! The two crates do not depend on each other, so this module converts between their types. It also holds what
+//! the API reports and the node does not know: policy settings and the results of reloads. This file has the
+//! check path, and `operator` has the operator endpoints.
 
 mod metrics;
 mod operator;
@@ -37,7 +39,7 @@ use crate::{
     telemetry::LogQueue,
 };
 
-/// A running node, and what the edges need beside it.
+/// A running node, with the state that the front ends need beside it.
 #[derive(Debug)]
 pub(crate) struct NodeAdapter {
     node: Arc<Node>,
@@ -70,27 +72,25 @@ impl NodeAdapter {
         }
     }
 
-    /// Answers `/readyz` with "leaving" from now on.
+    /// Makes `/readyz` report that the node is leaving.
     pub(crate) fn leave(&self) {
         self.leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Sets what `status` says about the advertised address.
+    /// Sets the warning about the advertised address that `status` shows.
     pub(crate) fn set_address_warning(&self, warning: Option<String>) {
         *self.address_warning.lock() = warning;
     }
 
-    /// What keys are hashed with.
     pub(crate) fn hash_key(&self) -> &HashKey {
         &self.node.config().hash_key
     }
 
-    /// Whether any policy is in force.
     pub(crate) fn has_policies(&self) -> bool {
         !self.node.policies().is_empty()
     }
 
-    /// Puts other policies in force; counters and tallies go on.
+    /// Activates reloaded policies. Counters and per-limit metrics are kept.
     pub(crate) fn replace_policies(&self, file: PolicyFile) {
         let active = self.node.policies();
         let gone = active.iter().map(|(name, _)| name);
@@ -105,7 +105,7 @@ impl NodeAdapter {
         }
         let old = active.fingerprint();
         let new = file.policies.fingerprint();
-        // A policy that is new is never answered with another's settings.
+        // Replace the settings first, so that a new policy never responds with stale ones.
         self.policies.replace(file.settings);
         self.node.replace_policies(file.policies);
         let (old, new) = (format!("{old:016x}"), format!("{new:016x}"));
@@ -117,18 +117,18 @@ impl NodeAdapter {
         self.node.replace_fingerprint_part(old, new);
     }
 
-    /// Tells of policies that cannot be put in force.
+    /// Records and logs a policy file that failed to reload.
     pub(crate) fn reject_policies(&self, error: &ConfigError) {
         self.policies.reloads.record_failure(error);
         error!(%error, "the new policies are wrong: the last good ones stay in force");
     }
 
-    /// When the certificate in force is valid.
+    /// The validity period of the active certificate.
     pub(crate) fn certificate(&self) -> Lifetime {
         **self.certificates.lifetime.load()
     }
 
-    /// Whether this node can prove itself with that now.
+    /// Validates certificate files for this node at the current time.
     pub(crate) fn check_credentials(
         &self,
         texts: &CredentialTexts,
@@ -136,7 +136,7 @@ impl NodeAdapter {
         texts.check(&self.holder())
     }
 
-    /// This node, now.
+    /// This node's identity and the current time, for validating or issuing a certificate.
     pub(crate) fn holder(&self) -> Holder<'_> {
         let config = self.node.config();
         Holder {
@@ -156,7 +156,7 @@ impl NodeAdapter {
     /// Returns whether the credentials are now in use.
     fn activate(&self, credentials: &Credentials) -> bool {
         if let Err(error) = self.node.replace_credentials(credentials) {
-            // They were checked: a bug, which must not end the node.
+            // The credentials were validated, so this is a bug, but it must not stop the node.
             error!(%error, "cannot activate the validated certificates");
             return false;
         }
@@ -176,7 +176,7 @@ impl NodeAdapter {
         info!(days, "new certificates are in force");
     }
 
-    /// Tells of credentials that cannot be put in force.
+    /// Records and logs credentials that failed to reload.
     pub(crate) fn reject_credentials(&self, error: &ConfigError) {
         self.certificates.reloads.record_failure(error);
         error!(%error, "the new certificates are wrong: the last good ones stay in force");
@@ -250,7 +250,7 @@ async fn read_counter(
             charged: Cost::ZERO,
             verdict: reading.verdict,
             decided_by: DecidedBy::Owner,
-            // Nothing is charged.
+            // The boot id is only needed to adjust a charge, and a read charges nothing.
             boot: 0,
             node: reading.owner.clone(),
             degraded: false,
@@ -260,7 +260,7 @@ async fn read_counter(
     })
 }
 
-/// How the switches stand, as the node knows it.
+/// The cluster's switches, as far as this node knows.
 fn switches(node: &Node) -> Switches {
     Switches {
         kill: node.is_switched(tollgate_cluster::Switch::Kill),

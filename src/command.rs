@@ -1,4 +1,4 @@
-//! The commands: each takes its arguments and returns how the program exits.
+//! The subcommands. Each takes its parsed arguments and returns an exit status.
 
 mod api_bodies;
 mod backtest;
@@ -28,16 +28,16 @@ use crate::{
     output,
 };
 
-/// How the program exits.
+/// The exit status of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// 0: done, admitted, healthy.
+    /// 0: the command succeeded, the check was admitted or the node is ready.
     Done,
-    /// 1: a refusal, or a check of health that failed.
+    /// 1: the check was refused, a backtest exceeded its threshold or the node is not ready.
     Refused,
-    /// 2: wrong arguments or configuration, or a check that was not answered.
+    /// 2: the arguments or the configuration are invalid, or a check got no decision.
     Usage,
-    /// 3: what was asked for is right, and failed.
+    /// 3: a valid command failed.
     Runtime,
 }
 
@@ -52,28 +52,28 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command could not do its work.
+/// Why a command failed.
 #[derive(Debug, Error)]
 pub enum Failure {
-    /// The configuration is wrong. The operator's fault.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The arguments, or the files that they name, are wrong. The caller's fault.
+    /// The arguments, or the files that they name, are invalid.
     #[error("{0}")]
     Usage(String),
-    /// A check was not answered; what it asked may have been counted.
+    /// A check got no decision. It may still have been counted.
     #[error("{0}")]
     Unanswered(String),
-    /// What was asked for failed: the system's fault, a peer's or a bug.
+    /// A valid command failed because of the system, a node or a bug.
     #[error("{0}")]
     Runtime(String),
-    /// The program's output is gone.
+    /// An I/O operation failed, usually a write to standard output.
     #[error("cannot write output: {0}")]
     Output(#[from] io::Error),
 }
 
 impl Failure {
-    /// How the program exits after this.
+    /// The exit status for this failure.
     #[must_use]
     pub const fn exit(&self) -> Exit {
         match self {
@@ -82,7 +82,7 @@ impl Failure {
         }
     }
 
-    /// Whether a reader has had enough, as `head` has. That is nobody's fault, and nothing to tell.
+    /// Whether the reader closed standard output early, as `head` does. This needs no error message.
     #[must_use]
     pub fn is_closed_pipe(&self) -> bool {
         matches!(self, Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe)
@@ -102,7 +102,7 @@ impl From<LogError> for Failure {
 /// Runs one command.
 ///
 /// # Errors
-/// [`Failure`] says whose fault it is.
+/// See [`Failure`].
 pub fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Dev(arguments) => on_runtime(dev::run(arguments)),
@@ -125,7 +125,7 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// Runs what waits for nodes on one thread: none of it computes.
+/// Runs an I/O-bound command on a single-threaded runtime.
 fn on_runtime(work: impl Future<Output = Result<Exit, Failure>>) -> Result<Exit, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,9 +1,9 @@
-//! Configuration: the only place that reads its files and environment variables.
+//! Reads and validates the configuration files and `TOLLGATE_*` variables.
 //!
-//! Two layers: what is equal on every node of a cluster ([`ClusterFile`], [`PolicyFile`]) and what is
-//! one node's own ([`NodeFile`]). Each file is a raw serde struct that is turned into a validated one;
-//! a mistake is a [`ConfigError`] that shows file, line, column, field and the right form. Everything
-//! is read before any port is bound. Must not know of commands or sockets.
+//! There are two layers: cluster-wide settings ([`ClusterFile`], [`PolicyFile`]) and per-node settings
+//! ([`NodeFile`]). Each file is deserialized into a raw struct and then converted to a validated one. A
+//! [`ConfigError`] names the file, line, column, field and expected form. All files are read before any port
+//! is bound.
 
 mod cluster_file;
 mod credential_files;
@@ -46,34 +46,34 @@ pub use self::{
 };
 pub(crate) use self::{grpc_tls::GrpcTlsTexts, node_file::own_address};
 
-/// What holds where a file says nothing.
+/// The values of settings that a file omits.
 #[derive(Clone, Copy, Debug)]
 pub struct Defaults {
-    /// Where HTTP listens.
+    /// The HTTP listen address.
     pub http_listen: &'static str,
-    /// The proxies that are believed whom they speak for: loopback.
+    /// The proxies whose forwarded client addresses are trusted: loopback.
     pub trusted_proxies: [IpNet; 2],
-    /// The longest that a check may wait for its turn.
+    /// The longest delay of a check with `?wait=true`.
     pub max_wait_ms: u64,
-    /// Where QUIC listens.
+    /// The QUIC listen address.
     pub quic_listen: &'static str,
     /// Memory for counters, in MiB.
     pub max_memory_mb: u64,
-    /// Share of slots relative to other members'.
+    /// The node's share of slots, relative to other members.
     pub weight: u8,
-    /// A check is answered within this.
+    /// The time limit of a check.
     pub check_deadline_ms: u64,
     /// How long a joining node looks for others.
     pub join_timeout: Duration,
-    /// How long a connection is used before another one takes its place.
+    /// How long a QUIC connection is used before it is replaced.
     pub max_connection_age: Duration,
-    /// The folder that a node keeps its files in.
+    /// The node's data directory.
     pub data_dir: &'static str,
-    /// The cluster's file.
+    /// The path of the cluster-wide settings.
     pub cluster_file: &'static str,
-    /// The policies' file.
+    /// The path of the policy file.
     pub policy_file: &'static str,
-    /// What is logged.
+    /// The log filter.
     pub log_level: &'static str,
 }
 

@@ -1,6 +1,6 @@
 //! HTTP/3 on the QUIC port. This is the only module that uses the `h3` crate, whose API is unstable.
 //!
-//! The node admits the connections and `tollgate-api` answers the requests; this module does the framing.
+//! The node accepts the connections and `tollgate-api` handles the requests; this module does the framing.
 
 mod bounded;
 

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 /// The longest that one call may take.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest answer, in bytes.
+/// The largest response body, in bytes.
 pub const MAX_ANSWER: usize = 16 << 20;
 
 /// The base URL of a server: `http://127.0.0.1:7600`, or `https://example.com/tollgate` behind a proxy.
@@ -78,7 +78,7 @@ impl fmt::Display for NodeUrl {
 )]
 pub struct UrlError;
 
-/// A call that was not answered. Whether it was counted is not known unless it could not connect.
+/// A request got no response. Except after [`Self::Connect`], the node may have counted it.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CallError {
     /// The node could not be reached: nothing was sent.
@@ -86,18 +86,18 @@ pub enum CallError {
     Connect {
         /// The node.
         url: String,
-        /// What the system said.
+        /// The cause.
         reason: String,
     },
-    /// The connection failed under way, or what came is not HTTP.
+    /// The connection failed during the request, or the response is not valid HTTP.
     #[error("{url}: request failed: {reason}")]
     Broken {
         /// The node.
         url: String,
-        /// What went wrong.
+        /// The cause.
         reason: String,
     },
-    /// Nothing came in time.
+    /// The response did not arrive in time.
     #[error("{url}: request timed out after {} s", CALL_TIMEOUT.as_secs())]
     Timeout {
         /// The node.
@@ -105,7 +105,7 @@ pub enum CallError {
     },
 }
 
-/// What a node answered.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The status.
@@ -116,21 +116,21 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-/// One call.
+/// An HTTP request.
 #[derive(Clone, Debug)]
 pub struct Call<'a> {
     /// The method.
     pub method: Method,
     /// Path and query. They are parsed as part of a URL, which resolves dot segments.
     pub path: &'a str,
-    /// The operators' token.
+    /// The operator token.
     pub token: Option<&'a str>,
     /// A JSON body; empty for none.
     pub body: Vec<u8>,
 }
 
 impl<'a> Call<'a> {
-    /// A call that reads.
+    /// A `GET` request.
     #[must_use]
     pub const fn read(path: &'a str) -> Self {
         Self {
@@ -141,7 +141,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// A call with a JSON body.
+    /// A `POST` request with a JSON body.
     #[must_use]
     pub const fn post(path: &'a str, body: Vec<u8>) -> Self {
         Self {
@@ -152,7 +152,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The same call with the operators' token.
+    /// Sets the operator token.
     #[must_use]
     pub const fn with_token(mut self, token: Option<&'a str>) -> Self {
         self.token = token;
@@ -168,7 +168,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection to this node; nothing is opened yet.
+    /// Creates the connection without opening it.
     #[must_use]
     pub const fn new(url: NodeUrl) -> Self {
         Self { url, client: None }

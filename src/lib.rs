@@ -1,8 +1,7 @@
-//! The `tollgate` program: arguments, configuration files, commands and the wiring of a node.
+//! The `tollgate` program: its arguments, configuration files and commands, and the assembly of a node.
 //!
-//! Holds no decision of its own: what counts is in `tollgate-limit`, what runs a node in
-//! `tollgate-node`, what answers in `tollgate-api`. It is a library so that its tests reach it;
-//! nothing but the program and its tests uses it.
+//! Rate limiting is in `tollgate-limit`, the cluster in `tollgate-node` and the protocols in `tollgate-api`.
+//! This crate is a library only so that the program's tests can use it.
 
 mod adapter;
 pub mod arguments;

@@ -1,4 +1,6 @@
-//! What the program says: answers on standard output, everything else on standard error.
+//! Terminal output: results go to standard output, and notes and progress to standard error.
+//!
+//! Progress is hidden unless standard error is a terminal.
 
 use std::{
     fmt,
@@ -22,7 +24,7 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     line(serde_json::to_string(value).map_err(io::Error::other)?)
 }
 
-/// Writes one line to standard error; nothing can be done if that is gone.
+/// Writes one line to standard error. A failure is ignored, since it could not be reported.
 pub(crate) fn note(text: impl fmt::Display) {
     drop(writeln!(io::stderr().lock(), "{text}"));
 }

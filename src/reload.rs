@@ -1,9 +1,11 @@
-//! Watches files and puts what they newly say in force, without a restart.
+//! Watches configuration files and applies their changes without a restart.
 //!
-//! Looks at the files' content, so that it does not matter how they are changed: in place, by a rename, or
-//! by the swap of a link above them, as Kubernetes does. On a thread of its own for each source, since reading and
-//! compiling would hold up checks. Knows nothing of counters or connections. Invariant (`INV-LAST-GOOD`): what is in
-//! force is the last good content that was seen at rest, or that the operator said to be whole.
+//! Polls the files' content, so it does not matter whether they are edited in place, renamed, or switched by a
+//! symbolic link above them, as Kubernetes does. Each source has its own thread, because reading and compiling
+//! would delay checks.
+//!
+//! `INV-LAST-GOOD`: the active configuration is the last valid content that was stable over two polls, or that
+//! was read after a SIGHUP.
 
 mod certificates;
 mod debounce;
@@ -25,53 +27,52 @@ pub(crate) use self::{
     certificates::CertificateSource, grpc::GrpcFiles, policies::PolicySource, secret::SecretSource,
 };
 
-/// Between two looks at files that have not changed.
+/// The polling interval while the files are unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Between two looks at files that have: they may be half written.
+/// The polling interval after a change, when the files may be half written.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Files that make one thing together.
+/// A set of files that are reloaded together.
 pub(crate) trait Source: Send + 'static {
-    /// What they said at one moment.
+    /// The content of the files at one moment.
     type Text;
 
     /// The name of the thread that watches them.
     const NAME: &'static str;
 
-    /// Reads them.
     fn read(&self) -> Result<Self::Text, ConfigError>;
 
-    /// What tells a text from others.
+    /// A hash of the content, for detecting changes.
     fn digest(text: &Self::Text) -> Digest;
 
-    /// Puts a new text in force, or tells why not.
+    /// Activates new content. If it is unreadable or invalid, reports that and keeps the previous content.
     fn apply(&mut self, read: Result<Self::Text, ConfigError>);
 
-    /// Called after every look.
+    /// Called after every poll, for work that depends on the time.
     fn after_poll(&mut self) {}
 }
 
-/// A watch that goes on until it is dropped.
+/// A watcher thread, which stops when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Watch {
     requests: mpsc::Sender<ReloadNow>,
 }
 
-/// What the files say now is whole.
+/// The operator's signal that the files are completely written.
 #[derive(Clone, Copy, Debug)]
 struct ReloadNow;
 
 impl Watch {
-    /// Watches files of which the content `in_force` was read last.
+    /// Starts watching. `active` is the digest of the content that is already in use.
     pub(crate) fn start<S: Source>(source: S, active: Digest) -> io::Result<Self> {
         let (requests, receiver) = mpsc::channel();
         let thread = thread::Builder::new().name(S::NAME.to_owned());
-        // It is never joined: a file that cannot be read to its end must not hold up the node's.
+        // The thread is detached, so that a read that hangs cannot block the node's shutdown.
         thread.spawn(move || watch(source, active, &receiver))?;
         Ok(Self { requests })
     }
 
-    /// Looks at once, and takes what is there without a second look.
+    /// Reads the files at once, and applies them without waiting for a second poll.
     pub(crate) fn reload_now(&self) {
         if self.requests.send(ReloadNow).is_err() {
             tracing::error!("files are not watched any more: restart the node");

@@ -1,4 +1,4 @@
-//! What a node has counted, as `api` shows it.
+//! Converts the node's statistics to the API's metrics.
 
 use tollgate_api::{
     Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
@@ -11,7 +11,7 @@ use tollgate_node::{
 };
 use tollgate_wire::identity::Phase;
 
-/// All numbers as of now.
+/// The node's current metrics.
 pub(super) fn snapshot(node: &Node) -> MetricsSnapshot {
     let report = node.report();
     let members = |phase| count(&report.members, phase);
@@ -36,7 +36,7 @@ pub(super) fn snapshot(node: &Node) -> MetricsSnapshot {
         local_shares: report.local_shares,
         pauses: report.pauses,
         peers: report.peers.into_iter().map(peer).collect(),
-        // Kept by those that know of files and of the log.
+        // The node does not track reloads or the log, so the caller fills these in.
         policies: ReloadMetrics::default(),
         certificates: ReloadMetrics::default(),
         certificate_remaining_seconds: 0.0,
@@ -136,7 +136,6 @@ fn replicas(report: &ReplicaReport, foreign: u64) -> ReplicaMetrics {
     }
 }
 
-/// A number as metrics have it.
 pub(super) fn to_u64(count: usize) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }
@@ -145,7 +144,7 @@ fn response_count(latencies: &LatencyReading) -> u64 {
     latencies.buckets.iter().sum()
 }
 
-/// The latencies of all peers together.
+/// The forwarding latencies of all peers, as one histogram.
 #[expect(
     clippy::cast_precision_loss,
     reason = "metrics do not need nanosecond precision"

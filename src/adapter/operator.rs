@@ -1,4 +1,4 @@
-//! What a node is asked for, as `api` shows it.
+//! Implements the operator endpoints: cluster status, traffic, counters, switches and readiness.
 
 use std::{
     pin::Pin,
@@ -193,7 +193,6 @@ fn member_view(member: &MemberReport, peers: &[PeerReport]) -> MemberView {
     }
 }
 
-/// Seconds as metrics have them.
 #[expect(
     clippy::cast_precision_loss,
     reason = "no certificate lives for millions of years"

@@ -1,6 +1,4 @@
-//! What became of newer contents of files that are in force.
-//!
-//! Invariant: what is told is about the content that was looked at last.
+//! The active policy settings and certificate, and the results of reloading their files.
 
 use std::{
     sync::{
@@ -16,23 +14,23 @@ use tollgate_node::{TokioClock, credentials::Lifetime};
 
 use crate::config::{ConfigError, Identity, PolicySettings, Settings};
 
-/// The contents that came after the first.
+/// Counts the reloads of a set of files, and keeps the error of the latest one.
 #[derive(Debug, Default)]
 pub(crate) struct Reloads {
-    /// Why the newest is not in force, in one line.
+    /// The first line of the error, if the latest reload failed.
     rejection: ArcSwapOption<String>,
     successes: AtomicU64,
     failures: AtomicU64,
 }
 
 impl Reloads {
-    /// The newest is in force.
+    /// Records a successful reload.
     pub(crate) fn record_success(&self) {
         self.rejection.store(None);
         self.successes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The newest is not.
+    /// Records a failed reload.
     pub(crate) fn record_failure(&self, error: &ConfigError) {
         let text = error.to_string();
         let line = text.lines().next().unwrap_or_default();
@@ -59,7 +57,7 @@ impl Reloads {
     }
 }
 
-/// The policies in force, without their limits.
+/// The settings of the active policies. The node holds their limits.
 #[derive(Debug)]
 pub(super) struct ActivePolicies {
     settings: ArcSwap<Settings>,
@@ -92,7 +90,7 @@ fn log_warnings(settings: &Settings) {
     }
 }
 
-/// When the certificate in force is valid, and what became of newer ones.
+/// The validity period of the active certificate, and the results of its reloads.
 #[derive(Debug)]
 pub(super) struct ActiveCertificate {
     pub(super) lifetime: ArcSwap<Lifetime>,
@@ -109,13 +107,13 @@ impl ActiveCertificate {
         }
     }
 
-    /// Until it expires, in seconds; below zero once it has.
+    /// The seconds until the certificate expires; negative once it has.
     pub(super) fn remaining_seconds(&self) -> i64 {
         let until = self.lifetime.load().until_unix_seconds;
         until.cast_signed() - TokioClock::system_unix_seconds().cast_signed()
     }
 
-    /// Until it expires; zero once it has.
+    /// The time until the certificate expires; zero once it has.
     pub(super) fn remaining(&self) -> Duration {
         Duration::from_secs(u64::try_from(self.remaining_seconds()).unwrap_or(0))
     }

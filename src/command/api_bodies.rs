@@ -1,14 +1,14 @@
-//! What nodes answer, as far as the commands read it.
+//! The JSON bodies of the HTTP API that several commands share, with only the fields that they use.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
 const HOUR_MS: u64 = 3_600_000;
-/// From so long before its end a certificate is told of: 30 days.
+/// `status` mentions a certificate that expires within this time: 30 days.
 const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
 
-/// A check, as it is sent.
+/// The request body of `POST /v1/check`.
 #[derive(Debug, Serialize)]
 pub(super) struct CheckBody<'a> {
     pub(super) policy: &'a str,
@@ -36,14 +36,13 @@ impl<'a> CheckBody<'a> {
         }
     }
 
-    /// The body's bytes.
     pub(super) fn bytes(&self) -> Vec<u8> {
         // A map with text keys and plain values always serializes.
         serde_json::to_vec(self).unwrap_or_default()
     }
 }
 
-/// The answer to a check.
+/// The response to `POST /v1/check`.
 #[derive(Debug, Deserialize)]
 pub(super) struct CheckResponse {
     pub(super) allowed: bool,
@@ -51,7 +50,7 @@ pub(super) struct CheckResponse {
     pub(super) limits: Vec<LimitResult>,
 }
 
-/// What one limit said.
+/// One limit's decision.
 #[derive(Debug, Deserialize)]
 pub(super) struct LimitResult {
     pub(super) name: String,
@@ -59,7 +58,7 @@ pub(super) struct LimitResult {
     pub(super) degraded: bool,
 }
 
-/// `GET /v1/cluster`.
+/// The response to `GET /v1/cluster`.
 #[derive(Debug, Deserialize)]
 pub(super) struct ClusterResponse {
     #[serde(rename = "self")]
@@ -74,7 +73,7 @@ pub(super) struct ClusterResponse {
     pub(super) certificate_remaining_ms: Option<u64>,
     #[serde(default)]
     certificate_renews: bool,
-    // Nodes of an older version do not say what follows.
+    // Older nodes omit the following fields.
     #[serde(default)]
     pub(super) switches: SwitchStates,
     #[serde(default, rename = "motion")]
@@ -85,7 +84,7 @@ pub(super) struct ClusterResponse {
     pub(super) members: Vec<Member>,
 }
 
-/// How the cluster's switches stand.
+/// The state of the cluster's switches.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct SwitchStates {
     #[serde(default)]
@@ -94,7 +93,7 @@ pub(super) struct SwitchStates {
     pub(super) shadow: bool,
 }
 
-/// Slots on their way to the node that answers and away from it.
+/// The slots that are being handed off to and from the responding node.
 #[derive(Debug, Deserialize)]
 pub(super) struct HandoffProgress {
     pub(super) slots_in: u64,
@@ -139,7 +138,8 @@ pub(super) struct PersistenceStatus {
 }
 
 impl ClusterResponse {
-    /// When the certificate of the node that answers expires, if that is soon.
+    /// A warning if the responding node's certificate expires soon. A self-renewing one is reported only once
+    /// expired.
     pub(super) fn expiry_warning(&self) -> Option<String> {
         let soon = if self.certificate_renews {
             0
@@ -155,7 +155,7 @@ impl ClusterResponse {
         })
     }
 
-    /// What is not as it is in a settled cluster, a line for each: switches that are on, slots that move.
+    /// One line for each switch that is on, for a handoff in progress and for incomplete replicas.
     pub(super) fn notices(&self) -> Vec<String> {
         let SwitchStates { kill, shadow } = self.switches;
         let HandoffProgress {
@@ -185,7 +185,7 @@ impl ClusterResponse {
         lines
     }
 
-    /// Members that own slots.
+    /// The number of active members.
     pub(super) fn active(&self) -> usize {
         self.members
             .iter()
@@ -193,7 +193,7 @@ impl ClusterResponse {
             .count()
     }
 
-    /// The members that told of other policies than this one's.
+    /// The members whose policy fingerprint is known and differs from the responding node's.
     pub(super) fn with_other_policies(&self) -> Vec<&str> {
         let differs = |member: &&Member| {
             let reported = member.policies.as_ref();

@@ -1,7 +1,7 @@
-//! `tollgate bench`: load on a running cluster, with latency percentiles.
+//! `tollgate bench`: load-tests a running cluster and reports throughput and latency percentiles.
 //!
-//! The load generators are those of the project's own bench. Closed loop, a fixed number of checks in flight, unless a
-//! rate is given.
+//! Uses the load generators of `tollgate-bench`. Without `--rate` the load is a closed loop, with a fixed
+//! number of checks in flight.
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 
@@ -99,20 +99,20 @@ fn quic_load(address: SocketAddr, arguments: &BenchArguments) -> Result<QuicLoad
     })
 }
 
-/// The client of that number.
+/// The `ip` attribute of a simulated client.
 fn client(number: u32) -> String {
     let [_, high, middle, low] = number.to_be_bytes();
     format!("10.{high}.{middle}.{low}")
 }
 
-/// An error and what caused it.
+/// Describes the error together with its cause.
 fn failed(error: &LoadError) -> Failure {
     let cause = std::error::Error::source(error);
     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
     Failure::Runtime(format!("{error}{cause}"))
 }
 
-/// What a load found.
+/// The results of a load test.
 #[derive(Debug, Serialize)]
 struct Summary {
     answered: u64,

@@ -1,6 +1,6 @@
-//! `tollgate certs`: a cluster's authority and secrets, and the certificates of nodes and clients.
+//! `tollgate certs` and `tollgate keygen`: create a cluster's CA, certificates and secrets.
 //!
-//! Invariant: no file is overwritten unless `--replace` says so, and keys are readable by their owner alone.
+//! No file is overwritten without `--replace`, and keys are readable only by their owner.
 
 use std::{
     path::{Path, PathBuf},
@@ -27,18 +27,18 @@ use crate::{
     output,
 };
 
-/// The authority's certificate in its folder.
+/// The file name of the CA certificate.
 pub(super) const AUTHORITY_CERTIFICATE: &str = "authority.pem";
-/// The authority's key in its folder.
+/// The file name of the CA's private key.
 pub(super) const AUTHORITY_KEY: &str = "authority.key";
-/// The cluster's secret for hashing keys.
+/// The file name of the cluster's hash key.
 pub(super) const HASH_KEY: &str = "hash.key";
-/// The cluster's file.
+/// The file name of the cluster-wide settings.
 pub(super) const CLUSTER_FILE: &str = "cluster.toml";
 
-/// All that belongs to a new cluster.
+/// The files that `certs init` creates.
 const CLUSTER_FILES: [&str; 4] = [AUTHORITY_CERTIFICATE, AUTHORITY_KEY, HASH_KEY, CLUSTER_FILE];
-/// The shortest that a certificate may be valid.
+/// The shortest validity period of a certificate.
 const MIN_VALIDITY: Duration = Duration::from_secs(1);
 
 pub(super) fn init(arguments: &CertsInitArguments) -> Result<Exit, Failure> {
@@ -66,7 +66,7 @@ pub(super) fn init(arguments: &CertsInitArguments) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Writes a new authority, hash key and cluster file.
+/// Writes a new CA, hash key and `cluster.toml`.
 pub(super) fn make_cluster(
     folder: &Path,
     cluster: &ClusterName,
@@ -196,12 +196,12 @@ fn write_pem(folder: &Path, name: &str, pem: &Pem) -> Result<[PathBuf; 2], Failu
     Ok([certificate, key])
 }
 
-/// The certificate and the key of a name.
+/// The paths of the certificate and key files for `name`.
 fn pem_files(folder: &Path, name: &str) -> [PathBuf; 2] {
     ["pem", "key"].map(|kind| folder.join(format!("{name}.{kind}")))
 }
 
-/// Refuses a certificate that would have expired when it is made.
+/// Rejects a validity period so short that the certificate would expire at once.
 fn check_validity(valid_for: Option<Duration>) -> Result<(), Failure> {
     match valid_for {
         Some(span) if span < MIN_VALIDITY => Err(Failure::Usage(format!(

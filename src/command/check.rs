@@ -1,4 +1,4 @@
-//! `tollgate check`: one check, for people and scripts.
+//! `tollgate check`: sends one check, prints the response and reports the decision as the exit status.
 
 use std::collections::HashSet;
 
@@ -49,7 +49,7 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     }
 }
 
-/// The same JSON with one member a line.
+/// Pretty-prints a JSON body.
 fn indented(body: &[u8]) -> Option<String> {
     let value: serde_json::Value = serde_json::from_slice(body).ok()?;
     serde_json::to_string_pretty(&value).ok()

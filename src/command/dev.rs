@@ -1,8 +1,8 @@
-//! `tollgate dev`: a cluster of real node processes on this machine.
+//! `tollgate dev`: runs a cluster of node processes on this machine.
 //!
-//! The nodes are child processes of this program, so that one can be killed by its process id. Each
-//! leaves when its standard input ends, which this process holds: so none outlives it, however it
-//! ends. A node that dies is told and not started again.
+//! The nodes are child processes, so a user can kill one by its process id. Each shuts down when its standard
+//! input closes, so none outlives this process, however it ends. A node that dies is reported and not
+//! restarted.
 
 mod first_check;
 mod layout;
@@ -21,7 +21,8 @@ use self::{
 use super::{Exit, Failure, signals::StopSignal};
 use crate::{arguments::DevArguments, output};
 
-/// How often free ports are looked for, when others take them in between.
+/// How often the cluster is started with `--base-port 0`. Another process may take a port before a node binds
+/// it.
 const MAX_ATTEMPTS: u32 = 5;
 
 pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
@@ -66,7 +67,7 @@ pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
     }
 }
 
-/// What ends the start of a cluster.
+/// The outcome of starting a cluster.
 #[derive(Debug)]
 enum Startup {
     Ready,
@@ -90,7 +91,7 @@ async fn wait_for_startup(
     }
 }
 
-/// Tells of nodes that die, until this process is told to stop or none is left.
+/// Reports nodes that exit, until a stop signal arrives or no node is left.
 async fn supervise(
     layout: Layout,
     mut processes: Processes,
@@ -112,8 +113,7 @@ async fn supervise(
     }
 }
 
-/// Leaves the files of a cluster whose nodes have ended to those that were started by hand, and limits that were
-/// changed to who changed them.
+/// Keeps the cluster's folder if a manually started node still uses it, or if the user edited its limits.
 fn keep_if_used(layout: Layout) {
     let running = layout.still_running().join(", ");
     let reason = if !running.is_empty() {
@@ -132,7 +132,7 @@ fn keep_if_used(layout: Layout) {
     ));
 }
 
-/// A node that ended while starting, with all that it said of it.
+/// The failure for a node that exited during startup, with the error from its log.
 fn died(layout: Layout, exited: &Exited) -> Failure {
     let error = layout.last_error(&exited.id);
     let reason = format!("{exited} while starting: {error}\n");
@@ -146,7 +146,7 @@ fn died(layout: Layout, exited: &Exited) -> Failure {
     ))
 }
 
-/// A failure that leaves the nodes' logs to be read.
+/// A runtime failure. The folder is kept, so that the user can read the logs.
 fn failed(layout: Layout, reason: &str) -> Failure {
     let folder = layout.keep();
     Failure::Runtime(format!(

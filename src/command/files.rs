@@ -1,4 +1,4 @@
-//! Writing new files, some of them secret.
+//! File operations for commands, with errors that name the path.
 
 use std::{
     fs::{self, OpenOptions},
@@ -8,16 +8,16 @@ use std::{
 
 use super::Failure;
 
-/// Who may read a file.
+/// The permissions of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Readers {
-    /// Whoever the system lets by default.
+    /// The default permissions under the umask.
     Anyone,
-    /// The owner of the file alone.
+    /// Readable only by the owner.
     Owner,
 }
 
-/// Writes a file that must not be there yet: a key that is overwritten is lost.
+/// Creates a file. Fails if it exists, because an overwritten key cannot be recovered.
 pub(super) fn write_new(path: &Path, text: &str, readers: Readers) -> Result<(), Failure> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
@@ -31,13 +31,13 @@ pub(super) fn write_new(path: &Path, text: &str, readers: Readers) -> Result<(),
     written.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
 }
 
-/// Refuses if one of the files is there: either all of them are written or none.
+/// Fails if any of the files exists. Callers check first, so that they write all files or none.
 pub(super) fn refuse_existing(
     paths: impl IntoIterator<Item = impl AsRef<Path>>,
 ) -> Result<(), Failure> {
     for path in paths {
         let path = path.as_ref();
-        // A link that leads nowhere is in the way too.
+        // A dangling symbolic link counts as existing.
         if path.symlink_metadata().is_ok() {
             return Err(Failure::Usage(format!(
                 "{}: already exists; refusing to overwrite it",
@@ -48,7 +48,7 @@ pub(super) fn refuse_existing(
     Ok(())
 }
 
-/// Removes a file, if it is there.
+/// Removes a file, if it exists.
 pub(super) fn remove(path: &Path) -> Result<(), Failure> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -58,7 +58,7 @@ pub(super) fn remove(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Makes a folder and those above it, if they are not there.
+/// Creates a folder and its parents, unless they exist.
 pub(super) fn make_folder(path: &Path) -> Result<(), Failure> {
     let made = fs::create_dir_all(path);
     made.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))

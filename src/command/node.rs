@@ -1,10 +1,10 @@
-//! `tollgate node`: one node, from its files to its end.
+//! `tollgate node`: starts a node, serves until it is stopped, and shuts it down gracefully.
 //!
-//! Order: all configuration is read and checked; the ports are bound; the node starts; it has found the owners of the keys, or
-//! not in time; HTTP and client streams are served.
+//! Startup validates all configuration, binds the ports, starts the node, waits briefly for its peers, and
+//! only then serves clients.
 //!
-//! The main thread runs replication and handoff, and a pool of workers serves all connections. With
-//! `workers = 1` there is no pool and the main thread does both.
+//! The main thread runs replication and handoff, and a pool of workers serves all connections. With `workers =
+//! 1` there is no pool and the main thread does both.
 
 mod address_watch;
 mod former_peers;
@@ -49,15 +49,17 @@ use crate::{
     telemetry::{Log, LogQueue, Traces},
 };
 
-/// How long leaving may take.
+/// The time limit for leaving the cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
-/// The same including the last write to disk, within the documented ten seconds.
+/// The time limit including the last write to disk, within the documented ten seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(9_700);
-/// Whoever has not taken the answer then is left: peers are still to be told of the last counts.
+/// Clients that have not read their responses by then are abandoned, to leave time for sending the last counts
+/// to peers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long nobody can connect by HTTP, at most, until the owners of the keys can be asked. Mostly it takes a tenth of that.
+/// The longest that startup waits for the owners of keys and for saved counters. It usually takes a tenth of
+/// this.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Without control a node would go on, and know nothing of the others: a new one is better.
+/// A node without its membership task would keep running on a stale view, so it exits and can be restarted.
 const MEMBERSHIP_STOPPED: &str =
     "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
 
@@ -87,14 +89,14 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
         log.queue(),
         until_stdin_ends,
     ));
-    // Whatever still runs has had its time.
+    // Do not wait for tasks that outlived the shutdown timeouts.
     for runtime in pool.into_iter().chain([runtime]) {
         runtime.shutdown_background();
     }
     exit
 }
 
-/// All that a node is made of, checked.
+/// The validated configuration and loaded files that a node starts from.
 #[derive(Debug)]
 struct Startup {
     file: NodeFile,
@@ -304,7 +306,7 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
     front_ends.leave();
     let drain_deadline = sleep(DRAIN_TIMEOUT);
     node.hand_over().await;
-    // Before the peers are gone, so that whoever asks here until the end gets their answers.
+    // Drain before disconnecting from peers, so that the last checks still reach their owners.
     tokio::select! {
         () = front_ends.drain() => {}
         () = drain_deadline => warn!("leaving before all clients have taken their answers"),
@@ -315,7 +317,7 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
     }
 }
 
-/// Takes what changes in the files that may change while the node runs.
+/// Starts watching the policy file, and the certificate files or the secret file.
 fn watch_files(file: &NodeFile, adapter: &Arc<NodeAdapter>) -> std::io::Result<[Watch; 2]> {
     let policies = PolicySource {
         file: file.policies_path.clone(),
@@ -339,7 +341,8 @@ fn watch_files(file: &NodeFile, adapter: &Arc<NodeAdapter>) -> std::io::Result<[
     Ok([Watch::start(policies, file.policies.digest)?, certificates])
 }
 
-/// Keeps the largest generation that the node has had, so that its next start has a larger one.
+/// Saves each new generation, so that the next start uses a larger one. Returns when the membership task
+/// stops.
 async fn save_generations(node: Arc<Node>, data: Arc<DataDir>) {
     let mut changes = node.view_changes();
     let mut saved = 0;
@@ -348,7 +351,7 @@ async fn save_generations(node: Arc<Node>, data: Arc<DataDir>) {
         if generation > saved {
             saved = generation;
             let data = Arc::clone(&data);
-            // A disk may take seconds, and this thread serves.
+            // A write can take seconds, and this thread may be serving checks.
             let saving = spawn_blocking(move || data.keep_generation(generation));
             if let Ok(Err(error)) = saving.await {
                 error!(%error, "the generation cannot be kept: a restart may be taken for the old node");
@@ -378,7 +381,7 @@ async fn serve_clients(node: Arc<Node>, adapter: Arc<NodeAdapter>) {
     }
 }
 
-/// The seed of all randomness of this run.
+/// The seed for all randomness of this run.
 fn seed() -> Result<u64, Failure> {
     let random = SysRng.try_next_u64();
     random.map_err(|error| Failure::Runtime(format!("cannot read system randomness: {error}")))

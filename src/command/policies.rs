@@ -1,4 +1,4 @@
-//! `tollgate policies check`: whether a file is valid, and how its limits meet a request.
+//! `tollgate policies check`: validates a policy file, and shows which limits apply to a request.
 
 mod envoy;
 mod explain;
@@ -15,7 +15,7 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
     if arguments.envoy {
         return envoy::check(arguments);
     }
-    // How limits meet a request does not depend on how keys are hashed.
+    // The hash key does not affect which limits apply.
     let file = PolicyFile::load(&arguments.file, &HashKey::new([0; 16]))?;
     print_warnings(&file);
     if arguments.strict && !file.settings.warnings().is_empty() {

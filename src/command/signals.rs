@@ -1,4 +1,4 @@
-//! Being told to stop: SIGTERM, SIGINT, or the end of standard input.
+//! The signals that stop a process or make a node reload its files.
 
 use std::{
     io::{self, Read as _},
@@ -13,7 +13,7 @@ use tracing::info;
 
 use crate::reload::Watch;
 
-/// What tells this process to stop.
+/// A request to stop: SIGINT, SIGTERM or, optionally, the end of standard input.
 #[derive(Debug)]
 pub(super) struct StopSignal {
     interrupt: Signal,
@@ -22,7 +22,7 @@ pub(super) struct StopSignal {
 }
 
 impl StopSignal {
-    /// Listens from now on.
+    /// Installs the signal handlers.
     pub(super) fn new(until_stdin_ends: bool) -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -35,7 +35,7 @@ impl StopSignal {
         })
     }
 
-    /// Waits until told to stop.
+    /// Waits for a request to stop.
     pub(super) async fn received(&mut self) {
         let stdin = async {
             match self.stdin.as_mut() {
@@ -51,7 +51,8 @@ impl StopSignal {
     }
 }
 
-/// Tells when standard input ends. On a thread that is never waited for: a read cannot be ended.
+/// The receiver completes when standard input ends. The thread is detached, because a read cannot be
+/// cancelled.
 fn stdin_end() -> io::Result<oneshot::Receiver<()>> {
     let (end, ended) = oneshot::channel::<()>();
     thread::Builder::new()
@@ -60,27 +61,27 @@ fn stdin_end() -> io::Result<oneshot::Receiver<()>> {
             let mut ignored = [0; 512];
             let mut stdin = io::stdin().lock();
             while stdin.read(&mut ignored).is_ok_and(|read| read > 0) {}
-            // Ending the channel tells it, too.
+            // Dropping the sender wakes the receiver.
             drop(end);
         })?;
     Ok(ended)
 }
 
-/// What tells this process so. Once it is there, SIGHUP does not end the process any more.
+/// SIGHUP, which makes a node reload its files at once.
 #[derive(Debug)]
 pub(super) struct ReloadSignal(Signal);
 
 impl ReloadSignal {
-    /// Listens from now on.
+    /// Installs the handler. Also ignores SIGUSR1 and SIGUSR2, which log rotation scripts may send.
     pub(super) fn new() -> io::Result<Self> {
         for ignored in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
-            // Whoever listened once is not ended by it any more.
+            // Tokio never removes a handler, so the signal no longer terminates the process.
             drop(signal(ignored)?);
         }
         signal(SignalKind::hangup()).map(Self)
     }
 
-    /// Passes it on for as long as this runs, what came before, too.
+    /// Reloads all watched files on each signal, including one that arrived before this call.
     pub(super) async fn run(mut self, watches: Vec<Watch>) {
         while self.0.recv().await.is_some() {
             info!("told to look at policies and certificates at once");

@@ -1,4 +1,4 @@
-//! `tollgate status`: the cluster as one node sees it.
+//! `tollgate status` and `tollgate health`: one node's view of the cluster, and its readiness.
 
 use tollgate_logs::format::Table;
 
@@ -144,7 +144,7 @@ fn members(cluster: &ClusterResponse) -> Table {
     table
 }
 
-/// For how long the oldest change has waited that the member was not told.
+/// Formats the age of the oldest change that has not been replicated to a member.
 fn lag(millis: Option<u64>) -> String {
     millis.map_or_else(|| "-".to_owned(), |millis| format!("{millis}ms"))
 }

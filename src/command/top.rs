@@ -1,7 +1,8 @@
-//! `tollgate top`: members, checks a second and the hottest keys, live.
+//! `tollgate top`: a live view of the members, their check rates and the hottest keys.
 //!
-//! Asks one node for the members and each member for its traffic, and adds that up. A member whose address leads
-//! somewhere else, as that of a sidecar on another machine's loopback does, is named and left out.
+//! Gets the member list from one node, then polls every member for its traffic and sums it. A member whose
+//! HTTP address leads to another node, such as a sidecar on another machine's loopback, is listed as
+//! unreachable.
 
 mod frame;
 
@@ -21,14 +22,14 @@ use crate::{
     http_client::{Call, Connection, NodeUrl},
 };
 
-/// How long a node may take to tell: one that stands still does not hold the picture up for longer.
+/// The timeout of one request, so that a stalled node does not freeze the display.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// To the corner; what is written over ends at each line's end, and below the last one.
+/// ANSI escapes: move to the top left, erase the rest of the line, and erase the rest of the screen.
 const CURSOR_HOME: &str = "\x1b[H";
 const ERASE_LINE_END: &str = "\x1b[K\n";
 const ERASE_BELOW: &str = "\x1b[J";
 
-/// `GET /v1/traffic`.
+/// The response to `GET /v1/traffic`.
 #[derive(Clone, Debug, Deserialize)]
 struct TrafficResponse {
     #[serde(rename = "self")]
@@ -38,7 +39,7 @@ struct TrafficResponse {
     hottest: Vec<HotKey>,
 }
 
-/// What one limit has said since its node started.
+/// One limit's decisions since its node started.
 #[derive(Clone, Debug, Deserialize)]
 struct LimitTotals {
     policy: String,
@@ -48,7 +49,7 @@ struct LimitTotals {
     by_fallback: u64,
 }
 
-/// How often one node was asked for a key.
+/// The recent checks of one key on one node.
 #[derive(Clone, Debug, Deserialize)]
 struct HotKey {
     limit: String,
@@ -57,12 +58,12 @@ struct HotKey {
     refused: u64,
 }
 
-/// What the members told at one time.
+/// The traffic of all members at one time.
 #[derive(Clone, Debug)]
 struct Sample {
     at: Instant,
     traffic: BTreeMap<String, TrafficResponse>,
-    /// Members that did not tell.
+    /// The members that did not respond.
     unreachable: Vec<String>,
 }
 
@@ -83,7 +84,7 @@ pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
         ticks.tick().await;
         let cluster: ClusterResponse = match fetch(&mut first, "/v1/cluster", token).await {
             Ok(cluster) => cluster,
-            // A node that is gone for a while comes back; one that never answered is named wrongly.
+            // A node that has responded before may come back. Otherwise the URL is probably wrong.
             Err(error) if before.is_some() => {
                 show(is_terminal, &format!("{error}; retrying"))?;
                 continue;
@@ -99,7 +100,7 @@ pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Puts a picture in the place of the last one, or below it where there is no terminal.
+/// Overwrites the previous frame on a terminal, and otherwise appends the frame.
 fn show(is_terminal: bool, text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     if is_terminal {
@@ -114,7 +115,7 @@ fn show(is_terminal: bool, text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Asks every member for its traffic, all at once.
+/// Polls all members concurrently.
 async fn poll_members(
     cluster: &ClusterResponse,
     connections: &mut BTreeMap<String, Connection>,
@@ -163,13 +164,13 @@ fn now() -> Instant {
 }
 
 impl TrafficResponse {
-    /// Whether that member told it, and not another one that has its address here.
+    /// Whether `member` sent this, rather than another node at the same address.
     fn is_from(&self, member: &str) -> bool {
         self.this == member
     }
 }
 
-/// Asks one node; why it did not tell, in one line.
+/// Fetches and parses one resource. The error is a message for the user.
 async fn fetch<T: DeserializeOwned>(
     node: &mut Connection,
     path: &str,

@@ -1,4 +1,4 @@
-//! `cluster.toml`: what is equal on every node for the cluster's life.
+//! `cluster.toml`: the settings that are the same on every node and never change.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use super::{
 pub struct ClusterFile {
     /// The cluster's name.
     pub name: ClusterName,
-    /// Its secret for hashing keys.
+    /// The secret key for hashing counter keys.
     pub hash_key: HashKey,
 }
 
@@ -32,7 +32,7 @@ impl ClusterFile {
     /// Reads the file and the hash key that it names.
     ///
     /// # Errors
-    /// [`ConfigError`]: the operator's fault.
+    /// Either file is unreadable or invalid.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
         let source = Source::read(file)?;
         let raw: RawCluster = source.parse()?;

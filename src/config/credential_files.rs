@@ -1,7 +1,7 @@
-//! The three files that a node proves itself with.
+//! Reads a node's TLS files: the CA certificate, its own certificate and its private key.
 //!
-//! Reads them and names the one that is wrong; what makes them right is for `tollgate-node` to say. Invariant: texts
-//! that are kept together were read one right after the other.
+//! `tollgate-node` validates their content, and this module attributes an error to its file. The three are
+//! always read together, one right after the other.
 
 use std::path::PathBuf;
 
@@ -12,10 +12,10 @@ use super::{
     source::{Digest, Secret, check_no_pipe, read_text},
 };
 
-/// Where the files are.
+/// The paths of a node's TLS files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CredentialFiles {
-    /// The authority's certificate; several in one file while authorities change.
+    /// The CA certificate. The file holds several during a CA rotation.
     pub authority: PathBuf,
     /// This node's certificate.
     pub certificate: PathBuf,
@@ -23,7 +23,7 @@ pub struct CredentialFiles {
     pub key: PathBuf,
 }
 
-/// The files as they were read at one moment, not checked yet.
+/// The content of the files at one moment, not yet validated.
 #[derive(Clone, Debug)]
 pub struct CredentialTexts {
     files: CredentialFiles,
@@ -33,10 +33,10 @@ pub struct CredentialTexts {
 }
 
 impl CredentialFiles {
-    /// Reads all three.
+    /// Reads all three files.
     ///
     /// # Errors
-    /// [`ConfigError`]: one is not there, a pipe, not UTF-8 or too long. The operator's fault.
+    /// A file is missing, a pipe, not UTF-8 or too large.
     pub fn read(&self) -> Result<CredentialTexts, ConfigError> {
         for file in [&self.authority, &self.certificate, &self.key] {
             check_no_pipe(file)?;
@@ -59,22 +59,22 @@ impl CredentialFiles {
 }
 
 impl CredentialTexts {
-    /// Where they were read.
+    /// The paths that were read.
     #[must_use]
     pub const fn files(&self) -> &CredentialFiles {
         &self.files
     }
 
-    /// What tells them from others.
+    /// A hash of the content, for detecting changes.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of([&*self.authority, &*self.certificate, &*self.key.0])
     }
 
-    /// Makes sure that the holder can prove itself with them.
+    /// Validates the files as credentials of `holder`.
     ///
     /// # Errors
-    /// [`ConfigError::Credentials`]: the operator's fault.
+    /// [`ConfigError::Credentials`] names the invalid file.
     pub fn check(&self, holder: &Holder<'_>) -> Result<Credentials, ConfigError> {
         let pem = CredentialPem {
             authority: &self.authority,

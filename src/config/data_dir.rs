@@ -1,7 +1,7 @@
-//! A node's folder: its name, if it was made up, and the last generation it had.
+//! A node's data directory: its generated id and secret, its last generation, and whether it had peers.
 //!
-//! Invariants: one process at a time holds a data folder; a file in it is the old one or the new one,
-//! never half of either, whenever the machine stops.
+//! A lock admits one process at a time. Files are replaced atomically, so a crash leaves the old or the new
+//! content.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -14,33 +14,33 @@ use thiserror::Error;
 use tollgate_limit::NodeId;
 use tollgate_node::certificates::ClusterSecret;
 
-/// The folder that a node keeps its files in, held until dropped.
+/// A node's data directory, locked until dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     _lock: File,
 }
 
-/// A data folder that cannot be used. The operator's fault; nothing was started.
+/// The data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum DataDirError {
-    /// The system refuses.
+    /// A file system operation failed.
     #[error("data directory {}: {step} failed: {source}", path.display())]
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// What was tried.
+        /// The operation.
         step: &'static str,
-        /// What the system said.
+        /// The cause.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("data directory {}: in use by another node", path.display())]
     InUse {
         /// The folder.
         path: PathBuf,
     },
-    /// A file in it does not hold what it should.
+    /// A file has invalid content.
     #[error("{}: {wrong}; delete the file to have it regenerated", path.display())]
     Damaged {
         /// The file.
@@ -56,14 +56,15 @@ const SECRET: &str = "secret";
 const GENERATION: &str = "generation";
 const HAD_PEERS: &str = "had_peers";
 
-/// They begin with a node's Unix time in milliseconds, and each is larger than the last: there must be room for more.
+/// Generations start at the Unix time in milliseconds and only increase, so a stored one must leave room to
+/// grow.
 const MAX_GENERATION: u64 = u64::MAX / 2;
 
 impl DataDir {
-    /// Makes the folder if it is not there, and takes it.
+    /// Creates the directory if needed, and locks it.
     ///
     /// # Errors
-    /// [`DataDirError`]; the folder may have been made.
+    /// The directory is in use or not writable. It may have been created.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         fs::create_dir_all(path).map_err(|error| failed(path, "create", error))?;
         let file = path.join(LOCK);
@@ -80,17 +81,17 @@ impl DataDir {
         }
     }
 
-    /// Whether a process holds the folder; one that is not there is not held.
+    /// Whether a process holds the directory's lock. A missing directory is not locked.
     #[must_use]
     pub fn is_held(path: &Path) -> bool {
         let held = |lock: File| matches!(lock.try_lock(), Err(TryLockError::WouldBlock));
         File::open(path.join(LOCK)).is_ok_and(held)
     }
 
-    /// The name that was made for the node; made from `random` the first time.
+    /// The node's generated id. The first call derives it from `random` and stores it.
     ///
     /// # Errors
-    /// [`DataDirError`]; no name was made.
+    /// The id cannot be read or written, or the stored one is invalid.
     pub fn node_id(&self, random: u64) -> Result<NodeId, DataDirError> {
         let damaged = || DataDirError::Damaged {
             path: self.path.join(NODE_ID),
@@ -104,10 +105,10 @@ impl DataDir {
         Ok(name)
     }
 
-    /// The largest generation that the node is known to have had; 0 if none is known.
+    /// The node's last saved generation; 0 if there is none.
     ///
     /// # Errors
-    /// [`DataDirError`].
+    /// The file is unreadable or invalid.
     pub fn last_generation(&self) -> Result<u64, DataDirError> {
         let Some(text) = self.read(GENERATION)? else {
             return Ok(0);
@@ -120,10 +121,10 @@ impl DataDir {
         })
     }
 
-    /// Keeps the largest generation that the node has had.
+    /// Saves the node's latest generation.
     ///
     /// # Errors
-    /// [`DataDirError`]; the old one stands.
+    /// The file cannot be written. The previous generation stays saved.
     pub fn keep_generation(&self, generation: u64) -> Result<(), DataDirError> {
         self.write(GENERATION, &generation.to_string())
     }
@@ -157,7 +158,7 @@ impl DataDir {
         }
     }
 
-    /// Writes beside the file, then renames: the rename is atomic.
+    /// Replaces a file atomically, by writing a temporary file and renaming it.
     fn write(&self, name: &str, text: &str) -> Result<(), DataDirError> {
         let path = self.path.join(name);
         let temporary = self.path.join(format!("{name}.new"));

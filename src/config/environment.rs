@@ -1,4 +1,4 @@
-//! The settings that flags and `TOLLGATE_*` variables put in place of those in `node.toml`.
+//! The flags and `TOLLGATE_*` variables that override `node.toml`.
 
 use std::{ffi::OsString, net::SocketAddr, path::PathBuf, time::Duration};
 

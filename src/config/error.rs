@@ -1,11 +1,11 @@
-//! What is wrong with a configuration, said so that it can be put right.
+//! Configuration errors, with the position of the mistake and advice on fixing it.
 
 use std::{fmt, path::PathBuf};
 
 use thiserror::Error;
 use tollgate_node::credentials::CredentialsError;
 
-/// A configuration that cannot be used. The operator's fault; nothing was started.
+/// The configuration is invalid. A node does not start with it, and a running node keeps its previous one.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ConfigError {
     /// A file cannot be read.
@@ -13,18 +13,18 @@ pub enum ConfigError {
     Unreadable {
         /// The file.
         file: PathBuf,
-        /// What the system said.
+        /// The cause.
         reason: String,
     },
-    /// A file is longer than any configuration.
+    /// A file exceeds the size limit.
     #[error("{}: file is larger than {max_bytes} bytes", file.display())]
     TooLong {
         /// The file.
         file: PathBuf,
-        /// The bound.
+        /// The size limit.
         max_bytes: u64,
     },
-    /// A file of policies that has no limit any more, which a running node takes for an accident.
+    /// A reloaded file has no limits left. A running node assumes that it was truncated by accident.
     #[error(
         "{}: contains no limits; use the kill switch to admit everything, or restart the node \
          to run without limits",
@@ -34,10 +34,10 @@ pub enum ConfigError {
         /// The file.
         file: PathBuf,
     },
-    /// A file says something wrong.
+    /// A file has a syntax error or an invalid value.
     #[error(transparent)]
     Mistake(Box<Mistake>),
-    /// A node cannot prove itself with a file.
+    /// A certificate or key file is not valid for this node.
     #[error("{}: {reason}", file.display())]
     Credentials {
         /// The file.
@@ -68,14 +68,14 @@ pub enum ConfigError {
         /// What was found.
         reason: String,
     },
-    /// An environment variable says something wrong.
+    /// An environment variable has an invalid value.
     #[error("{name}: {wrong}; {right}")]
     Environment {
         /// The variable.
         name: &'static str,
         /// What is wrong with it.
         wrong: String,
-        /// What would be right.
+        /// The expected form.
         right: String,
     },
 }
@@ -99,11 +99,11 @@ pub struct Mistake {
     pub field: Option<String>,
     /// What is wrong.
     pub wrong: String,
-    /// What would be right; empty where `wrong` says it.
+    /// The expected form; empty if `wrong` includes it.
     pub right: String,
-    /// The line itself.
+    /// The text of the line.
     pub excerpt: String,
-    /// How many characters of the line are meant, at least 1.
+    /// The number of characters to underline, at least 1.
     pub width: usize,
 }
 

@@ -1,4 +1,4 @@
-//! `node.toml`: what is one node's own.
+//! `node.toml`: the settings of one node.
 
 mod fields;
 mod front_ends;
@@ -38,19 +38,19 @@ const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
 /// The validated `node.toml`, and the files that it names.
 #[derive(Debug)]
 pub struct NodeFile {
-    /// The node's name, unless it is to be made once and kept.
+    /// The node's id. If `None`, the node generates one and keeps it in its data directory.
     pub node_id: Option<NodeId>,
-    /// The folder that the node keeps its files in.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// `cluster.toml`.
     pub cluster: ClusterFile,
     /// `policies.toml`.
     pub policies: PolicyFile,
-    /// Where that was read from.
+    /// The path of the policy file.
     pub policies_path: PathBuf,
-    /// Where other members may be found.
+    /// The addresses that the node contacts to join the cluster.
     pub seeds: Vec<Seed>,
-    /// Share of slots relative to other members'.
+    /// The node's share of slots, relative to other members.
     pub weight: u8,
     /// Threads that serve connections.
     pub workers: u8,
@@ -58,11 +58,11 @@ pub struct NodeFile {
     pub max_memory_bytes: u64,
     /// Whether checks may bring their own limit.
     pub inline_limits: InlineLimits,
-    /// How long things may take.
+    /// The check deadline and the other timeouts.
     pub timeouts: Timeouts,
     /// The zone and the DNS cache time.
     pub options: NodeOptions,
-    /// The HTTP interface.
+    /// The HTTP listener.
     pub http: HttpSettings,
     /// The QUIC port.
     pub quic: QuicSettings,
@@ -76,52 +76,52 @@ pub struct NodeFile {
     pub envoy: Option<EnvoySettings>,
     /// Whether untrusted Envoy and Redis callers may refund.
     pub open_refunds: bool,
-    /// What is logged, and how.
+    /// The log's filter and format.
     pub log: LogSettings,
-    /// Where spans of recorded traces are sent to, by OTLP over HTTP; `None`: nowhere.
+    /// The OTLP/HTTP collector for trace spans, if the file names one.
     pub collector: Option<NodeUrl>,
 }
 
-/// The QUIC port, and what this node proves itself with.
+/// The QUIC port and the node's TLS identity.
 #[derive(Clone, Debug)]
 pub struct QuicSettings {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// Where peers reach it.
+    /// The address that peers connect to.
     pub advertise: SocketAddr,
     /// Whether that address was detected, and so may be detected again.
     pub is_detected: bool,
     /// The source of this node's certificate.
     pub identity: Identity,
-    /// Who may use the client protocol.
+    /// Which clients may use the client protocol.
     pub clients: Clients,
     /// Whether the port offers HTTP/3.
     pub http3: bool,
 }
 
-/// What is logged, and how.
+/// The log's filter and format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogSettings {
-    /// The form.
+    /// The format of the lines.
     pub format: LogFormat,
     /// A level, or directives such as `info,tollgate_node=debug`.
     pub level: String,
 }
 
-/// The form of log lines.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Plain text.
     Text,
     /// One JSON object for each line.
     Json,
 }
 
 impl NodeFile {
-    /// Reads the file and those that it names.
+    /// Reads the file and the files that it names.
     ///
     /// # Errors
-    /// [`ConfigError`]: the operator's fault.
+    /// A file is unreadable or invalid.
     pub fn load(file: &Path, environment: &Environment) -> Result<Self, ConfigError> {
         Self::parse(Source::read(file)?, environment)
     }

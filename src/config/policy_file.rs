@@ -1,7 +1,7 @@
-//! `policies.toml`: which limits there are.
+//! `policies.toml`: parses the file and compiles its limits.
 //!
-//! Knows the file's form only; what a limit may be is for `tollgate-limit` to say, whose words are
-//! shown at the place in the file that they are about. Invariant: a file is taken as a whole or not.
+//! `tollgate-limit` validates each limit, and this module attaches its errors to their positions in the file.
+//! A file is accepted or rejected as a whole.
 
 mod algorithm;
 mod attributes;
@@ -35,13 +35,13 @@ pub use self::settings::{PolicySettings, Settings};
 pub struct PolicyFile {
     /// The compiled policies.
     pub policies: Policies,
-    /// What the policies say beside their limits.
+    /// The per-policy settings and the file's warnings.
     pub settings: Settings,
-    /// What it was compiled from.
+    /// The hash of the file's content.
     pub digest: Digest,
 }
 
-/// The file as it was read at one moment, not compiled yet.
+/// The content of a policy file at one moment, not yet compiled.
 #[derive(Clone, Debug)]
 pub struct PolicyText(Source);
 
@@ -49,21 +49,21 @@ impl PolicyText {
     /// Reads the file.
     ///
     /// # Errors
-    /// [`ConfigError`]: it is not there, not UTF-8 or too long. The operator's fault.
+    /// The file is missing, not UTF-8 or too large.
     pub fn read(file: &Path) -> Result<Self, ConfigError> {
         Source::read(file).map(Self)
     }
 
-    /// What tells it from other texts.
+    /// A hash of the content, for detecting changes.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of([self.0.text()])
     }
 
-    /// Compiles it.
+    /// Compiles the policies.
     ///
     /// # Errors
-    /// [`ConfigError`]: the operator's fault.
+    /// The first mistake in the file.
     pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
         let source = &self.0;
         let raw: RawFile = source.parse().map_err(with_advice)?;
@@ -112,21 +112,21 @@ impl PolicyFile {
     /// Reads and compiles the file.
     ///
     /// # Errors
-    /// [`ConfigError`]: the operator's fault.
+    /// The file is unreadable or invalid.
     pub fn load(file: &Path, hash_key: &HashKey) -> Result<Self, ConfigError> {
         PolicyText::read(file)?.compile(hash_key)
     }
 
-    /// Compiles a text that stands for a file.
+    /// Compiles `text`. `file` is only used in messages.
     ///
     /// # Errors
-    /// [`ConfigError`]: the writer's fault.
+    /// The first mistake in the text.
     pub fn parse(file: &Path, text: &str, hash_key: &HashKey) -> Result<Self, ConfigError> {
         PolicyText(Source::new(file, text)).compile(hash_key)
     }
 }
 
-/// Adds what a field looks like to the word that it is missing.
+/// Adds advice to the serde errors for common mistakes, such as an example of a missing field.
 fn with_advice(error: ConfigError) -> ConfigError {
     let ConfigError::Mistake(mut mistake) = error else {
         return error;
@@ -160,10 +160,10 @@ fn with_advice(error: ConfigError) -> ConfigError {
     ConfigError::Mistake(mistake)
 }
 
-/// What is said of `[limit]`, which in TOML is one table and not the first of a list.
+/// Serde's error for `[limit]` in place of `[[limit]]`.
 const SINGLE_TABLE_ERROR: &str = "invalid type: map, expected a sequence";
 
-/// The fields that must be there, and what they look like.
+/// The required fields, each with an example.
 const REQUIRED_FIELDS: [(&str, &str); 6] = [
     ("name", "write name = \"per-ip\""),
     ("by", "write by = \"plan\", the name of an attribute"),

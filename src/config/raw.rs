@@ -1,6 +1,6 @@
-//! Values of the files whose mistakes are told in the words of the files.
+//! Value types for the configuration files.
 //!
-//! Each says what it expects, so that a number out of range or of the wrong type names the right form.
+//! Each has its own serde visitor, so that the error for a wrong type or range names the expected form.
 
 use std::fmt;
 
@@ -36,7 +36,7 @@ impl Visitor<'_> for WholeVisitor {
 }
 
 impl Whole {
-    /// The number, or that it is not what was expected.
+    /// Checks the range of a TOML integer. The error names `expected`.
     pub(super) fn from_signed<E: serde::de::Error>(
         value: i64,
         expected: &dyn Expected,
@@ -94,7 +94,7 @@ impl Visitor<'_> for FactorVisitor {
     }
 
     fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<Factor, E> {
-        // No factor of ours reaches what 32 bits do not hold.
+        // No valid factor exceeds 32 bits, which convert to `f64` exactly.
         let small = i32::try_from(value);
         small
             .map(|value| Factor(value.into()))
@@ -106,7 +106,7 @@ impl Visitor<'_> for FactorVisitor {
     }
 }
 
-/// One value of an attribute or a list of them, as the texts that checks bring.
+/// One attribute value or a list of them, converted to the strings that checks carry.
 #[derive(Clone, Debug)]
 pub(super) struct Texts(pub(super) Vec<String>);
 
@@ -195,7 +195,7 @@ impl Visitor<'_> for TextVisitor {
         Ok(Text(number.to_string()))
     }
 
-    // As the numbers of checks: 1.0 is `1`, and beyond 2^53 a number is not the one that was written.
+    // As in checks, 1.0 becomes `1`. From 2^53 on, the parsed number may differ from the written one.
     fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<Text, E> {
         if number.abs() >= EXACT_FLOAT_LIMIT || number.is_nan() {
             return Err(E::custom(format!(
@@ -209,5 +209,5 @@ impl Visitor<'_> for TextVisitor {
     }
 }
 
-/// From here on, 2^53, a fraction cannot tell all whole numbers apart.
+/// 2^53, from which an `f64` cannot represent every integer.
 const EXACT_FLOAT_LIMIT: f64 = 9_007_199_254_740_992.0;

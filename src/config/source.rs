@@ -1,6 +1,6 @@
-//! The text of one configuration file, and mistakes at places in it.
+//! Reads configuration files, and creates errors that point at a position in them.
 //!
-//! Invariant: at most [`MAX_FILE_BYTES`] of a file are read.
+//! A file may have at most [`MAX_FILE_BYTES`].
 
 use std::{
     fs::{self, File},
@@ -17,10 +17,10 @@ use super::error::{ConfigError, Mistake};
 
 /// The longest configuration file, in bytes.
 pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
-/// The longest line that a mistake shows, in characters.
+/// The longest line that an error quotes, in characters.
 const MAX_EXCERPT: usize = 160;
 
-/// A configuration file that was read.
+/// The path and text of a configuration file.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     file: PathBuf,
@@ -28,7 +28,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// A text that stands for a file.
+    /// Uses `text` as the content of `file`.
     pub(super) fn new(file: &Path, text: impl Into<String>) -> Self {
         Self {
             file: file.to_owned(),
@@ -36,12 +36,10 @@ impl Source {
         }
     }
 
-    /// Reads a file.
     pub(super) fn read(file: &Path) -> Result<Self, ConfigError> {
         Ok(Self::new(file, read_text(file)?))
     }
 
-    /// What the file says.
     pub(super) fn text(&self) -> &str {
         &self.text
     }
@@ -61,7 +59,7 @@ impl Source {
             let mut mistake = self.locate(&span);
             mistake.field = self.field_at(&span);
             mistake.wrong = match error.message().trim_end() {
-                // What the parser calls every word that begins like `true` or `false`.
+                // The parser reports this for any bare word that starts like `true` or `false`.
                 word if word.starts_with("invalid boolean") => {
                     "expected a number, `true` or `false`; strings need quotes".to_owned()
                 }
@@ -71,7 +69,7 @@ impl Source {
         })
     }
 
-    /// A mistake of the field at a place.
+    /// An error in `field`, at the byte range `span`.
     pub(super) fn mistake(
         &self,
         span: &Range<usize>,
@@ -86,12 +84,12 @@ impl Source {
         mistake.into()
     }
 
-    /// What a limit's compiler found, at a place.
+    /// A validation error from `tollgate-limit`, at the byte range `span`.
     pub(super) fn spec_mistake(&self, span: &Range<usize>, error: SpecError) -> ConfigError {
         self.mistake(span, &error.field, error.wrong, error.right)
     }
 
-    /// The line that a place lies on, from 1.
+    /// The line on which `span` starts, from 1.
     pub(super) fn line_of(&self, span: &Range<usize>) -> usize {
         self.locate(span).line
     }
@@ -119,7 +117,7 @@ impl Source {
         }
     }
 
-    /// The key that is set on the line of a place, if the place is behind its `=`.
+    /// The key on the line of `span`, if `span` starts after its `=`.
     fn field_at(&self, span: &Range<usize>) -> Option<String> {
         let before = self.text.get(..self.text.floor_char_boundary(span.start))?;
         let line = before.rsplit('\n').next()?;
@@ -129,12 +127,13 @@ impl Source {
     }
 }
 
-/// Refuses what cannot be read again and again. A pipe may have nobody who writes: whoever reads it waits for ever.
+/// Rejects a named pipe. Watched files are read repeatedly, and reading a pipe without a writer blocks
+/// forever.
 ///
 /// # Errors
-/// [`ConfigError`]: it is a pipe. The operator's fault.
+/// The file is a pipe.
 pub fn check_no_pipe(file: &Path) -> Result<(), ConfigError> {
-    // What is not there is told where it is read.
+    // A missing file is reported when it is read.
     if fs::metadata(file).is_ok_and(|found| found.file_type().is_fifo()) {
         return Err(ConfigError::Unreadable {
             file: file.to_owned(),
@@ -162,7 +161,7 @@ pub(super) fn read_text(file: &Path) -> Result<String, ConfigError> {
     Ok(text)
 }
 
-/// A hash of the bytes of one or more files: equal for equal files of one build.
+/// A hash of the content of one or more files. It is comparable only within one build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(KeyHash);
 
@@ -176,7 +175,7 @@ impl Digest {
     }
 }
 
-/// A text that is never shown.
+/// A string that `Debug` does not reveal.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 

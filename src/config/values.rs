@@ -1,4 +1,4 @@
-//! Parsers for the values that both a flag and an environment variable can set.
+//! Parsers for the values that can come from a flag, an environment variable or `node.toml`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -18,22 +18,22 @@ const DEFAULT_PORT: u16 = 7601;
 /// Less than the five minutes after which a node starts without a fresh answer.
 const MAX_DNS_TTL: Duration = Duration::from_secs(240);
 
-/// An address that others are told.
+/// The address that a node advertises to its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Advertised {
     ip: IpAddr,
-    /// The one that the node listens on, if it is not told.
+    /// Defaults to the port that the node listens on.
     port: Option<u16>,
 }
 
 impl Advertised {
-    /// The address of a socket that listens at `listen`.
+    /// The advertised address of a socket that is bound to `listen`.
     pub(super) fn of(self, listen: SocketAddr) -> SocketAddr {
         SocketAddr::new(self.ip, self.port.unwrap_or_else(|| listen.port()))
     }
 }
 
-/// A text that is no address that others could reach.
+/// The text is not an address that peers can connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotReachable;
 
@@ -138,13 +138,14 @@ fn parse_seed(text: &str) -> Option<Seed> {
     })
 }
 
-/// What a filter must look like.
 pub(super) const LOG_FILTER_FORM: &str = "expected \"off\", \"error\", \"warn\", \"info\", \"debug\", \"trace\", or directives \
          such as \"info,tollgate_node=debug\"";
-/// The names of levels.
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// Whether a text can be the filter of the log; if not, what is wrong with it.
+/// Validates a log filter: a level, or directives such as `info,tollgate_node=debug`.
+///
+/// `EnvFilter` takes a bare word for a target, so a mistyped level would silence the log. Here a bare word
+/// must be a level.
 pub(super) fn check_log_filter(text: &str) -> Result<(), String> {
     for directive in text.split(',') {
         let (target, level) = directive.rsplit_once('=').unwrap_or(("-", directive));

@@ -1,4 +1,4 @@
-//! The files that a node proves itself with, as they are watched; and the warning before its certificate expires.
+//! Reloads a node's certificate files, and warns before its certificate expires.
 
 use std::sync::Arc;
 
@@ -13,13 +13,14 @@ use crate::{
     config::{ConfigError, CredentialFiles, CredentialTexts, Digest},
 };
 
-/// The credentials of a running node.
+/// The certificate files of a running node.
 #[derive(Debug)]
 pub(crate) struct CertificateSource {
     files: CredentialFiles,
     adapter: Arc<NodeAdapter>,
     expiry: ExpiryWarnings,
-    /// What was refused for no other reason than that its time has not come.
+    /// Files that were rejected only because the certificate is not valid yet. They are retried after each
+    /// poll.
     not_yet_valid: Option<CredentialTexts>,
 }
 
@@ -33,7 +34,6 @@ impl CertificateSource {
         }
     }
 
-    /// Whether it was put in force.
     fn activate(&self, texts: &CredentialTexts) -> Result<(), ConfigError> {
         let credentials = self.adapter.check_credentials(texts)?;
         self.adapter.replace_credentials(&credentials);
@@ -73,7 +73,7 @@ impl Source for CertificateSource {
     }
 
     fn after_poll(&mut self) {
-        // The authority's clock may be ahead of this one by a moment.
+        // The CA's clock may be slightly ahead of this node's.
         if let Some(texts) = self
             .not_yet_valid
             .take_if(|texts| self.adapter.check_credentials(texts).is_ok())
@@ -101,29 +101,28 @@ impl Source for CertificateSource {
 }
 
 const DAY: u64 = 86_400;
-/// The first warning comes so long before.
+/// Warnings start this long before expiry.
 const WARNING_PERIOD: u64 = 30 * DAY;
-/// But not before this part of the certificate's time is left: one that lives for a day is no reason to warn when it
-/// is new.
+/// Warnings also wait for the last third of the lifetime, so that a new short-lived certificate causes none.
 const LIFETIME_DIVISOR: u64 = 3;
 
-/// A warning that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Warning {
-    /// So many whole days are left.
-    Soon { days: u64 },
-    /// None is.
+    /// This many whole days are left.
+    Soon {
+        days: u64,
+    },
     Expired,
 }
 
-/// What was warned of last.
+/// Limits expiry warnings to one a day. A different certificate, or the expiry itself, is reported at once.
 #[derive(Debug, Default)]
 struct ExpiryWarnings {
     last_warning: Option<(Lifetime, u64)>,
 }
 
 impl ExpiryWarnings {
-    /// What to say now of the certificate in force, at this Unix time.
+    /// The warning to log for the active certificate at the Unix time `now`, if one is due.
     fn due(&mut self, now: u64, lifetime: Lifetime) -> Option<Warning> {
         let Lifetime {
             from_unix_seconds: from,

@@ -1,40 +1,40 @@
-//! When a file that has changed is at rest.
+//! Decides when a changed file is stable enough to reload.
 //!
-//! Pure: it is told of each look at the file. A file that is written in place is empty, then half of
-//! itself, for a moment; either may be a valid file, and would lift limits. Invariant: a content is
-//! taken when two looks in a row have seen it, or when it is said to be whole. So of a file that never rests nothing is.
+//! A file that is written in place is briefly empty, then incomplete. Either state may be a valid file that
+//! would lift limits. New content is therefore applied only after two consecutive polls have seen it, or on
+//! the operator's signal. A file that keeps changing is never applied.
 
 use crate::config::{ConfigError, Digest};
 
-/// So many looks in a row that each saw another content are told.
+/// After this many consecutive polls with different content, the watcher logs a warning.
 const WARN_AFTER_CHANGES: u32 = 20;
 
-/// What a look at the file has seen.
+/// The result of reading the files once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Content {
     Text(Digest),
     Unreadable(ConfigError),
 }
 
-/// What to do about it.
+/// What a poll means for the watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Poll {
-    /// Nothing: it was taken before.
+    /// The content was already applied or rejected.
     Unchanged,
-    /// Look again soon.
+    /// The content is new and not yet confirmed, so poll again soon.
     Unconfirmed,
-    /// The same, and tell that it does not come to rest: once, until it has.
+    /// Like `Unconfirmed`, and the watcher should warn. Returned once until the content becomes stable.
     KeepsChanging,
-    /// Take it.
+    /// The content is new and stable, so apply it.
     Stable,
 }
 
-/// What was taken last, and what was seen since.
+/// The content that was last accepted as stable, and the candidate to replace it.
 #[derive(Debug)]
 pub(super) struct Debouncer {
     accepted: Content,
     candidate: Option<Content>,
-    /// Looks in a row that saw a new content.
+    /// The number of consecutive polls that each saw different content.
     changes: u32,
 }
 
@@ -47,7 +47,7 @@ impl Debouncer {
         }
     }
 
-    /// Tells what a look has seen.
+    /// Records the result of a periodic poll.
     pub(super) fn poll(&mut self, content: Content) -> Poll {
         if content == self.accepted {
             (self.candidate, self.changes) = (None, 0);
@@ -65,7 +65,7 @@ impl Debouncer {
         self.accept(content)
     }
 
-    /// The same of a content that is known to be whole.
+    /// Records content that is known to be completely written, and so needs no confirmation.
     pub(super) fn poll_complete(&mut self, content: Content) -> Poll {
         if content == self.accepted {
             return self.poll(content);

@@ -1,4 +1,4 @@
-//! Reloads the folder of Envoy rate limit configuration.
+//! Loads and reloads the files of the gRPC front end: its certificates and the Envoy rate limit configuration.
 
 use std::{io, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! The policies' file, as it is watched.
+//! Reloads the policy file.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -8,7 +8,7 @@ use crate::{
     config::{ConfigError, Digest, PolicyText, check_no_pipe},
 };
 
-/// The policies of a running node.
+/// The policy file of a running node.
 #[derive(Debug)]
 pub(crate) struct PolicySource {
     pub(crate) file: PathBuf,

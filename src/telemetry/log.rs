@@ -1,4 +1,8 @@
-//! Log lines on standard error.
+//! Writes the log to standard error without blocking the threads that log.
+//!
+//! Lines are queued for a writer thread. A line that does not fit in the queue or cannot be written is dropped
+//! and counted, and the count is logged once writing succeeds again. `tracing-appender` works the same way,
+//! but its shutdown can block forever on a full pipe.
 
 use std::{
     io::{self, Write},
@@ -17,25 +21,25 @@ use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::config::{LogFormat, LogSettings};
 
-/// How long the end of the process waits for the last lines to be written.
+/// How long the process waits at exit for the last lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The log of this process. Dropped last, so that its last lines are written.
+/// The log of this process. Drop it last, because that flushes the queue.
 #[derive(Debug)]
 pub(crate) struct Log(Arc<LogQueue>);
 
 impl Log {
-    /// Starts logging for the whole process. A second start changes nothing.
+    /// Installs the global subscriber. A second call has no effect.
     ///
     /// # Errors
-    /// The system has no thread to give.
+    /// The writer thread cannot be spawned.
     pub(crate) fn start(settings: &LogSettings) -> io::Result<Self> {
         let lines = LogQueue::start(io::stderr())?;
         let filter = EnvFilter::new(&settings.level);
         let subscriber = fmt()
             .with_env_filter(filter)
             .with_writer(Arc::clone(&lines));
-        // Only a second start fails, and the first one stands.
+        // This fails only if a subscriber is already installed.
         drop(match settings.format {
             LogFormat::Text => subscriber.try_init(),
             LogFormat::Json => subscriber.json().flatten_event(true).try_init(),
@@ -43,7 +47,6 @@ impl Log {
         Ok(Self(lines))
     }
 
-    /// The lines on their way.
     pub(crate) fn queue(&self) -> Arc<LogQueue> {
         Arc::clone(&self.0)
     }
@@ -55,14 +58,14 @@ impl Drop for Log {
     }
 }
 
-/// The most bytes that wait; as many may be about to be written.
+/// The capacity of the queue. The writer thread can hold as much again.
 const MAX_PENDING_BYTES: usize = 4 << 20;
 
-/// The lines that wait for the thread that writes them.
+/// The lines that wait for the writer thread.
 #[derive(Debug, Default)]
 pub(crate) struct LogQueue {
     pending: Mutex<Pending>,
-    /// Tells of each change of `waiting`.
+    /// Notified on each change of `pending`.
     changed: Condvar,
     dropped: AtomicU64,
 }
@@ -71,15 +74,12 @@ pub(crate) struct LogQueue {
 struct Pending {
     text: Vec<u8>,
     lines: u64,
-    /// Whether lines that waited before are about to be written.
+    /// Whether the writer thread holds lines that it has not written yet.
     is_writing: bool,
 }
 
 impl LogQueue {
-    /// Lines that a new thread writes to `out`, as long as the process runs.
-    ///
-    /// # Errors
-    /// The system has no thread to give.
+    /// Spawns a thread that writes the queue to `out` for the life of the process.
     fn start(out: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
         let lines = Arc::new(Self::default());
         let written = Arc::clone(&lines);
@@ -94,11 +94,11 @@ impl LogQueue {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Waits until all lines are written, at most so long.
+    /// Waits until all lines are written, or until `within` has passed.
     fn flush(&self, within: Duration) {
         let is_behind = |pending: &mut Pending| pending.is_writing || pending.lines > 0;
         let mut pending = self.pending.lock();
-        // What is not written by then is lost with the process.
+        // Lines that are still queued after the timeout are lost at exit.
         self.changed.wait_while_for(&mut pending, is_behind, within);
     }
 
@@ -120,7 +120,7 @@ impl LogQueue {
         }
     }
 
-    /// All lines that wait, once there are any.
+    /// Waits for a line, then empties the queue. Returns the text and its number of lines.
     fn take(&self) -> (Vec<u8>, u64) {
         let mut pending = self.pending.lock();
         self.changed
@@ -134,7 +134,7 @@ impl LogQueue {
     }
 }
 
-/// Each write is a line, and succeeds.
+/// Each write queues one line, and never fails.
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut pending = self.pending.lock();
@@ -163,7 +163,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Hands on what is written, when it is let; fails once nobody takes it.
+    /// Sends each write to a channel. Blocks while the channel is full, and fails once it is closed.
     struct Pipe(mpsc::SyncSender<Vec<u8>>);
 
     impl Write for Pipe {

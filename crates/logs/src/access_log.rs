@@ -1,10 +1,10 @@
-//! Reads request logs for `backtest` and `replay`: proxy access logs, JSON lines and CSV.
+//! Parses request logs: proxy access logs, JSON lines and CSV.
 //!
-//! `input` decompresses and decodes a file, [`Log`] parses it into records, and `log_set` reads several
-//! files in turn. Values stay as logged; `tollgate_limit` normalises them, as it does for forward-auth.
+//! `input` decompresses and decodes a file, [`Log`] parses it into records, and `log_set` reads several files
+//! in turn. Values stay as logged; `tollgate_limit` normalises them, as it does for forward-auth.
 //!
-//! A line of any content is either parsed or rejected with a reason, and at most [`MAX_LINE`] bytes of
-//! it are held in memory.
+//! A line of any content is either parsed or rejected with a reason, and at most [`MAX_LINE`] bytes of it are
+//! held in memory.
 
 mod client;
 mod csv;

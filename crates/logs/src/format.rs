@@ -1,4 +1,4 @@
-//! Spans, instants and shares as people read them.
+//! Formats tables, numbers, times and untrusted text for reports on a terminal.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use jiff::{SignedDuration, Timestamp};
 use tollgate_limit::Nanos;
 
-/// Rows of cells as columns: the first column to the left, the others to the right.
+/// A text table. The first column is aligned left, and the others right.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Table {
@@ -20,7 +20,7 @@ impl Table {
             .push(cells.into_iter().map(|cell| cell.to_string()).collect());
     }
 
-    /// Whether there is no row but the head.
+    /// Whether the table has no rows below its header.
     pub fn is_header_only(&self) -> bool {
         self.rows.len() < 2
     }
@@ -50,7 +50,7 @@ impl fmt::Display for Table {
     }
 }
 
-/// A number in groups of three digits.
+/// Formats a number in groups of three digits: `1 234 567`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -77,14 +77,14 @@ pub fn printable(text: &str) -> String {
     escaped
 }
 
-/// An instant in UTC, to the second.
+/// Formats a Unix time in UTC, to the second.
 pub(crate) fn format_time(nanos: Nanos) -> String {
     let whole = nanos.as_nanos() / 1_000_000_000 * 1_000_000_000;
     // 64 bits of nanoseconds end in 2554, far before jiff's last year.
     Timestamp::from_nanosecond(whole.into()).map_or_else(|_late| String::new(), |it| it.to_string())
 }
 
-/// A span: `1h 30m`.
+/// Formats a duration: `1h 30m`.
 pub(crate) fn format_duration(span: Nanos) -> String {
     let nanos = i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     format!("{:#}", SignedDuration::from_nanos(nanos))
@@ -99,7 +99,7 @@ pub(crate) fn per_period(period: Nanos) -> String {
     }
 }
 
-/// A share in percent.
+/// Formats a share from 0 to 1 as a percentage.
 pub(crate) fn percent(share: f64) -> String {
     format!("{:.2} %", share * 100.0)
 }

@@ -1,10 +1,8 @@
-//! Requests in the order of their times, more of them than fit into memory.
+//! An external merge sort of requests by time. Requests with equal times keep the order of their lines.
 //!
-//! Requests are gathered up to a bound of bytes, sorted and written to a temporary file, a run; as many
-//! runs as are merged at once become one run of the next level, so that few files are open. Equal times
-//! keep the order of their lines. Must not know of limits.
-//!
-//! Bounds: [`SortBounds`] in memory; [`MAX_LEVELS`] times the fan-in of open files.
+//! Requests are buffered up to [`SortBounds::bytes`], then sorted and written to a temporary file, called a
+//! run. Whenever a level has `fan_in` runs, they are merged into one run of the next level. This keeps at most
+//! [`MAX_LEVELS`] times `fan_in` files open.
 
 use std::{
     cmp::Reverse,
@@ -17,18 +15,18 @@ use tollgate_limit::{Cost, Nanos};
 
 use crate::access_log::Request;
 
-/// What a request's values cost beyond their bytes: the allocator's share.
+/// The allocator's overhead for the values of one request.
 const ALLOCATION_OVERHEAD: usize = 16;
-/// Levels of runs: with the default bounds these hold more than any disk does.
+/// With the default bounds, this many levels hold more than any disk.
 const MAX_LEVELS: usize = 8;
 
-/// How much memory and how many files a sort takes.
+/// The memory and files that a sort may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SortBounds {
-    /// Bytes of requests in memory.
+    /// The size of the in-memory buffer; 64 MiB by default.
     pub bytes: usize,
-    /// Runs that are merged at once, at least 2.
+    /// The number of temporary files that are merged at once; 32 by default, and at least 2.
     pub fan_in: usize,
 }
 
@@ -41,20 +39,19 @@ impl Default for SortBounds {
     }
 }
 
-/// Takes requests in any order.
+/// Accepts requests in any order, and returns them sorted.
 #[derive(Debug)]
 pub(crate) struct Sorter {
     bounds: SortBounds,
     buffer: Vec<Request>,
-    /// Bytes of the values gathered.
+    /// The heap memory that the buffered requests use for their values.
     value_bytes: usize,
-    /// Runs that were made of lines, runs that were made of those, and so on.
+    /// Level 0 holds spilled buffers, and each further level holds merges of the one before.
     levels: Vec<Vec<Run>>,
     runs: u64,
 }
 
 impl Sorter {
-    /// An empty one.
     pub(crate) const fn new(bounds: SortBounds) -> Self {
         Self {
             bounds,
@@ -65,7 +62,6 @@ impl Sorter {
         }
     }
 
-    /// Takes a request.
     pub(crate) fn push(&mut self, request: Request) -> io::Result<()> {
         self.value_bytes = self
             .value_bytes
@@ -79,13 +75,13 @@ impl Sorter {
         Ok(())
     }
 
-    /// How many runs were written to files.
+    /// How often the buffer was spilled to a file.
     #[cfg(test)]
     pub(crate) const fn runs(&self) -> u64 {
         self.runs
     }
 
-    /// All requests, in order.
+    /// Returns all requests in order.
     pub(crate) fn finish(mut self) -> io::Result<Merged> {
         sort(&mut self.buffer);
         let mut runs: Vec<Run> = self.levels.into_iter().flatten().collect();
@@ -122,7 +118,7 @@ impl Sorter {
             }
             run = merge(std::mem::take(runs))?;
         }
-        // The last level grows by what overflows it: its runs are longer than any disk before that.
+        // Unreachable in practice: the disk fills up before the last level does.
         self.levels.push(vec![run]);
         Ok(())
     }
@@ -145,7 +141,7 @@ fn merge(runs: Vec<Run>) -> io::Result<Run> {
     writer.finish()
 }
 
-/// Requests of several sorted sources, in order.
+/// A k-way merge of sorted sources.
 #[derive(Debug)]
 pub(crate) struct Merged {
     heads: BinaryHeap<Reverse<Head>>,
@@ -167,7 +163,7 @@ impl Source {
     }
 }
 
-/// The first request of a source that is not given out yet.
+/// The next request of one source.
 #[derive(Debug)]
 struct Head {
     request: Request,
@@ -237,10 +233,11 @@ impl Iterator for Merged {
 
 /// A sanity bound on one request: 1,024 fields, each as long as a decoded line.
 const MAX_VALUE_BYTES: u64 = 256 << 20;
-/// Bytes of a file that are read or written at once.
+/// The I/O buffer of a run.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A run that is being written.
+/// Writes a run. Each request is its time, line, cost and value length as little-endian `u64`s, then its
+/// values.
 #[derive(Debug)]
 struct RunWriter(BufWriter<File>);
 
@@ -272,7 +269,7 @@ impl RunWriter {
     }
 }
 
-/// A run that was written.
+/// Sorted requests in an unnamed temporary file, which disappears when it is closed.
 #[derive(Debug)]
 struct Run(File);
 
@@ -283,7 +280,6 @@ impl Run {
     }
 }
 
-/// A run that is being read.
 #[derive(Debug)]
 struct RunReader(BufReader<File>);
 
@@ -320,7 +316,6 @@ impl RunReader {
     }
 }
 
-/// What was written is not what is read.
 fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a temporary file was changed")
 }

@@ -1,15 +1,16 @@
-//! The check that a new cluster suggests: one that meets a limit of its own policies.
+//! Builds the sample check that `tollgate dev` prints, so that a limit of the cluster's policies applies to
+//! it.
 //!
-//! Made from names alone, so a limit that matches certain values may not be met; another is preferred then.
+//! Attributes get placeholder values, which may fail a limit's `match`. A limit that does apply is preferred.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use tollgate_limit::{Attributes, Call, Cost, CostSource, DEFAULT_POLICY, Limit, Policies, Policy};
 
-/// The value of an address, from those that RFC 5737 keeps for documentation.
+/// The placeholder for `ip`, from a range that RFC 5737 reserves for documentation.
 const ADDRESS: &str = "203.0.113.7";
-/// The value of all else.
+/// The placeholder for other attributes.
 const EXAMPLE: &str = "example";
 
 /// The body of `POST /v1/check`.
@@ -20,7 +21,7 @@ struct Body<'a> {
     attributes: BTreeMap<&'a str, &'static str>,
 }
 
-/// The body of a first check, in JSON that stands between single quotes in a shell.
+/// The JSON body of the sample check, safe to put between single quotes in a shell.
 pub(super) fn first_check(policies: &Policies) -> String {
     let mut named: Vec<_> = policies.iter().collect();
     named.sort_unstable_by_key(|(name, _)| (*name != DEFAULT_POLICY, *name));
@@ -41,7 +42,7 @@ pub(super) fn first_check(policies: &Policies) -> String {
         candidates.swap_remove(applicable.unwrap_or(0)).1
     };
     let json = serde_json::to_string(&body).unwrap_or_default();
-    // As JSON says it, since a shell would end the quotes there.
+    // A literal apostrophe would end the shell's quoting.
     json.replace('\'', "\\u0027")
 }
 
@@ -61,7 +62,7 @@ fn body_of<'a>(policy: &'a str, names: impl IntoIterator<Item = &'a str>) -> Bod
     }
 }
 
-/// Whether a limit applies to such a check.
+/// Whether any limit of `policy` applies to the check.
 fn applies(policy: &Policy, body: &Body<'_>) -> bool {
     let mut attributes = Attributes::new();
     for (name, value) in &body.attributes {

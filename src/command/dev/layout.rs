@@ -1,4 +1,4 @@
-//! The files of a development cluster: certificates, policies and one configuration for each node.
+//! The files of a development cluster: certificates, policies, Envoy configuration and each node's settings.
 
 use std::{
     ffi::OsStr,
@@ -23,22 +23,22 @@ use crate::{
     config::{DataDir, EnvoyTexts, PolicyFile},
 };
 
-/// The policies where none are named.
+/// The policies without `--policies`.
 const SAMPLE_POLICIES: &str = include_str!("sample_policies.toml");
 /// The file that nodes read their policies from.
 const POLICIES: &str = "policies.toml";
-/// The client that certificates are made for too.
+/// The name of the client certificate that is issued with those of the nodes.
 const CLIENT: &str = "client";
 /// In a larger cluster on one host, worker pools would only add context switches.
 const MAX_NODES_WITH_POOL: usize = 5;
-/// What the program's own errors start with.
+/// The prefix of the fatal error that a node prints when it exits.
 const ERROR_PREFIX: &str = "tollgate:";
 
 /// A development cluster's folder, removed when it is dropped, and its nodes.
 #[derive(Debug)]
 pub(super) struct Layout {
     folder: TempDir,
-    /// What `policies.toml` said at first.
+    /// The initial content of `policies.toml`.
     policies: String,
     /// The Envoy configuration as it was copied.
     envoy: Option<EnvoyFiles>,
@@ -47,7 +47,7 @@ pub(super) struct Layout {
     pub(super) nodes: Vec<NodePlan>,
 }
 
-/// One node, as it is to be started.
+/// The ports and files of one node.
 #[derive(Clone, Debug)]
 pub(super) struct NodePlan {
     pub(super) id: String,
@@ -99,25 +99,24 @@ impl Layout {
         })
     }
 
-    /// The folder.
     pub(super) fn folder(&self) -> impl std::fmt::Display {
         self.folder.path().display()
     }
 
-    /// What a node said last: its error with all of its lines, if there is one.
+    /// The fatal error in a node's log, or else the log's last line.
     pub(super) fn last_error(&self, id: &str) -> String {
         let log = fs::read_to_string(self.folder.path().join(format!("{id}.log")));
         last_error(&log.unwrap_or_default())
     }
 
-    /// The nodes whose data folders are held by a process.
+    /// The nodes whose data directories are locked by a process.
     pub(super) fn still_running(&self) -> Vec<&str> {
         let held = |node: &&NodePlan| DataDir::is_held(&self.folder.path().join(&node.id));
         let running = self.nodes.iter().filter(held);
         running.map(|node| node.id.as_str()).collect()
     }
 
-    /// Whether somebody has written other limits since: work that nobody wants to lose.
+    /// Whether `policies.toml` was edited.
     pub(super) fn has_edited_policies(&self) -> bool {
         let policies = fs::read_to_string(self.folder.path().join(POLICIES));
         policies.is_ok_and(|policies| policies != self.policies)
@@ -135,7 +134,7 @@ impl Layout {
             .is_some_and(|files| files.differ_from(&copy))
     }
 
-    /// Leaves the folder where it is.
+    /// Keeps the folder instead of deleting it, and returns its path.
     pub(super) fn keep(self) -> PathBuf {
         self.folder.keep()
     }
@@ -159,7 +158,7 @@ fn last_error(log: &str) -> String {
     }
 }
 
-/// Checks the policies before any node is started, and finds a first check for them.
+/// Validates the policies before any node starts. Returns their text and a sample check.
 fn policies(file: Option<&Path>) -> Result<(String, String), Failure> {
     let text = match file {
         Some(file) => files::read(file)?,
@@ -221,10 +220,10 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
     )
 }
 
-/// The copy's name in the cluster's folder.
+/// The name of the copied Envoy configuration in the cluster's folder.
 pub(super) const ENVOY_FOLDER: &str = "envoy";
 
-/// The files that nodes load.
+/// The validated files of an Envoy configuration folder.
 #[derive(Debug)]
 struct EnvoyFiles(EnvoyTexts);
 

@@ -1,7 +1,7 @@
-//! Ports for the nodes of a cluster.
+//! Chooses the ports of a development cluster.
 //!
-//! Free ports are looked for below the range that the system gives to outgoing connections, so that a
-//! node can be started again on its port. They are not held: whoever starts on one may find it taken.
+//! Free ports come from below the ephemeral range, so a restarted node finds its port unused. They are not
+//! reserved, so another process may take one before the node binds it.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
@@ -25,14 +25,14 @@ pub(super) struct Ports {
     pub(super) redis: SocketAddr,
 }
 
-/// Between two nodes' first ports.
+/// The distance between the HTTP ports of consecutive nodes.
 const STEP: u16 = 10;
-/// Where free ports are looked for.
+/// The range in which free ports are chosen.
 const FREE_RANGE: std::ops::Range<u16> = 10_240..32_000;
-/// How many ports are tried for each that is needed.
+/// How many random ports are tried for each node.
 const MAX_TRIES: usize = 1000;
 
-/// Ports for `nodes` nodes from a first port on; free ones if it is 0.
+/// Assigns ports to `nodes` nodes, starting at `base`. A `base` of 0 picks free ports.
 pub(super) fn choose(base: u16, nodes: u16) -> Result<Vec<Ports>, Failure> {
     if base == 0 {
         return free(nodes);

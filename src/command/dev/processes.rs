@@ -1,7 +1,6 @@
-//! The node processes.
+//! Starts, monitors and stops the node processes.
 //!
-//! Invariants: the write end of each one's standard input is held here and nowhere else; after
-//! [`Processes::stopping`] none of them runs.
+//! Only this module holds the write end of each node's standard input. No node runs after [`Processes::stop`].
 
 use std::{
     fmt,
@@ -20,10 +19,10 @@ use tokio::{
 use super::layout::{Layout, NodePlan};
 use crate::{command::Failure, config::Environment};
 
-/// How long a node may take to leave before it is killed.
+/// How long a node may take to shut down before it is killed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The exit code of a node whose configuration is wrong.
+/// The exit code of a node whose configuration is invalid.
 const USAGE_EXIT_CODE: i32 = 2;
 
 /// All nodes that were started.
@@ -34,7 +33,7 @@ pub(super) struct Processes {
     process_ids: Vec<u32>,
 }
 
-/// A node that has ended.
+/// A node process that has exited.
 #[derive(Debug)]
 pub(super) struct Exited {
     pub(super) id: String,
@@ -53,14 +52,14 @@ impl fmt::Display for Exited {
 }
 
 impl Exited {
-    /// Whether what it was told is wrong: it would end so again.
+    /// Whether the node rejected its configuration, in which case a retry would fail too.
     pub(super) fn was_misconfigured(&self) -> bool {
         self.status.and_then(|status| status.code()) == Some(USAGE_EXIT_CODE)
     }
 }
 
 impl Processes {
-    /// Starts all nodes. If one cannot be started, those that were are killed.
+    /// Starts all nodes. If one fails to start, the others are killed.
     pub(super) fn start(layout: &Layout) -> Result<Self, Failure> {
         let mut processes = Self {
             tasks: JoinSet::new(),
@@ -89,13 +88,13 @@ impl Processes {
         &self.process_ids
     }
 
-    /// The next node that ends; `None` if none is left.
+    /// Waits for the next node to exit; `None` if none is left.
     pub(super) async fn next_exit(&mut self) -> Option<Exited> {
         // A task that waits for a child neither panics nor is aborted.
         self.tasks.join_next().await?.ok()
     }
 
-    /// Lets all nodes leave, and kills those that take too long.
+    /// Shuts down all nodes, and kills those that take too long.
     pub(super) async fn stop(mut self) {
         self.stopping.send_replace(true);
         while self.next_exit().await.is_some() {}
@@ -111,7 +110,8 @@ struct Process {
 }
 
 impl Process {
-    /// Waits for the process; ends its standard input, and then itself, when told to.
+    /// Waits for the process to exit. Once `stopping` is set, closes its standard input, and kills it after a
+    /// timeout.
     async fn run(&mut self, stdin: ChildStdin, mut stopping: watch::Receiver<bool>) -> Exited {
         tokio::select! {
             status = self.child.wait() => return self.exited(status.ok()),

@@ -1,4 +1,4 @@
-//! Waiting until all nodes report one placement with all of them active, and hold their slots.
+//! Waits until a new cluster has formed.
 
 use std::time::Duration;
 
@@ -11,23 +11,20 @@ use crate::{
     http_client::{Call, Connection},
 };
 
-/// How long a cluster may take to settle.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a node is asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A cluster that did not settle.
+/// The cluster did not become ready.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(super) enum NotReady {
-    /// A URL of ours is not one: a bug.
+    /// A node's URL is invalid, which is a bug.
     #[error("invalid node URL {0}")]
     Url(String),
-    /// It takes too long.
     #[error("the nodes did not agree on a placement within {} s", READY_TIMEOUT.as_secs())]
     Timeout,
 }
 
-/// Waits until every node names every node as active, all name one placement, and no slot is on its way.
+/// Waits until every node reports all nodes as active, the same placement, and no handoff in progress.
 pub(super) async fn wait(nodes: &[NodePlan]) -> Result<(), NotReady> {
     let mut connections = Vec::new();
     for node in nodes {
@@ -44,7 +41,7 @@ pub(super) async fn wait(nodes: &[NodePlan]) -> Result<(), NotReady> {
     .map_err(|_elapsed| NotReady::Timeout)
 }
 
-/// Moves the first unsettled node to the front, so that polling costs one request until that node settles.
+/// Moves the first unready node to the front, so that polling costs one request until that node is ready.
 async fn is_ready(nodes: &mut [Connection]) -> bool {
     let wanted = nodes.len();
     let mut first = None;

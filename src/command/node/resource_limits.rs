@@ -1,7 +1,4 @@
-//! Fits the counter budget into the cgroup's memory limit.
-//!
-//! The store evicts counters only when it reaches its budget. With a budget above the limit, the
-//! kernel would stall or kill the node first.
+//! Adapts the node to the process's limits on memory and open files.
 
 use std::{fs, path::Path};
 
@@ -12,7 +9,10 @@ const MIB: u64 = 1 << 20;
 /// Recommended memory for everything but the counters.
 const HEADROOM_BYTES: u64 = 128 * MIB;
 
-/// Returns the bytes that counters may use, and warns if the configured budget is too large.
+/// Returns the bytes that counters may use, and warns if the configured budget is too large for the cgroup.
+///
+/// The store evicts counters only when it reaches its budget. With a budget above the cgroup's limit, the
+/// kernel would stall or kill the node first.
 pub(super) fn counter_budget(configured: u64) -> u64 {
     let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let Some(limit) = cgroup_limit(Path::new("/sys/fs/cgroup"), &membership) else {
@@ -68,7 +68,9 @@ fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
     limits.min()
 }
 
-/// Raises the soft limit to the hard one. Where that is not allowed it stays.
+/// Raises the soft limit on open files to the hard limit, if permitted.
+///
+/// Each connection needs a file descriptor, and shells and service managers often set a soft limit of 1024.
 pub(super) fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current == limit.maximum {
@@ -133,7 +135,7 @@ mod tests {
     #[test]
     fn the_soft_limit_becomes_the_hard_one() {
         let limit = getrlimit(Resource::Nofile);
-        // One less: other tests of this process open files meanwhile.
+        // Lower it by only one, because other tests in this process open files concurrently.
         let lower = Rlimit {
             current: limit.maximum.map(|most| most - 1),
             ..limit

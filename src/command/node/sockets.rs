@@ -1,4 +1,4 @@
-//! Binds the TCP ports and unix sockets of the front ends.
+//! Binds the TCP ports and unix sockets of the front ends, and checks the QUIC port's address family.
 
 use std::{
     fmt::Display,
@@ -159,8 +159,11 @@ fn cannot_bind(address: impl Display, error: &io::Error) -> Failure {
     Failure::Runtime(format!("cannot bind {address}: {error}"))
 }
 
-/// Fails if neither the advertised address nor any peer among the seeds matches the listener's
-/// family. A lesser mismatch only warns: the node may be the only one, or join by another route.
+/// Detects a QUIC listener whose address family differs from the cluster's. Such a node cannot dial its peers,
+/// so it would become ready alone and count separately.
+///
+/// Fails if neither the advertised address nor any peer among the seeds matches the listener's family. A
+/// lesser mismatch only warns: the node may be the only one, or join by another route.
 pub(super) fn check_address_family(
     listen: SocketAddr,
     advertise: SocketAddr,

@@ -1,6 +1,6 @@
-//! How one limit meets a request: with which rule, cost and counter, or why it is passed by.
+//! Explains whether a limit applies to a request, and with which rule, cost and counter.
 //!
-//! Asks the limit itself, so that it cannot say what a node would not do.
+//! Calls the same methods of `Limit` as a node does, so the explanation cannot differ from a real decision.
 
 use std::fmt;
 
@@ -10,30 +10,23 @@ use tollgate_limit::{
     Mismatch, MismatchCause, OldestSlice, Policy, Rule, Window,
 };
 
-/// How one limit meets a request.
+/// The effect of one limit on a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Explanation {
-    /// It is asked.
+    /// The limit decides the request.
     Applies {
-        /// The rule of the request's tier.
+        /// The rule for the request's tier.
         rule: String,
-        /// What the request costs on it.
         cost: String,
-        /// Which counter.
+        /// The key of the counter that is charged.
         counter: String,
     },
-    /// No limit of the policy is asked.
+    /// The limit exempts the request from the whole policy.
     Exempts,
-    /// It is not asked.
-    Skipped {
-        /// Why.
-        reason: String,
-    },
-    /// The request is at fault.
-    Invalid {
-        /// Why.
-        reason: String,
-    },
+    /// The limit does not apply.
+    Skipped { reason: String },
+    /// The request is invalid for the limit.
+    Invalid { reason: String },
 }
 
 impl Explanation {
@@ -138,7 +131,7 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// What a rule admits, and on which terms.
+/// Describes a rule: its algorithm, set-aside share, ban and shadow mode.
 fn describe_rule(rule: &Rule) -> String {
     let mut text = describe_algorithm(&rule.algorithm);
     if rule.set_aside > 0 {

@@ -1,6 +1,4 @@
-//! The results of a replay.
-//!
-//! Bounds: [`MAX_CLIENTS`] clients are told apart, [`MAX_MESSAGES`] messages of errors are kept.
+//! Counts the results of a replay, and renders them as tables or JSON.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -13,11 +11,11 @@ use tollgate_logs::format::{Table, grouped, printable};
 
 use crate::command::{Exit, Failure, api_bodies::CheckResponse};
 
-/// Clients that are told apart; what is refused to more is in the sums alone.
+/// The most clients that are counted individually. Further ones appear only in the totals.
 const MAX_CLIENTS: usize = 1 << 20;
-/// Messages of errors that are kept.
+/// The most distinct error messages that are kept.
 const MAX_MESSAGES: usize = 5;
-/// Clients that are shown.
+/// The number of most refused clients that are listed.
 const SHOWN_CLIENTS: usize = 10;
 
 /// The results of a replay.
@@ -58,7 +56,7 @@ struct ClientCount {
     refused: u64,
 }
 
-/// A report as a program reads it.
+/// The JSON form of a report.
 #[derive(Debug, Serialize)]
 pub(super) struct Summary<'a> {
     #[serde(flatten)]
@@ -87,7 +85,7 @@ struct ClientSummary<'a> {
 }
 
 impl Report {
-    /// Counts a check that was answered.
+    /// Counts a check that got a decision.
     pub(super) fn count_decision(&mut self, client: &str, response: &CheckResponse) {
         self.totals.sent += 1;
         self.totals.admitted += u64::from(response.allowed);
@@ -106,7 +104,7 @@ impl Report {
         }
     }
 
-    /// Counts a check that was not answered.
+    /// Counts a check that got no decision.
     pub(super) fn count_error(&mut self, client: &str, message: String) {
         self.totals.sent += 1;
         self.totals.errors += 1;
@@ -161,7 +159,7 @@ impl Report {
         Ok(Exit::Done)
     }
 
-    /// The report for a program.
+    /// The report for `--json`.
     pub(super) fn summary(&self, elapsed: Duration) -> Summary<'_> {
         let limits = self.limits.iter().map(|(name, count)| LimitSummary {
             name,
@@ -179,7 +177,7 @@ impl Report {
         }
     }
 
-    /// The report for people.
+    /// The report as text.
     pub(super) fn table(&self, elapsed: Duration) -> impl fmt::Display {
         let mut sections = vec![self.totals_table(elapsed)];
         let mut limits = Table::default();

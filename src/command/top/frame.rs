@@ -1,6 +1,6 @@
-//! What is shown at one time, as text.
+//! Renders one frame of `tollgate top` as text.
 //!
-//! Invariant: nothing that a client chose reaches the terminal as it is: names of keys are escaped.
+//! Clients choose the keys, so keys are escaped before they reach the terminal.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,10 +9,10 @@ use tollgate_logs::format::Table;
 use super::{Sample, TrafficResponse};
 use crate::command::api_bodies::ClusterResponse;
 
-/// Rows of each table.
+/// The most rows in the tables of limits and keys.
 const MAX_ROWS: usize = 12;
 
-/// One picture.
+/// The content of the screen at one time.
 #[derive(Debug)]
 pub(super) struct Frame {
     summary: Vec<String>,
@@ -21,7 +21,7 @@ pub(super) struct Frame {
     keys: Table,
 }
 
-/// Checks a second.
+/// Checks per second.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rates {
     admitted: f64,
@@ -42,7 +42,7 @@ impl Rates {
 }
 
 impl Frame {
-    /// What came between two rounds; rates are zero in the first.
+    /// Shows the traffic between two samples. Without an earlier sample, the rates are zero.
     pub(super) fn new(cluster: &ClusterResponse, before: Option<&Sample>, now: &Sample) -> Self {
         let rates = rates(before, now);
         let mut summary = vec![format!(
@@ -67,7 +67,7 @@ impl Frame {
     }
 }
 
-/// By member, policy and limit.
+/// The rates between two samples, by member, policy and limit.
 fn rates(before: Option<&Sample>, now: &Sample) -> BTreeMap<(String, String, String), Rates> {
     let mut rates = BTreeMap::new();
     let Some(before) = before else {
@@ -151,7 +151,7 @@ fn limits(rates: &BTreeMap<(String, String, String), Rates>) -> Table {
     table
 }
 
-/// The keys that all members together were asked for most.
+/// The keys with the highest check rates, summed over all members.
 fn keys(now: &Sample) -> Table {
     let mut sums = BTreeMap::<(&str, &str), Rates>::new();
     for TrafficResponse {
@@ -255,7 +255,7 @@ mod tests {
             traffic: BTreeMap::from([traffic("n1", 1_000, 100), traffic("n2", 9_000, 900)]),
             unreachable: Vec::new(),
         };
-        // The second one has restarted.
+        // n2 has restarted.
         let second = Sample {
             at: first.at + Duration::from_secs(2),
             traffic: BTreeMap::from([traffic("n1", 1_200, 140), traffic("n2", 10, 0)]),

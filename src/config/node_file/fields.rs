@@ -1,4 +1,4 @@
-//! The single values of `node.toml`, checked.
+//! Validates the individual fields of `node.toml` and applies their defaults.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -27,13 +27,11 @@ const MAX_SEEDS: usize = 64;
 const MIN_MEMORY_MB: u64 = 1;
 /// The most memory for counters, in MiB: one TiB.
 const MAX_MEMORY_MB: u64 = 1 << 20;
-/// The shortest time that a connection may be used.
+/// The smallest `quic.max_connection_age`.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
-/// The longest deadline of a check, in milliseconds.
+/// The largest value of a field in milliseconds.
 const MAX_DEADLINE_MS: u64 = 60_000;
-/// What a name in a file must look like.
 const NAME_FORM: &str = "expected 1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
-/// What an address in a file must look like.
 const ADDRESS_FORM: &str =
     "expected an IP address and a port, such as \"127.0.0.1:7601\" or \"[::1]:7601\"";
 

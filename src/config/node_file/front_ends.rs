@@ -1,4 +1,4 @@
-//! The `[grpc]`, `[redis]` and `[envoy]` tables of `node.toml`, and unix sockets.
+//! The `[http]`, `[grpc]`, `[redis]` and `[envoy]` tables of `node.toml`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -27,20 +27,20 @@ const DEFAULT_SOCKET_MODE: u32 = 0o660;
 /// The most networks of trusted proxies.
 const MAX_TRUSTED_PROXIES: usize = 256;
 
-/// The HTTP interface.
+/// The HTTP listener.
 #[derive(Clone, Debug)]
 pub struct HttpSettings {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// What other members are told of it.
+    /// The address that the node advertises to other members.
     pub advertise: SocketAddr,
     /// An additional unix socket.
     pub socket: Option<SocketSettings>,
-    /// Opens the operators' calls.
+    /// The token for the operator endpoints.
     pub token: Option<Token>,
-    /// The networks of the proxies that are believed whom they speak for.
+    /// The proxies whose forwarded client addresses are trusted.
     pub trusted_proxies: Vec<IpNet>,
-    /// The longest that a check may wait for its turn, `?wait=true`.
+    /// The longest delay of a check with `?wait=true`.
     pub max_wait: Duration,
 }
 
@@ -280,7 +280,7 @@ fn trusted_proxies(
         let written = text.get_ref();
         let one = || written.parse().map(|address: IpAddr| address.into());
         let parsed = written.parse().or_else(|_error| one());
-        // Bits below the prefix have no meaning, and are as a rule a mistake in the prefix.
+        // Host bits have no effect, and usually mean that the prefix length is wrong.
         match parsed {
             Ok(network) if network == IpNet::trunc(&network) => Ok(network),
             Ok(_) | Err(_) => {

@@ -170,10 +170,10 @@ fn lifetime(source: &Source, raw: &RawNode) -> Result<Duration, ConfigError> {
     Ok(lifetime)
 }
 
-/// What stands for the node's id in the paths of its certificate and key.
+/// The placeholder for the node's id in the paths of its certificate and key.
 const NODE_ID_PLACEHOLDER: &str = "{node_id}";
 
-/// A path with the node's id in its place; `None` if it asks for one that is not told.
+/// Substitutes the node's id in a path; `None` if the path needs an id and none is configured.
 fn with_node_id(path: &str, node_id: Option<&NodeId>) -> Option<String> {
     match node_id {
         Some(node_id) => Some(path.replace(NODE_ID_PLACEHOLDER, node_id.as_str())),

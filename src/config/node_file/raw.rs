@@ -1,4 +1,4 @@
-//! `node.toml` as it is written.
+//! The serde form of `node.toml`, before validation.
 
 use std::ops::Range;
 

@@ -1,5 +1,4 @@
-//! What a limit says beside its algorithm: how much, what it counts, what follows, what happens without
-//! the owner.
+//! Converts one `[[limit]]` table to a compiled limit. `algorithm` handles the fields of the algorithms.
 
 use std::{ops::Range, sync::Arc};
 
@@ -89,7 +88,7 @@ fn check_policy_name(source: &Source, name: &str, span: &Range<usize>) -> Result
     Err(source.mistake(span, "policy", format!("{name:?} is not a name"), right))
 }
 
-/// How much: `limit`, or `unlimited` in its place.
+/// The `limit` field, or `unlimited` in its place.
 fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitNumber, ConfigError> {
     let unlimited = raw.is_unlimited();
     match raw.limit.as_ref().map(Spanned::get_ref) {
@@ -117,7 +116,7 @@ fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitNu
     }
 }
 
-/// How addresses are grouped, which only a limit by address can say.
+/// The prefix length that groups IPv6 addresses. Only a limit keyed by `ip` may set it.
 fn ipv6_prefix_of(source: &Source, raw: &RawLimit) -> Result<u8, ConfigError> {
     let Some(prefix) = &raw.ipv6_prefix else {
         return Ok(DEFAULT_IPV6_PREFIX);

@@ -1,6 +1,4 @@
-//! `policies.toml` as it is written, and where its fields stand.
-//!
-//! Knows types and names of fields alone, not what fits together.
+//! The serde form of `policies.toml` before validation, and the positions of each limit's fields.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
@@ -177,7 +175,7 @@ impl Visitor<'_> for TierVisitor {
     }
 }
 
-/// Where the fields of a limit stand.
+/// The byte ranges of a limit's fields in the file, for error messages.
 #[derive(Debug)]
 pub(super) struct Places {
     table: Range<usize>,
@@ -185,7 +183,7 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// The places of all fields that are there.
+    /// Collects the ranges of the fields that are present. `table` is the range of the whole limit.
     pub(super) fn of(raw: &RawLimit, table: Range<usize>) -> Self {
         let mut places = Self {
             table,
@@ -240,13 +238,13 @@ impl Places {
         }
     }
 
-    /// The place of a field, if it is there.
+    /// The range of a field, if it is present.
     pub(super) fn written(&self, name: &str) -> Option<&Range<usize>> {
         let found = self.fields.iter().find(|(known, _)| known == name);
         found.map(|(_, place)| place)
     }
 
-    /// The place of a field; of one that is absent, of what it would stand in.
+    /// The range of a field or, if it is absent, of the nearest enclosing table.
     pub(super) fn place(&self, name: &str) -> &Range<usize> {
         let mut open = name;
         loop {

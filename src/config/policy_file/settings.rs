@@ -1,4 +1,4 @@
-//! `[[policy]]`: what all limits of a policy share.
+//! The `[[policy]]` tables: response headers and statuses for each policy.
 
 use std::collections::HashMap;
 
@@ -10,12 +10,12 @@ use toml::Spanned;
 use super::raw_limit::RawPolicy;
 use crate::config::{error::ConfigError, raw::Whole, source::Source};
 
-/// What all limits of a policy share.
+/// How the decisions of one policy are reported over HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PolicySettings {
-    /// The families of rate limit headers that answers carry.
+    /// The families of rate limit headers that responses carry.
     pub headers: HeaderFamilies,
-    /// The status of a refusal that a proxy is told, 400 to 599.
+    /// The status, 400 to 599, that a proxy gets for a refused request.
     pub deny_status: StatusCode,
     /// The status, 400 to 599, that a proxy gets for a check that `fallback = "deny"` refused.
     pub undecided_status: StatusCode,
@@ -39,7 +39,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Those of a policy; the default ones if the file says nothing of it.
+    /// The settings of `policy`, or the defaults if it has no `[[policy]]` table.
     #[must_use]
     pub fn of(&self, policy: &str) -> PolicySettings {
         self.by_policy.get(policy).copied().unwrap_or_default()

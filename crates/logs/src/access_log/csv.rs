@@ -1,7 +1,7 @@
-//! Reads CSV records with their line numbers.
+//! Reads CSV: finds the separator and the header row, and turns the other rows into records.
 //!
-//! Uses `csv-core` with fixed buffers, so an unclosed quote cannot exhaust memory. Of a record over
-//! [`MAX_LINE`] bytes or [`MAX_COLUMNS`] columns, only the lines are counted.
+//! Uses `csv-core` with fixed buffers, so an unclosed quote cannot exhaust memory. A row with more than
+//! [`MAX_LINE`] bytes or [`MAX_COLUMNS`] columns is discarded, but its lines are counted.
 
 use std::{
     borrow::Cow,
@@ -19,33 +19,32 @@ use super::{
     text::decode,
 };
 
-/// The most columns of a record.
 const MAX_COLUMNS: usize = 1024;
 
-/// A CSV file that is read record by record.
+/// Reads a CSV file row by row.
 #[derive(Debug)]
 pub(super) struct CsvReader<R> {
     input: R,
     reader: Reader,
     text: Vec<u8>,
     ends: Vec<usize>,
-    /// Lines that are behind.
+    /// Line breaks consumed so far.
     lines: u64,
     position: u64,
 }
 
-/// A record.
+/// One row. A quoted value can span several lines.
 #[derive(Debug)]
 pub(super) struct CsvRow<'a> {
     /// The line that it starts on, from 1.
     pub(super) line: u64,
-    /// How many lines it takes.
+    /// The number of lines that it spans.
     pub(super) lines: u64,
     /// The columns; `None` if the record is too long.
     pub(super) columns: Option<Columns<'a>>,
 }
 
-/// The columns of a record.
+/// The values of a row.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Columns<'a> {
     text: &'a [u8],
@@ -53,12 +52,10 @@ pub(super) struct Columns<'a> {
 }
 
 impl<'a> Columns<'a> {
-    /// How many there are.
     const fn count(&self) -> usize {
         self.ends.len()
     }
 
-    /// The text of one column.
     fn column(&self, at: usize) -> Option<Cow<'a, str>> {
         let start = match at.checked_sub(1) {
             Some(before) => *self.ends.get(before)?,
@@ -70,7 +67,6 @@ impl<'a> Columns<'a> {
 }
 
 impl<R: BufRead> CsvReader<R> {
-    /// The records of a text.
     pub(super) fn new(input: R, separator: u8) -> Self {
         Self {
             input,
@@ -82,12 +78,12 @@ impl<R: BufRead> CsvReader<R> {
         }
     }
 
-    /// How many bytes were read.
+    /// The number of bytes read so far.
     pub(super) const fn position(&self) -> u64 {
         self.position
     }
 
-    /// The next record; `None` at the end. Empty lines are passed over.
+    /// The next row, skipping empty lines; `None` at the end.
     pub(super) fn next_row(&mut self) -> io::Result<Option<CsvRow<'_>>> {
         self.skip_empty_lines()?;
         let before = self.lines;
@@ -125,7 +121,7 @@ impl<R: BufRead> CsvReader<R> {
         }))
     }
 
-    /// Passes over ends of lines, so that a record's number is that of the line with its first column.
+    /// Skips line breaks, so that a row gets the number of the line that holds its first column.
     fn skip_empty_lines(&mut self) -> io::Result<()> {
         loop {
             let input = self.input.fill_buf()?;

@@ -1,4 +1,4 @@
-//! The fields that are read from each record, and the reasons why a record can be unreadable.
+//! Reads the time and cost of each record, and defines the reasons why a record can be unreadable.
 
 use std::borrow::Cow;
 

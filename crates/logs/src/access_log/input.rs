@@ -1,6 +1,6 @@
-//! Opens a file or standard input as text: decompresses gzip and decodes UTF-16.
+//! Opens a file or standard input as text, and splits it into lines of bounded length.
 //!
-//! Corrupt content is reported as [`ErrorKind::InvalidData`].
+//! Decompresses gzip and decodes UTF-16. Corrupt content is reported as [`ErrorKind::InvalidData`].
 
 use std::{
     fmt,
@@ -170,7 +170,7 @@ fn invalid(message: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, message)
 }
 
-/// A log that is read line by line.
+/// Reads a log line by line, holding at most [`MAX_LINE`] bytes in memory.
 #[derive(Debug)]
 pub struct Lines<R> {
     reader: R,
@@ -179,7 +179,7 @@ pub struct Lines<R> {
 }
 
 impl Lines<BufReader<File>> {
-    /// Opens a log; its length in bytes, 0 if it is a pipe, comes with it.
+    /// Opens a log, and also returns its size in bytes, which is 0 for a pipe.
     ///
     /// # Errors
     /// Any I/O error.
@@ -191,7 +191,7 @@ impl Lines<BufReader<File>> {
 }
 
 impl<R: BufRead> Lines<R> {
-    /// The lines of a text.
+    /// Reads lines from `reader`.
     pub const fn new(reader: R) -> Self {
         Self {
             reader,
@@ -200,13 +200,13 @@ impl<R: BufRead> Lines<R> {
         }
     }
 
-    /// How many bytes were read.
+    /// The number of bytes read so far.
     pub const fn position(&self) -> u64 {
         self.position
     }
 
-    /// The next line that is not empty, and its number in the log, from 1; `None` at the end. What is
-    /// longer than [`MAX_LINE`] is cut off.
+    /// The next non-empty line and its number, from 1; `None` at the end. A line is truncated at [`MAX_LINE`]
+    /// bytes.
     ///
     /// # Errors
     /// Any I/O error.

@@ -7,23 +7,23 @@ const FIELD_SEPARATOR: char = '\n';
 /// Separates the values of a repeated header.
 const VALUE_SEPARATOR: char = '\r';
 
-/// One request of a log: when, what it costs, and the values of the wanted attributes.
+/// One logged request: its time, its cost and the values of the selected attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// When, since 1970.
+    /// The time since 1970.
     pub time: Nanos,
-    /// The line of the log, from 1; of a CSV record the first.
+    /// The number of its first line in the log, from 1.
     pub line: u64,
-    /// What it costs.
+    /// The cost.
     pub cost: Cost,
     values: Box<str>,
 }
 
 impl Request {
-    /// Bytes of a request beside its values.
+    /// The size of a request in bytes, excluding its values.
     pub const FIXED_BYTES: usize = size_of::<Self>();
 
-    /// A request whose values are joined as [`Request::joined`] gives them.
+    /// Creates a request. `values` is in the format of [`Request::joined`].
     #[must_use]
     pub fn new(time: Nanos, line: u64, cost: Cost, values: Box<str>) -> Self {
         Self {
@@ -34,7 +34,7 @@ impl Request {
         }
     }
 
-    /// The values of the wanted attributes, in their order; an absent one is empty.
+    /// The values of the selected attributes, in order. An absent value is empty.
     pub fn values(&self) -> impl Iterator<Item = &str> {
         self.values.split(FIELD_SEPARATOR)
     }

@@ -1,10 +1,7 @@
-//! The limits of a policies file, and what they say in virtual time.
+//! Decides logged requests with the policies and an in-memory counter store.
 //!
-//! The only part of a backtest that decides: the policies and a store, no cluster, no clock. Times are
-//! those of the log, in nanoseconds since 1970, so that windows aligned to the epoch are aligned here.
-//! Must not know of logs or reports.
-//!
-//! Bounds: [`STORE_BYTES`] for all counters.
+//! The clock is the logged time in nanoseconds since 1970, so epoch-aligned windows start where they would on
+//! a live node.
 
 use std::sync::Arc;
 
@@ -31,7 +28,7 @@ pub(super) struct Engine {
 /// One limit's decision on one check.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Outcome {
-    /// Which limit of the policy.
+    /// The index of the limit in its policy.
     pub(super) limit: usize,
     /// The counter.
     pub(super) key: KeyHash,
@@ -39,15 +36,14 @@ pub(super) struct Outcome {
     pub(super) cost: Cost,
     /// Whether the limit admits it.
     pub(super) is_admitted: bool,
-    /// Whether it is refused for it: not by a limit in shadow.
+    /// Whether the limit refuses the request. False for a limit in shadow mode.
     pub(super) refuses: bool,
 }
 
 impl Engine {
-    /// An engine with nothing counted.
     pub(super) fn new(policies: Policies) -> Self {
         let config = StoreConfig {
-            // The times are those since 1970 already.
+            // Logged times are already Unix times.
             unix_origin: Nanos::ZERO,
             max_bytes: STORE_BYTES,
             ..StoreConfig::default()
@@ -122,7 +118,6 @@ impl Engine {
         })
     }
 
-    /// What the store holds and lost.
     pub(super) fn stats(&self) -> StoreStats {
         self.store.stats()
     }
@@ -146,8 +141,8 @@ fn check_costs(policy: &Policy, attributes: &Attributes<'_>) -> Result<(), Check
     Ok(())
 }
 
-/// The rule that a limit is told by; `None` where a log does not say what it counts, or where it limits
-/// nothing.
+/// The rule that the report shows for a limit. `None` for an unlimited one, and for a concurrency limit, which
+/// logs cannot evaluate.
 pub(super) fn counted_rule(limit: &Limit) -> Option<&Rule> {
     limit.usual_rule().filter(|_| !limit.is_concurrency())
 }

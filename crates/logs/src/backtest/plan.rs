@@ -13,7 +13,7 @@ const MAX_WANTED: usize = 1024;
 pub(super) struct Plans {
     /// The fields that they need, each once.
     pub(super) wanted: Vec<WantedField>,
-    /// The policies by their names.
+    /// One plan per policy, sorted by name.
     pub(super) plans: Vec<Plan>,
 }
 
@@ -34,16 +34,16 @@ pub(super) struct Plan {
     fields: Vec<(String, usize)>,
 }
 
-/// Policies that cannot be checked. The caller's fault.
+/// The selected policies cannot be evaluated.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PlanError {
     /// There is no such policy.
     #[error("unknown policy {name:?}; the file defines: {}", .known.join(", "))]
     UnknownPolicy {
-        /// The name.
+        /// The requested name.
         name: String,
-        /// Those that there are, the first of them.
+        /// The first names that the file defines.
         known: Vec<String>,
     },
     /// There is no limit.
@@ -54,11 +54,11 @@ pub enum PlanError {
     TooManyAttributes,
 }
 
-/// Policies that an error names.
+/// The most policies that an error lists.
 const MAX_NAMED: usize = 20;
 
 impl Plans {
-    /// All policies, or the one of this name.
+    /// Plans the policy named `only`, or else every policy.
     pub(super) fn new(policies: &Policies, only: Option<&str>) -> Result<Self, PlanError> {
         let mut chosen: Vec<_> = policies.iter().collect();
         chosen.sort_unstable_by_key(|(name, _)| *name);
@@ -112,7 +112,6 @@ impl Plans {
 }
 
 impl Plan {
-    /// The policy's name.
     pub(super) fn policy(&self) -> &str {
         &self.policy
     }

@@ -1,4 +1,4 @@
-//! What a backtest found, as plain values that JSON, text and HTML are made of.
+//! The results of a backtest. Serde renders them as JSON, `text` as text and `html` as a page.
 
 mod html;
 mod text;
@@ -13,29 +13,29 @@ use super::{
 };
 use crate::format::{format_time, grouped, per_period};
 
-/// Keys that are shown.
+/// The number of most refused keys that are listed for each limit.
 const SHOWN_KEYS: usize = 10;
 
-/// What a backtest found.
+/// The results of a backtest. `Display` renders them as text, and `Serialize` as JSON.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Report {
     log: LogSummary,
     policies: Vec<PolicyReport>,
     counters: Counters,
-    /// Whether requests cost other than 1, so that units are worth telling.
+    /// Whether any cost can differ from 1. Only then are units shown beside requests.
     #[serde(skip)]
     has_costs: bool,
-    /// The limits that refused a larger share than they may.
+    /// The limits that refused more than the allowed share of their requests.
     exceeded: Vec<String>,
     /// One warning for each limit that uses attributes that no request has.
     attribute_warnings: Vec<String>,
-    /// Whether the notes may list the log's fields; not if an error does.
+    /// Whether the notes may list the log's fields.
     #[serde(skip)]
     lists_fields: bool,
 }
 
-/// The counters that were kept, and those that had to go.
+/// The size of the counter store, and its evictions.
 #[derive(Debug, Serialize)]
 struct Counters {
     keys: u64,
@@ -44,7 +44,7 @@ struct Counters {
     evicted_at_limit: u64,
 }
 
-/// What became of a policy's checks.
+/// The results of one policy.
 #[derive(Debug, Serialize)]
 struct PolicyReport {
     name: String,
@@ -54,16 +54,15 @@ struct PolicyReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     fault: Option<String>,
     limits: Vec<LimitReport>,
-    /// Limits that a log cannot say enough of.
+    /// The concurrency limits, which logs cannot evaluate.
     skipped: Vec<String>,
 }
 
-/// What one limit said.
+/// The results of one limit.
 #[derive(Debug, Serialize)]
 struct LimitReport {
     name: String,
     algorithm: &'static str,
-    /// What a reader must know of it.
     caveats: Vec<Caveat>,
     capacity: u64,
     #[serde(rename = "window_ms", serialize_with = "millis")]
@@ -85,13 +84,13 @@ struct LimitReport {
     why_unused: String,
 }
 
-/// In what a limit differs from one that refuses what it says.
+/// A reason why a live limit would refuse less than the report shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Caveat {
-    /// It only watches.
+    /// The limit is in shadow mode.
     InShadow,
-    /// It counts failures, and a log does not say which requests failed.
+    /// The limit counts failures, and a log does not record which requests failed.
     CountsFailures,
 }
 
@@ -103,14 +102,14 @@ struct KeyReport {
     too_high_by: u64,
 }
 
-/// The busiest minute.
+/// The minute with the most requests.
 #[derive(Debug, Serialize)]
 struct MinuteReport {
     start: String,
     requests: u64,
 }
 
-/// What keys ask for at most in one period.
+/// The distribution of peak demand over keys, for one period.
 #[derive(Debug, Serialize)]
 struct PeakReport {
     #[serde(rename = "period_ms", serialize_with = "millis")]
@@ -125,7 +124,7 @@ struct PeakReport {
 }
 
 impl Report {
-    /// Gathers all that was counted. A limit that refuses more than `max_refused_share` of its requests is told.
+    /// Builds the report. A limit whose refused share is above `max_refused_share` is listed as exceeded.
     pub(super) fn new(
         log: LogSummary,
         (plans, tallies): (&[Plan], &[PolicyTally]),
@@ -292,7 +291,7 @@ impl PeakReport {
         }
     }
 
-    /// The proposal of numbers, in words.
+    /// Describes the peaks in a sentence, as a guide to choosing the limit.
     fn describe(&self, has_costs: bool) -> String {
         let unit = if has_costs { " units" } else { "" };
         let period = per_period(self.period);
@@ -311,13 +310,13 @@ impl PeakReport {
     }
 }
 
-/// Whether a limit has costs of its own.
+/// Whether any limit takes its cost from an attribute.
 fn has_own_cost(plan: &Plan) -> bool {
     let mut limits = plan.limits().iter();
     limits.any(|limit| matches!(limit.cost_source(), CostSource::Attribute(_)))
 }
 
-/// The share of one part in both.
+/// `part / (part + rest)`, or 0 if both are 0.
 #[expect(
     clippy::cast_precision_loss,
     reason = "a share needs no more than the 53 bits that are kept"

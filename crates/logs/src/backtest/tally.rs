@@ -1,7 +1,6 @@
-//! What the limits said, counted for a report.
+//! Accumulates the decisions of each policy and limit for the report.
 //!
-//! Must not know how anything was decided. Bounds: [`PEAK_KEYS`] keys with their peaks and
-//! [`REFUSED_KEYS`] refused keys, over all limits of all policies.
+//! [`PEAK_KEYS`] and [`REFUSED_KEYS`] bound the memory, and are divided evenly among all limits.
 
 pub(super) mod coverage;
 pub(super) mod most_refused;
@@ -16,53 +15,51 @@ use super::{
     plan::Plan,
 };
 
-/// Keys whose peaks are kept, over all limits; of more a fair part.
+/// The most keys whose peaks are tracked. Beyond that, keys are sampled.
 const PEAK_KEYS: usize = 1 << 19;
-/// Refused keys that are told apart, over all limits.
+/// The most refused keys that are tracked.
 const REFUSED_KEYS: usize = 1 << 16;
-/// A minute, which peaks are told of.
 const MINUTE: Nanos = Nanos::from_millis(60_000);
 
-/// What the limits of one policy said.
+/// The totals of one policy.
 #[derive(Debug)]
 pub(super) struct PolicyTally {
     /// Checks that every limit admitted.
     pub(super) admitted: u64,
     /// Checks that a limit refused.
     pub(super) refused: u64,
-    /// Requests that are no check of the policy: a required attribute is missing.
+    /// Requests that are invalid for the policy, for example because a required attribute is missing.
     pub(super) faulty: u64,
-    /// Why the first of these is none.
+    /// The error of the first invalid request.
     pub(super) fault: Option<String>,
-    /// Its limits, in the order of the file; `None` where a log cannot say what the limit counts, or
-    /// where it limits nothing.
+    /// One for each limit, in file order; `None` for a limit without a [`counted_rule`].
     pub(super) limits: Vec<Option<LimitTally>>,
     /// One for each of `limits`.
     pub(super) coverage: Vec<Coverage>,
 }
 
-/// What one limit said.
+/// The totals of one limit.
 #[derive(Debug)]
 pub(super) struct LimitTally {
-    /// What it is told by; checks of other tiers may have other numbers.
+    /// The rule that the report shows. Other tiers may have other numbers.
     pub(super) rule: Rule,
     pub(super) admitted: Sum,
     pub(super) refused: Sum,
     pub(super) most_refused: MostRefused,
     pub(super) busiest: BusiestMinute,
-    /// Of a minute and, if that is another span, of the limit's window.
+    /// Peaks per minute and, if its length differs, per window.
     pub(super) peaks: Vec<Peaks>,
     pub(super) timeline: Timeline,
 }
 
-/// Requests and what they cost.
+/// A number of requests and their total cost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sum {
     pub(super) requests: u64,
     pub(super) units: u64,
 }
 
-/// The minute, aligned to the epoch, with the most requests; of equal ones the first.
+/// Finds the epoch-aligned minute with the most requests. The earliest wins a tie.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BusiestMinute {
     current: u64,
@@ -71,7 +68,7 @@ pub(super) struct BusiestMinute {
     busiest_requests: u64,
 }
 
-/// Tallies of all policies, with nothing counted.
+/// Creates an empty tally for each plan, for logs that run from `first` to `last`.
 pub(super) fn new(plans: &[Plan], first: Nanos, last: Nanos) -> Vec<PolicyTally> {
     let limits = plans.iter().flat_map(Plan::limits);
     let limits = limits.filter(|limit| counted_rule(limit).is_some());
@@ -107,7 +104,7 @@ pub(super) fn new(plans: &[Plan], first: Nanos, last: Nanos) -> Vec<PolicyTally>
     tallies.collect()
 }
 
-/// The periods that peaks are told of. Those of a calendar are not all equally long: they have none.
+/// The periods for which peaks are tracked. Calendar windows vary in length, so they get only the minute.
 fn periods(rule: &Rule) -> Vec<Nanos> {
     let window = match rule.algorithm {
         Algorithm::FixedWindow(fixed) => match fixed.alignment {
@@ -160,7 +157,7 @@ impl PolicyTally {
         }
     }
 
-    /// Counts a request that is no check of the policy.
+    /// Counts a request that is invalid for the policy.
     pub(super) fn count_fault(&mut self, why: &impl std::fmt::Display) {
         self.faulty += 1;
         self.fault.get_or_insert_with(|| why.to_string());
@@ -196,7 +193,7 @@ impl BusiestMinute {
         }
     }
 
-    /// When it starts, and how many requests came; `None` if there was none.
+    /// The start of the busiest minute and its number of requests; `None` without requests.
     pub(super) fn busiest(&self) -> Option<(Nanos, u64)> {
         let start = Nanos::new(self.busiest.saturating_mul(MINUTE.as_nanos()));
         (self.busiest_requests > 0).then_some((start, self.busiest_requests))

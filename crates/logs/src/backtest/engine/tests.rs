@@ -1,4 +1,4 @@
-//! What an engine says to single checks.
+//! The engine's decisions on single checks.
 
 use tollgate_limit::{
     AlgorithmSpec, CheckError, Cost, CostSource, HashKey, Limit, LimitNumber, LimitSpec, Nanos,
@@ -28,7 +28,7 @@ fn engine(limits: impl IntoIterator<Item = (&'static str, LimitSpec)>) -> (Engin
     (Engine::new(policies), plans)
 }
 
-/// The limits that were asked, and whether each admitted.
+/// The index of each limit that applied, and whether it admitted the request.
 fn decisions(outcomes: &[Outcome]) -> Vec<(usize, bool)> {
     outcomes
         .iter()

@@ -1,6 +1,6 @@
-//! A report as one page of HTML that needs nothing else: no script, no network, light and dark.
+//! Renders a report as a self-contained HTML page, without scripts or external resources.
 //!
-//! All text is escaped by `maud`; nothing is written into the page unescaped but its own style.
+//! `maud` escapes all text. Only the built-in style sheet is inserted unescaped.
 
 mod chart;
 
@@ -12,7 +12,7 @@ use crate::format::{format_duration, grouped, per_period, percent, requests};
 const STYLE: &str = include_str!("html/style.css");
 
 impl Report {
-    /// The page.
+    /// Renders the report as a self-contained HTML page.
     pub fn html(&self) -> String {
         html! {
             (DOCTYPE)

@@ -1,4 +1,4 @@
-//! What a report says beside its numbers.
+//! The notes and caveats of a report.
 
 use tollgate_limit::{
     AlgorithmSpec, Attributes, Counted, HashKey, KeyHash, Limit, LimitNumber, LimitSpec, Nanos,

@@ -1,4 +1,4 @@
-//! A report for people, as text.
+//! Renders a report as text.
 
 use std::fmt;
 
@@ -78,7 +78,7 @@ impl Report {
         table
     }
 
-    /// What a reader must know to trust the numbers, each a sentence.
+    /// Warnings and caveats that affect how the numbers should be read.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = self.log.warnings.clone();
         if self.lists_fields && self.limits().any(LimitReport::is_unused) {
@@ -162,12 +162,12 @@ impl LimitReport {
         lines.join("\n")
     }
 
-    /// What a limit that applied to nothing waits for.
+    /// The reason why the limit applied to no request, in parentheses.
     pub(super) fn unused_reason(&self) -> String {
         format!(" ({})", self.why_unused)
     }
 
-    /// What the counts of refused keys are.
+    /// The heading of the column of refusals per key.
     pub(super) const fn refused_title(&self) -> &'static str {
         if self.most_refused_exact {
             "refused"
@@ -178,7 +178,7 @@ impl LimitReport {
 }
 
 impl super::KeyReport {
-    /// The key by its values.
+    /// The key's attribute values, for display.
     pub(super) fn name(&self) -> String {
         if self.values.is_empty() {
             return "(global counter)".to_owned();
@@ -186,7 +186,7 @@ impl super::KeyReport {
         self.values.join(", ")
     }
 
-    /// How often it was refused, and how exact that is.
+    /// The number of refusals, as a range if it is an estimate.
     pub(super) fn count(&self) -> String {
         match self.too_high_by {
             0 => grouped(self.refused),

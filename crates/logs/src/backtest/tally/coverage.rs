@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tollgate_limit::{AMBIGUOUS_PATH, Attributes, Limit};
 
-/// What the requests so far have offered to one limit.
+/// Which of one limit's attributes the requests so far have had.
 #[derive(Debug)]
 pub(crate) struct Coverage {
     /// The limit's attributes that no request has had.

@@ -1,10 +1,7 @@
-//! Which keys are refused most.
+//! Finds the most refused keys with the Space-Saving algorithm.
 //!
-//! The space-saving sketch: exact for as many keys as it has places; with more the key with the fewest
-//! refusals gives its place, and its count, to the new one. So no key with more refusals than all divided
-//! by the places is missed, and each count is too high by at most what it says. Must not know of limits.
-//!
-//! Bound: as many keys as it is made for, of each at most [`MAX_SHOWN`] characters for each value.
+//! Counts are exact until the sketch is full. After that, a new key replaces the key with the fewest refusals
+//! and inherits its count as a possible overcount. Any key with more than `total / capacity` refusals is kept.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -12,15 +9,15 @@ use tollgate_limit::KeyHash;
 
 use crate::format::printable;
 
-/// The most characters that are kept of a value.
+/// Longer attribute values are truncated, which bounds the memory per key.
 const MAX_SHOWN: usize = 64;
 
-/// The keys that are refused most.
+/// A Space-Saving sketch of refusals per key.
 #[derive(Debug)]
 pub(crate) struct MostRefused {
     capacity: usize,
     keys: HashMap<KeyHash, Entry>,
-    /// The same keys by their refusals.
+    /// The same keys, ordered by count.
     by_count: BTreeSet<(u64, KeyHash)>,
     exact: bool,
 }
@@ -37,14 +34,12 @@ struct Entry {
 pub(crate) struct RefusedKey {
     /// The values of the key's attributes.
     pub(crate) values: Vec<String>,
-    /// How often it was refused.
     pub(crate) refused: u64,
-    /// What the count may be too high by.
+    /// The largest possible overcount in `refused`.
     pub(crate) too_high_by: u64,
 }
 
 impl MostRefused {
-    /// Nothing refused.
     pub(crate) fn new(capacity: usize) -> Self {
         Self {
             capacity: capacity.max(1),
@@ -54,12 +49,12 @@ impl MostRefused {
         }
     }
 
-    /// Whether every key has its own count.
+    /// Whether no key has been replaced, so that all counts are exact.
     pub(crate) const fn is_exact(&self) -> bool {
         self.exact
     }
 
-    /// Counts a refusal of a key that has these values.
+    /// Counts a refusal. `values` are the key's attribute values, for display.
     pub(crate) fn count(&mut self, key: KeyHash, values: impl Iterator<Item = impl AsRef<str>>) {
         if let Some(entry) = self.keys.get_mut(&key) {
             self.by_count.remove(&(entry.count, key));
@@ -87,7 +82,7 @@ impl MostRefused {
         self.keys.insert(key, entry);
     }
 
-    /// The keys with the most refusals, the most first; equal ones by their values.
+    /// The `wanted` most refused keys, in descending order. Ties are ordered by their values.
     pub(crate) fn top(&self, wanted: usize) -> Vec<RefusedKey> {
         let mut all: Vec<_> = self.keys.values().collect();
         all.sort_unstable_by(|one, other| {

@@ -1,55 +1,50 @@
-//! How much each key asks for at most in one period, and what most keys stay within.
+//! Tracks each key's peak demand per epoch-aligned period, and computes percentiles over the keys.
 //!
-//! Periods are aligned to the epoch. Must not know of limits: what is asked for is counted, admitted or
-//! not.
-//!
-//! Bound: as many keys as it is made for. With more, a part of the keys is kept, chosen by their hashes
-//! alone: half of them, a quarter, and so on. A key that is in the smaller part was in the larger one from
-//! its first request, so that each kept peak is exact, and the shares are those of a fair sample.
+//! Demand includes refused requests. When there are too many keys, the sample is halved by key hash, as often
+//! as needed. A key that remains has been tracked since its first request, so its peak is exact, and the
+//! percentiles are those of a uniform sample.
 
 use std::collections::HashMap;
 
 use tollgate_limit::{KeyHash, Nanos};
 
-/// Peaks of many keys.
+/// The peak demand of a sample of keys.
 #[derive(Debug)]
 pub(crate) struct Peaks {
     period: Nanos,
     max_keys: usize,
     keys: HashMap<KeyHash, Peak>,
-    /// Keys are kept whose hash ends in so many zeros.
+    /// A key is in the sample if its hash ends in this many zero bits.
     sample_bits: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Peak {
-    /// The period that was counted last.
+    /// The index of the period that `units` belongs to.
     period: u64,
     units: u64,
     most: u64,
 }
 
-/// What keys ask for at most in one period.
+/// The distribution of peak demand over keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeakSummary {
-    /// The period.
     pub(crate) period: Nanos,
-    /// Keys, or how many there are about.
+    /// The number of keys; an estimate unless `exact`.
     pub(crate) keys: u64,
-    /// Whether every key was looked at.
+    /// Whether the sample holds every key.
     pub(crate) exact: bool,
-    /// 99 % of keys ask for at most this.
+    /// The 99th percentile of the peaks.
     pub(crate) p99: u64,
-    /// 99.9 % of keys ask for at most this.
+    /// The 99.9th percentile of the peaks.
     pub(crate) p999: u64,
-    /// The most that a key asks for, of those looked at.
+    /// The highest peak in the sample.
     pub(crate) most: u64,
-    /// How many of the keys looked at have a peak of 0, 1, up to 3, up to 7, and so on.
+    /// A histogram of the sampled peaks, with the buckets 0, 1, 2-3, 4-7 and so on.
     pub(crate) histogram: Vec<u64>,
 }
 
 impl Peaks {
-    /// Nothing counted.
     pub(crate) fn new(period: Nanos, max_keys: usize) -> Self {
         Self {
             period,
@@ -59,7 +54,7 @@ impl Peaks {
         }
     }
 
-    /// Counts what a key asked for. Times must not go back.
+    /// Adds to a key's demand. `now` must not decrease.
     pub(crate) fn count(&mut self, now: Nanos, key: KeyHash, units: u64) {
         if !is_sampled(key, self.sample_bits) {
             return;
@@ -78,7 +73,7 @@ impl Peaks {
         }
     }
 
-    /// What most keys stay within; `None` if there was no key.
+    /// Returns `None` if no key was counted.
     pub(crate) fn summary(&self) -> Option<PeakSummary> {
         let mut peaks: Vec<u64> = self.keys.values().map(|peak| peak.most).collect();
         peaks.sort_unstable();
@@ -110,7 +105,7 @@ fn is_sampled(key: KeyHash, sample_bits: u32) -> bool {
     key.low().trailing_zeros() >= sample_bits
 }
 
-/// The least of the sorted values that so many thousandths of them are at most.
+/// The nearest-rank quantile of sorted values, given in thousandths.
 fn quantile(sorted: &[u64], thousandths: usize) -> u64 {
     let rank = sorted.len().saturating_mul(thousandths).div_ceil(1000);
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(0)

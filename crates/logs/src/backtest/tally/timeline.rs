@@ -1,18 +1,15 @@
-//! Requests over time, admitted and refused, in few equal steps.
-//!
-//! Must not know of limits. Bound: [`MAX_STEPS`].
+//! Counts admitted and refused requests over time, in about [`MAX_STEPS`] equal steps at most.
 
 use tollgate_limit::Nanos;
 
-/// The most steps of a timeline.
 const MAX_STEPS: u64 = 240;
-/// Lengths of steps that people read easily, in seconds.
+/// Round step lengths, in seconds.
 const STEP_SECONDS: [u64; 19] = [
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400,
     604_800,
 ];
 
-/// Counts of equal steps of time.
+/// A histogram of requests over time.
 #[derive(Clone, Debug)]
 pub(crate) struct Timeline {
     start: Nanos,
@@ -20,17 +17,15 @@ pub(crate) struct Timeline {
     steps: Vec<Step>,
 }
 
-/// What came in one step.
+/// The requests of one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Requests admitted.
     pub(crate) admitted: u64,
-    /// Requests refused.
     pub(crate) refused: u64,
 }
 
 impl Timeline {
-    /// The steps from the first request to the last one, aligned to the epoch.
+    /// Chooses an epoch-aligned step for requests from `first` to `last`.
     pub(crate) fn new(first: Nanos, last: Nanos) -> Self {
         let span = last.saturating_sub(first).as_nanos();
         let fits =
@@ -47,7 +42,6 @@ impl Timeline {
         }
     }
 
-    /// Counts a request.
     pub(crate) fn count(&mut self, now: Nanos, is_admitted: bool) {
         let step = now.saturating_sub(self.start).as_nanos() / self.step.as_nanos().max(1);
         let step = usize::try_from(step.min(MAX_STEPS)).unwrap_or(0);
@@ -65,7 +59,7 @@ impl Timeline {
         self.start
     }
 
-    /// How long a step is.
+    /// The length of a step.
     pub(crate) const fn step(&self) -> Nanos {
         self.step
     }

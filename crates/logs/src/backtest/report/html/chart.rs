@@ -1,7 +1,6 @@
-//! Bars as inline SVG.
+//! Bar charts as inline SVG.
 //!
-//! Knows nothing of limits but their capacity. Lengths are whole hundredths of the drawing's units, so
-//! that the same report is the same bytes everywhere.
+//! Lengths are integers in hundredths of an SVG unit, so a report has the same bytes on every platform.
 
 use maud::{Markup, html};
 use tollgate_limit::Nanos;
@@ -11,16 +10,16 @@ use crate::{
     format::{format_time, grouped},
 };
 
-/// A drawing's width and height, and the height of its bars.
+/// The width and height of a chart, and the height of its tallest bar.
 const WIDTH: u64 = 720;
 const HEIGHT: u64 = 170;
 const BAR_HEIGHT: u64 = 130;
-/// Where bars begin, below the number at the top.
+/// The margin above the bars, which holds the label of the maximum.
 const TOP: u64 = 18;
-/// Hundredths of a unit.
+/// Hundredths per SVG unit.
 const SCALE: u64 = 100;
 
-/// Requests over time.
+/// Admitted and refused requests over time, as stacked bars.
 pub(super) fn timeline(timeline: &Timeline) -> Markup {
     let steps = timeline.steps();
     let all = |step: &Step| step.admitted.saturating_add(step.refused);
@@ -51,7 +50,7 @@ pub(super) fn timeline(timeline: &Timeline) -> Markup {
     )
 }
 
-/// How many keys have peaks of 0, 1, up to 3, up to 7, and so on; those above the capacity apart.
+/// The histogram of peaks. Buckets above `capacity` have the colour of refusals.
 pub(super) fn peaks(histogram: &[u64], capacity: Option<u64>) -> Markup {
     let max = histogram.iter().copied().max().unwrap_or(0);
     let count = histogram.len() as u64;
@@ -84,11 +83,11 @@ fn chart(max: u64, content: Markup) -> Markup {
     }
 }
 
-/// A bar at one of several places, from one height to one above it, of the most that there is.
+/// The bar in column `column` of `columns`, from `from` to `from + length` on a scale that ends at `max`.
 fn bar(class: &str, (column, columns): (u64, u64), (from, length): (u64, u64), max: u64) -> Markup {
     let left_edge = |column: u64| WIDTH * SCALE * column / columns.max(1);
     let (left, right) = (left_edge(column), left_edge(column + 1));
-    // A tenth of its width lies between a bar and the next.
+    // Leave a tenth of the column as a gap.
     let width = (right - left) * 9 / 10;
     let (bottom, top) = (
         bar_height(from, max),
@@ -102,7 +101,7 @@ fn bar(class: &str, (column, columns): (u64, u64), (from, length): (u64, u64), m
     }
 }
 
-/// The height of a count, in hundredths.
+/// The height of `count` on a scale that ends at `max`, in hundredths.
 fn bar_height(count: u64, max: u64) -> u64 {
     let height = u128::from(count) * u128::from(BAR_HEIGHT * SCALE) / u128::from(max.max(1));
     u64::try_from(height)
@@ -114,7 +113,7 @@ fn hundredths(length: u64) -> String {
     format!("{}.{:02}", length / SCALE, length % SCALE)
 }
 
-/// The numbers that have so many binary digits.
+/// The smallest and largest number with this many binary digits.
 fn bucket_range(digits: u64) -> (u64, u64) {
     match digits {
         0 => (0, 0),
@@ -123,7 +122,7 @@ fn bucket_range(digits: u64) -> (u64, u64) {
     }
 }
 
-/// A power of two, short: 512, 4k, 2M.
+/// Abbreviates a power of two: 512, 4k, 2M.
 fn abbreviate(number: u64) -> String {
     for (unit, name) in [
         (1_u64 << 40, "T"),
