@@ -3,6 +3,7 @@
 mod logs;
 mod node;
 mod operator;
+mod policies;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -18,6 +19,7 @@ pub use self::{
         KeyArguments, KeysCommand, MembersCommand, OperatorTarget, SwitchArguments, SwitchName,
         SwitchState,
     },
+    policies::{PoliciesCheckArguments, PoliciesCommand},
 };
 
 /// The command line of `tollgate`.
@@ -277,39 +279,6 @@ pub struct CertsIssueArguments {
     /// Overwrite existing certificate and key files
     #[arg(long)]
     pub replace: bool,
-}
-
-/// Validate and inspect policy files.
-#[derive(Debug, Subcommand)]
-pub enum PoliciesCommand {
-    /// Validate a policy file and show which limits apply to a request
-    Check(PoliciesCheckArguments),
-}
-
-/// Arguments of `tollgate policies check`.
-#[derive(Debug, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "command line flags")]
-pub struct PoliciesCheckArguments {
-    /// The policy file, or with --envoy a folder of YAML files
-    pub file: PathBuf,
-    /// The request, such as ip=192.0.2.1 'path=/a?page=2' header.x-api-key=k1
-    #[arg(value_name = "NAME=VALUE", value_parser = pair)]
-    pub attributes: Vec<(String, String)>,
-    /// Use the values as /v1/check does, instead of normalising them as forward-auth does
-    #[arg(long)]
-    pub as_given: bool,
-    /// Exit with status 2 if the file has warnings
-    #[arg(long)]
-    pub strict: bool,
-    /// Check a folder of envoyproxy/ratelimit configuration instead of a policy file
-    #[arg(long)]
-    pub envoy: bool,
-    /// Allow one Envoy domain in several files
-    #[arg(long, requires = "envoy")]
-    pub merge_domains: bool,
-    /// Explain which rule of this Envoy domain matches the NAME=VALUE entries
-    #[arg(long, requires = "envoy")]
-    pub domain: Option<String>,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
