@@ -10,8 +10,6 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use tollgate_api::duration;
 
-use crate::http_client::NodeUrl;
-
 pub use self::{
     logs::{BacktestArguments, LogMapping, MoreLogs, ReplayArguments},
     node::NodeArguments,
@@ -21,6 +19,7 @@ pub use self::{
     },
     policies::{PoliciesCheckArguments, PoliciesCommand},
 };
+use crate::http_client::NodeUrl;
 
 /// The command line of `tollgate`.
 #[derive(Debug, Parser)]

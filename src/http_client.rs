@@ -185,13 +185,13 @@ impl Connection {
                 .build()
                 .map_err(|error| self.unreachable(&error))?,
         };
-        let answer = timeout(CALL_TIMEOUT, self.exchange(&client, call))
+        let response = timeout(CALL_TIMEOUT, self.exchange(&client, call))
             .await
             .map_err(|_elapsed| CallError::Timeout {
                 url: self.url.to_string(),
             })??;
         self.client = Some(client);
-        Ok(answer)
+        Ok(response)
     }
 
     async fn exchange(&self, client: &Client, call: Call<'_>) -> Result<Answer, CallError> {

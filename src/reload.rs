@@ -21,11 +21,10 @@ use std::{
 };
 
 use self::debounce::{Content, Debouncer, Poll};
-use crate::config::{ConfigError, Digest};
-
 pub(crate) use self::{
     certificates::CertificateSource, grpc::GrpcFiles, policies::PolicySource, secret::SecretSource,
 };
+use crate::config::{ConfigError, Digest};
 
 /// The polling interval while the files are unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

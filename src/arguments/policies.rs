@@ -36,13 +36,10 @@ pub struct PoliciesCheckArguments {
     pub domain: Option<String>,
 }
 
-/// The command line as clap parses it. After `--envoy=DIR`, `file` holds the first attribute.
+/// The command line as clap parses it. After `--envoy=DIR`, `file` holds the first attribute, so
+/// [`positionals`] reassigns the values.
 #[derive(Args)]
 #[expect(clippy::struct_excessive_bools, reason = "command line flags")]
-#[expect(
-    dead_code,
-    reason = "`positionals` reads the first two fields in command line order"
-)]
 struct RawCheckArguments {
     /// The policy file, or with --envoy a folder of YAML files
     #[arg(required_unless_present = "envoy")]

@@ -211,10 +211,10 @@ mod tests {
     use super::ClusterResponse;
 
     fn cluster(more: serde_json::Value) -> ClusterResponse {
-        let mut answer = json!({"self": "n1", "placement": "p", "policies": "a", "members": []});
-        let (into, more) = (answer.as_object_mut(), more.as_object().cloned());
+        let mut response = json!({"self": "n1", "placement": "p", "policies": "a", "members": []});
+        let (into, more) = (response.as_object_mut(), more.as_object().cloned());
         into.unwrap().extend(more.unwrap());
-        serde_json::from_value(answer).unwrap()
+        serde_json::from_value(response).unwrap()
     }
 
     #[test]
@@ -261,8 +261,8 @@ mod tests {
             member("n2", Some("b")),
             member("n3", None),
         ];
-        let answer = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
-        let cluster: ClusterResponse = serde_json::from_value(answer).unwrap();
+        let response = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
+        let cluster: ClusterResponse = serde_json::from_value(response).unwrap();
         assert_eq!(cluster.with_other_policies(), ["n2"]);
     }
 }

@@ -16,7 +16,13 @@ use std::{
 use tollgate_limit::NodeId;
 use tollgate_node::{Clients, InlineLimits, NodeOptions, Seed, Timeouts};
 
+pub use self::front_ends::{
+    Addresses, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings, RedisSettings,
+    SocketSettings,
+};
+pub use self::identity::{Identity, SecretOrigin};
 use self::raw::RawNode;
+pub use self::{persistence::PersistenceSettings, raw::ChargeRefused};
 use super::{
     ClusterFile, DEFAULTS, Environment, PolicyFile,
     error::ConfigError,
@@ -24,13 +30,6 @@ use super::{
     values::{self, ValueError},
 };
 use crate::http_client::NodeUrl;
-
-pub use self::front_ends::{
-    Addresses, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings, RedisSettings,
-    SocketSettings,
-};
-pub use self::identity::{Identity, SecretOrigin};
-pub use self::{persistence::PersistenceSettings, raw::ChargeRefused};
 
 /// The `node.toml` of a node that runs without one.
 const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";

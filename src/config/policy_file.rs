@@ -18,6 +18,7 @@ use std::{
 
 use tollgate_limit::{AttributeRules, HashKey, Policies};
 
+pub use self::settings::{PolicySettings, Settings};
 use self::{
     limit::add_limit,
     lint::Linter,
@@ -27,8 +28,6 @@ use super::{
     error::ConfigError,
     source::{Digest, Source},
 };
-
-pub use self::settings::{PolicySettings, Settings};
 
 /// The validated `policies.toml`.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use tracing_subscriber::EnvFilter;
 
 /// The QUIC port of a seed that names none.
 const DEFAULT_PORT: u16 = 7601;
-/// Less than the five minutes after which a node starts without a fresh answer.
+/// Below the five minutes after which a node starts without a fresh DNS response.
 const MAX_DNS_TTL: Duration = Duration::from_secs(240);
 
 /// The address that a node advertises to its peers.

@@ -57,8 +57,8 @@ async fn is_ready(nodes: &mut [Connection]) -> bool {
 }
 
 async fn ready_placement(node: &mut Connection, wanted: usize) -> Option<String> {
-    let answer = node.call(Call::read("/v1/cluster")).await.ok()?;
-    let cluster: ClusterResponse = serde_json::from_slice(&answer.body).ok()?;
+    let response = node.call(Call::read("/v1/cluster")).await.ok()?;
+    let cluster: ClusterResponse = serde_json::from_slice(&response.body).ok()?;
     let is_moving = cluster.handoff.slots_in + cluster.handoff.slots_out > 0;
     (cluster.active() == wanted && !is_moving).then_some(cluster.placement)
 }

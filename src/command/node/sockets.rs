@@ -175,7 +175,7 @@ pub(super) fn check_address_family(
         match seed {
             Seed::Address(address) if *address == advertise => {}
             Seed::Address(address) if !supports_family(listen, *address) => {
-                unreachable.push(address)
+                unreachable.push(address);
             }
             Seed::Address(_) | Seed::Name { .. } => has_usable_seed = true,
         }
