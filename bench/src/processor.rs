@@ -99,15 +99,15 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_used_time() {
+    fn cpu_time_grows_with_work() {
         let busy = |rounds: u64| (0..rounds).fold(0_u64, |sum, n| std::hint::black_box(sum ^ n));
         let process = std::process::id();
         let before = cpu_seconds(&[process]).unwrap();
-        // Tens of clock ticks of work on any machine.
-        let mut after = before;
-        while after < before + 0.05 {
+        // A billion rounds take well over 50 ms on any machine.
+        let has_grown = (0..100).any(|_| {
             busy(10_000_000);
-            after = cpu_seconds(&[process]).unwrap();
-        }
+            cpu_seconds(&[process]).unwrap() >= before + 0.05
+        });
+        assert!(has_grown, "the CPU time stayed near {before} s");
     }
 }
