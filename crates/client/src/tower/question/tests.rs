@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use http::{HeaderName, HeaderValue, Request, request::Parts};
 use proptest::prelude::*;
-use tollgate_limit::{Attributes, MAX_UNITS, MAX_VALUE_LENGTH};
+use tollgate_limit::{Attributes, MAX_UNITS, MAX_VALUE_LENGTH, Repeated};
 
 use super::{Description, DescriptionError, Question};
 use crate::{Check, Pairs, Subject};
@@ -128,6 +128,33 @@ fn requests_are_normalised_as_in_forward_auth() {
         told(&description.with_raw_path().check(&parts)).1[1].1,
         "/x/..//%61%2fb"
     );
+}
+
+#[test]
+fn with_repeated_selects_the_value_of_a_header_parameter_and_cookie() {
+    let description = Description::default()
+        .with_headers([HeaderName::from_static("x-tenant")])
+        .unwrap();
+    let description = description.with_query(["k"]).unwrap();
+    let description = description.with_cookies(["id"]).unwrap();
+    let request = Request::get("/?k=a&k=b").header("cookie", "id=a; id=b");
+    let parts = head(request.header("x-tenant", "a").header("x-tenant", "b"));
+    let with = |repeated| description.clone().with_repeated(repeated);
+    for (description, value) in [
+        (description.clone(), "a"),
+        (with(Repeated::First), "a"),
+        (with(Repeated::Last), "b"),
+        (with(Repeated::Join), "a, b"),
+    ] {
+        let expected = pairs(&[
+            ("method", "GET"),
+            ("path", "/"),
+            ("header.x-tenant", value),
+            ("query.k", value),
+            ("cookie.id", value),
+        ]);
+        assert_eq!(told(&description.check(&parts)).1, expected);
+    }
 }
 
 #[test]
