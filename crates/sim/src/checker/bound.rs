@@ -9,8 +9,8 @@ use std::fmt;
 use tollgate_limit::{Algorithm, Alignment, Nanos, OldestSlice, SlidingWindow};
 
 use super::{
-    allowance::{Allowance, sum},
-    key_history::KeyHistory,
+    allowance::Allowance,
+    key_history::{KeyHistory, sum},
     violation::Violation,
 };
 use crate::history::Answer;

@@ -7,9 +7,10 @@
 use tollgate_limit::{DecidedBy, Nanos, NodeId, SEND_AFTER};
 use tollgate_wire::identity::BootId;
 
-use super::{
-    allowance::{MIN_REPLICATED_WINDOW, REPLICATION_POLL, sum},
-    key_history::KeyHistory,
+use super::key_history::{
+    KeyHistory,
+    replication::{MIN_REPLICATED_WINDOW, REPLICATION_POLL, concerns},
+    sum,
 };
 use crate::history::{Answer, Copied, Fault};
 
@@ -167,15 +168,5 @@ fn involves(fault: &Fault, it: &NodeId) -> bool {
             node == it
         }
         Fault::Cut { from, to, .. } => from == it || to == it,
-    }
-}
-
-/// Whether a fault affects one of two nodes or the link between them.
-pub(super) fn concerns(fault: &Fault, one: &NodeId, other: &NodeId) -> bool {
-    match fault {
-        Fault::Crash { node, .. } | Fault::Pause { node, .. } | Fault::Accused { node, .. } => {
-            node == one || node == other
-        }
-        Fault::Cut { from, to, .. } => (from == one && to == other) || (from == other && to == one),
     }
 }

@@ -1,11 +1,16 @@
 //! The events of one key in a history, sorted, with the queries that the checks share.
 
+pub(super) mod replication;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use tollgate_limit::{Nanos, NodeId, Rule};
 
-use super::allowance::{is_unreplicated, peak_arrivals};
+use self::replication::is_unreplicated;
 use crate::history::{Amend, Amended, Answer, Copied, Fault, Held, History, Said};
+
+/// Within this time of a fault, all but one of the nodes that decide a key mark their responses degraded.
+const DETECTION: Nanos = Nanos::from_millis(2_000);
 
 /// One key of a history.
 #[derive(Debug)]
@@ -186,4 +191,26 @@ impl<'a> KeyHistory<'a> {
             .map(|amend| amend.answered.unwrap_or(Nanos::MAX))
             .max()
     }
+}
+
+/// The admitted units of these answers.
+pub(super) fn sum<'a>(answers: impl Iterator<Item = &'a Answer>) -> u64 {
+    let units = answers.map(Answer::admitted);
+    units.fold(0, u64::saturating_add)
+}
+
+/// The most units that are requested in any interval of [`DETECTION`]. `answers` are sorted by arrival.
+fn peak_arrivals(answers: &[&Answer]) -> u64 {
+    let mut expiring = answers.iter().peekable();
+    let (mut inside, mut peak) = (0_u64, 0);
+    for answer in answers {
+        inside = inside.saturating_add(answer.cost);
+        while let Some(old) =
+            expiring.next_if(|it| it.asked.saturating_add(DETECTION) < answer.asked)
+        {
+            inside = inside.saturating_sub(old.cost);
+        }
+        peak = peak.max(inside);
+    }
+    peak
 }
