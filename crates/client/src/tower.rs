@@ -40,7 +40,6 @@ mod clock;
 mod config;
 mod families;
 mod gate;
-mod problem;
 mod question;
 mod rates;
 mod refusal;

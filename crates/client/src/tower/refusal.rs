@@ -6,9 +6,9 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use tollgate_limit::{Nanos, Outcome, Reason};
 
-use super::problem;
 use crate::{Answer, Fault, LimitAnswer};
 
+mod problem;
 #[cfg(test)]
 mod tests;
 

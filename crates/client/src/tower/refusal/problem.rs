@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde::Serialize;
 
-use super::refusal::Refusal;
+use super::Refusal;
 use crate::{Answer, Fault, LimitAnswer};
 
 #[derive(Serialize)]
