@@ -1,14 +1,17 @@
-//! The way to one peer: what this node asks it, and what it hears.
+//! The client side of the peer protocol: sends requests to one peer and matches its replies.
 //!
-//! A [`Link`] lives as long as the peer is a member. Its connection comes and goes; the rules of when
-//! to ask, when to give up and when to ask again are `cluster`'s. All requests share one stream,
-//! which keeps them in order and in few packets, and one timer.
+//! A [`Link`] exists for as long as the peer is a member, and outlives its connections. All requests share
+//! one timer and one stream, which keeps them in order and in few packets. The circuit breaker and the retry
+//! rules are state machines of `tollgate_cluster`.
 //!
-//! Invariants: an ask that was taken is told exactly one [`Response`]; nothing waits for a peer whose
-//! breaker is open; numbers are dense and never used twice for different checks; an amendment that was
-//! taken is sent while the peer answers, repeated until the peer has it or its time is over, and goes back to
-//! the adjustments if the peer does not own the slot, has restarted or is no member any more (there a give-back
-//! becomes a refund: the slice that it names was the other owner's).
+//! Invariants:
+//! - Every request that was sent gets exactly one [`Response`].
+//! - No request waits for a peer whose breaker is open.
+//! - Request numbers are consecutive, and two different checks never share one.
+//! - An accepted adjustment is sent only while the link is usable, and is retransmitted until the peer
+//!   acknowledges it or it expires. It returns to the node's [`AdjustmentQueue`] if the peer does not own the
+//!   slot, restarts or leaves. A rollback then becomes a refund, because its slice number is valid only on
+//!   the original owner.
 
 mod connection;
 mod health;
@@ -41,7 +44,7 @@ pub(crate) use self::{
 };
 use self::{
     late_replies::LateReplies,
-    send_queue::{Lane, LaneFull},
+    send_queue::{SendQueue, SendQueueFull},
 };
 use crate::{
     activity::Activity,
@@ -52,48 +55,49 @@ use crate::{
     transport::Tunnel,
 };
 
-/// Amendments are numbered apart from asks: their ids have this bit.
-const AMEND: u64 = 1 << 63;
-/// The id of a ping is this bit and the instant at which it was sent.
-const PING: u64 = 1 << 62;
-/// The id of what is told of switches.
-const SWITCHES: u64 = AMEND - 2;
+/// The frame id of an adjustment is this bit plus its sequence number.
+const ADJUSTMENT_BIT: u64 = 1 << 63;
+/// The frame id of a ping is this bit plus its send time.
+const PING_BIT: u64 = 1 << 62;
+/// The frame id of a switches update.
+const SWITCHES_ID: u64 = ADJUSTMENT_BIT - 2;
 
-/// The id of a status.
-const STATUS: u64 = AMEND - 3;
+/// The frame id of a member status.
+const STATUS_ID: u64 = ADJUSTMENT_BIT - 3;
 
-/// A peer that has owed a response for this long may not be receiving either.
+/// A peer counts as unresponsive once a reply has been outstanding for this long.
 const SILENT_AFTER: Nanos = Nanos::from_millis(500);
 
-/// The way to one peer.
+/// The connection, circuit breaker and outstanding requests for one peer.
 #[derive(Debug)]
 pub(crate) struct Link {
     peer: NodeId,
-    /// Its number: see [`Hello`](tollgate_wire::peer::Hello).
+    /// Unique among this node's links; see [`Hello`](tollgate_wire::peer::Hello).
     number: u64,
     clock: TokioClock,
     adjustments: Arc<AdjustmentQueue>,
     switches: Arc<SwitchBoard>,
-    /// Whether the peer has yet to be told how they stand, since the stream took nothing.
-    owes_switches: AtomicBool,
+    /// Set if a switches update did not fit the send queue. The next tick sends it.
+    switches_pending: AtomicBool,
     statuses: Arc<StatusBoard>,
     /// The same for this node's status.
-    owes_status: AtomicBool,
+    status_pending: AtomicBool,
     /// The protocol version of the latest connection.
     version: AtomicU8,
-    lane: Lane,
+    send_queue: SendQueue,
     state: Mutex<State>,
-    /// Mirrors the breaker and the connection, for those who only want to know.
+    /// Whether the link is connected and its breaker is closed. Readable without the lock.
     usable: AtomicBool,
     became_usable: Notify,
+    /// Wakes the timeout task when the earliest deadline changes.
     timer: Notify,
     activity: Arc<Activity>,
-    /// Mirrors [`Health::round_trip`] for the path of a check.
+    /// A copy of [`Health::round_trip`] that checks read without the lock.
     round_trip: AtomicU64,
     pub(crate) counters: LinkCounters,
 }
 
-/// What all links of a node share.
+/// The state that all links of a node share.
 pub(crate) struct LinkContext {
     pub(crate) clock: TokioClock,
     pub(crate) adjustments: Arc<AdjustmentQueue>,
@@ -102,16 +106,13 @@ pub(crate) struct LinkContext {
     pub(crate) activity: Arc<Activity>,
 }
 
-/// What one link counts.
+/// The metrics of one link.
 #[derive(Debug, Default)]
 pub(crate) struct LinkCounters {
-    /// From asking to hearing, of those that were heard.
+    /// The time from request to reply, for replies that arrived in time.
     pub(crate) latencies: Latencies,
-    /// Asks that nobody answered in time.
     pub(crate) timeouts: Counter,
-    /// Times that the breaker opened.
     pub(crate) openings: Counter,
-    /// Connections made.
     pub(crate) connects: Counter,
 }
 
@@ -121,42 +122,44 @@ struct State {
     in_flight: InFlight<Waiter>,
     breaker: Breaker,
     next_number: u64,
-    /// Each with its room among the adjustments, if it has some: free again when the peer has it.
+    /// Unacknowledged adjustments. Each may hold a reservation in the node's [`AdjustmentQueue`], which is
+    /// released on acknowledgement.
     amendments: AmendQueue<Option<Reservation>>,
-    /// Whether the peer is no member any more: then nothing is taken.
+    /// Set when the peer has left the cluster. New adjustments are then rejected.
     is_retired: bool,
     /// Whether an "unsupported" response was logged for this connection.
     logged_unsupported: bool,
-    /// A dropped rollback is not logged again before then.
-    quiet_until: Nanos,
+    /// Suppresses the warning about dropped rollbacks until this time.
+    next_rollback_warning: Nanos,
     late: LateReplies,
     health: Health,
     connected_at: Nanos,
-    /// Opened when it is first needed.
+    /// Opened on first use.
     tunnel: Option<Tunnel>,
     fingerprints: Option<Fingerprints>,
 }
 
-/// What a peer goes by, as it told last.
+/// The fingerprints of a peer's placement and policies, from its latest pong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprints {
     pub(crate) placement: u64,
     pub(crate) policies: u64,
 }
 
+/// The caller of a request in flight.
 #[derive(Debug)]
 struct Waiter {
-    tell: oneshot::Sender<Response>,
+    reply_to: oneshot::Sender<Response>,
     /// The deadline after an interim response.
     extended_deadline: Nanos,
 }
 
-/// Limits of one check that a peer is asked to decide in one step.
+/// The limits of one check that one peer decides atomically.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Group<'a> {
     pub(crate) asks: &'a [Ask],
     pub(crate) mode: Mode,
-    /// Whether others decide the rest of the check: then what is charged may go back.
+    /// Whether other nodes decide the rest of the check, so that the charge may be rolled back.
     pub(crate) is_provisional: bool,
 }
 
@@ -173,36 +176,34 @@ pub(crate) struct PeerCheck<'a> {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Response {
-    /// It was decided, by the peer as owner or by who is named; heard at this instant.
+    /// The arrival time, the decider (`None` if it is the peer, as owner) and the verdicts.
     Verdicts(Nanos, Option<Said>, SmallVec<[Verdict; 1]>),
-    /// The owner told the state of a counter.
+    /// The state of a counter, in reply to [`Link::read`].
     Counter(Option<Verdict>),
-    /// It did not.
     Failed(Failure),
 }
 
-/// An ask that was taken.
+/// A request in flight.
 #[derive(Debug)]
 pub(crate) struct SentRequest {
-    /// Its number: the same check is asked again by it.
+    /// A retry of the same check reuses this number, so that the peer can deduplicate it.
     pub(crate) number: u64,
-    /// The boot of the peer that it was for. A reply to a boot that is gone by then is no other's: the
-    /// error is to give nothing back.
+    /// The peer's boot when the request was sent. If the peer has restarted since, a rollback for this boot
+    /// is not applied as such, so the error is an over-count.
     pub(crate) boot: BootId,
-    /// Tells what became of it.
     pub(crate) response: oneshot::Receiver<Response>,
 }
 
-/// A link did not take a change of a counter: too much is outstanding, or the peer is no member any more.
-/// Its room is given back.
+/// The adjustment was not queued: the queue is full, the adjustment has expired, or the peer has left.
+/// Returns the caller's reservation.
 #[derive(Debug)]
 pub(crate) struct AdjustmentRejected(pub(crate) Option<Reservation>);
 
 impl Link {
-    /// The way to this boot of a peer; what the peer does not take goes to the adjustments.
+    /// Creates a link that is not connected yet; [`run`] connects it.
     pub(crate) fn new(peer: NodeId, boot: BootId, number: u64, context: LinkContext) -> Self {
         let LinkContext {
             clock,
@@ -217,11 +218,11 @@ impl Link {
             clock,
             adjustments,
             switches,
-            owes_switches: AtomicBool::new(false),
+            switches_pending: AtomicBool::new(false),
             statuses,
-            owes_status: AtomicBool::new(false),
+            status_pending: AtomicBool::new(false),
             version: AtomicU8::new(0),
-            lane: Lane::default(),
+            send_queue: SendQueue::default(),
             state: Mutex::new(State {
                 connection: None,
                 in_flight: InFlight::new(),
@@ -230,7 +231,7 @@ impl Link {
                 amendments: AmendQueue::new(boot),
                 is_retired: false,
                 logged_unsupported: false,
-                quiet_until: Nanos::ZERO,
+                next_rollback_warning: Nanos::ZERO,
                 late: LateReplies::default(),
                 health: Health::default(),
                 connected_at: Nanos::ZERO,
@@ -246,12 +247,10 @@ impl Link {
         }
     }
 
-    /// The peer.
     pub(crate) const fn peer(&self) -> &NodeId {
         &self.peer
     }
 
-    /// The id of the request with this number.
     pub(crate) const fn request_id(&self, number: u64) -> RequestId {
         RequestId {
             link: self.number,
@@ -259,7 +258,6 @@ impl Link {
         }
     }
 
-    /// Its number among this node's links.
     pub(crate) const fn number(&self) -> u64 {
         self.number
     }
@@ -268,12 +266,12 @@ impl Link {
         self.version.load(Ordering::Relaxed) >= version
     }
 
-    /// Whether an ask would be sent now.
+    /// Whether the link is connected and its breaker is closed.
     pub(crate) fn is_usable(&self) -> bool {
         self.usable.load(Ordering::Acquire)
     }
 
-    /// Whether the peer would receive what is sent now, as far as its responses show.
+    /// Whether the link is usable and no reply is long overdue.
     pub(crate) fn is_responsive(&self, now: Nanos) -> bool {
         self.is_usable() && self.health().silence(now) <= SILENT_AFTER
     }
@@ -302,7 +300,7 @@ impl Link {
         self.state.lock().fingerprints
     }
 
-    /// Waits until an ask would be sent. Cancel safe.
+    /// Waits until the link is usable. Cancel safe.
     pub(crate) async fn usable(&self) {
         loop {
             let became_usable = self.became_usable.notified();
@@ -331,7 +329,7 @@ impl Link {
         let extended_deadline = extended_deadline
             .filter(|_| self.supports(PENDING_VERSION))
             .unwrap_or(deadline);
-        let (asked, was_first) = self.enter(now, deadline, extended_deadline, repeats)?;
+        let (sent, is_earliest) = self.register(now, deadline, extended_deadline, repeats)?;
         let head = CheckHead {
             budget_micros: budget_micros(now, extended_deadline),
             mode,
@@ -339,7 +337,7 @@ impl Link {
             asks: u8::try_from(asks.len()).ok()?,
             way,
         };
-        let put = self.lane.put(|writer| {
+        let queued = self.send_queue.put(|writer| {
             let mut shaped = SmallVec::<[PeerAsk; 2]>::new();
             for ask in asks {
                 let shape = writer.shape(&ask.rule)?;
@@ -347,35 +345,33 @@ impl Link {
             }
             if let Some(trace) = trace {
                 let request = Request::Trace(trace);
-                writer.frame(asked.number, deadline, |body| put_request(body, &request))?;
+                writer.frame(sent.number, deadline, |body| put_request(body, &request))?;
             }
-            writer.frame(asked.number, deadline, |body| {
-                put_check(body, &head, shaped)
-            })
+            writer.frame(sent.number, deadline, |body| put_check(body, &head, shaped))
         });
-        self.entered(asked, was_first, put)
+        self.finish_send(sent, is_earliest, queued)
     }
 
-    /// Asks the peer for the state of a counter.
+    /// Requests the state of a counter. Returns `None` as [`send`](Self::send) does.
     pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<SentRequest> {
-        let (asked, was_first) = self.enter(now, deadline, deadline, None)?;
-        let put = self.lane.put(|writer| {
+        let (sent, is_earliest) = self.register(now, deadline, deadline, None)?;
+        let queued = self.send_queue.put(|writer| {
             let shape = writer.shape(&ask.rule)?;
             let request = Request::Read(PeerAsk::new(shape, ask.key, ask.cost));
-            writer.frame(asked.number, deadline, |body| put_request(body, &request))
+            writer.frame(sent.number, deadline, |body| put_request(body, &request))
         });
-        self.entered(asked, was_first, put)
+        self.finish_send(sent, is_earliest, queued)
     }
 
-    /// Takes an ask into those in flight, with whether the timer must be set anew.
-    fn enter(
+    /// Registers a request as in flight. Also returns whether its deadline is now the earliest.
+    fn register(
         &self,
         now: Nanos,
         deadline: Nanos,
         extended_deadline: Nanos,
         number: Option<u64>,
     ) -> Option<(SentRequest, bool)> {
-        let (tell, response) = oneshot::channel();
+        let (reply_to, response) = oneshot::channel();
         let mut state = self.state.lock();
         if !self.is_usable() {
             return None;
@@ -393,35 +389,36 @@ impl Link {
                 now,
                 deadline,
                 Waiter {
-                    tell,
+                    reply_to,
                     extended_deadline,
                 },
             )
             .ok()?;
-        state.health.expect(now);
-        let is_first = timer.is_none_or(|timer| deadline < timer);
-        let asked = SentRequest {
+        state.health.expect_response(now);
+        let is_earliest = timer.is_none_or(|timer| deadline < timer);
+        let sent = SentRequest {
             number,
             boot: state.amendments.owner(),
             response,
         };
-        Some((asked, is_first))
+        Some((sent, is_earliest))
     }
 
-    fn entered(
+    /// Restarts the timer if needed, or unregisters the request if its frame was not queued.
+    fn finish_send(
         &self,
-        asked: SentRequest,
-        was_first: bool,
-        put: Result<(), LaneFull>,
+        sent: SentRequest,
+        is_earliest: bool,
+        queued: Result<(), SendQueueFull>,
     ) -> Option<SentRequest> {
-        if put.is_err() {
-            self.state.lock().in_flight.take(asked.number);
+        if queued.is_err() {
+            self.state.lock().in_flight.take(sent.number);
             return None;
         }
-        if was_first {
+        if is_earliest {
             self.timer.notify_one();
         }
-        Some(asked)
+        Some(sent)
     }
 }
 

@@ -1,8 +1,10 @@
-//! The connection under a link: dialled, kept, and dialled again when it is gone.
+//! Keeps a link connected: dials with backoff, runs the stream's reader and writer, and replaces old
+//! connections.
 //!
-//! The caller dials, so each pair of nodes has two connections. A lost connection opens the breaker
-//! and tells all in flight; a new one is pinged at once, and the answer closes the breaker. A connection that is too
-//! old is replaced without that: the next one is up before it goes, and what was asked on it is still heard.
+//! Each node dials the connection for its own requests, so two nodes have two connections. Losing a
+//! connection opens the breaker and fails all requests in flight. A new connection is pinged at once, and the
+//! pong closes the breaker. A connection that reaches its maximum age is replaced without failures: the new
+//! one opens first, and the old one stays open for the outstanding replies.
 
 use std::{
     fmt::Debug,
@@ -26,7 +28,7 @@ use tollgate_wire::{
 };
 use tracing::{debug, info, warn};
 
-use super::{Link, Response, State, send_queue::Outlet, timer};
+use super::{Link, Response, State, send_queue::StreamHandle, timer};
 use crate::{
     adjustment_queue::Reservation,
     clock::Clock as _,
@@ -44,8 +46,8 @@ use crate::{
 const FIRST_BACKOFF: Duration = Duration::from_millis(20);
 /// The longest wait before dialling again.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
-/// Sets the randomness of ages apart from that of waits.
-const AGES: u64 = 0x6167_6573;
+/// Mixed into the seed, so that connection ages are independent of the backoff jitter.
+const AGE_SEED: u64 = 0x6167_6573;
 
 /// Runs the replication stream, which shares a link's connection.
 pub(crate) trait Replicate: Debug + Send + Sync {
@@ -66,26 +68,30 @@ pub(crate) struct Dialler {
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) hello: Hello,
     pub(crate) seed: u64,
-    /// What was asked is answered within this, or not at all.
-    pub(crate) answered_within: Duration,
+    /// How long a replaced connection stays open for outstanding replies.
+    pub(crate) drain_timeout: Duration,
 }
 
-/// Keeps `link` connected to the peer that `identity` tells, until its sender is dropped.
+/// Keeps `link` connected to the peer's current address, until the sender of `identity` is dropped.
 pub(crate) async fn run(link: Arc<Link>, dialler: Dialler, identity: watch::Receiver<Identity>) {
-    keep(&link, &dialler, identity).await;
+    reconnect_loop(&link, &dialler, identity).await;
     link.retire();
 }
 
-async fn keep(link: &Arc<Link>, dialler: &Dialler, mut identity: watch::Receiver<Identity>) {
+async fn reconnect_loop(
+    link: &Arc<Link>,
+    dialler: &Dialler,
+    mut identity: watch::Receiver<Identity>,
+) {
     let mut tasks = JoinSet::new();
     tasks.spawn_on(timer::run(Arc::clone(link)), &dialler.transport.workers);
     let mut random = StdRng::seed_from_u64(dialler.seed);
     let mut backoff = FIRST_BACKOFF;
     loop {
         let peer = identity.borrow_and_update().clone();
-        link.handle_owner(peer.boot);
+        link.handle_boot(peer.boot);
         let dial = dialler.pacer.run(async {
-            link.state.lock().health.expect(link.clock.now());
+            link.state.lock().health.expect_response(link.clock.now());
             connect(dialler, &peer).await
         });
         let connected = tokio::select! {
@@ -100,8 +106,8 @@ async fn keep(link: &Arc<Link>, dialler: &Dialler, mut identity: watch::Receiver
             link.handle_rejected();
         }
         if let Ok(Some(connected)) = connected {
-            match converse(link, dialler, connected, (&mut identity, &peer)).await {
-                End::Gone => return,
+            match run_sessions(link, dialler, connected, (&mut identity, &peer)).await {
+                End::Removed => return,
                 End::NewAddress => {
                     backoff = FIRST_BACKOFF;
                     continue;
@@ -123,25 +129,25 @@ async fn keep(link: &Arc<Link>, dialler: &Dialler, mut identity: watch::Receiver
     }
 }
 
-/// Why a conversation ended.
+/// Why a link lost its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
-    /// The peer is no member any more.
-    Gone,
-    /// The peer is reached elsewhere now.
+    /// The peer is no longer a member.
+    Removed,
+    /// The peer's address has changed.
     NewAddress,
     /// The connection broke.
     Lost,
-    /// The peer leaves the cluster, or this node does.
+    /// The peer or this node is shutting down.
     Leaving,
-    /// The connection ended before the peer had answered anything: it looks at a certificate only when its own side
-    /// of the connection stands.
+    /// The connection ended before the first reply. The peer checks this node's certificate only after the
+    /// handshake, so this is how a refusal appears.
     Refused,
 }
 
 type Streams = (SendStream, RecvStream);
 
-/// A connection on which nothing was asked yet.
+/// A new connection and its request stream.
 type Connected = (Connection, Streams);
 
 /// Returns `None` if the connection ended right after the handshake.
@@ -160,98 +166,108 @@ async fn open_streams(connection: &Connection, hello: &Hello) -> Option<Streams>
     Some((send, receive))
 }
 
-/// The connection that takes the place of `last` when that one is too old.
-async fn next(dialler: Dialler, last: Connection, age: Duration, peer: Identity) -> Connected {
-    max_age::outlived(&last, age).await;
+/// Waits until `last` is due for replacement, then dials a new connection.
+async fn dial_replacement(
+    dialler: Dialler,
+    last: Connection,
+    age: Duration,
+    peer: Identity,
+) -> Connected {
+    max_age::replacement_due(&last, age).await;
     loop {
         if let Ok(Some(connected)) = connect(&dialler, &peer).await {
             return connected;
         }
-        // The old one is good until the other side ends it.
+        // The old connection remains usable until the peer closes it.
         tokio::time::sleep(LONGEST_BACKOFF).await;
     }
 }
 
-/// Speaks to the peer for as long as it can be reached there, on one connection after the other.
-async fn converse(
+/// Serves the link on one connection and its replacements, until one fails or the peer moves or leaves.
+async fn run_sessions(
     link: &Arc<Link>,
     dialler: &Dialler,
     connected: Connected,
     (identity, peer): (&mut watch::Receiver<Identity>, &Identity),
 ) -> End {
-    let mut random = StdRng::seed_from_u64(dialler.seed ^ AGES ^ link.number());
-    let mut follow_up = |last: &Connection| {
-        let age = max_age::of_dialler(dialler.transport.connection_age(), &mut random);
-        Box::pin(next(dialler.clone(), last.clone(), age, peer.clone()))
+    let mut random = StdRng::seed_from_u64(dialler.seed ^ AGE_SEED ^ link.number());
+    let mut schedule_replacement = |last: &Connection| {
+        let age = max_age::for_dialled(dialler.transport.connection_age(), &mut random);
+        Box::pin(dial_replacement(
+            dialler.clone(),
+            last.clone(),
+            age,
+            peer.clone(),
+        ))
     };
-    let mut talk = Talk::start(link, dialler, connected, identity);
-    let mut next = follow_up(&talk.connection);
-    // Aborted when it is dropped.
-    let mut ending = JoinSet::new();
+    let mut session = Session::start(link, dialler, connected, identity);
+    let mut next = schedule_replacement(&session.connection);
+    // Dropping the set aborts its tasks.
+    let mut draining = JoinSet::new();
     let end = loop {
         tokio::select! {
             biased;
             changed = identity.changed() => match changed {
-                Err(_gone) => break End::Gone,
+                Err(_gone) => break End::Removed,
                 Ok(()) => {
                     let newest = identity.borrow_and_update();
-                    // A restarted process at the same address breaks the old connection by itself,
-                    // and a connection that stands may be the new process's already.
-                    link.handle_owner(newest.boot);
+                    // A new boot at the same address needs no redial: the restart breaks the old connection,
+                    // and the current one may already lead to the new process.
+                    link.handle_boot(newest.boot);
                     if newest.peer != peer.peer {
                         break End::NewAddress;
                     }
                 }
             },
-            reason = talk.connection.closed() => {
+            reason = session.connection.closed() => {
                 debug!(peer = %peer.node, %reason, "peer connection closed");
                 if !may_heal(&reason) {
                     link.handle_rejected();
                 }
-                break end_of(&reason);
+                break classify_close(&reason);
             }
-            _ended = talk.tasks.join_next() => break End::Lost,
+            _ended = session.tasks.join_next() => break End::Lost,
             connected = &mut next => {
-                debug!(peer = %peer.node, "another peer connection takes the place of an old one");
-                // Two replica streams would each tell a part.
-                talk.follower.abort();
-                let last = std::mem::replace(&mut talk, Talk::start(link, dialler, connected, identity));
-                next = follow_up(&talk.connection);
-                while ending.try_join_next().is_some() {}
-                ending.spawn(last.end(dialler.answered_within));
+                debug!(peer = %peer.node, "replacing an old peer connection");
+                // Two replication streams would each receive only part of the updates.
+                session.follower.abort();
+                let last = std::mem::replace(&mut session, Session::start(link, dialler, connected, identity));
+                next = schedule_replacement(&session.connection);
+                while draining.try_join_next().is_some() {}
+                draining.spawn(last.drain(dialler.drain_timeout));
             }
         }
     };
     let has_answered = link.is_usable();
     link.handle_lost(end);
-    CloseCode::Replaced.close(&talk.connection);
+    CloseCode::Replaced.close(&session.connection);
     if end == End::Lost && !has_answered {
         return End::Refused;
     }
     end
 }
 
-/// What is said on one connection.
+/// One connection with its reader, writer and replication tasks.
 #[derive(Debug)]
-struct Talk {
+struct Session {
     connection: Connection,
-    /// Aborted when it is dropped.
+    /// Dropping the set aborts its tasks.
     tasks: JoinSet<()>,
     follower: AbortHandle,
 }
 
-impl Talk {
-    /// All that is asked from now on is asked here.
+impl Session {
+    /// Starts the tasks, and directs all new requests to this connection.
     fn start(
         link: &Arc<Link>,
         dialler: &Dialler,
         (connection, (send, receive)): Connected,
         identity: &watch::Receiver<Identity>,
     ) -> Self {
-        let outlet = link.handle_connected(&connection);
+        let stream = link.handle_connected(&connection);
         let mut tasks = JoinSet::new();
         let workers = &dialler.transport.workers;
-        tasks.spawn_on(write(Arc::clone(link), outlet, send), workers);
+        tasks.spawn_on(write(Arc::clone(link), stream, send), workers);
         tasks.spawn_on(read(Arc::clone(link), receive), workers);
         let follower = tasks.spawn(Arc::clone(&dialler.replica).follow(
             connection.clone(),
@@ -265,24 +281,24 @@ impl Talk {
         }
     }
 
-    /// Hears what was asked here, then closes the connection.
-    async fn end(self, answered_within: Duration) {
-        drop(tokio::time::timeout(answered_within, self.connection.closed()).await);
+    /// Waits for outstanding replies, then closes the connection.
+    async fn drain(self, drain_timeout: Duration) {
+        drop(tokio::time::timeout(drain_timeout, self.connection.closed()).await);
         CloseCode::Replaced.close(&self.connection);
     }
 }
 
-fn end_of(reason: &ConnectionError) -> End {
+fn classify_close(reason: &ConnectionError) -> End {
     let is_planned = matches!(reason, ConnectionError::LocallyClosed)
         || CloseCode::of(reason) == Some(CloseCode::Leaving);
     if is_planned { End::Leaving } else { End::Lost }
 }
 
-async fn write(link: Arc<Link>, outlet: Arc<Outlet>, mut send: SendStream) {
+async fn write(link: Arc<Link>, stream: Arc<StreamHandle>, mut send: SendStream) {
     let mut bytes = Vec::new();
     loop {
-        link.lane
-            .take(&outlet, || link.clock.now(), &mut bytes)
+        link.send_queue
+            .take(&stream, || link.clock.now(), &mut bytes)
             .await;
         if send.write_all(&bytes).await.is_err() {
             return;
@@ -315,10 +331,10 @@ async fn read(link: Arc<Link>, receive: RecvStream) {
 }
 
 impl Link {
-    /// The peer is this boot of it.
-    fn handle_owner(&self, boot: BootId) {
+    /// Records the peer's current boot. After a restart, pending adjustments return to the node's queue.
+    fn handle_boot(&self, boot: BootId) {
         let returned = self.state.lock().amendments.handle_owner(boot);
-        self.hand_back(returned);
+        self.return_adjustments(returned);
     }
 
     /// One side rejected the other's certificate or settings.
@@ -326,23 +342,23 @@ impl Link {
         self.state.lock().health.handle_unreliable(self.clock.now());
     }
 
-    /// The peer is no member any more: nothing is taken from here on.
+    /// Rejects further adjustments and returns the pending ones: the peer is no longer a member.
     fn retire(&self) {
         let mut state = self.state.lock();
         state.is_retired = true;
         let returned = state.amendments.drain();
         drop(state);
-        self.hand_back(returned);
+        self.return_adjustments(returned);
     }
 
-    fn hand_back(&self, returned: Vec<(Returned, Option<Reservation>)>) {
+    fn return_adjustments(&self, returned: Vec<(Returned, Option<Reservation>)>) {
         let now = self.clock.now();
         self.adjustments.hand_back(now, &self.peer, returned);
     }
 
-    /// All that is asked from now on leaves by the stream of this connection.
-    fn handle_connected(&self, connection: &Connection) -> Arc<Outlet> {
-        let outlet = self.lane.connect();
+    /// Switches the link to a new connection, and sends a ping, the switches and this node's status.
+    fn handle_connected(&self, connection: &Connection) -> Arc<StreamHandle> {
+        let stream = self.send_queue.connect();
         let version = peer_protocol(connection).map(|protocol| protocol.newest());
         self.version.store(version.unwrap_or(0), Ordering::Relaxed);
         let now = self.clock.now();
@@ -356,7 +372,7 @@ impl Link {
         let round_trip = state.health.round_trip().unwrap_or(handshake);
         self.round_trip
             .store(round_trip.as_nanos(), Ordering::Relaxed);
-        self.refresh(&state);
+        self.update_usable(&state);
         drop(state);
         if self.is_usable() {
             info!(peer = %self.peer, version, "peer connected");
@@ -364,29 +380,29 @@ impl Link {
         self.ping(now);
         self.send_switches();
         self.send_status(&self.statuses.with_all_losses(now));
-        outlet
+        stream
     }
 
     fn handle_lost(&self, end: End) {
         let mut state = self.state.lock();
         state.connection = None;
         state.tunnel = None;
-        state.health.expect(self.clock.now());
+        state.health.expect_response(self.clock.now());
         self.activity.wake();
         let turn = state.breaker.handle_lost();
-        self.refresh(&state);
+        self.update_usable(&state);
         let State { in_flight, .. } = &mut *state;
         in_flight.drain(|_number, pending| {
-            // The asker may have gone away: then nobody needs to know.
+            // The caller may have been cancelled.
             drop(
                 pending
                     .payload
-                    .tell
+                    .reply_to
                     .send(Response::Failed(Failure::ConnectionLost)),
             );
         });
         match turn {
-            Some(turn) if end == End::Lost => self.turn(&state, turn),
+            Some(turn) if end == End::Lost => self.handle_breaker_change(&state, turn),
             Some(_) | None => debug!(peer = %self.peer, ?end, "peer connection ended as planned"),
         }
     }

@@ -1,4 +1,4 @@
-//! What a peer's responses, and their absence, say about it.
+//! Tracks one peer's liveness and round-trip time from its replies.
 
 use tollgate_limit::Nanos;
 
@@ -22,8 +22,8 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// A response is expected from now on.
-    pub(super) fn expect(&mut self, since: Nanos) {
+    /// Starts the silence timer, unless it is running or the peer has responded after `since`.
+    pub(super) fn expect_response(&mut self, since: Nanos) {
         if self.last_heard.is_none_or(|heard| heard <= since) {
             self.silent_since.get_or_insert(since);
         }
@@ -54,7 +54,8 @@ impl Health {
         self.samples.into_iter().flatten().min()
     }
 
-    /// The same once there are three samples: the first ones of a connection include its setup.
+    /// As [`round_trip`](Self::round_trip), but only with three samples: the first samples of a connection
+    /// include its setup.
     pub(crate) fn confirmed_round_trip(&self) -> Option<Nanos> {
         self.samples.into_iter().min().flatten()
     }

@@ -1,8 +1,8 @@
-//! Replies that come after their check was answered without them.
+//! Tracks replies that arrive after their check has timed out, so that their charges can be rolled back.
 //!
-//! What was admitted without the owner is reported to it, and what was refused must not leave a charge
-//! behind (P4): so what is said late to be charged is given back. Knows nothing of how. Bounded in number and in
-//! time; what is forgotten errs towards refusing.
+//! By then the check has been decided elsewhere. If it was admitted, that count is reported to the owner; if
+//! it was refused, it must leave no charge (P4). In both cases the charge in the late reply is surplus.
+//! Records are bounded in number and age, and a dropped record causes an over-count.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -16,50 +16,51 @@ use tokio::sync::oneshot;
 use tollgate_limit::{Ask, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Said};
 
-/// The most checks whose late reply is remembered or awaited.
+/// The most timed-out checks that are tracked.
 const MAX_LATE: usize = 4096;
-/// How long a late reply is awaited.
-const PATIENCE: Nanos = Nanos::from_millis(2000);
+/// How long a timed-out check is tracked.
+const RETENTION: Nanos = Nanos::from_millis(2000);
 
-/// Checks that timed out, by number.
+/// The timed-out checks of one link.
 #[derive(Debug, Default)]
 pub(super) struct LateReplies {
-    /// What is known of each, and when it was asked.
+    /// The send time and state of each check, by request number.
     records: HashMap<u64, (Nanos, Record), BuildHasherDefault<DefaultHasher>>,
+    /// Expiry times and request numbers, oldest first.
     order: VecDeque<(Nanos, u64)>,
 }
 
 #[derive(Debug)]
 enum Record {
-    /// Neither the reply nor the end of the check is known.
+    /// No reply has arrived, and the check is still in progress.
     Open,
-    /// The reply is known.
-    Came(Late),
-    /// The check was answered without it: what comes is to be given back.
-    Unwanted(RequestId, Arc<Charges>),
-    /// Somebody waits for it still.
-    Awaited(oneshot::Sender<Late>),
+    /// The reply has arrived, and the check is still in progress.
+    Arrived(LateReply),
+    /// The check has finished without the reply, which must be rolled back if it arrives.
+    Unused(RequestId, Arc<Charges>),
+    /// A relaying task is still waiting for the reply.
+    Awaited(oneshot::Sender<LateReply>),
 }
 
-/// A reply that came late: who decided, if it was not the peer as owner, and what was said.
+/// The decider (`None` if it is the peer, as owner) and the verdicts of a late reply.
 #[derive(Debug)]
-pub(super) struct Late {
+pub(super) struct LateReply {
     pub(super) said: Option<Said>,
     pub(super) verdicts: SmallVec<[Verdict; 1]>,
 }
 
-/// A late reply to a check that was answered without it.
+/// A late reply to a check that has finished without it.
 #[derive(Debug)]
-pub(super) struct Unwanted {
-    pub(super) asked_at: Nanos,
-    pub(super) name: RequestId,
+pub(super) struct UnusedReply {
+    pub(super) sent_at: Nanos,
+    pub(super) id: RequestId,
     pub(super) charges: Arc<Charges>,
-    pub(super) late: Late,
+    pub(super) late: LateReply,
 }
 
 impl LateReplies {
-    /// A check timed out that was asked at an instant.
-    pub(super) fn handle_timeout(&mut self, now: Nanos, number: u64, asked_at: Nanos) {
+    /// Starts tracking a check that has timed out.
+    pub(super) fn handle_timeout(&mut self, now: Nanos, number: u64, sent_at: Nanos) {
         while let Some((expires, oldest)) = self.order.front().copied() {
             if expires > now && self.order.len() < MAX_LATE {
                 break;
@@ -67,64 +68,66 @@ impl LateReplies {
             self.order.pop_front();
             self.records.remove(&oldest);
         }
-        self.order.push_back((now.saturating_add(PATIENCE), number));
-        self.records.insert(number, (asked_at, Record::Open));
+        self.order
+            .push_back((now.saturating_add(RETENTION), number));
+        self.records.insert(number, (sent_at, Record::Open));
     }
 
-    /// Its reply came after all.
-    pub(super) fn handle_reply(&mut self, number: u64, late: Late) -> Option<Unwanted> {
-        let (asked_at, record) = self.records.remove(&number)?;
+    /// Records a late reply. Returns it for rollback if its check has already finished.
+    pub(super) fn handle_reply(&mut self, number: u64, late: LateReply) -> Option<UnusedReply> {
+        let (sent_at, record) = self.records.remove(&number)?;
         match record {
-            Record::Unwanted(name, charges) => Some(Unwanted {
-                asked_at,
-                name,
+            Record::Unused(id, charges) => Some(UnusedReply {
+                sent_at,
+                id,
                 charges,
                 late,
             }),
-            Record::Awaited(tell) => {
-                // Who waited may have gone away: the charge stays, which errs towards refusing.
-                drop(tell.send(late));
+            Record::Awaited(reply_to) => {
+                // If the waiter was cancelled, the charge stays as an over-count.
+                drop(reply_to.send(late));
                 None
             }
-            Record::Open | Record::Came(_) => {
-                self.records.insert(number, (asked_at, Record::Came(late)));
-                None
-            }
-        }
-    }
-
-    /// Tells of the reply when it comes; `None` if the check is not known any more.
-    pub(super) fn handle_awaited(&mut self, number: u64) -> Option<oneshot::Receiver<Late>> {
-        let (asked_at, record) = self.records.remove(&number)?;
-        let (tell, heard) = oneshot::channel();
-        match record {
-            Record::Came(late) => drop(tell.send(late)),
-            Record::Open | Record::Unwanted(..) | Record::Awaited(_) => {
+            Record::Open | Record::Arrived(_) => {
                 self.records
-                    .insert(number, (asked_at, Record::Awaited(tell)));
+                    .insert(number, (sent_at, Record::Arrived(late)));
+                None
             }
         }
-        Some(heard)
     }
 
-    /// The check was answered without the reply.
+    /// Returns a receiver for the reply, or `None` if the check is no longer tracked.
+    pub(super) fn subscribe(&mut self, number: u64) -> Option<oneshot::Receiver<LateReply>> {
+        let (sent_at, record) = self.records.remove(&number)?;
+        let (reply_to, receiver) = oneshot::channel();
+        match record {
+            Record::Arrived(late) => drop(reply_to.send(late)),
+            Record::Open | Record::Unused(..) | Record::Awaited(_) => {
+                self.records
+                    .insert(number, (sent_at, Record::Awaited(reply_to)));
+            }
+        }
+        Some(receiver)
+    }
+
+    /// Records that the check has finished. Returns the reply for rollback if it has already arrived.
     pub(super) fn discard_late_reply(
         &mut self,
         number: u64,
-        name: RequestId,
+        id: RequestId,
         charges: Arc<Charges>,
-    ) -> Option<Unwanted> {
-        let (asked_at, record) = self.records.remove(&number)?;
-        if let Record::Came(late) = record {
-            return Some(Unwanted {
-                asked_at,
-                name,
+    ) -> Option<UnusedReply> {
+        let (sent_at, record) = self.records.remove(&number)?;
+        if let Record::Arrived(late) = record {
+            return Some(UnusedReply {
+                sent_at,
+                id,
                 charges,
                 late,
             });
         }
-        let record = Record::Unwanted(name, charges);
-        self.records.insert(number, (asked_at, record));
+        let record = Record::Unused(id, charges);
+        self.records.insert(number, (sent_at, record));
         None
     }
 }
@@ -136,7 +139,11 @@ pub(crate) struct RequestId {
     pub(crate) number: u64,
 }
 
-/// A check that was answered, and who is known to have charged for it.
+/// The known charges of a finished check that was sent by several routes.
+///
+/// An owner deduplicates by [`RequestId`], but reports the same charge on each route: directly and through a
+/// relaying peer. This set ensures that each charge is either kept or rolled back once. It has at most one
+/// entry per route.
 #[derive(Debug)]
 pub(crate) struct Charges {
     pub(super) asks: SmallVec<[Ask; 2]>,
@@ -144,7 +151,7 @@ pub(crate) struct Charges {
 }
 
 impl Charges {
-    /// The check was answered by the charge that this boot made under that name, if it was one of a peer's.
+    /// `used` is the charge behind the check's response, if a peer made it. It is never rolled back.
     pub(crate) fn new(asks: SmallVec<[Ask; 2]>, used: Option<(BootId, RequestId)>) -> Self {
         Self {
             asks,
@@ -152,14 +159,14 @@ impl Charges {
         }
     }
 
-    /// Whether nobody has told of the charge before: then it goes back.
-    pub(super) fn is_first_told(&self, boot: BootId, name: RequestId) -> bool {
+    /// Records a charge. Returns whether it is new, and so must be rolled back.
+    pub(super) fn record(&self, boot: BootId, id: RequestId) -> bool {
         let mut known = self.known.lock();
-        let is_first = !known.contains(&(boot, name));
-        if is_first {
-            known.push((boot, name));
+        let is_new = !known.contains(&(boot, id));
+        if is_new {
+            known.push((boot, id));
         }
-        is_first
+        is_new
     }
 }
 
@@ -171,25 +178,25 @@ mod tests {
     use tollgate_limit::Nanos;
     use tollgate_wire::identity::BootId;
 
-    use super::{Charges, Late, LateReplies, MAX_LATE, PATIENCE, RequestId};
+    use super::{Charges, LateReplies, LateReply, MAX_LATE, RETENTION, RequestId};
 
     fn charges() -> Arc<Charges> {
         Arc::new(Charges::new(smallvec![], None))
     }
 
-    fn came() -> Late {
-        Late {
+    fn reply() -> LateReply {
+        LateReply {
             said: None,
             verdicts: smallvec![],
         }
     }
 
     #[test]
-    fn reply_and_end_meet_in_either_order() {
+    fn a_reply_is_rolled_back_whether_it_or_the_check_finishes_first() {
         let mut late = LateReplies::default();
         late.handle_timeout(Nanos::ZERO, 1, Nanos::ZERO);
         late.handle_timeout(Nanos::ZERO, 2, Nanos::ZERO);
-        assert!(late.handle_reply(1, came()).is_none());
+        assert!(late.handle_reply(1, reply()).is_none());
         assert!(
             late.discard_late_reply(1, RequestId::default(), charges())
                 .is_some()
@@ -198,28 +205,28 @@ mod tests {
             late.discard_late_reply(2, RequestId::default(), charges())
                 .is_none()
         );
-        assert!(late.handle_reply(2, came()).is_some());
-        assert!(late.handle_reply(2, came()).is_none(), "given back once");
+        assert!(late.handle_reply(2, reply()).is_some());
+        assert!(late.handle_reply(2, reply()).is_none(), "rolled back once");
     }
 
     #[test]
-    fn who_waits_on_hears_what_comes_late() {
+    fn a_subscriber_receives_the_late_reply() {
         let mut late = LateReplies::default();
         late.handle_timeout(Nanos::ZERO, 1, Nanos::ZERO);
-        let mut heard = late.handle_awaited(1).unwrap();
-        assert!(heard.try_recv().is_err());
-        assert!(late.handle_reply(1, came()).is_none());
-        assert!(heard.try_recv().is_ok());
+        let mut receiver = late.subscribe(1).unwrap();
+        assert!(receiver.try_recv().is_err());
+        assert!(late.handle_reply(1, reply()).is_none());
+        assert!(receiver.try_recv().is_ok());
         late.handle_timeout(Nanos::ZERO, 2, Nanos::ZERO);
-        assert!(late.handle_reply(2, came()).is_none());
-        assert!(late.handle_awaited(2).unwrap().try_recv().is_ok());
-        assert!(late.handle_awaited(3).is_none());
+        assert!(late.handle_reply(2, reply()).is_none());
+        assert!(late.subscribe(2).unwrap().try_recv().is_ok());
+        assert!(late.subscribe(3).is_none());
     }
 
     #[test]
-    fn what_nobody_waits_for_is_nothing() {
+    fn untracked_checks_are_ignored() {
         let mut late = LateReplies::default();
-        assert!(late.handle_reply(1, came()).is_none());
+        assert!(late.handle_reply(1, reply()).is_none());
         assert!(
             late.discard_late_reply(1, RequestId::default(), charges())
                 .is_none()
@@ -227,22 +234,22 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_in_number_and_time() {
+    fn records_are_bounded_in_number_and_age() {
         let mut late = LateReplies::default();
         (0..10_000).for_each(|number| late.handle_timeout(Nanos::ZERO, number, Nanos::ZERO));
         assert_eq!(late.records.len(), MAX_LATE);
-        late.handle_timeout(PATIENCE, 10_000, Nanos::ZERO);
+        late.handle_timeout(RETENTION, 10_000, Nanos::ZERO);
         assert_eq!(late.records.len(), 1);
     }
 
     #[test]
-    fn each_charge_goes_back_once_and_the_used_one_never() {
+    fn each_charge_is_rolled_back_once_except_the_used_one() {
         let id = |number| RequestId { link: 7, number };
         let charges = Charges::new(smallvec![], Some((BootId(1), id(1))));
-        assert!(!charges.is_first_told(BootId(1), id(1)));
-        // Asked anew, it is another charge of the same owner.
-        assert!(charges.is_first_told(BootId(1), id(2)));
-        assert!(charges.is_first_told(BootId(2), id(1)));
-        assert!(!charges.is_first_told(BootId(2), id(1)));
+        assert!(!charges.record(BootId(1), id(1)));
+        // A new request id is a separate charge on the same owner.
+        assert!(charges.record(BootId(1), id(2)));
+        assert!(charges.record(BootId(2), id(1)));
+        assert!(!charges.record(BootId(2), id(1)));
     }
 }

@@ -1,4 +1,4 @@
-//! What the peer answers: told to those who wait, or settled late.
+//! Dispatches a peer's replies, and sends it rollbacks and other adjustments.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,18 +19,18 @@ use tollgate_wire::{
 use tracing::{debug, warn};
 
 use super::{
-    AMEND, AdjustmentRejected, Fingerprints, Link, PING, Response,
-    late_replies::{Charges, Late, RequestId, Unwanted},
+    ADJUSTMENT_BIT, AdjustmentRejected, Fingerprints, Link, PING_BIT, Response,
+    late_replies::{Charges, LateReply, RequestId, UnusedReply},
 };
 use crate::{adjustment_queue::Reservation, clock::Clock as _};
 
-/// How long who has passed a check on waits for an answer that is late already.
-const LATE_ANSWER: Duration = Duration::from_millis(200);
+/// How much longer a relaying node waits for a reply after the request has timed out.
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The least time between two warnings about dropped rollbacks.
 const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 impl Link {
-    /// Takes one frame of the peer.
+    /// Handles one reply frame.
     pub(super) fn handle_reply(
         &self,
         now: Nanos,
@@ -41,26 +41,33 @@ impl Link {
             self.extend_deadline(id);
             return Ok(());
         }
-        let heard = match read_reply(&mut body)? {
+        let response = match read_reply(&mut body)? {
             Reply::Verdicts(Verdicts { count, said }) => {
                 Response::Verdicts(now, said, read_verdicts(count, &mut body)?)
             }
             Reply::Counter(counter) => Response::Counter(counter),
-            Reply::NotOwner { .. } if is_amendment(id) => {
-                let returned = self.state.lock().amendments.take_back(id & !AMEND);
+            Reply::NotOwner { .. } if is_adjustment(id) => {
+                let returned = self.state.lock().amendments.take_back(id & !ADJUSTMENT_BIT);
                 self.adjustments.hand_back(now, &self.peer, returned);
                 return Ok(());
             }
             Reply::NotOwner { .. } => Response::Failed(Failure::NotOwner),
-            Reply::TooLate if is_amendment(id) => {
-                let returned = self.state.lock().amendments.renew(now, id & !AMEND);
+            Reply::TooLate if is_adjustment(id) => {
+                let returned = self
+                    .state
+                    .lock()
+                    .amendments
+                    .renew(now, id & !ADJUSTMENT_BIT);
                 self.adjustments.hand_back(now, &self.peer, returned);
                 return Ok(());
             }
             Reply::TooLate => Response::Failed(Failure::TooLate),
             Reply::Done => {
-                if is_amendment(id) {
-                    self.state.lock().amendments.acknowledge(id & !AMEND);
+                if is_adjustment(id) {
+                    self.state
+                        .lock()
+                        .amendments
+                        .acknowledge(id & !ADJUSTMENT_BIT);
                 }
                 return Ok(());
             }
@@ -68,10 +75,10 @@ impl Link {
                 placement,
                 policies,
             } => {
-                if id & PING != 0 {
+                if id & PING_BIT != 0 {
                     self.handle_pong(
                         now,
-                        Nanos::new(id & !PING),
+                        Nanos::new(id & !PING_BIT),
                         Fingerprints {
                             placement,
                             policies,
@@ -89,7 +96,7 @@ impl Link {
             }
             Reply::NoAnswer => Response::Failed(Failure::Timeout),
         };
-        self.tell(now, id, heard);
+        self.deliver(now, id, response);
         Ok(())
     }
 
@@ -105,10 +112,12 @@ impl Link {
         }
     }
 
-    fn tell(&self, now: Nanos, number: u64, heard: Response) {
+    /// Passes a response to its caller, or to [`LateReplies`](super::late_replies::LateReplies) if the
+    /// request has timed out.
+    fn deliver(&self, now: Nanos, number: u64, response: Response) {
         let mut state = self.state.lock();
         let pending = state.in_flight.take(number);
-        if pending.is_none() || heard == Response::Failed(Failure::TooLate) {
+        if pending.is_none() || response == Response::Failed(Failure::TooLate) {
             state.health.handle_unreliable(now);
         }
         match pending {
@@ -118,53 +127,60 @@ impl Link {
                     // Cancelling the timer is cheaper than being woken by it.
                     self.timer.notify_one();
                 }
-                if heard == Response::Failed(Failure::Timeout) {
-                    // What the check was passed on to may still answer.
+                if response == Response::Failed(Failure::Timeout) {
+                    // The peer relayed the check, and the final node may still reply.
                     state.late.handle_timeout(now, number, pending.sent_at);
                 }
                 drop(state);
                 self.counters
                     .latencies
                     .record(now.saturating_sub(pending.sent_at));
-                // The asker may have gone away: then nobody needs to know.
-                drop(pending.payload.tell.send(heard));
+                // The caller may have been cancelled.
+                drop(pending.payload.reply_to.send(response));
             }
             None => {
-                let Response::Verdicts(_, said, verdicts) = heard else {
+                let Response::Verdicts(_, said, verdicts) = response else {
                     return;
                 };
-                let unwanted = state.late.handle_reply(number, Late { said, verdicts });
+                let unused = state
+                    .late
+                    .handle_reply(number, LateReply { said, verdicts });
                 drop(state);
-                self.undo(now, unwanted);
+                self.roll_back_unused(now, unused);
             }
         }
     }
 
-    /// A check that timed out here was answered: what is told late of other charges for it goes back.
+    /// Marks a timed-out check as answered by other means. If its late reply reports a charge that is not in
+    /// `charges`, that charge is rolled back.
     pub(crate) fn discard_late_reply(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
-        let unwanted = self
+        let unused = self
             .state
             .lock()
             .late
             .discard_late_reply(number, id, charges);
-        self.undo(self.clock.now(), unwanted);
+        self.roll_back_unused(self.clock.now(), unused);
     }
 
-    /// Waits for what the peer says late to a check that timed out here; not for ever.
+    /// Waits up to [`LATE_REPLY_TIMEOUT`] for the reply to a check that has timed out.
     pub(crate) async fn await_late_reply(
         &self,
         number: u64,
     ) -> Option<(Option<Said>, SmallVec<[Verdict; 1]>)> {
-        let late = self.state.lock().late.handle_awaited(number)?;
-        let late = tokio::time::timeout(LATE_ANSWER, late).await.ok()?.ok()?;
+        let late = self.state.lock().late.subscribe(number)?;
+        let late = tokio::time::timeout(LATE_REPLY_TIMEOUT, late)
+            .await
+            .ok()?
+            .ok()?;
         Some((late.said, late.verdicts))
     }
 
-    fn undo(&self, now: Nanos, unwanted: Option<Unwanted>) {
-        let Some(unwanted) = unwanted else { return };
-        let Late { said, verdicts } = unwanted.late;
-        let charges = unwanted.charges;
-        // Who was told first gives it back.
+    /// Rolls back the charges in a late reply that no caller used.
+    fn roll_back_unused(&self, now: Nanos, unused: Option<UnusedReply>) {
+        let Some(unused) = unused else { return };
+        let LateReply { said, verdicts } = unused.late;
+        let charges = unused.charges;
+        // Only the recipient of the first reply may roll the charge back.
         if said.as_ref().is_some_and(|said| said.repeated) {
             return;
         }
@@ -172,26 +188,28 @@ impl Link {
             Some(said) => said.boot,
             None => self.state.lock().amendments.owner(),
         };
-        if !charges.is_first_told(boot, unwanted.name) {
+        if !charges.record(boot, unused.id) {
             return;
         }
-        let age = now.saturating_sub(unwanted.asked_at);
-        let is_own = said
+        let age = now.saturating_sub(unused.sent_at);
+        let is_from_peer = said
             .as_ref()
             .is_none_or(|said| said.node == self.peer.as_str());
-        for amendment in charges_of(&charges.asks, age, &verdicts) {
-            if is_own {
+        for amendment in rollbacks(&charges.asks, age, &verdicts) {
+            if is_from_peer {
                 self.roll_back(now, age, amendment, said.as_ref().map(|said| said.boot));
             } else {
-                // The peer had passed the check on.
+                // The peer relayed the check, so another node holds the charge.
                 self.adjustments.give_back(now, age, amendment, boot);
             }
         }
     }
 
-    /// Gives a charge that is so old at most back to the boot of the peer that charged, if it is told; to another it is a refund. Sent
-    /// again until it is acknowledged or its window has passed. If too much is outstanding the charge stays: the error is to
-    /// refuse.
+    /// Rolls back a charge of at most `age`. If `boot` is given and the peer has restarted since, the
+    /// rollback becomes a refund.
+    ///
+    /// It is retransmitted until it is acknowledged or the charge's window has passed. If the queue is full,
+    /// the charge stays, so the error is an over-count.
     pub(crate) fn roll_back(
         &self,
         now: Nanos,
@@ -206,15 +224,15 @@ impl Link {
         };
         if self.adjust(now, change, None).is_err() {
             let mut state = self.state.lock();
-            if now >= state.quiet_until {
-                state.quiet_until = now.saturating_add(WARNING_INTERVAL);
+            if now >= state.next_rollback_warning {
+                state.next_rollback_warning = now.saturating_add(WARNING_INTERVAL);
                 warn!(peer = %self.peer, "a charge stays: too much is outstanding");
             }
         }
     }
 
-    /// Changes a counter of the peer, sent again until it is acknowledged or has expired; `room` is kept
-    /// as long. Its number.
+    /// Queues an adjustment and returns its sequence number. The link retransmits it, and holds
+    /// `reservation`, until it is acknowledged or expires.
     ///
     /// # Errors
     /// [`AdjustmentRejected`]: nothing is sent.
@@ -222,55 +240,55 @@ impl Link {
         &self,
         now: Nanos,
         change: Returned,
-        room: Option<Reservation>,
+        reservation: Option<Reservation>,
     ) -> Result<u64, AdjustmentRejected> {
         let mut state = self.state.lock();
         let Returned {
             amendment, expires, ..
         } = change.for_owner(now, state.amendments.owner());
         if state.is_retired || expires <= now {
-            return Err(AdjustmentRejected(room));
+            return Err(AdjustmentRejected(reservation));
         }
-        let pushed = state.amendments.push_until(expires, amendment, room);
-        let sequence = pushed.map_err(|QueueFull(room)| AdjustmentRejected(room))?;
-        // Else it waits: a peer that hears and is not heard would do what the next one does again.
+        let pushed = state.amendments.push_until(expires, amendment, reservation);
+        let sequence = pushed.map_err(|QueueFull(reservation)| AdjustmentRejected(reservation))?;
+        // Hold it back while the breaker is open. If only the peer's replies are lost, the peer would apply
+        // it and the next owner would apply it again.
         let is_sent = self.is_usable();
         if is_sent {
             state.amendments.mark_sent(now, sequence);
         }
         drop(state);
         if is_sent {
-            self.send_amendment(sequence, &amendment);
+            self.send_adjustment(sequence, &amendment);
         }
         self.activity.wake();
         Ok(sequence)
     }
 
-    /// Whether the peer has said that it did what has this number.
+    /// Whether the adjustment with this sequence number is no longer outstanding.
     pub(crate) fn is_acknowledged(&self, sequence: u64) -> bool {
         !self.state.lock().amendments.is_outstanding(sequence)
     }
 
-    /// Whether a change waits for the peer.
     pub(crate) fn has_pending_adjustments(&self) -> bool {
         !self.state.lock().amendments.is_empty()
     }
 
-    pub(super) fn send_amendment(&self, sequence: u64, amendment: &Amendment) {
+    pub(super) fn send_adjustment(&self, sequence: u64, amendment: &Amendment) {
         let Amendment { ask, change } = amendment;
-        let put = self.lane.put(|writer| {
+        let put = self.send_queue.put(|writer| {
             let shape = writer.shape(&ask.rule)?;
             let request = Request::Amend(Amend {
                 sequence,
                 ask: PeerAsk::new(shape, ask.key, ask.cost),
                 change: *change,
             });
-            writer.frame(AMEND | sequence, Nanos::MAX, |body| {
+            writer.frame(ADJUSTMENT_BIT | sequence, Nanos::MAX, |body| {
                 put_request(body, &request)
             })
         });
         if put.is_err() {
-            debug!(peer = %self.peer, "an amendment waits: the next tick sends it again");
+            debug!(peer = %self.peer, "delayed an adjustment: the send queue is full");
         }
     }
 
@@ -284,18 +302,17 @@ impl Link {
         self.round_trip
             .store(round_trip.as_nanos(), Ordering::Relaxed);
         if let Some(turn) = state.breaker.handle_pong() {
-            self.turn(&state, turn);
+            self.handle_breaker_change(&state, turn);
         }
     }
 }
 
-/// Whether a reply of this id is to an amendment.
-const fn is_amendment(id: u64) -> bool {
-    id & AMEND != 0
+const fn is_adjustment(id: u64) -> bool {
+    id & ADJUSTMENT_BIT != 0
 }
 
-/// What an owner charged for a check that is so old: nothing if a limit refused that is enforced.
-fn charges_of(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Amendment; 2]> {
+/// The rollbacks for the charges of a check. There are none if an enforced limit refused it.
+fn rollbacks(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Amendment; 2]> {
     let both = || asks.iter().zip(verdicts);
     if both().any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {
         return SmallVec::new();

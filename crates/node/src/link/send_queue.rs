@@ -1,11 +1,13 @@
-//! One stream towards a peer: frames are written into a buffer by whoever asks, and the stream's
-//! writer takes the whole buffer for one write.
+//! The outgoing frames of a link, and the interning of their rules.
 //!
-//! So batches form while a write is under way, and a lone frame waits for nobody. When another stream takes the
-//! place of the last one, what was written for that one still leaves by it.
+//! Callers append frames to a buffer, and the stream's writer takes the whole buffer for one write. Batches
+//! therefore form during a write, and a single frame is not delayed. When a new stream replaces the current
+//! one, the frames that are already queued still go to the old stream.
 //!
-//! Invariants: a frame whose deadline has passed before it was taken is not sent; a shape always is, on the stream of
-//! the frames that name it; the buffer has a bound.
+//! A rule is sent once per stream, in a `Shape` frame that assigns it a number. Later frames use the number.
+//!
+//! Invariants: the buffer is bounded; a frame that expires in the queue is not sent; a `Shape` frame never
+//! expires, and goes to the same stream as the frames that use it.
 
 use std::{
     collections::HashMap,
@@ -23,61 +25,61 @@ use tollgate_wire::{
 };
 
 /// The most bytes that wait for a stream's writer.
-const MAX_WAITING: usize = 1 << 20;
-/// The id of frames that are never answered.
-const UNANSWERED: u64 = 0;
+const MAX_QUEUED_BYTES: usize = 1 << 20;
+/// The id of frames that get no reply.
+const NO_REPLY_ID: u64 = 0;
 
-/// What waits for one stream.
+/// The frames that wait for the stream's writer.
 #[derive(Debug, Default)]
-pub(super) struct Lane {
-    waiting: Mutex<Waiting>,
+pub(super) struct SendQueue {
+    queue: Mutex<Queue>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct Queue {
     frames: Frames,
     shapes: Shapes,
-    /// The stream that they are for.
-    outlet: Arc<Outlet>,
+    /// The stream that the frames are for.
+    stream: Arc<StreamHandle>,
 }
 
-/// The way from a lane into one stream.
+/// Identifies one stream and wakes its writer.
 #[derive(Debug, Default)]
-pub(super) struct Outlet {
+pub(super) struct StreamHandle {
     ready: Notify,
-    /// What waited for this stream when another one took its place.
-    rest: Mutex<Option<Frames>>,
+    /// The frames that were still queued when this stream was replaced.
+    leftover: Mutex<Option<Frames>>,
 }
 
 #[derive(Debug, Default)]
 struct Frames {
     bytes: Vec<u8>,
-    marks: Vec<Mark>,
+    ends: Vec<FrameEnd>,
 }
 
-/// Where a frame ends, and until when it is of use.
+/// A frame's end offset in the buffer, and its deadline.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct FrameEnd {
     end: usize,
     deadline: Nanos,
 }
 
-/// Frames are not taken. Nothing was written; the caller falls back.
+/// The queue is full or the frame cannot be encoded. The frame was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LaneFull;
+pub(super) struct SendQueueFull;
 
 /// Writes one frame and the shapes that it needs.
 #[derive(Debug)]
 pub(super) struct FrameWriter<'a> {
-    waiting: &'a mut Waiting,
-    /// The numbers that the frame names.
+    queue: &'a mut Queue,
+    /// The rule numbers that this frame uses.
     in_use: SmallVec<[u16; 4]>,
 }
 
 impl FrameWriter<'_> {
-    /// The number of a rule on this stream; tells the peer first if it is new.
+    /// Returns the number of a rule on this stream, and first queues a `Shape` frame if the rule is new.
     pub(super) fn shape(&mut self, rule: &Rule) -> Result<u16, CodecError> {
-        match self.waiting.shapes.number(rule, &self.in_use) {
+        match self.queue.shapes.number(rule, &self.in_use) {
             Shape::Known(number) => {
                 self.in_use.push(number);
                 Ok(number)
@@ -88,10 +90,10 @@ impl FrameWriter<'_> {
                     number,
                     rule: *rule,
                 };
-                let Frames { bytes, marks } = &mut self.waiting.frames;
-                frame::put(bytes, UNANSWERED, |body| put_request(body, &request))?;
+                let Frames { bytes, ends } = &mut self.queue.frames;
+                frame::put(bytes, NO_REPLY_ID, |body| put_request(body, &request))?;
                 let end = bytes.len();
-                marks.push(Mark {
+                ends.push(FrameEnd {
                     end,
                     deadline: Nanos::MAX,
                 });
@@ -100,7 +102,7 @@ impl FrameWriter<'_> {
         }
     }
 
-    /// Writes the frame, once.
+    /// Appends a frame.
     pub(super) fn frame(
         &mut self,
         id: u64,
@@ -110,7 +112,7 @@ impl FrameWriter<'_> {
         self.versioned_frame(tollgate_wire::PROTOCOL_VERSION, id, deadline, body)
     }
 
-    /// The same for a message that was introduced in `version`.
+    /// Appends a frame of a message that was introduced in `version`.
     pub(super) fn versioned_frame(
         &mut self,
         version: u8,
@@ -118,9 +120,9 @@ impl FrameWriter<'_> {
         deadline: Nanos,
         body: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
     ) -> Result<(), CodecError> {
-        let Frames { bytes, marks } = &mut self.waiting.frames;
+        let Frames { bytes, ends } = &mut self.queue.frames;
         frame::put_versioned(bytes, version, id, body)?;
-        marks.push(Mark {
+        ends.push(FrameEnd {
             end: bytes.len(),
             deadline,
         });
@@ -128,66 +130,66 @@ impl FrameWriter<'_> {
     }
 }
 
-impl Lane {
+impl SendQueue {
     /// Lets `write` add one frame, and wakes the stream's writer.
     pub(super) fn put(
         &self,
         write: impl FnOnce(&mut FrameWriter<'_>) -> Result<(), CodecError>,
-    ) -> Result<(), LaneFull> {
-        let mut waiting = self.waiting.lock();
-        if waiting.frames.bytes.len() >= MAX_WAITING {
-            return Err(LaneFull);
+    ) -> Result<(), SendQueueFull> {
+        let mut queue = self.queue.lock();
+        if queue.frames.bytes.len() >= MAX_QUEUED_BYTES {
+            return Err(SendQueueFull);
         }
-        let was_empty = waiting.frames.bytes.is_empty();
+        let was_empty = queue.frames.bytes.is_empty();
         let written = write(&mut FrameWriter {
-            waiting: &mut waiting,
+            queue: &mut queue,
             in_use: SmallVec::new(),
         });
-        let idle = was_empty.then(|| Arc::clone(&waiting.outlet));
-        drop(waiting);
-        if let Some(outlet) = idle {
-            outlet.ready.notify_one();
+        let idle = was_empty.then(|| Arc::clone(&queue.stream));
+        drop(queue);
+        if let Some(stream) = idle {
+            stream.ready.notify_one();
         }
-        written.map_err(|_error| LaneFull)
+        written.map_err(|_error| SendQueueFull)
     }
 
-    /// All that is put from now on is for a new stream, whose peer knows no rules yet. What waits is left to the
-    /// writer of the last one; without one it is forgotten.
-    pub(super) fn connect(&self) -> Arc<Outlet> {
-        let outlet = Arc::<Outlet>::default();
-        let mut waiting = self.waiting.lock();
+    /// Starts a new stream, with no interned rules. Queued frames are left to the previous stream's writer,
+    /// or dropped if there is none.
+    pub(super) fn connect(&self) -> Arc<StreamHandle> {
+        let stream = Arc::<StreamHandle>::default();
+        let mut queue = self.queue.lock();
         let last = std::mem::replace(
-            &mut *waiting,
-            Waiting {
-                outlet: Arc::clone(&outlet),
-                ..Waiting::default()
+            &mut *queue,
+            Queue {
+                stream: Arc::clone(&stream),
+                ..Queue::default()
             },
         );
-        drop(waiting);
-        *last.outlet.rest.lock() = Some(last.frames);
-        last.outlet.ready.notify_one();
-        outlet
+        drop(queue);
+        *last.stream.leftover.lock() = Some(last.frames);
+        last.stream.ready.notify_one();
+        stream
     }
 
-    /// Waits for frames of that stream and moves those that are still of use at `now()` into `out`.
+    /// Waits for frames for `stream`, and moves the unexpired ones into `out`.
     pub(super) async fn take(
         &self,
-        outlet: &Arc<Outlet>,
+        stream: &Arc<StreamHandle>,
         now: impl Fn() -> Nanos,
         out: &mut Vec<u8>,
     ) {
         loop {
-            outlet.ready.notified().await;
+            stream.ready.notified().await;
             // Requests that are ready in this turn of the event loop join the same packet.
             tokio::task::yield_now().await;
             out.clear();
-            let rest = outlet.rest.lock().take();
-            if let Some(mut rest) = rest {
-                rest.take_useful(now(), out);
+            let leftover = stream.leftover.lock().take();
+            if let Some(mut leftover) = leftover {
+                leftover.take_unexpired(now(), out);
             } else {
-                let mut waiting = self.waiting.lock();
-                if Arc::ptr_eq(&waiting.outlet, outlet) {
-                    waiting.frames.take_useful(now(), out);
+                let mut queue = self.queue.lock();
+                if Arc::ptr_eq(&queue.stream, stream) {
+                    queue.frames.take_unexpired(now(), out);
                 }
             }
             if !out.is_empty() {
@@ -198,54 +200,56 @@ impl Lane {
 }
 
 impl Frames {
-    /// Moves what is still of use into `out`, which is empty; nothing is left.
-    fn take_useful(&mut self, now: Nanos, out: &mut Vec<u8>) {
-        let Self { bytes, marks } = self;
-        if marks.iter().all(|mark| mark.deadline >= now) {
+    /// Moves the unexpired frames into `out`, which must be empty, and drops the others.
+    fn take_unexpired(&mut self, now: Nanos, out: &mut Vec<u8>) {
+        let Self { bytes, ends } = self;
+        if ends.iter().all(|frame| frame.deadline >= now) {
             std::mem::swap(bytes, out);
         } else {
-            keep_useful(bytes, marks, now, out);
+            copy_unexpired(bytes, ends, now, out);
         }
         bytes.clear();
-        marks.clear();
+        ends.clear();
     }
 }
 
-fn keep_useful(bytes: &[u8], marks: &[Mark], now: Nanos, out: &mut Vec<u8>) {
+fn copy_unexpired(bytes: &[u8], ends: &[FrameEnd], now: Nanos, out: &mut Vec<u8>) {
     let mut start = 0;
-    for mark in marks {
-        if mark.deadline >= now {
-            out.extend_from_slice(&bytes[start..mark.end]);
+    for frame in ends {
+        if frame.deadline >= now {
+            out.extend_from_slice(&bytes[start..frame.end]);
         }
-        start = mark.end;
+        start = frame.end;
     }
 }
 
-/// The most rules of one stream that have a number at once.
+/// The most rules that can be interned on one stream.
 pub(crate) const MAX_SHAPES: u16 = 1024;
 
-/// Numbers of rules on one stream.
+/// Interns the rules of one stream.
+///
+/// When all numbers are taken, the oldest is reassigned. This is safe for earlier frames because the stream
+/// is ordered, and for the current frame because its numbers are skipped.
 #[derive(Debug, Default)]
 struct Shapes {
     numbers: HashMap<Rule, u16, BuildHasherDefault<DefaultHasher>>,
     rules: Vec<Rule>,
     oldest: u16,
-    /// The one that was asked for last: most checks of a stream are by few rules.
+    /// The most recent lookup. Most checks on a stream use the same few rules.
     last: Option<(Rule, u16)>,
 }
 
-/// The number of a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shape {
-    /// The peer knows it.
+    /// The peer already has this number.
     Known(u16),
-    /// The peer must be told first.
+    /// The number must be sent to the peer first.
     New(u16),
 }
 
 impl Shapes {
-    /// The number of `rule`, which from here on is known to the peer. `in_use` are the numbers of the
-    /// frame that is being written, fewer than [`MAX_SHAPES`].
+    /// Looks up or assigns the number of `rule`. The numbers `in_use` by the current frame, which must be
+    /// fewer than [`MAX_SHAPES`], are not reassigned.
     fn number(&mut self, rule: &Rule, in_use: &[u16]) -> Shape {
         if let Some((last, number)) = &self.last
             && last == rule
@@ -274,9 +278,9 @@ impl Shapes {
             number = (number + 1) % MAX_SHAPES;
         }
         self.oldest = (number + 1) % MAX_SHAPES;
-        let place = &mut self.rules[usize::from(number)];
-        self.numbers.remove(place);
-        *place = *rule;
+        let entry = &mut self.rules[usize::from(number)];
+        self.numbers.remove(entry);
+        *entry = *rule;
         number
     }
 }
@@ -289,11 +293,12 @@ mod tests {
         peer::{Request, put_request},
     };
 
-    use super::{Lane, LaneFull, MAX_SHAPES, MAX_WAITING, Rule, Shape, Shapes};
+    use super::{MAX_QUEUED_BYTES, MAX_SHAPES, Rule, SendQueue, SendQueueFull, Shape, Shapes};
 
-    fn put(lane: &Lane, id: u64, deadline: u64) -> Result<(), LaneFull> {
+    fn put(send_queue: &SendQueue, id: u64, deadline: u64) -> Result<(), SendQueueFull> {
         let deadline = Nanos::from_millis(deadline);
-        lane.put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)))
+        send_queue
+            .put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)))
     }
 
     fn ids(mut bytes: &[u8]) -> Vec<u64> {
@@ -306,50 +311,54 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_that_waits_leaves_in_one_piece() {
-        let lane = Lane::default();
-        let outlet = lane.connect();
-        (1..=3).for_each(|id| put(&lane, id, 10).unwrap());
+    async fn queued_frames_are_taken_as_one_batch() {
+        let send_queue = SendQueue::default();
+        let stream = send_queue.connect();
+        (1..=3).for_each(|id| put(&send_queue, id, 10).unwrap());
         let mut out = Vec::new();
-        lane.take(&outlet, || Nanos::ZERO, &mut out).await;
+        send_queue.take(&stream, || Nanos::ZERO, &mut out).await;
         assert_eq!(ids(&out), [1, 2, 3]);
     }
 
     #[tokio::test]
     async fn a_frame_whose_deadline_has_passed_is_not_sent() {
-        let lane = Lane::default();
-        let outlet = lane.connect();
-        put(&lane, 1, 10).unwrap();
-        put(&lane, 2, 30).unwrap();
-        put(&lane, 3, 10).unwrap();
+        let send_queue = SendQueue::default();
+        let stream = send_queue.connect();
+        put(&send_queue, 1, 10).unwrap();
+        put(&send_queue, 2, 30).unwrap();
+        put(&send_queue, 3, 10).unwrap();
         let mut out = Vec::new();
-        lane.take(&outlet, || Nanos::from_millis(20), &mut out)
+        send_queue
+            .take(&stream, || Nanos::from_millis(20), &mut out)
             .await;
         assert_eq!(ids(&out), [2]);
     }
 
     #[tokio::test]
-    async fn what_was_put_for_a_stream_leaves_by_it_when_another_takes_its_place() {
-        let lane = Lane::default();
-        let old = lane.connect();
-        lane.put(|writer| writer.shape(&rule(1)).map(drop)).unwrap();
-        put(&lane, 1, 10).unwrap();
-        let new = lane.connect();
-        put(&lane, 2, 10).unwrap();
+    async fn queued_frames_stay_with_a_replaced_stream() {
+        let send_queue = SendQueue::default();
+        let old = send_queue.connect();
+        send_queue
+            .put(|writer| writer.shape(&rule(1)).map(drop))
+            .unwrap();
+        put(&send_queue, 1, 10).unwrap();
+        let new = send_queue.connect();
+        put(&send_queue, 2, 10).unwrap();
         let mut numbers = Vec::new();
-        lane.put(|writer| {
-            numbers.push(writer.shape(&rule(2))?);
-            Ok(())
-        })
-        .unwrap();
+        send_queue
+            .put(|writer| {
+                numbers.push(writer.shape(&rule(2))?);
+                Ok(())
+            })
+            .unwrap();
         assert_eq!(numbers, [0], "the new stream's peer knows no rule");
         let mut out = Vec::new();
-        lane.take(&old, || Nanos::ZERO, &mut out).await;
+        send_queue.take(&old, || Nanos::ZERO, &mut out).await;
         assert_eq!(ids(&out), [0, 1]);
-        lane.take(&new, || Nanos::ZERO, &mut out).await;
+        send_queue.take(&new, || Nanos::ZERO, &mut out).await;
         assert_eq!(ids(&out), [2, 0]);
-        put(&lane, 3, 10).unwrap();
-        let idle = lane.take(&old, || Nanos::ZERO, &mut out);
+        put(&send_queue, 3, 10).unwrap();
+        let idle = send_queue.take(&old, || Nanos::ZERO, &mut out);
         let waited = tokio::time::timeout(std::time::Duration::ZERO, idle).await;
         assert!(
             waited.is_err(),
@@ -358,35 +367,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_lane_takes_nothing() {
-        let lane = Lane::default();
-        let outlet = lane.connect();
-        let taken = (0..).take_while(|id| put(&lane, *id, 10).is_ok()).count();
+    async fn a_full_queue_rejects_frames() {
+        let send_queue = SendQueue::default();
+        let stream = send_queue.connect();
+        let taken = (0..)
+            .take_while(|id| put(&send_queue, *id, 10).is_ok())
+            .count();
         let mut out = Vec::new();
-        lane.take(&outlet, || Nanos::ZERO, &mut out).await;
+        send_queue.take(&stream, || Nanos::ZERO, &mut out).await;
         assert_eq!(ids(&out).len(), taken);
-        assert!(out.len() < MAX_WAITING + 64);
-        assert_eq!(put(&lane, 0, 10), Ok(()), "there is room again");
+        assert!(out.len() < MAX_QUEUED_BYTES + 64);
+        assert_eq!(put(&send_queue, 0, 10), Ok(()), "there is room again");
     }
 
     #[tokio::test]
-    async fn a_frame_names_each_of_its_rules_by_a_number_of_its_own() {
-        let lane = Lane::default();
-        let outlet = lane.connect();
+    async fn the_rules_of_one_frame_get_distinct_numbers() {
+        let send_queue = SendQueue::default();
+        let stream = send_queue.connect();
         let mut out = Vec::new();
         for limit in 0..u64::from(MAX_SHAPES) {
-            lane.put(|writer| writer.shape(&rule(limit)).map(drop))
+            send_queue
+                .put(|writer| writer.shape(&rule(limit)).map(drop))
                 .unwrap();
-            lane.take(&outlet, || Nanos::ZERO, &mut out).await;
+            send_queue.take(&stream, || Nanos::ZERO, &mut out).await;
         }
-        // The oldest of all and a new one, for which no number is free.
+        // The oldest rule, then a new one for which no number is free.
         let mut numbers = Vec::new();
-        lane.put(|writer| {
-            numbers.push(writer.shape(&rule(0))?);
-            numbers.push(writer.shape(&rule(99_999))?);
-            Ok(())
-        })
-        .unwrap();
+        send_queue
+            .put(|writer| {
+                numbers.push(writer.shape(&rule(0))?);
+                numbers.push(writer.shape(&rule(99_999))?);
+                Ok(())
+            })
+            .unwrap();
         assert_eq!(numbers, [0, 1]);
     }
 
@@ -410,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_number_is_given_again_when_all_are_taken() {
+    fn the_oldest_number_is_reused_when_all_are_taken() {
         let mut shapes = Shapes::default();
         for limit in 0..u64::from(MAX_SHAPES) {
             assert!(matches!(shapes.number(&rule(limit), &[]), Shape::New(_)));
@@ -426,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_the_frame_being_written_are_not_given_away() {
+    fn numbers_of_the_current_frame_are_not_reused() {
         let mut shapes = Shapes::default();
         for limit in 0..u64::from(MAX_SHAPES) {
             assert!(matches!(shapes.number(&rule(limit), &[]), Shape::New(_)));

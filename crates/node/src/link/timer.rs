@@ -7,16 +7,16 @@ use tollgate_limit::Nanos;
 use tollgate_wire::peer::{MemberStatus, Request, put_request};
 use tracing::{debug, info, warn};
 
-use super::{Link, PING, Response, STATUS, SWITCHES, State};
+use super::{Link, PING_BIT, Response, STATUS_ID, SWITCHES_ID, State};
 use crate::{clock::Clock as _, transport::close::CloseCode};
 
 /// A connection is replaced after this much silence, as QUIC's retransmissions have become rare
 /// and the checks that they would deliver can no longer be rolled back.
 const REDIAL_AFTER: Nanos = Nanos::from_millis(2_000);
-/// A timeout that our own loop noticed later than this says nothing of the peer.
+/// A timeout that this node notices later than this is its own fault, and is not held against the peer.
 const OWN_LATENESS: Nanos = Nanos::from_millis(10);
 
-/// Times out the requests in flight. It has no timer while there are none.
+/// Times out the requests in flight. Sleeps without a timer while there are none.
 pub(super) async fn run(link: Arc<Link>) {
     loop {
         let changed = link.timer.notified();
@@ -28,7 +28,7 @@ pub(super) async fn run(link: Arc<Link>) {
 }
 
 impl Link {
-    /// Tells those whose time is up; returns the next deadline.
+    /// Fails the requests that are past their deadline, and returns the next deadline.
     fn expire(self: &Arc<Self>, now: Nanos) -> Option<Nanos> {
         let mut state = self.state.lock();
         if state
@@ -39,7 +39,7 @@ impl Link {
             return state.in_flight.next_deadline();
         }
         let last_heard = state.health.last_heard.unwrap_or_default();
-        // An overloaded node does not blame a peer for a delay that it has itself.
+        // An overloaded node does not blame a peer for its own delay.
         let is_excused =
             state.health.silence(now).as_nanos() < self.activity.slack().as_nanos() / 2;
         let State {
@@ -59,17 +59,17 @@ impl Link {
             } else {
                 turns.extend(breaker.handle_timeout(pending.sent_at, last_heard));
             }
-            // The asker may have gone away: then nobody needs to know.
+            // The caller may have been cancelled.
             drop(
                 pending
                     .payload
-                    .tell
+                    .reply_to
                     .send(Response::Failed(Failure::Timeout)),
             );
         });
         let next = state.in_flight.next_deadline();
         for turn in turns {
-            self.turn(&state, turn);
+            self.handle_breaker_change(&state, turn);
         }
         drop(state);
         if is_excused {
@@ -80,12 +80,13 @@ impl Link {
         next
     }
 
-    /// Repeats what the peer has not acknowledged. Returns whether to call it again in [`PING_INTERVAL`].
+    /// Retransmits unacknowledged messages, pings a failing peer and closes a silent connection. Returns
+    /// whether another tick is needed in [`PING_INTERVAL`].
     pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
-        if self.owes_switches.swap(false, Ordering::Relaxed) {
+        if self.switches_pending.swap(false, Ordering::Relaxed) {
             self.send_switches();
         }
-        if self.owes_status.swap(false, Ordering::Relaxed) {
+        if self.status_pending.swap(false, Ordering::Relaxed) {
             self.send_status(&self.statuses.with_all_losses(now));
         }
         let mut state = self.state.lock();
@@ -94,9 +95,9 @@ impl Link {
             return true;
         };
         let silence = state.health.silence(now);
-        // A handshake is the most expensive thing to ask of a peer that is only overloaded.
-        let patience = REDIAL_AFTER.saturating_add(slack).saturating_add(slack);
-        if silence.min(now.saturating_sub(state.connected_at)) > patience {
+        // Wait longer under overload: a handshake is the most expensive request for a busy peer.
+        let max_silence = REDIAL_AFTER.saturating_add(slack).saturating_add(slack);
+        if silence.min(now.saturating_sub(state.connected_at)) > max_silence {
             CloseCode::Replaced.close(connection);
         }
         let due: Vec<_> = match self.is_usable() {
@@ -115,7 +116,7 @@ impl Link {
             self.ping(now);
         }
         for (sequence, amendment) in due {
-            self.send_amendment(sequence, &amendment);
+            self.send_adjustment(sequence, &amendment);
         }
         is_failing || has_pending_adjustments
     }
@@ -128,51 +129,53 @@ impl Link {
         }
     }
 
-    /// Tells the peer how the switches stand. If the stream takes nothing the peer is told soon.
+    /// Sends the state of the switches. If the send queue is full, the next tick sends it.
     pub(crate) fn send_switches(&self) {
         let request = Request::Switches(self.switches.registers());
-        let put = self
-            .lane
-            .put(|writer| writer.frame(SWITCHES, Nanos::MAX, |body| put_request(body, &request)));
+        let put = self.send_queue.put(|writer| {
+            writer.frame(SWITCHES_ID, Nanos::MAX, |body| put_request(body, &request))
+        });
         if put.is_err() {
-            self.owes_switches.store(true, Ordering::Relaxed);
-            debug!(peer = %self.peer, "switches wait: the stream takes nothing");
+            self.switches_pending.store(true, Ordering::Relaxed);
+            debug!(peer = %self.peer, "delayed a switches update: the send queue is full");
         }
     }
 
-    /// Sends this node's status, if the peer supports that. If the stream is full, the next tick sends it.
+    /// Sends this node's status, if the peer supports that. If the send queue is full, the next tick sends
+    /// it.
     pub(crate) fn send_status(&self, status: &MemberStatus) {
         if !self.supports(MemberStatus::VERSION) {
             return;
         }
-        let put = self.lane.put(|writer| {
-            writer.versioned_frame(MemberStatus::VERSION, STATUS, Nanos::MAX, |body| {
+        let put = self.send_queue.put(|writer| {
+            writer.versioned_frame(MemberStatus::VERSION, STATUS_ID, Nanos::MAX, |body| {
                 status.put(body)
             })
         });
-        self.owes_status.fetch_or(put.is_err(), Ordering::Relaxed);
+        self.status_pending
+            .fetch_or(put.is_err(), Ordering::Relaxed);
     }
 
-    /// Pings the peer: an answer closes the breaker.
+    /// Pings the peer. A pong closes the breaker.
     pub(crate) fn ping(&self, now: Nanos) {
         let mut state = self.state.lock();
         state.health.last_ping = now;
         if state.connection.is_none() {
             return;
         }
-        state.health.expect(now);
+        state.health.expect_response(now);
         drop(state);
-        let (id, deadline) = (PING | now.as_nanos(), now.saturating_add(PING_INTERVAL));
+        let (id, deadline) = (PING_BIT | now.as_nanos(), now.saturating_add(PING_INTERVAL));
         let put = self
-            .lane
+            .send_queue
             .put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)));
         if put.is_err() {
-            debug!(peer = %self.peer, "ping waits: the stream takes nothing");
+            debug!(peer = %self.peer, "dropped a ping: the send queue is full");
         }
     }
 
-    /// Makes a turn of the breaker known.
-    pub(super) fn turn(&self, state: &State, turn: Turn) {
+    /// Logs that the breaker has opened or closed, and updates `usable`.
+    pub(super) fn handle_breaker_change(&self, state: &State, turn: Turn) {
         let peer = &self.peer;
         match turn {
             Turn::Opened(opening) => {
@@ -182,13 +185,13 @@ impl Link {
             }
             Turn::Closed => {
                 info!(%peer, "breaker closed: the peer answers");
-                self.refresh(state);
+                self.update_usable(state);
             }
         }
     }
 
-    /// Sets what those see who only want to know.
-    pub(super) fn refresh(&self, state: &State) {
+    /// Recomputes `usable` and wakes the tasks that wait for it.
+    pub(super) fn update_usable(&self, state: &State) {
         let is_usable = state.connection.is_some() && !state.breaker.is_open();
         self.usable.store(is_usable, Ordering::Release);
         if is_usable {
@@ -206,10 +209,10 @@ mod tests {
     use super::*;
     use crate::{clock::TokioClock, link::LinkContext};
 
-    /// The ids of the frames that wait.
-    async fn sent(link: &Link, outlet: &Arc<super::super::send_queue::Outlet>) -> Vec<u64> {
+    /// Drains the send queue and returns the frame ids.
+    async fn sent(link: &Link, stream: &Arc<super::super::send_queue::StreamHandle>) -> Vec<u64> {
         let (mut out, mut ids) = (Vec::new(), Vec::new());
-        link.lane.take(outlet, || Nanos::ZERO, &mut out).await;
+        link.send_queue.take(stream, || Nanos::ZERO, &mut out).await;
         let mut rest = &*out;
         while let Some((frame, length)) = split(rest, 1 << 20).unwrap() {
             ids.push(frame.id);
@@ -219,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_switch_that_a_full_stream_did_not_take_is_told_once_there_is_room() {
+    async fn a_switch_update_is_retried_once_the_send_queue_has_room() {
         let peer = NodeId::new("n2").unwrap();
         let switches = Arc::new(SwitchBoard::default());
 
@@ -236,20 +239,20 @@ mod tests {
                 activity: Arc::default(),
             },
         ));
-        let outlet = link.lane.connect();
+        let stream = link.send_queue.connect();
         let fill = || {
-            link.lane
+            link.send_queue
                 .put(|writer| writer.frame(1, Nanos::MAX, |body| put_request(body, &Request::Ping)))
         };
         while fill().is_ok() {}
         let by = NodeId::new("n1").unwrap();
         switches.set((&by, 0), Switch::Kill, true);
         link.send_switches();
-        assert!(!sent(&link, &outlet).await.contains(&SWITCHES));
+        assert!(!sent(&link, &stream).await.contains(&SWITCHES_ID));
         link.tick(Nanos::ZERO, Nanos::ZERO);
-        assert_eq!(sent(&link, &outlet).await, [SWITCHES]);
+        assert_eq!(sent(&link, &stream).await, [SWITCHES_ID]);
         link.tick(Nanos::ZERO, Nanos::ZERO);
         fill().unwrap();
-        assert_eq!(sent(&link, &outlet).await, [1], "it was told once");
+        assert_eq!(sent(&link, &stream).await, [1], "sent only once");
     }
 }

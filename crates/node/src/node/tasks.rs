@@ -29,7 +29,7 @@ pub(super) fn start(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConne
             link: 0,
         },
         seed,
-        answered_within: node.config.timeouts.check_deadline,
+        drain_timeout: node.config.timeouts.check_deadline,
     };
     let router = Router {
         owner: Arc::clone(&node.owner),
