@@ -1,9 +1,10 @@
-//! Making certificates: a cluster's authority, and the certificates that it issues.
+//! Creates a cluster's certificate authority (CA) and issues node and client certificates.
 //!
-//! Ed25519 throughout: signatures have one length, so handshakes have one size. Must not touch files or
-//! the clock: PEM text and Unix time come in and go out. Invariants: a certificate's role stands in
-//! exactly one URI name, `tollgate://<cluster>/node/<id>` or `/client/<name>`; a client's
-//! certificate is not good for a server.
+//! All keys are Ed25519, whose fixed signature length gives handshakes a fixed size. This module reads no
+//! files and no clock: the caller supplies PEM text and Unix time.
+//!
+//! Invariants: a certificate's role is in exactly one URI name, `tollgate://<cluster>/node/<id>` or
+//! `tollgate://<cluster>/client/<name>`; a client certificate is not valid for a server.
 
 use std::time::Duration;
 
@@ -22,20 +23,20 @@ mod secret;
 #[cfg(test)]
 mod tests;
 
-/// How long an authority is valid unless told otherwise: ten years.
+/// The default validity of a CA: ten years.
 pub const AUTHORITY_SPAN: Duration = Duration::from_secs(3653 * DAY_SECONDS);
-/// How long a node's or client's certificate is valid unless told otherwise: one year.
+/// The default validity of a node or client certificate: one year.
 pub const LEAF_SPAN: Duration = Duration::from_secs(366 * DAY_SECONDS);
 
-/// A certificate is valid from this long before it was made: clocks of nodes differ.
+/// Certificates are backdated by this much, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(300);
-/// The last second that a certificate's time may name: the end of the year 9999.
+/// The latest time that X.509 can represent: the end of the year 9999.
 const LAST_UNIX_SECOND: u64 = 253_402_300_799;
 const DAY_SECONDS: u64 = 86_400;
 /// The longest label of a DNS name, in bytes.
 const MAX_DNS_LABEL: usize = 63;
 
-/// A certificate and its private key, each as PEM text. The key is a secret: its owner alone may read it.
+/// A certificate and its private key, as PEM text. The key is secret, so `Debug` omits it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pem {
     /// The certificate.
@@ -53,7 +54,7 @@ impl std::fmt::Debug for Pem {
     }
 }
 
-/// From when to when a certificate is valid.
+/// A certificate's validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
     unix_seconds: u64,
@@ -61,8 +62,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Valid for `span` from the Unix time `unix_seconds` (and from five minutes before it: clocks
-    /// differ). Ends with the year 9999 at the latest.
+    /// Valid from five minutes before `unix_seconds`, to tolerate clock skew, until `span` after it. The end
+    /// is capped at the year 9999.
     #[must_use]
     pub const fn new(unix_seconds: u64, span: Duration) -> Self {
         Self { unix_seconds, span }
@@ -80,7 +81,6 @@ impl Validity {
             .min(LAST_UNIX_SECOND)
     }
 
-    /// The only place that makes the certificate library's times.
     fn apply(self, parameters: &mut CertificateParams) {
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
         parameters.not_before = epoch + Duration::from_secs(self.first_second());
@@ -88,27 +88,27 @@ impl Validity {
     }
 }
 
-/// A certificate that could not be made. Nothing was made.
+/// A CA could not be loaded, or a certificate could not be issued.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum IssueError {
-    /// The authority's key is not one: the operator's fault.
+    /// The CA key cannot be parsed.
     #[error("the authority's key cannot be read: {0}")]
     AuthorityKey(rcgen::Error),
-    /// The authority's certificate is not one, or not one of ours: the operator's fault.
+    /// The CA certificate cannot be parsed, or is not that of a cluster's CA.
     #[error("the authority's certificate cannot be read: {0}")]
     AuthorityCertificate(String),
-    /// The key is not the certificate's: the operator's fault.
+    /// The CA key does not match the CA certificate.
     #[error("the authority's key does not belong to its certificate")]
     AuthorityMismatch,
-    /// The client's name cannot stand in a role: the caller's fault.
+    /// The client name is invalid.
     #[error("a client's name must be 1 to 64 letters, digits, '.', '_' or '-'")]
     ClientName,
-    /// The library failed: no randomness, or a bug.
+    /// The certificate library failed, for lack of randomness or because of a bug.
     #[error("the certificate cannot be made: {0}")]
     Failed(#[from] rcgen::Error),
 }
 
-/// A cluster's certificate authority: whoever holds its key decides who is a member.
+/// A cluster's CA. The holder of its key controls membership.
 #[derive(Debug)]
 pub struct Authority {
     cluster: ClusterName,
@@ -117,7 +117,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// A new authority for a cluster.
+    /// Generates a CA for a cluster.
     ///
     /// # Errors
     /// [`IssueError::Failed`] if the system has no randomness.
@@ -142,10 +142,10 @@ impl Authority {
         })
     }
 
-    /// The authority of these files; the certificate names the cluster.
+    /// Loads a CA. The cluster name comes from the certificate.
     ///
     /// # Errors
-    /// [`IssueError`] with the file that is wrong.
+    /// [`IssueError`] identifies the invalid file.
     pub fn from_pem(pem: &Pem) -> Result<Self, IssueError> {
         let key = KeyPair::from_pem(&pem.key).map_err(IssueError::AuthorityKey)?;
         let unreadable = |what: &str| IssueError::AuthorityCertificate(what.to_owned());
@@ -176,7 +176,7 @@ impl Authority {
         })
     }
 
-    /// The cluster that it is the authority of.
+    /// The CA's cluster.
     #[must_use]
     pub const fn cluster(&self) -> &ClusterName {
         &self.cluster
@@ -191,14 +191,14 @@ impl Authority {
         }
     }
 
-    /// The same authority, issuing for another cluster.
+    /// The same CA, issuing certificates that name another cluster.
     #[cfg(test)]
-    pub(crate) fn pretending(mut self, cluster: ClusterName) -> Self {
+    pub(crate) fn with_cluster_name(mut self, cluster: ClusterName) -> Self {
         self.cluster = cluster;
         self
     }
 
-    /// A certificate for a node: as a server, and towards its peers.
+    /// Issues a node certificate, which is valid for both server and client authentication.
     ///
     /// # Errors
     /// [`IssueError::Failed`] if the system has no randomness.
@@ -220,7 +220,7 @@ impl Authority {
         self.issue(uris, node.as_str(), &usages, key, validity)
     }
 
-    /// A certificate for a client of this name.
+    /// Issues a client certificate.
     ///
     /// # Errors
     /// [`IssueError::ClientName`] if the name is not `[A-Za-z0-9._-]{1,64}`, [`IssueError::Failed`]
@@ -229,7 +229,7 @@ impl Authority {
         self.issue_client_with(name, None, validity)
     }
 
-    /// A certificate for a client that may also reserve, settle, refund, acquire, release and report.
+    /// Issues a certificate for a client that may also reserve, settle, refund, acquire, release and report.
     ///
     /// # Errors
     /// As [`Self::issue_client`].
@@ -248,7 +248,7 @@ impl Authority {
         right: Option<String>,
         validity: Validity,
     ) -> Result<Pem, IssueError> {
-        // A client's name has the form of a node's.
+        // Client names have the same syntax as node ids.
         NodeId::new(name).ok_or(IssueError::ClientName)?;
         let mut uris = vec![Role::Client(name.to_owned()).uri(&self.cluster)];
         uris.extend(right);
@@ -317,7 +317,7 @@ fn ed25519_key(seed: &[u8; 32]) -> Result<KeyPair, rcgen::Error> {
     KeyPair::try_from([HEADER, seed].concat())
 }
 
-/// What all certificates share.
+/// The parameters that all certificates share.
 fn parameters(
     cluster: &ClusterName,
     name: &str,
@@ -335,8 +335,7 @@ fn parameters(
     parameters
 }
 
-/// A serial number from the key's digest; its first byte is neither zero nor negative, so that all have one
-/// length.
+/// A serial number from the key's digest. Its first byte is positive, so its DER encoding has a fixed length.
 fn serial_number(key: &KeyPair) -> SerialNumber {
     let digest = ring::digest::digest(&ring::digest::SHA256, key.public_key_raw());
     let mut bytes: Vec<u8> = digest.as_ref().iter().copied().take(16).collect();

@@ -1,8 +1,8 @@
-//! What a node proves itself with: its cluster's authority, its certificate and its key, checked.
+//! Parses and validates a node's TLS credentials: the cluster's CA, the node's certificate and its key.
 //!
-//! PEM text comes in; files are the program's affair. Invariant: whatever can be known to be wrong at
-//! start is refused at start and names the part that is wrong: a [`Credentials`] that exists has a key that
-//! belongs to its certificate, a chain to the authority, and the role of this node in this cluster.
+//! The caller reads the files. Every detectable mistake is rejected here, with the file at fault. Invariant:
+//! a [`Credentials`] has a key that matches its certificate, a valid chain to the CA, and the role of this
+//! node in this cluster.
 
 pub(crate) mod chain;
 
@@ -25,15 +25,15 @@ use tollgate_tls::verify_chain;
 #[cfg(test)]
 mod tests;
 
-/// The most certificates of a chain, and of a bundle of authorities.
+/// The most certificates in a chain or a CA bundle.
 pub const MAX_CERTIFICATES: usize = 16;
 
 /// PEM text of the three files.
 #[derive(Clone, Copy)]
 pub struct CredentialPem<'a> {
-    /// The authority's certificate; several while authorities change.
+    /// The CA certificate, or several during a rotation.
     pub authority: &'a str,
-    /// The node's certificate, then those between it and the authority.
+    /// The node's certificate, followed by any intermediates.
     pub certificate: &'a str,
     /// The node's private key.
     pub key: &'a str,
@@ -45,7 +45,7 @@ impl std::fmt::Debug for CredentialPem<'_> {
     }
 }
 
-/// Who the credentials must be for, and when they must be valid.
+/// The node that the credentials must name, and the time at which they must be valid.
 #[derive(Clone, Copy, Debug)]
 pub struct Holder<'a> {
     /// This node's cluster.
@@ -59,7 +59,7 @@ pub struct Holder<'a> {
 /// One of the three files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The authority's certificate.
+    /// The CA certificate.
     Authority,
     /// The node's certificate.
     Certificate,
@@ -77,50 +77,50 @@ impl std::fmt::Display for Part {
     }
 }
 
-/// Credentials that a node cannot run with: the operator's fault.
+/// Invalid credentials, which the operator must correct.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CredentialsError {
-    /// The text is not PEM of what it should be.
+    /// The text is not PEM of the expected kind.
     #[error("{part} cannot be read: {reason}")]
     Unreadable {
         /// Which file.
         part: Part,
-        /// What the parser says.
+        /// The parser's error message.
         reason: String,
     },
-    /// More certificates than any chain has.
+    /// The file has more than [`MAX_CERTIFICATES`].
     #[error("{part} file contains more than {MAX_CERTIFICATES} certificates")]
     TooMany {
         /// Which file.
         part: Part,
     },
-    /// The key is another certificate's.
+    /// The key does not match the certificate.
     #[error("the node's key does not match its certificate")]
     KeyMismatch,
-    /// The certificate's time is over: issue a new one.
+    /// The certificate has expired.
     #[error("the node's certificate has expired; renew it with `tollgate certs issue --replace`")]
     Expired,
-    /// The certificate's time has not come: the clock is wrong.
+    /// The certificate is not valid yet, which suggests a wrong clock.
     #[error("the node's certificate is not valid yet; check the system clock")]
     NotValidYet,
-    /// The authority did not issue the certificate.
+    /// The CA did not issue the certificate.
     #[error(
         "the node's certificate was not issued by the configured CA ({reason}); issue one with \
          `tollgate certs issue --node`"
     )]
     NotIssued {
-        /// What the verifier says.
+        /// The verifier's error message.
         reason: String,
     },
-    /// The certificate gives no role.
+    /// The certificate has no valid role.
     #[error("not a node certificate: {0}")]
     Role(#[from] RoleError),
-    /// The certificate is of another cluster.
+    /// The certificate belongs to another cluster.
     #[error("the certificate is for cluster '{found}', but this node is in cluster '{expected}'")]
     OtherCluster {
-        /// The certificate's.
+        /// The name in the certificate.
         found: ClusterName,
-        /// This node's.
+        /// The configured cluster.
         expected: ClusterName,
     },
     /// The certificate is a client's.
@@ -135,7 +135,7 @@ pub enum CredentialsError {
     /// The certificate is another node's.
     #[error("the certificate is for node '{found}', but this node's id is '{expected}'")]
     OtherNode {
-        /// The certificate's.
+        /// The name in the certificate.
         found: NodeId,
         /// This node.
         expected: NodeId,
@@ -143,7 +143,7 @@ pub enum CredentialsError {
 }
 
 impl CredentialsError {
-    /// The file to be looked at first.
+    /// The file to examine first.
     #[must_use]
     pub const fn part(&self) -> Part {
         match self {
@@ -160,7 +160,7 @@ impl CredentialsError {
     }
 }
 
-/// From when to when a node's certificate, and all between it and the authority, are valid.
+/// The period in which all certificates of a node's chain are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
     /// The first second, Unix time.
@@ -169,7 +169,7 @@ pub struct Lifetime {
     pub until_unix_seconds: u64,
 }
 
-/// What a node proves itself with. Checked.
+/// A node's validated credentials.
 #[derive(Clone)]
 pub struct Credentials {
     cluster: ClusterName,
@@ -194,7 +194,7 @@ impl Credentials {
     /// Reads and checks the credentials of a node.
     ///
     /// # Errors
-    /// [`CredentialsError`] with what is wrong, and in which file.
+    /// [`CredentialsError`] identifies the problem and the file.
     pub fn from_pem(
         pem: &CredentialPem<'_>,
         holder: &Holder<'_>,
@@ -212,13 +212,13 @@ impl Credentials {
             key: Arc::new(key),
         };
         credentials.check_key()?;
-        // The role first: of a client's certificate it says more than that it is no server's.
+        // Check the role first: for a client certificate, its error is more helpful than the chain's.
         credentials.check_role()?;
         credentials.check_chain(holder.unix_seconds)?;
         Ok(credentials)
     }
 
-    /// Credentials that nobody checked, for those who are not what they say.
+    /// Skips validation, so that tests can present wrong credentials.
     #[cfg(test)]
     pub(crate) fn unchecked(pem: &CredentialPem<'_>, cluster: &ClusterName, node: &NodeId) -> Self {
         Self {
@@ -285,7 +285,7 @@ impl Credentials {
         self.key.clone_key()
     }
 
-    /// A secret for one purpose that stays the same over restarts: it depends on the private key alone.
+    /// Derives a secret for `purpose` from the private key alone, so that it survives restarts.
     pub(crate) fn secret(&self, purpose: &[u8]) -> [u8; 32] {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.key.secret_der());
         let mut secret = [0; 32];
@@ -350,7 +350,7 @@ fn roots(pem: &str) -> Result<RootCertStore, CredentialsError> {
     Ok(roots)
 }
 
-/// All certificates of a text, at least one and at most [`MAX_CERTIFICATES`].
+/// Parses between one and [`MAX_CERTIFICATES`] certificates.
 fn certificates(pem: &str, part: Part) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let mut found = Vec::new();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
@@ -370,7 +370,7 @@ fn unreadable(part: Part, error: &impl std::fmt::Display) -> CredentialsError {
     CredentialsError::Unreadable {
         part,
         reason: match error.to_string() {
-            // What the parser says goes on with the bytes that it expected.
+            // The parser's message would go on to list the bytes that it expected.
             cut if cut.starts_with("missing section end marker") => {
                 "the PEM data is truncated".to_owned()
             }

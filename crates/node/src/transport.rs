@@ -1,9 +1,10 @@
-//! QUIC: one endpoint for all protocols, dialling and accepting.
+//! The QUIC endpoint, which dials and accepts connections for all protocols.
 //!
-//! Hands out connections whose other side is known: by its certificate's role, not by its address. Must
-//! not know what is said on them. Invariants: a connection that leaves here has passed
-//! mutual TLS (clients may go without in [`Clients::Open`]) and its protocol fits its role; whoever is
-//! refused costs one log line and gets a close code; every queue and every wait is bounded.
+//! It identifies the remote side by the role in its certificate, never by its address.
+//!
+//! Invariants: every connection that is handed out has passed mutual TLS (optional for clients with
+//! [`Clients::Open`]) and uses a protocol that its role permits; a refused connection gets a close code and
+//! one log line; every queue and wait is bounded.
 
 mod accept;
 pub(crate) mod clients;
@@ -38,9 +39,9 @@ use tollgate_wire::{
 
 pub(crate) use self::detour::{DetourSocket, Tunnel};
 use self::{
-    accept::Gate,
+    accept::Acceptor,
     refusal::role_of_connection,
-    tls::{Proof, TlsError},
+    tls::{TlsConfigs, TlsError},
 };
 pub use self::{
     clients::Http3Connection,
@@ -55,20 +56,20 @@ use crate::{
 
 /// How long dialling may take, unless this node is running late.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long closing connections may take to tell the other sides.
+/// How long to wait for close frames to be delivered.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most accepted connections of each kind that wait to be taken; above it new ones are closed.
+/// The capacity of each queue of accepted connections. When a queue is full, new connections are closed.
 pub const ACCEPT_QUEUE: usize = 256;
 
-/// What is asked of a server as its name: nothing is proved by it.
+/// The TLS server name that nodes send. It is not verified.
 const SERVER_NAME: &str = "tollgate";
 
-/// A connection to another node, proved by its certificate.
+/// A connection to a node that is authenticated by its certificate.
 #[derive(Clone, Debug)]
 pub struct NodeConnection {
     /// The connection.
     pub connection: Connection,
-    /// Who is at its other end.
+    /// The node id in the remote certificate.
     pub node: NodeId,
 }
 
@@ -92,7 +93,7 @@ pub struct Accepted {
     pub clients: mpsc::Receiver<ClientConnection>,
 }
 
-/// An endpoint that cannot be started.
+/// The endpoint could not be started.
 #[derive(Debug, Error)]
 pub enum TransportError {
     /// TLS cannot be configured.
@@ -103,34 +104,34 @@ pub enum TransportError {
     Socket(#[from] std::io::Error),
 }
 
-/// A node that was not reached. Nothing was changed; dial again, with a pause.
+/// A dial failed. It has no side effects and can be retried after a pause.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum DialError {
     /// The address cannot be dialled from this socket, or the endpoint is closed.
     #[error("cannot dial: {0}")]
     Cannot(#[from] quinn::ConnectError),
-    /// Nobody answered within [`CONNECT_TIMEOUT`].
-    #[error("nobody answered")]
+    /// There was no response within [`CONNECT_TIMEOUT`].
+    #[error("the connection attempt timed out")]
     TimedOut,
-    /// The handshake failed: wrong authority, wrong cluster, or the other side refused us.
+    /// The handshake failed: the CA or cluster differs, or the remote side refused this node.
     #[error("the handshake failed: {0}")]
     Handshake(#[from] quinn::ConnectionError),
     /// Another node is at that address.
     #[error("the node '{found}' answered")]
     OtherNode {
-        /// Who answered.
+        /// The id in its certificate.
         found: NodeId,
     },
     /// This node is at that address.
     #[error("this node itself answered")]
     Itself,
-    /// Another process with this node's name is at that address: the operator's fault.
+    /// Another process with this node's id is at that address, which is a configuration error.
     #[error("another node with this node's name answered")]
     SameName,
 }
 
 impl DialError {
-    /// Whether it may go away by itself: a network, a restart, an overload. What does not is told once.
+    /// Whether the error may be transient, as after a network fault, a restart or an overload.
     #[must_use]
     pub fn may_heal(&self) -> bool {
         match self {
@@ -141,7 +142,7 @@ impl DialError {
     }
 }
 
-/// Whether the reason for the end of a connection may go away by itself.
+/// Whether the cause of a closed connection may be transient.
 pub(crate) fn may_heal(error: &quinn::ConnectionError) -> bool {
     match error {
         quinn::ConnectionError::TimedOut
@@ -153,7 +154,7 @@ pub(crate) fn may_heal(error: &quinn::ConnectionError) -> bool {
             code != Some(close::CloseCode::Refused) && code != Some(close::CloseCode::Malformed)
         }
         quinn::ConnectionError::ConnectionClosed(closed) => {
-            NOBODY_REFUSES.contains(&closed.error_code)
+            TRANSIENT_CODES.contains(&closed.error_code)
         }
         quinn::ConnectionError::TransportError(_) | quinn::ConnectionError::VersionMismatch => {
             false
@@ -166,15 +167,15 @@ pub(crate) fn peer_protocol(connection: &Connection) -> Option<Protocol> {
     PEER.negotiated(&refusal::protocol_of(connection)?)
 }
 
-/// How the other side ends a handshake when it is overloaded or ends itself.
-const NOBODY_REFUSES: [quinn::TransportErrorCode; 4] = [
+/// The codes with which an overloaded or stopping peer aborts a handshake.
+const TRANSIENT_CODES: [quinn::TransportErrorCode; 4] = [
     quinn::TransportErrorCode::NO_ERROR,
     quinn::TransportErrorCode::INTERNAL_ERROR,
     quinn::TransportErrorCode::CONNECTION_REFUSED,
     quinn::TransportErrorCode::APPLICATION_ERROR,
 ];
 
-/// One QUIC endpoint. Cheap to share; the last one dropped ends nothing, [`Transport::close`] does.
+/// A QUIC endpoint. Dropping it closes no connections; call [`Transport::close`].
 #[derive(Debug)]
 pub struct Transport {
     endpoint: Endpoint,
@@ -182,15 +183,15 @@ pub struct Transport {
     pub(crate) workers: Handle,
     pub(crate) activity: Arc<Activity>,
     pub(crate) socket: Arc<DetourSocket>,
-    proof: Proof,
+    tls: TlsConfigs,
     connection_age: Duration,
     cluster: ClusterName,
     node: NodeId,
 }
 
 impl Transport {
-    /// Starts the endpoint on the surroundings' socket, and accepting on the current runtime. Connections are
-    /// replaced when they reach the age.
+    /// Starts the endpoint on the socket of `surroundings`, and accepts connections on the current runtime.
+    /// Connections are replaced when they reach `connection_age`.
     ///
     /// # Errors
     /// [`TransportError`]: nothing was started.
@@ -200,7 +201,7 @@ impl Transport {
         surroundings: &Surroundings,
     ) -> Result<(Arc<Self>, Accepted), TransportError> {
         let clock = &surroundings.clock;
-        let (proof, server) = Proof::new(credentials, clients, clock)?;
+        let (tls, server) = TlsConfigs::new(credentials, clients, clock)?;
         let socket = Arc::new(DetourSocket::new(
             surroundings.socket.clone(),
             clock.clone(),
@@ -209,14 +210,14 @@ impl Transport {
             settings::endpoint(credentials, surroundings.seed),
             Some(server),
             socket.clone(),
-            Arc::new(socket::Pinned::new(surroundings.runtime.clone())),
+            Arc::new(socket::PinnedRuntime::new(surroundings.runtime.clone())),
         )?;
         let transport = Arc::new(Self {
             endpoint,
             workers: Handle::current(),
             activity: Arc::default(),
             socket,
-            proof,
+            tls,
             connection_age,
             cluster: credentials.cluster().clone(),
             node: credentials.node().clone(),
@@ -226,50 +227,50 @@ impl Transport {
         Ok((transport, accepted))
     }
 
-    /// Uses other credentials, of the same node, for all connections that are made from now on. Those that stand
-    /// are replaced when they reach their age.
+    /// Uses new credentials of the same node for future connections. Existing connections keep the old ones
+    /// until they reach their maximum age.
     ///
     /// # Errors
     /// [`TlsError`]: nothing was changed.
     pub fn replace_credentials(&self, credentials: &Credentials) -> Result<(), TlsError> {
         debug_assert_eq!(credentials.node(), &self.node, "another node's credentials");
-        self.proof.replace(&self.endpoint, credentials)
+        self.tls.replace(&self.endpoint, credentials)
     }
 
     pub(crate) fn offer_http3(
         &self,
         credentials: &Credentials,
     ) -> Result<mpsc::Receiver<Http3Connection>, TlsError> {
-        let connections = self.proof.http3().open(ACCEPT_QUEUE);
+        let connections = self.tls.http3().open(ACCEPT_QUEUE);
         self.replace_credentials(credentials)?;
         Ok(connections)
     }
 
     /// Whether this node's certificate has expired.
     pub(crate) fn is_expired(&self, clock: &TokioClock) -> bool {
-        self.proof.dialling().expires_unix_seconds < clock.calendar_seconds()
+        self.tls.client_configs().expires_unix_seconds < clock.calendar_seconds()
     }
 
-    /// How long connections are used.
+    /// The maximum age of a connection.
     pub(crate) const fn connection_age(&self) -> Duration {
         self.connection_age
     }
 
-    /// Dials a peer's data connection and makes sure that it is that peer.
+    /// Dials a peer's data connection and verifies its node id.
     ///
     /// # Errors
     /// [`DialError`], within [`CONNECT_TIMEOUT`].
     pub async fn connect_peer(&self, peer: &Identity) -> Result<Connection, DialError> {
         let config = settings::peer_client(
-            self.proof.dialling().peer.clone(),
+            self.tls.client_configs().peer.clone(),
             self.activity.slack().into(),
         );
         let dialled = self.dial(config, peer.peer).await?;
-        let dialled = self.expect(dialled, Some(&peer.node)).await?;
+        let dialled = self.verify_node(dialled, Some(&peer.node)).await?;
         Ok(dialled.connection)
     }
 
-    /// Dials a gossip connection; without `expected` any node of the cluster will do but this one.
+    /// Dials a gossip connection. Without `expected`, any other node of the cluster is accepted.
     ///
     /// # Errors
     /// [`DialError`], within [`CONNECT_TIMEOUT`].
@@ -279,30 +280,30 @@ impl Transport {
         expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
         let config = settings::gossip_client(
-            self.proof.dialling().gossip.clone(),
+            self.tls.client_configs().gossip.clone(),
             self.activity.slack().into(),
         );
         let dialled = self.dial(config, address).await?;
-        self.expect(dialled, expected).await
+        self.verify_node(dialled, expected).await
     }
 
     /// The address that the socket is bound to.
     ///
     /// # Errors
-    /// What the socket says.
+    /// The socket's error.
     pub fn local_address(&self) -> std::io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }
 
-    /// Closes all connections with a code and accepts no more; returns when all are told, at the
-    /// latest after [`CLOSE_TIMEOUT`].
+    /// Closes all connections with `code` and stops accepting. Waits up to [`CLOSE_TIMEOUT`] for the close
+    /// frames to be delivered.
     pub async fn close(&self, code: close::CloseCode) {
         self.endpoint.close(code.code(), code.reason());
         if timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle())
             .await
             .is_err()
         {
-            tracing::debug!("not every connection could be told of the close");
+            tracing::debug!("timed out while closing connections");
         }
     }
 
@@ -318,7 +319,7 @@ impl Transport {
         };
         match role_of_connection(&connection) {
             Ok((_cluster, Role::Node(node))) => Ok(NodeConnection { connection, node }),
-            // The verifier lets nobody through who is no node.
+            // Unreachable in practice: the verifier accepts only node certificates.
             Ok((_, Role::Client(_))) | Err(_) => {
                 close::CloseCode::Refused.close(&connection);
                 Err(DialError::Handshake(quinn::ConnectionError::LocallyClosed))
@@ -326,14 +327,14 @@ impl Transport {
         }
     }
 
-    async fn expect(
+    async fn verify_node(
         &self,
         dialled: NodeConnection,
         expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
         let found = dialled.node.clone();
         if found == self.node {
-            return Err(own_name(&dialled.connection).await);
+            return Err(classify_own_id(&dialled.connection).await);
         }
         if expected.is_some_and(|expected| *expected != found) {
             close::CloseCode::Refused.close(&dialled.connection);
@@ -343,10 +344,10 @@ impl Transport {
     }
 
     fn accept(&self, port: u16, clients: Clients, clock: &TokioClock) -> Accepted {
-        let (peers_in, peers) = mpsc::channel(ACCEPT_QUEUE);
-        let (gossip_in, gossip) = mpsc::channel(ACCEPT_QUEUE);
-        let (clients_in, clients_out) = mpsc::channel(ACCEPT_QUEUE);
-        let gate = Gate {
+        let (peers_tx, peers) = mpsc::channel(ACCEPT_QUEUE);
+        let (gossip_tx, gossip) = mpsc::channel(ACCEPT_QUEUE);
+        let (clients_tx, clients_rx) = mpsc::channel(ACCEPT_QUEUE);
+        let acceptor = Acceptor {
             activity: Arc::clone(&self.activity),
             cluster: self.cluster.clone(),
             node: self.node.clone(),
@@ -354,23 +355,24 @@ impl Transport {
             clients,
             connection_age: self.connection_age,
             accepted: AtomicU64::new(0),
-            peers: peers_in,
-            gossip: gossip_in,
-            client_connections: clients_in,
-            http3: Arc::clone(self.proof.http3()),
+            peers: peers_tx,
+            gossip: gossip_tx,
+            client_connections: clients_tx,
+            http3: Arc::clone(self.tls.http3()),
             log: refusal::RefusalLog::new(clock.clone()),
         };
-        tokio::spawn(accept::run(self.endpoint.clone(), Arc::new(gate)));
+        tokio::spawn(accept::run(self.endpoint.clone(), Arc::new(acceptor)));
         Accepted {
             peers,
             gossip,
-            clients: clients_out,
+            clients: clients_rx,
         }
     }
 }
 
-/// Who has this node's name at the other end: it knows where the connection comes from, and says so.
-async fn own_name(connection: &Connection) -> DialError {
+/// Distinguishes dialling this node itself from dialling another process with the same id. The accepting side
+/// can tell from the source address, and reports it in the close code.
+async fn classify_own_id(connection: &Connection) -> DialError {
     match timeout(CLOSE_TIMEOUT, connection.closed()).await {
         Ok(end) if close::CloseCode::of(&end) == Some(close::CloseCode::Refused) => {
             DialError::SameName

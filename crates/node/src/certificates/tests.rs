@@ -1,4 +1,4 @@
-//! Tests of making certificates.
+//! Tests of issuing certificates.
 
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _};
 use tollgate_cluster::{ClusterName, Role};
@@ -42,7 +42,7 @@ fn dns_names(pem: &Pem) -> Vec<String> {
 }
 
 #[test]
-fn roles_stand_in_the_certificates() {
+fn certificates_carry_their_role() {
     let authority = authority();
     let node = NodeId::new("n1").unwrap();
     let issued = authority.issue_node(&node, leaf()).unwrap();
@@ -86,7 +86,7 @@ fn only_legal_dns_names_are_given() {
 }
 
 #[test]
-fn a_client_is_no_server() {
+fn a_client_certificate_is_not_valid_for_a_server() {
     let issued = authority().issue_client("billing", leaf()).unwrap();
     let der = der(&issued);
     let (_, parsed) = X509Certificate::from_der(&der).unwrap();
@@ -95,7 +95,7 @@ fn a_client_is_no_server() {
 }
 
 #[test]
-fn the_span_is_the_one_that_was_asked_for() {
+fn the_validity_is_backdated_and_ends_as_requested() {
     let issued = authority().issue_client("billing", leaf()).unwrap();
     let der = der(&issued);
     let (_, parsed) = X509Certificate::from_der(&der).unwrap();
@@ -120,7 +120,7 @@ fn all_certificates_of_a_name_have_one_length() {
 }
 
 #[test]
-fn an_authority_comes_back_from_its_files() {
+fn a_ca_round_trips_through_pem() {
     let pem = authority().pem();
     let again = Authority::from_pem(&pem).unwrap();
     assert_eq!(again.cluster().as_str(), "prod");
@@ -164,7 +164,7 @@ fn a_clients_name_must_be_legal() {
 }
 
 #[test]
-fn a_key_is_not_shown() {
+fn debug_output_omits_the_key() {
     let pem = authority().pem();
     assert!(!format!("{pem:?}").contains("PRIVATE"));
 }

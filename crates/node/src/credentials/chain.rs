@@ -1,6 +1,7 @@
-//! Whose certificate it is: the role in its URI names.
+//! Reads the role and the lifetime from a certificate chain.
 //!
-//! Knows nothing of chains and signatures: what it reads is as true as the chain that was verified.
+//! Nothing here verifies signatures or reads the clock, so the results are trustworthy only for a verified
+//! chain.
 
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
@@ -9,27 +10,27 @@ use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::Lifetime;
 
-/// A certificate that gives no role: its issuer's fault.
+/// A certificate has no valid role.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum RoleError {
     /// There is no certificate.
     #[error("there is no certificate")]
     NoCertificate,
-    /// It is not one.
+    /// The certificate is not valid X.509.
     #[error("the certificate cannot be parsed")]
     Unparsable,
-    /// No URI name of ours is in it.
+    /// It has no valid `tollgate://` URI name.
     #[error("no tollgate:// name is in the certificate")]
     NoRole,
-    /// It says two things.
+    /// It has several roles.
     #[error("more than one tollgate:// name is in the certificate")]
     SeveralRoles,
 }
 
-/// The cluster and role of the holder of a chain, whose certificate comes first.
+/// The cluster and role in the first certificate of a chain.
 ///
 /// # Errors
-/// [`RoleError`]: the chain gives nobody a role.
+/// [`RoleError`] if that certificate has no valid role.
 pub(crate) fn role_of(chain: &[CertificateDer<'_>]) -> Result<(ClusterName, Role), RoleError> {
     let certificate = chain.first().ok_or(RoleError::NoCertificate)?;
     tollgate_tls::role_of(certificate).map_err(|error| match error {
@@ -39,10 +40,10 @@ pub(crate) fn role_of(chain: &[CertificateDer<'_>]) -> Result<(ClusterName, Role
     })
 }
 
-/// When all certificates of a chain are valid.
+/// The period in which all certificates of a chain are valid.
 ///
 /// # Errors
-/// [`RoleError`]: it is no chain.
+/// [`RoleError`] if the chain is empty or cannot be parsed.
 pub(super) fn lifetime_of(chain: &[CertificateDer<'_>]) -> Result<Lifetime, RoleError> {
     if chain.is_empty() {
         return Err(RoleError::NoCertificate);
@@ -55,7 +56,7 @@ pub(super) fn lifetime_of(chain: &[CertificateDer<'_>]) -> Result<Lifetime, Role
         let (_rest, parsed) =
             X509Certificate::from_der(certificate).map_err(|_error| RoleError::Unparsable)?;
         let validity = parsed.validity();
-        // Before 1970 is as good as never.
+        // Times before 1970 are clamped to zero.
         let seconds =
             |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         let Lifetime {

@@ -1,4 +1,4 @@
-//! Tests of what is refused at start, and how it is named.
+//! Tests of the validation of credentials.
 
 use tollgate_cluster::ClusterName;
 use tollgate_limit::NodeId;
@@ -49,7 +49,7 @@ fn read(
 }
 
 #[test]
-fn good_credentials_are_taken() {
+fn valid_credentials_are_accepted() {
     let authority = authority();
     let credentials = read(&authority, &issue(&authority, "n1"), NOW).unwrap();
     assert_eq!(credentials.node().as_str(), "n1");
@@ -57,7 +57,7 @@ fn good_credentials_are_taken() {
 }
 
 #[test]
-fn whatever_is_wrong_is_named() {
+fn each_mistake_has_its_own_error() {
     let authority = authority();
     let leaf = issue(&authority, "n1");
     let other_key = Pem {
@@ -98,7 +98,7 @@ fn whatever_is_wrong_is_named() {
     );
     let no_role = read(&authority, &authority.pem(), NOW).unwrap_err();
     assert_eq!(no_role, CredentialsError::Role(RoleError::NoRole));
-    let pretending = self::authority().pretending(cluster("test"));
+    let pretending = self::authority().with_cluster_name(cluster("test"));
     let other_cluster = read(&pretending, &issue(&pretending, "n1"), NOW).unwrap_err();
     let (found, expected) = (cluster("test"), cluster("prod"));
     assert_eq!(

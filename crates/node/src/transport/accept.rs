@@ -1,7 +1,7 @@
-//! Accepting: handshakes, then each connection to the queue of its protocol, or out.
+//! Accepts connections: completes the handshake, authorizes the role and queues the connection by protocol.
 //!
-//! Invariants: at most [`MAX_UNVALIDATED`] handshakes with addresses that may be forged and
-//! [`MAX_HANDSHAKES`] in all are under way; a full queue closes the connection instead of waiting.
+//! Invariants: at most [`MAX_HANDSHAKES`] handshakes run at once, of which at most [`MAX_UNVALIDATED`] have
+//! an unvalidated source address; a full queue closes the connection instead of waiting.
 
 use std::{
     sync::{
@@ -30,24 +30,24 @@ use super::{
 };
 use crate::{activity::Activity, config::Clients, credentials::chain::RoleError};
 
-/// Handshakes with addresses that were not validated; above it the other side must prove its address.
+/// The most concurrent handshakes with unvalidated addresses. Further attempts get a QUIC Retry.
 pub(super) const MAX_UNVALIDATED: usize = 256;
-/// Handshakes at a time; above it attempts are turned away.
+/// The most concurrent handshakes. Further attempts are refused.
 pub(super) const MAX_HANDSHAKES: usize = 4_096;
 /// How long a handshake may take, unless this node is running late.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decides who comes in.
+/// Authorizes connections and dispatches them by protocol.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct Acceptor {
     pub(super) activity: Arc<Activity>,
     pub(super) cluster: ClusterName,
     pub(super) node: NodeId,
-    /// The port of the own socket.
+    /// The local UDP port.
     pub(super) port: u16,
     pub(super) clients: Clients,
     pub(super) connection_age: Duration,
-    /// Connections that were let in.
+    /// Counts connections, to spread their maximum ages.
     pub(super) accepted: AtomicU64,
     pub(super) peers: mpsc::Sender<NodeConnection>,
     pub(super) gossip: mpsc::Sender<NodeConnection>,
@@ -66,32 +66,41 @@ enum Admitted {
 }
 
 /// Accepts until the endpoint is closed.
-pub(super) async fn run(endpoint: Endpoint, gate: Arc<Gate>) {
+pub(super) async fn run(endpoint: Endpoint, acceptor: Arc<Acceptor>) {
     let all = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     let unvalidated = Arc::new(Semaphore::new(MAX_UNVALIDATED));
     while let Some(incoming) = endpoint.accept().await {
-        let Ok(place) = all.clone().try_acquire_owned() else {
+        let Ok(permit) = all.clone().try_acquire_owned() else {
             incoming.refuse();
             continue;
         };
-        let mut places = vec![place];
+        let mut permits = vec![permit];
         if !incoming.remote_address_validated() {
-            let Ok(place) = unvalidated.clone().try_acquire_owned() else {
+            let Ok(permit) = unvalidated.clone().try_acquire_owned() else {
                 if let Err(error) = incoming.retry() {
-                    tracing::debug!(%error, "cannot ask for a proof of address");
+                    tracing::debug!(%error, "cannot send a QUIC Retry");
                 }
                 continue;
             };
-            places.push(place);
+            permits.push(permit);
         }
-        tokio::spawn(shake_hands(incoming, gate.clone(), places));
+        tokio::spawn(handshake(incoming, acceptor.clone(), permits));
     }
 }
 
-async fn shake_hands(incoming: Incoming, gate: Arc<Gate>, places: Vec<OwnedSemaphorePermit>) {
+async fn handshake(
+    incoming: Incoming,
+    acceptor: Arc<Acceptor>,
+    permits: Vec<OwnedSemaphorePermit>,
+) {
     let remote = incoming.remote_address();
-    let shaken = match incoming.accept() {
-        Ok(connecting) => gate.activity.timeout(HANDSHAKE_TIMEOUT, connecting).await,
+    let result = match incoming.accept() {
+        Ok(connecting) => {
+            acceptor
+                .activity
+                .timeout(HANDSHAKE_TIMEOUT, connecting)
+                .await
+        }
         // A late copy of a packet from a finished handshake looks like a first packet that does not decrypt.
         Err(ConnectionError::TransportError(error))
             if error.code == TransportErrorCode::PROTOCOL_VIOLATION =>
@@ -100,19 +109,19 @@ async fn shake_hands(incoming: Incoming, gate: Arc<Gate>, places: Vec<OwnedSemap
         }
         Err(error) => Ok(Err(error)),
     };
-    drop(places);
-    match shaken {
-        Ok(Ok(connection)) => gate.let_in(connection),
+    drop(permits);
+    match result {
+        Ok(Ok(connection)) => acceptor.dispatch(connection),
         Ok(Err(error)) => match Refusal::of_handshake(&error) {
-            Some(refusal) => gate.log.tell(remote, &refusal),
-            None => tracing::debug!(%remote, %error, "a handshake came to nothing"),
+            Some(refusal) => acceptor.log.record(remote, &refusal),
+            None => tracing::debug!(%remote, %error, "handshake failed"),
         },
-        Err(_elapsed) => tracing::debug!(%remote, "a handshake took too long"),
+        Err(_elapsed) => tracing::debug!(%remote, "handshake timed out"),
     }
 }
 
-impl Gate {
-    fn let_in(&self, connection: Connection) {
+impl Acceptor {
+    fn dispatch(&self, connection: Connection) {
         let protocol = protocol_of(&connection);
         let role = role_of_connection(&connection);
         match self.admit(protocol.as_deref(), role) {
@@ -129,34 +138,34 @@ impl Gate {
                 );
             }
             Ok(Admitted::Http3) => self.http3.push(connection, self.next_age()),
-            // Its own address is among a node's seeds more often than not.
+            // A node's seeds usually include its own address, so this is not logged.
             Err(Refusal::OwnName(_)) if self.is_own(&connection) => {
                 CloseCode::Replaced.close(&connection);
             }
             Err(refusal) => {
-                self.log.tell(connection.remote_address(), &refusal);
-                CloseCode::Refused.close_saying(&connection, refusal.words());
+                self.log.record(connection.remote_address(), &refusal);
+                CloseCode::Refused.close_saying(&connection, refusal.close_reason());
             }
         }
     }
 
-    /// Gossip connections are not limited here: who keeps them replaces them.
+    /// Enforces the maximum age. Gossip connections are exempt, because their pool replaces them.
     fn limit_age(&self, connection: &Connection) {
-        tokio::spawn(max_age::limit(connection.clone(), self.next_age()));
+        tokio::spawn(max_age::enforce(connection.clone(), self.next_age()));
     }
 
     fn next_age(&self) -> Duration {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
-        max_age::of_accepted(self.connection_age, number)
+        max_age::for_accepted(self.connection_age, number)
     }
 
     /// Whether this endpoint dialled itself.
     fn is_own(&self, connection: &Connection) -> bool {
         let remote = connection.remote_address();
-        let is_here = connection
+        let is_local = connection
             .local_ip()
             .is_none_or(|ip| ip.to_canonical() == remote.ip().to_canonical());
-        is_here && remote.port() == self.port
+        is_local && remote.port() == self.port
     }
 
     fn admit(

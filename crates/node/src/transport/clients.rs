@@ -1,4 +1,5 @@
-//! Client streams: accepted here, spoken to by whoever takes them. Plain byte streams from here on.
+//! Hands the connections of clients to the front ends: byte streams for the client protocol, and whole
+//! connections for HTTP/3.
 
 use std::time::Duration;
 
@@ -9,15 +10,15 @@ use tokio::sync::mpsc;
 
 use super::ClientConnection;
 
-/// The most streams that wait to be taken; above it accepting waits.
+/// The capacity of the stream queue. Accepting pauses while it is full.
 const STREAM_QUEUE: usize = 256;
 
 /// One stream of a client. Both halves are tokio's byte streams.
 #[derive(Debug)]
 pub struct ClientStream {
-    /// What the client says.
+    /// The client's requests.
     pub receive: RecvStream,
-    /// What it is answered.
+    /// The node's responses.
     pub send: SendStream,
     /// The name in the client's certificate; `None` without one.
     pub client: Option<String>,
@@ -40,7 +41,7 @@ pub(crate) struct ClientStreams {
 }
 
 impl ClientStreams {
-    /// Takes connections from now on, until their source ends.
+    /// Accepts the streams of each connection, until the channel closes.
     pub(crate) fn start(connections: mpsc::Receiver<ClientConnection>) -> Self {
         let (sender, streams) = mpsc::channel(STREAM_QUEUE);
         tokio::spawn(accept(connections, sender));
@@ -101,6 +102,7 @@ pub struct Http3Connection {
     pub max_age: Duration,
 }
 
+/// Admitted HTTP/3 connections. The endpoint offers `h3` only after the queue is opened.
 #[derive(Debug, Default)]
 pub(super) struct Http3Queue(ArcSwapOption<mpsc::Sender<Http3Connection>>);
 

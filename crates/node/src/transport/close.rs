@@ -1,4 +1,4 @@
-//! Why a connection is closed, as the other side is told.
+//! The application close codes of QUIC connections.
 //!
 //! The numbers are part of the protocol: they never change their meaning.
 
@@ -7,13 +7,13 @@ use quinn::{Connection, ConnectionError, VarInt};
 /// Why a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CloseCode {
-    /// The closing node leaves the cluster: a planned end.
+    /// The closing node is leaving the cluster.
     Leaving,
-    /// Whoever is at the other end has no business on this protocol. Dialling again changes nothing.
+    /// The remote side is not authorized for this protocol. Redialling will not help.
     Refused,
-    /// What came on the connection was no message of the protocol, or a lie.
+    /// The remote side sent an invalid message or a forged sender.
     Malformed,
-    /// Another connection to the same node took its place.
+    /// Another connection to the same node has replaced this one.
     Replaced,
     /// There are too many connections: dial again later.
     Busy,
@@ -32,7 +32,7 @@ impl CloseCode {
         })
     }
 
-    /// The words beside the number, for logs.
+    /// The default reason phrase, for logs.
     #[must_use]
     pub const fn reason(self) -> &'static [u8] {
         match self {
@@ -44,17 +44,17 @@ impl CloseCode {
         }
     }
 
-    /// Closes a connection for this reason.
+    /// Closes a connection with this code.
     pub fn close(self, connection: &Connection) {
         connection.close(self.code(), self.reason());
     }
 
-    /// Closes a connection for this reason, in words that let the operator of the other side act.
-    pub fn close_saying(self, connection: &Connection, words: &'static str) {
-        connection.close(self.code(), words.as_bytes());
+    /// Closes a connection with this code and a reason phrase for the remote operator.
+    pub fn close_saying(self, connection: &Connection, close_reason: &'static str) {
+        connection.close(self.code(), close_reason.as_bytes());
     }
 
-    /// Why the other side closed a connection; `None` if it did not, or for another reason.
+    /// The code with which the remote side closed a connection; `None` if it ended in another way.
     #[must_use]
     pub fn of(error: &ConnectionError) -> Option<Self> {
         let ConnectionError::ApplicationClosed(closed) = error else {

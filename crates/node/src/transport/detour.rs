@@ -64,9 +64,11 @@ struct State {
 struct Detour {
     tunnel: Tunnel,
     expires: Nanos,
+    /// Until this time, the direct path from the peer counts as working.
     direct_until: Nanos,
 }
 
+/// A relayed packet that QUIC has yet to read.
 #[derive(Debug)]
 struct Arrival {
     from: SocketAddr,
@@ -140,7 +142,7 @@ impl DetourSocket {
         self.in_use.store(in_use, Ordering::Release);
     }
 
-    fn send_around(&self, transmit: &Transmit<'_>) {
+    fn send_through_tunnel(&self, transmit: &Transmit<'_>) {
         let to = canonical(transmit.destination);
         let state = self.state.lock();
         let Some(detour) = state.detours.get(&to) else {
@@ -184,7 +186,7 @@ impl AsyncUdpSocket for DetourSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.inner.try_send(transmit)?;
         if self.in_use.load(Ordering::Acquire) {
-            self.send_around(transmit);
+            self.send_through_tunnel(transmit);
         }
         Ok(())
     }

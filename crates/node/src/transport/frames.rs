@@ -1,7 +1,6 @@
-//! Frames off a QUIC stream: read what is there, hand out one frame after the other.
+//! Splits a QUIC stream between peers into frames, and closes the connection on protocol errors.
 //!
-//! Knows nothing of messages. Invariant: the buffer never grows beyond one frame of the cap and one
-//! read.
+//! Invariant: the buffer never exceeds one frame of the maximum size plus one read.
 
 use quinn::{Connection, ReadError, RecvStream};
 use thiserror::Error;
@@ -14,12 +13,12 @@ use tracing::{debug, warn};
 
 use super::close::CloseCode;
 
-/// Bytes asked of the stream at first. A node has four streams for each peer, most of them quiet.
+/// The initial read size. A node has four streams for each peer, most of them quiet.
 const FIRST_READ_LENGTH: usize = 256;
-/// The most bytes asked of the stream at once.
+/// The maximum read size.
 const READ_LENGTH: usize = 16 * 1024;
 
-/// Frames of one stream between peers.
+/// Reads frames from one stream.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     stream: RecvStream,
@@ -28,7 +27,7 @@ pub(crate) struct FrameReader {
     end: usize,
 }
 
-/// Why no more frames come. The peer's fault or the connection's.
+/// The stream failed, or the peer sent invalid framing.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum FramesError {
     /// The stream or its connection ended.
@@ -39,10 +38,10 @@ pub(crate) enum FramesError {
     Frame(#[from] FrameError),
 }
 
-/// Whether the stream goes on.
+/// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Filled {
-    /// Bytes came.
+    /// More bytes are in the buffer.
     More,
     /// The peer has finished the stream.
     Finished,
@@ -58,7 +57,7 @@ impl FrameReader {
         }
     }
 
-    /// Waits for bytes and reads what is there. Cancel safe.
+    /// Reads the available bytes into the buffer, waiting if there are none. Cancel safe.
     pub(crate) async fn fill(&mut self) -> Result<Filled, FramesError> {
         let was_full = self.end == self.buffer.len();
         self.buffer.copy_within(self.start..self.end, 0);
@@ -77,7 +76,7 @@ impl FrameReader {
         }
     }
 
-    /// The next whole frame that was read.
+    /// The next complete frame in the buffer.
     pub(crate) fn next(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         let found = frame::split(&self.buffer[self.start..self.end], MAX_PEER_FRAME)?;
         Ok(found.map(|(frame, length)| {
@@ -87,18 +86,19 @@ impl FrameReader {
     }
 }
 
-/// Why a stream is not served on.
+/// Why serving a stream stopped.
 #[derive(Debug)]
 pub(crate) enum StreamError {
     /// The connection or the stream ended.
     Ended,
-    /// The peer's bytes are not the protocol.
+    /// The peer violated the protocol.
     Malformed(String),
-    /// The peer is not who may ask, or belongs to another cluster.
+    /// The peer is not authorized, or belongs to another cluster.
     Refused(&'static str),
 }
 
 impl StreamError {
+    /// Logs the error, and closes the connection if the peer is at fault.
     pub(crate) fn close(self, connection: &Connection, peer: &NodeId) {
         match self {
             Self::Ended => debug!(%peer, "peer stream ended"),

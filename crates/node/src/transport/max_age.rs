@@ -1,8 +1,9 @@
-//! How old connections get: a certificate that was replaced must go out of use, on both sides.
+//! Limits the age of connections, so that both sides stop using a replaced certificate.
 //!
-//! Whoever dialled makes the next connection before the last one ends, so that nothing is lost between them. It does
-//! so by itself when its own time is up, and when the accepting side asks for it: by a stream in one direction that
-//! says nothing. Invariant: no accepted connection lives longer than its maximum age and [`GRACE`].
+//! The dialler opens the next connection before it closes the old one, so no request is lost. It does so when
+//! its own timer expires, or when the accepting side opens an empty unidirectional stream.
+//!
+//! Invariant: no accepted connection outlives its maximum age by more than [`GRACE`].
 
 use std::time::Duration;
 
@@ -12,52 +13,52 @@ use tokio::time::timeout;
 
 use super::close::CloseCode;
 
-/// How long a dialler that was asked for another connection has for it.
+/// How long the dialler has to replace a connection after the accepting side requests it.
 const GRACE: Duration = Duration::from_secs(10);
-/// Time is up after this part of the maximum age at the earliest, so that not all connect at once.
+/// Ages are spread between this fraction of the maximum and the maximum, so that reconnects do not coincide.
 const EARLIEST: f64 = 0.75;
-/// Its multiples, as parts of 2^64, lie evenly between 0 and 1, however many there are.
+/// 2^64 divided by the golden ratio. Its multiples modulo 2^64 are evenly distributed.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// How long a dialler uses its next connection.
-pub(crate) fn of_dialler(most: Duration, random: &mut StdRng) -> Duration {
-    most.mul_f64(random.random_range(EARLIEST..1.0))
+/// A random age for a dialled connection.
+pub(crate) fn for_dialled(max_age: Duration, random: &mut StdRng) -> Duration {
+    max_age.mul_f64(random.random_range(EARLIEST..1.0))
 }
 
-/// How long the accepting side lets its connection of that number live.
-pub(super) fn of_accepted(most: Duration, number: u64) -> Duration {
-    let [part, ..] = number.wrapping_mul(GOLDEN_RATIO).to_be_bytes();
-    let part = f64::from(part) / 256.0;
-    most.mul_f64(EARLIEST + (1.0 - EARLIEST) * part)
+/// The age for the accepted connection with this sequence number.
+pub(super) fn for_accepted(max_age: Duration, number: u64) -> Duration {
+    let [fraction, ..] = number.wrapping_mul(GOLDEN_RATIO).to_be_bytes();
+    let fraction = f64::from(fraction) / 256.0;
+    max_age.mul_f64(EARLIEST + (1.0 - EARLIEST) * fraction)
 }
 
-/// Waits until a dialled connection is to be replaced: it has reached that age, or the other side asks for it.
-pub(crate) async fn outlived(connection: &Connection, age: Duration) {
-    let asked = async {
+/// Waits until a dialled connection reaches `age`, or the accepting side requests its replacement.
+pub(crate) async fn replacement_due(connection: &Connection, age: Duration) {
+    let requested = async {
         if connection.accept_uni().await.is_err() {
-            // One that is closed needs no replacing: whoever reads it notices.
+            // A closed connection is not replaced here: its reader reports the failure.
             std::future::pending::<()>().await;
         }
     };
-    // It makes no difference which of the two it was.
-    drop(timeout(age, asked).await);
+    drop(timeout(age, requested).await);
 }
 
-/// Asks the dialler of an accepted connection for another one when it has reached that age, and ends it then.
-pub(super) async fn limit(connection: Connection, age: Duration) {
+/// Asks the dialler to replace an accepted connection at `age`, and closes it if that takes longer than
+/// [`GRACE`].
+pub(super) async fn enforce(connection: Connection, age: Duration) {
     if timeout(age, connection.closed()).await.is_ok() {
         return;
     }
     let replaced = async {
-        let mut asked = connection.open_uni().await;
-        // Without its end the stream would not be seen.
-        if let Ok(stream) = &mut asked {
+        let mut requested = connection.open_uni().await;
+        // QUIC sends nothing for an empty stream until it is finished.
+        if let Ok(stream) = &mut requested {
             drop(stream.finish());
         }
         connection.closed().await
     };
     if timeout(GRACE, replaced).await.is_err() {
-        tracing::debug!(remote = %connection.remote_address(), "a connection has outlived its time");
+        tracing::debug!(remote = %connection.remote_address(), "closing a connection that exceeded its maximum age");
         CloseCode::Replaced.close(&connection);
     }
 }
@@ -66,14 +67,19 @@ pub(super) async fn limit(connection: Connection, age: Duration) {
 mod tests {
     use std::time::Duration;
 
-    use super::of_accepted;
+    use super::for_accepted;
 
     #[test]
     fn connections_that_were_accepted_together_end_one_after_the_other() {
-        let most = Duration::from_secs(400);
-        let mut ages: Vec<_> = (1..=100).map(|number| of_accepted(most, number)).collect();
+        let max_age = Duration::from_secs(400);
+        let mut ages: Vec<_> = (1..=100)
+            .map(|number| for_accepted(max_age, number))
+            .collect();
         ages.sort_unstable();
-        assert!(ages.iter().all(|age| (most * 3 / 4..most).contains(age)));
+        assert!(
+            ages.iter()
+                .all(|age| (max_age * 3 / 4..max_age).contains(age))
+        );
         let gaps = ages.windows(2).map(|pair| pair[1] - pair[0]);
         assert!(gaps.max().unwrap() < Duration::from_secs(4), "{ages:?}");
     }

@@ -10,9 +10,10 @@ use tollgate_limit::Nanos;
 
 use crate::activity::Activity;
 
-/// The most recent dials of one kind that may be unfinished.
+/// The most dials of one kind that run at once.
 pub(crate) const CONCURRENT_DIALS: usize = 4;
-/// A dial stops counting after this time and the node's slack, so that dead peers hold up nobody.
+/// A dial gives up its turn after this time plus the node's slack, so that dead peers do not block other
+/// dials.
 pub(crate) const DIAL_COUNTS_FOR: Nanos = Nanos::from_millis(150);
 
 #[derive(Debug)]

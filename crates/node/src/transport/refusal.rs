@@ -1,7 +1,6 @@
-//! Who is refused, why, and the one log line that says so.
+//! Classifies refused connections and logs them.
 //!
-//! Invariant: the same address refused for the same reason is one line a minute, however often
-//! it comes back; the rest is at debug level. What is remembered for that is bounded.
+//! Each combination of address and reason is logged as a warning once a minute, and otherwise at debug level.
 
 use std::{
     any::Any,
@@ -20,36 +19,36 @@ use crate::{
     credentials::chain::{RoleError, role_of},
 };
 
-/// How long a refusal is not told again.
-const QUIET: Nanos = Nanos::from_millis(60_000);
-/// The most refusals that are remembered; the table starts anew above it.
+/// The minimum time between two warnings for the same address and reason.
+const WARNING_INTERVAL: Nanos = Nanos::from_millis(60_000);
+/// The most refusals that are remembered. The table is cleared when it is full.
 const MAX_REMEMBERED: usize = 1_024;
 
 /// Why a connection was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
-    /// Its certificate does not come from our authority, or its time is over.
+    /// The remote certificate has expired or was not issued by a trusted CA.
     Certificate(String),
-    /// It found our certificate not to come from its authority.
-    CertificateOfOurs(String),
-    /// It speaks none of our protocols.
+    /// The remote side rejected this node's certificate.
+    OwnCertificate(String),
+    /// No ALPN protocol is common to both sides.
     UnknownProtocol,
-    /// It did not keep to TLS or QUIC.
+    /// The remote side violated TLS or QUIC.
     Handshake(String),
-    /// It has no certificate, or one without a role.
+    /// The remote side has no certificate, or one without a role.
     NoRole(RoleError),
-    /// It is of another cluster.
+    /// The remote certificate belongs to another cluster.
     OtherCluster(ClusterName),
-    /// A client on a protocol of peers.
+    /// A client requested a peer protocol.
     ClientAsPeer(String),
-    /// Clients are switched off.
+    /// The client protocol is disabled.
     ClientsOff,
-    /// It has this node's own name.
+    /// The remote side has this node's id.
     OwnName(NodeId),
 }
 
 impl Refusal {
-    /// What a failed handshake means; `None` if it means nothing but a network.
+    /// Classifies a failed handshake. Returns `None` for a network failure.
     pub(super) fn of_handshake(error: &ConnectionError) -> Option<Self> {
         let refusal = match error {
             ConnectionError::TransportError(ours) => {
@@ -60,7 +59,7 @@ impl Refusal {
                 Some(Self::of_alert(
                     theirs.error_code,
                     &reason,
-                    Self::CertificateOfOurs,
+                    Self::OwnCertificate,
                 ))
             }
             ConnectionError::VersionMismatch => Some(Self::Handshake(error.to_string())),
@@ -70,7 +69,7 @@ impl Refusal {
             | ConnectionError::LocallyClosed
             | ConnectionError::CidsExhausted => None,
         };
-        // Without a word it is a healthy peer that gave up its dial, or ends.
+        // An empty reason comes from a healthy peer that abandoned its dial or is stopping.
         refusal.filter(|refusal| *refusal != Self::Handshake(String::new()))
     }
 
@@ -94,11 +93,11 @@ impl Refusal {
         Self::Handshake(reason.to_owned())
     }
 
-    /// A constant name, for telling refusals apart.
+    /// The `reason` field of the log line.
     const fn name(&self) -> &'static str {
         match self {
             Self::Certificate(_) => "its certificate is not of our authority",
-            Self::CertificateOfOurs(_) => "it does not accept our certificate",
+            Self::OwnCertificate(_) => "it does not accept our certificate",
             Self::UnknownProtocol => "it speaks none of our protocols",
             Self::Handshake(_) => "its handshake is broken",
             Self::NoRole(_) => "its certificate gives no role",
@@ -109,11 +108,11 @@ impl Refusal {
         }
     }
 
-    /// What the other side is told: it needs no name of ours to act on it.
-    pub(super) const fn words(&self) -> &'static str {
+    /// The reason phrase for the remote side. It reveals no cluster or node name.
+    pub(super) const fn close_reason(&self) -> &'static str {
         match self {
             Self::Certificate(_) => "the certificate is not of our authority",
-            Self::CertificateOfOurs(_) | Self::Handshake(_) => "refused",
+            Self::OwnCertificate(_) | Self::Handshake(_) => "refused",
             Self::UnknownProtocol => "unknown protocol",
             Self::NoRole(_) => "the certificate gives no role",
             Self::OtherCluster(_) => "the certificate is of another cluster",
@@ -125,9 +124,9 @@ impl Refusal {
 
     fn detail(&self) -> String {
         match self {
-            Self::Certificate(detail)
-            | Self::CertificateOfOurs(detail)
-            | Self::Handshake(detail) => detail.clone(),
+            Self::Certificate(detail) | Self::OwnCertificate(detail) | Self::Handshake(detail) => {
+                detail.clone()
+            }
             Self::NoRole(error) => error.to_string(),
             Self::OtherCluster(cluster) => cluster.to_string(),
             Self::ClientAsPeer(name) => name.clone(),
@@ -137,22 +136,22 @@ impl Refusal {
     }
 }
 
-/// Tells of refusals.
+/// Logs refusals, with repeats at debug level.
 #[derive(Debug)]
 pub(super) struct RefusalLog {
     clock: TokioClock,
-    told: Mutex<BTreeMap<(IpAddr, &'static str), Nanos>>,
+    last_warned: Mutex<BTreeMap<(IpAddr, &'static str), Nanos>>,
 }
 
 impl RefusalLog {
     pub(super) const fn new(clock: TokioClock) -> Self {
         Self {
             clock,
-            told: Mutex::new(BTreeMap::new()),
+            last_warned: Mutex::new(BTreeMap::new()),
         }
     }
 
-    pub(super) fn tell(&self, remote: SocketAddr, refusal: &Refusal) {
+    pub(super) fn record(&self, remote: SocketAddr, refusal: &Refusal) {
         let reason = refusal.name();
         let detail = refusal.detail();
         if self.is_new(remote.ip(), reason) {
@@ -164,27 +163,27 @@ impl RefusalLog {
 
     fn is_new(&self, remote: IpAddr, reason: &'static str) -> bool {
         let now = self.clock.now();
-        let mut told = self.told.lock();
-        if let Some(last) = told.get(&(remote, reason))
-            && now.saturating_sub(*last) < QUIET
+        let mut last_warned = self.last_warned.lock();
+        if let Some(last) = last_warned.get(&(remote, reason))
+            && now.saturating_sub(*last) < WARNING_INTERVAL
         {
             return false;
         }
-        if told.len() >= MAX_REMEMBERED {
-            told.clear();
+        if last_warned.len() >= MAX_REMEMBERED {
+            last_warned.clear();
         }
-        told.insert((remote, reason), now);
+        last_warned.insert((remote, reason), now);
         true
     }
 }
 
-/// The protocol that was agreed on.
+/// The negotiated ALPN id.
 pub(super) fn protocol_of(connection: &Connection) -> Option<Vec<u8>> {
     let data: Box<dyn Any> = connection.handshake_data()?;
     data.downcast::<HandshakeData>().ok()?.protocol
 }
 
-/// Who is at the other end, by its certificate.
+/// The cluster and role in the remote certificate.
 pub(super) fn role_of_connection(
     connection: &Connection,
 ) -> Result<(ClusterName, Role), RoleError> {
@@ -194,7 +193,7 @@ pub(super) fn role_of_connection(
     role_of(&chain)
 }
 
-/// Where QUIC's error codes hold TLS alerts.
+/// The QUIC error code of a TLS alert is this base plus the alert number.
 const CRYPTO_ERRORS: u64 = 0x100;
 
 const CERTIFICATE_ALERTS: [AlertDescription; 9] = [
@@ -225,19 +224,19 @@ mod tests {
     }
 
     #[test]
-    fn a_dial_that_is_given_up_is_no_refusal_and_heals() {
-        let given_up = closed(TransportErrorCode::APPLICATION_ERROR, "");
-        assert_eq!(Refusal::of_handshake(&given_up), None);
-        assert!(may_heal(&given_up));
+    fn an_abandoned_dial_is_transient_and_not_a_refusal() {
+        let abandoned = closed(TransportErrorCode::APPLICATION_ERROR, "");
+        assert_eq!(Refusal::of_handshake(&abandoned), None);
+        assert!(may_heal(&abandoned));
         let busy = closed(TransportErrorCode::CONNECTION_REFUSED, "");
         assert_eq!(Refusal::of_handshake(&busy), None);
         assert!(may_heal(&busy));
     }
 
     #[test]
-    fn alerts_about_certificates_and_protocols_are_refusals_even_without_a_word() {
+    fn certificate_and_protocol_alerts_are_refusals_even_without_a_reason() {
         let unknown_authority = closed(TransportErrorCode::crypto(48), "");
-        let refusal = Refusal::CertificateOfOurs(String::new());
+        let refusal = Refusal::OwnCertificate(String::new());
         assert_eq!(Refusal::of_handshake(&unknown_authority), Some(refusal));
         assert!(!may_heal(&unknown_authority));
         let no_protocol = closed(TransportErrorCode::crypto(120), "");
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_handshake_that_says_why_is_a_refusal() {
+    fn a_failed_handshake_with_a_reason_is_a_refusal() {
         let broken = closed(TransportErrorCode::PROTOCOL_VIOLATION, "nonsense");
         let refusal = Refusal::Handshake("nonsense".to_owned());
         assert_eq!(Refusal::of_handshake(&broken), Some(refusal));

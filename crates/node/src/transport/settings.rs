@@ -1,6 +1,6 @@
-//! The settings of QUIC, each with its reason.
+//! QUIC settings: timeouts, flow control, endpoint keys and congestion control.
 //!
-//! The accepting side serves all protocols with one set.
+//! The accepting side uses the same settings for all protocols.
 
 use std::{
     any::Any,
@@ -29,25 +29,28 @@ const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 /// The round trip that a healthy dialler assumes, so that it repeats a lost first packet soon. An overloaded
 /// dialler assumes more, and the accepting side keeps QUIC's default: spurious repeats prolong an overload.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
-/// Streams that the other side may have open; their state is allocated beforehand.
+/// The most streams that the remote side may open. Their state is allocated in advance.
 const MAX_BIDI_STREAMS: VarInt = VarInt::from_u32(16);
 const MAX_UNI_STREAMS: VarInt = VarInt::from_u32(8);
 const STREAM_WINDOW: VarInt = VarInt::from_u32(256 << 10);
 const CONNECTION_WINDOW: VarInt = VarInt::from_u32(2 << 20);
 const SEND_WINDOW: u64 = 2 << 20;
-/// Gossip packets that wait; the oldest are dropped above it.
+/// The buffer for gossip packets. When it is full, the oldest are dropped.
 const DATAGRAM_BUFFER: usize = 64 << 10;
-/// Connection attempts that wait to be looked at, and the bytes that came with them.
+/// The most pending connection attempts, and the bytes buffered for each and for all.
 const MAX_INCOMING: usize = 4_096;
 const INCOMING_BUFFER: u64 = 64 << 10;
 const INCOMING_BUFFER_TOTAL: u64 = 16 << 20;
 
-/// The endpoint's own settings. Connection ids and resets survive a restart; packet numbers and the like
-/// come from the seed.
+/// The endpoint's settings. Its other randomness, such as packet numbers, comes from `seed`.
+///
+/// The keys of connection ids and resets derive from the node's private key. A restarted node therefore
+/// recognises its old connection ids and sends valid stateless resets, and peers notice the restart at once
+/// instead of after the idle timeout.
 pub(super) fn endpoint(credentials: &Credentials, seed: u64) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(reset_key(credentials)));
     let id_key = connection_id_key(credentials);
-    config.cid_generator(move || Box::new(connection_ids(id_key)));
+    config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
     // After a restart all peers need a reset at once. A reset is smaller than the packet that causes it.
     config.min_reset_interval(Duration::ZERO);
     config.rng_seed(Some(seed_bytes(seed)));
@@ -98,7 +101,7 @@ fn transport() -> TransportConfig {
     let mut settings = TransportConfig::default();
     settings.max_idle_timeout(IdleTimeout::try_from(IDLE).ok());
     settings.congestion_controller_factory(Arc::new(FlooredCubic));
-    // Discovery takes more packets than the handshake, and most messages fit the smallest MTU.
+    // MTU discovery takes more packets than the handshake, and most messages fit the smallest MTU.
     settings.mtu_discovery_config(None);
     settings.max_concurrent_bidi_streams(MAX_BIDI_STREAMS);
     settings.max_concurrent_uni_streams(MAX_UNI_STREAMS);
@@ -119,7 +122,7 @@ fn seed_bytes(seed: u64) -> [u8; 32] {
 }
 
 /// The key of stateless resets.
-pub(super) fn reset_key(credentials: &Credentials) -> hmac::Key {
+fn reset_key(credentials: &Credentials) -> hmac::Key {
     hmac::Key::new(
         hmac::HMAC_SHA256,
         &credentials.secret(b"tollgate stateless reset"),
@@ -132,21 +135,19 @@ pub(super) fn token_key(credentials: &Credentials) -> hkdf::Prk {
     salt.extract(&credentials.secret(b"tollgate address validation"))
 }
 
-/// Makes and recognises connection ids.
-pub(super) fn connection_ids(key: u64) -> HashedConnectionIdGenerator {
-    HashedConnectionIdGenerator::from_key(key)
-}
-
-/// The key of [`connection_ids`].
-pub(super) fn connection_id_key(credentials: &Credentials) -> u64 {
+/// The key with which connection ids are generated and recognised.
+fn connection_id_key(credentials: &Credentials) -> u64 {
     let secret = credentials.secret(b"tollgate connection ids");
     secret
         .first_chunk()
         .map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Builds controllers whose window is never below the initial one, ten packets.
-pub(super) struct FlooredCubic;
+/// Cubic congestion control whose window never falls below the initial ten packets.
+///
+/// Loss shrinks Cubic's window to two packets, and light traffic never grows it again. One full packet then
+/// blocks the next until a delayed acknowledgement arrives, which takes longer than a check may wait.
+struct FlooredCubic;
 
 impl ControllerFactory for FlooredCubic {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {

@@ -1,7 +1,7 @@
-//! The production socket.
+//! Binds the UDP socket, and pins quinn's tasks to one runtime.
 //!
-//! Must run in a tokio runtime with I/O. Large buffers: a burst that arrives while this process is not
-//! scheduled would be dropped by the kernel's default.
+//! The socket has large buffers: with the kernel's default, a burst that arrives while the process is
+//! descheduled would be dropped.
 
 use std::{
     future::Future,
@@ -23,26 +23,26 @@ use crate::{
     seeds::SystemResolver,
 };
 
-/// What is asked of the kernel for each direction; it may give less.
+/// The buffer size requested for each direction. The kernel may grant less.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
-/// A socket that could not be bound: the operator's fault, or the address is taken.
+/// The socket could not be bound, because the address is in use or not local.
 #[derive(Debug, Error)]
 #[error("cannot bind the UDP address {address}")]
 pub struct BindError {
     /// The address.
     pub address: SocketAddr,
-    /// What the system says.
+    /// The operating system's error.
     #[source]
     pub source: io::Error,
 }
 
 impl Surroundings {
-    /// Those of production: the system's clock and resolver, a UDP socket of `address`. Must be called
-    /// in a tokio runtime with I/O and time.
+    /// The production environment: the system's clock and resolver, and a UDP socket bound to `address`. Must
+    /// be called in a tokio runtime with I/O and time enabled.
     ///
     /// # Errors
-    /// [`BindError`] if the address is taken or not this machine's.
+    /// [`BindError`] if the address is in use or not local.
     pub fn system(address: SocketAddr, seed: u64) -> Result<Self, BindError> {
         Ok(Self {
             clock: TokioClock::system(),
@@ -56,10 +56,11 @@ impl Surroundings {
     }
 }
 
-/// Binds a UDP socket with large buffers. An IPv6 wildcard takes IPv4 too.
+/// Binds a UDP socket with large buffers. An IPv6 wildcard also accepts IPv4. Must be called in a tokio
+/// runtime with I/O enabled.
 ///
 /// # Errors
-/// [`BindError`] if the address is taken or not this machine's.
+/// [`BindError`] if the address is in use or not local.
 pub fn bind(address: SocketAddr) -> Result<Arc<dyn AsyncUdpSocket>, BindError> {
     bind_socket(address)
         .and_then(|socket| TokioRuntime.wrap_udp_socket(socket.into()))
@@ -81,22 +82,22 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
         socket.set_send_buffer_size(SOCKET_BUFFER_BYTES),
     ] {
         if let Err(error) = sized {
-            tracing::debug!(%error, "the kernel gives no larger socket buffers");
+            tracing::debug!(%error, "cannot enlarge the socket buffers");
         }
     }
     socket.bind(&address.into())?;
     Ok(socket)
 }
 
-/// A runtime that spawns where it was made.
+/// Spawns quinn's tasks on the runtime that created it, whichever thread dials. The control thread dials too,
+/// and its connections must outlive it.
 #[derive(Debug)]
-pub(super) struct Pinned {
+pub(super) struct PinnedRuntime {
     inner: Arc<dyn Runtime>,
     home: Handle,
 }
 
-impl Pinned {
-    /// Spawns on the current runtime from now on.
+impl PinnedRuntime {
     pub(super) fn new(inner: Arc<dyn Runtime>) -> Self {
         Self {
             inner,
@@ -105,7 +106,7 @@ impl Pinned {
     }
 }
 
-impl Runtime for Pinned {
+impl Runtime for PinnedRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         self.inner.new_timer(at)
     }

@@ -1,4 +1,4 @@
-//! Tests of who gets in, over real sockets on loopback.
+//! Tests of authentication and protocol negotiation, over loopback sockets.
 
 #![expect(clippy::print_stdout, reason = "the time that was measured")]
 
@@ -23,14 +23,14 @@ use crate::{
     credentials::{CredentialPem, Credentials, Holder},
 };
 
-const SOON: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Site {
+struct TestCa {
     cluster: ClusterName,
     authority: Authority,
 }
 
-impl Site {
+impl TestCa {
     fn new() -> Self {
         let cluster = ClusterName::new("prod").unwrap();
         let validity = Validity::new(unix_seconds(), AUTHORITY_SPAN);
@@ -61,8 +61,8 @@ impl Site {
         Credentials::from_pem(&pem, &holder).unwrap()
     }
 
-    /// A dialler that is no node: any protocol, no certificate, any server.
-    fn stranger(&self, protocol: &[u8]) -> quinn::Endpoint {
+    /// A client endpoint without a certificate that offers `protocol`.
+    fn anonymous_client(&self, protocol: &[u8]) -> quinn::Endpoint {
         let mut roots = RootCertStore::empty();
         for root in self.credentials("any").roots().roots.iter().cloned() {
             roots.roots.push(root);
@@ -75,7 +75,7 @@ impl Site {
             .with_no_client_auth();
         tls.alpn_protocols = vec![protocol.to_vec()];
         let tls = QuicClientConfig::try_from(tls).unwrap();
-        let mut endpoint = quinn::Endpoint::client(anywhere()).unwrap();
+        let mut endpoint = quinn::Endpoint::client(any_port()).unwrap();
         endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
         endpoint
     }
@@ -85,7 +85,7 @@ fn unix_seconds() -> u64 {
     TokioClock::system_unix_seconds()
 }
 
-fn anywhere() -> SocketAddr {
+fn any_port() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
@@ -118,22 +118,22 @@ fn identity(node: &str, peer: SocketAddr) -> Identity {
     }
 }
 
-/// How a stranger's connection ends.
+/// Dials `server` and returns the error with which the connection ends.
 async fn end(endpoint: &quinn::Endpoint, server: &Transport) -> ConnectionError {
     let connecting = endpoint
         .connect(server.local_address().unwrap(), "prod")
         .unwrap();
     match connecting.await {
-        Ok(connection) => timeout(SOON, connection.closed()).await.unwrap(),
+        Ok(connection) => timeout(TIMEOUT, connection.closed()).await.unwrap(),
         Err(error) => error,
     }
 }
 
 #[tokio::test]
 async fn peers_reach_each_other_and_learn_their_names() {
-    let site = Site::new();
-    let (n1, mut accepted) = start(&site.credentials("n1"), Clients::Off, anywhere());
-    let (n2, _accepted) = start(&site.credentials("n2"), Clients::Off, anywhere());
+    let ca = TestCa::new();
+    let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
+    let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
     let address = n1.local_address().unwrap();
     n2.connect_peer(&identity("n1", address)).await.unwrap();
     assert_eq!(accepted.peers.recv().await.unwrap().node.as_str(), "n2");
@@ -143,11 +143,11 @@ async fn peers_reach_each_other_and_learn_their_names() {
 }
 
 #[tokio::test]
-async fn whoever_else_answers_is_not_taken_for_the_one_that_was_dialled() {
-    let site = Site::new();
-    let (n1, _accepted) = start(&site.credentials("n1"), Clients::Off, anywhere());
-    let (n2, _accepted) = start(&site.credentials("n2"), Clients::Off, anywhere());
-    let (twin, _accepted) = start(&site.credentials("n1"), Clients::Off, anywhere());
+async fn a_dial_fails_if_the_node_id_is_not_the_expected_one() {
+    let ca = TestCa::new();
+    let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
+    let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
+    let (twin, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
     let address = n1.local_address().unwrap();
     let refused = n2.connect_peer(&identity("n3", address)).await.unwrap_err();
     assert_eq!(
@@ -167,27 +167,27 @@ async fn whoever_else_answers_is_not_taken_for_the_one_that_was_dialled() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_cluster_or_authority_is_not_spoken_to() {
-    let site = Site::new();
-    let (n1, _accepted) = start(&site.credentials("n1"), Clients::Off, anywhere());
-    let foreign = Site::new();
+async fn a_server_of_another_cluster_or_ca_is_refused() {
+    let ca = TestCa::new();
+    let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
+    let foreign = TestCa::new();
     let other = ClusterName::new("other").unwrap();
-    let pretending = Authority::from_pem(&site.authority.pem())
+    let pretending = Authority::from_pem(&ca.authority.pem())
         .unwrap()
-        .pretending(other);
+        .with_cluster_name(other);
     let node = NodeId::new("n2").unwrap();
     let leaf = pretending
         .issue_node(&node, Validity::new(unix_seconds(), LEAF_SPAN))
         .unwrap();
-    let authority = site.authority.pem().certificate;
+    let authority = ca.authority.pem().certificate;
     let pem = CredentialPem {
         authority: &authority,
         certificate: &leaf.certificate,
         key: &leaf.key,
     };
-    let stray = Credentials::unchecked(&pem, &site.cluster, &node);
+    let stray = Credentials::unchecked(&pem, &ca.cluster, &node);
     for credentials in [stray, foreign.credentials("n2")] {
-        let (n2, _accepted) = start(&credentials, Clients::Off, anywhere());
+        let (n2, _accepted) = start(&credentials, Clients::Off, any_port());
         let dialled = n1.connect_gossip(n2.local_address().unwrap(), None).await;
         let Err(DialError::Handshake(error)) = dialled else {
             panic!("{dialled:?}");
@@ -197,36 +197,36 @@ async fn a_server_of_another_cluster_or_authority_is_not_spoken_to() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_told_in_time() {
-    let site = Site::new();
-    let (n1, _accepted) = start(&site.credentials("n1"), Clients::Off, anywhere());
-    let silent = std::net::UdpSocket::bind(anywhere()).unwrap();
+async fn a_dial_to_a_silent_address_times_out() {
+    let ca = TestCa::new();
+    let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
+    let silent = std::net::UdpSocket::bind(any_port()).unwrap();
     let dialled = n1.connect_gossip(silent.local_addr().unwrap(), None);
     assert_eq!(
-        timeout(SOON, dialled).await.unwrap().unwrap_err(),
+        timeout(TIMEOUT, dialled).await.unwrap().unwrap_err(),
         DialError::TimedOut
     );
 }
 
 #[tokio::test]
-async fn clients_come_in_as_the_setting_says() {
-    let site = Site::new();
+async fn a_client_without_a_certificate_is_admitted_only_if_clients_are_open() {
+    let ca = TestCa::new();
     for clients in [Clients::Off, Clients::Certificate, Clients::Open] {
-        let (n1, mut accepted) = start(&site.credentials("n1"), clients, anywhere());
-        let stranger = site.stranger(ALPN_CLIENT);
-        let connecting = stranger
+        let (n1, mut accepted) = start(&ca.credentials("n1"), clients, any_port());
+        let anonymous_client = ca.anonymous_client(ALPN_CLIENT);
+        let connecting = anonymous_client
             .connect(n1.local_address().unwrap(), "prod")
             .unwrap();
         let connected = connecting.await;
         if clients == Clients::Open {
             let connection = connected.unwrap();
-            let came = accepted.clients.recv().await.unwrap();
-            assert_eq!(came.name, None);
-            drop((connection, came));
+            let client = accepted.clients.recv().await.unwrap();
+            assert_eq!(client.name, None);
+            drop((connection, client));
         } else {
-            // A missing certificate is found out after the client believes that it is connected.
+            // The server detects a missing certificate only after the client's handshake has completed.
             let end = match connected {
-                Ok(connection) => timeout(SOON, connection.closed()).await.unwrap(),
+                Ok(connection) => timeout(TIMEOUT, connection.closed()).await.unwrap(),
                 Err(error) => error,
             };
             assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end}");
@@ -236,30 +236,30 @@ async fn clients_come_in_as_the_setting_says() {
 
 #[tokio::test]
 async fn open_to_clients_is_not_open_to_peers() {
-    let site = Site::new();
-    let (n1, _accepted) = start(&site.credentials("n1"), Clients::Open, anywhere());
-    let end = end(&site.stranger(ALPN_PEER), &n1).await;
+    let ca = TestCa::new();
+    let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Open, any_port());
+    let end = end(&ca.anonymous_client(ALPN_PEER), &n1).await;
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
 }
 
 #[tokio::test]
-async fn a_certified_client_is_known_by_name_and_turned_away_when_clients_are_off() {
-    let site = Site::new();
+async fn a_client_certificate_gives_a_name_and_is_refused_when_clients_are_off() {
+    let ca = TestCa::new();
     let validity = Validity::new(unix_seconds(), LEAF_SPAN);
-    let leaf = site.authority.issue_client("billing", validity).unwrap();
-    let authority = site.authority.pem().certificate;
+    let leaf = ca.authority.issue_client("billing", validity).unwrap();
+    let authority = ca.authority.pem().certificate;
     let pem = CredentialPem {
         authority: &authority,
         certificate: &leaf.certificate,
         key: &leaf.key,
     };
     let node = NodeId::new("billing").unwrap();
-    let client = Credentials::unchecked(&pem, &site.cluster, &node);
+    let client = Credentials::unchecked(&pem, &ca.cluster, &node);
     let clock = TokioClock::system();
     let tls = super::tls::client(&client, vec![ALPN_CLIENT.to_vec()], &clock).unwrap();
-    let mut endpoint = quinn::Endpoint::client(anywhere()).unwrap();
+    let mut endpoint = quinn::Endpoint::client(any_port()).unwrap();
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
-    let (n1, mut accepted) = start(&site.credentials("n1"), Clients::Certificate, anywhere());
+    let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Certificate, any_port());
     let connecting = endpoint
         .connect(n1.local_address().unwrap(), "prod")
         .unwrap();
@@ -268,49 +268,50 @@ async fn a_certified_client_is_known_by_name_and_turned_away_when_clients_are_of
         accepted.clients.recv().await.unwrap().name.as_deref(),
         Some("billing")
     );
-    let (n2, _accepted) = start(&site.credentials("n2"), Clients::Off, anywhere());
+    let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
     let end = end(&endpoint, &n2).await;
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
 }
 
 #[tokio::test]
-async fn an_unknown_protocol_is_turned_away() {
-    let site = Site::new();
-    let (n1, _accepted) = start(&site.credentials("n1"), Clients::Open, anywhere());
-    let end = end(&site.stranger(b"h3"), &n1).await;
+async fn an_unknown_protocol_is_refused() {
+    let ca = TestCa::new();
+    let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Open, any_port());
+    let end = end(&ca.anonymous_client(b"h3"), &n1).await;
     assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end}");
 }
 
 #[tokio::test]
-async fn a_planned_end_is_told() {
-    let site = Site::new();
-    let (n1, mut accepted) = start(&site.credentials("n1"), Clients::Off, anywhere());
-    let (n2, _accepted) = start(&site.credentials("n2"), Clients::Off, anywhere());
+async fn a_shutdown_sends_the_leaving_code() {
+    let ca = TestCa::new();
+    let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
+    let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
     let to = identity("n1", n1.local_address().unwrap());
     let connection = n2.connect_peer(&to).await.unwrap();
-    // Before that the close code would be the handshake's.
+    // Wait for the server's handshake, or the close would carry a handshake error instead.
     let _served = accepted.peers.recv().await.unwrap();
     n1.close(CloseCode::Leaving).await;
-    let end = timeout(SOON, connection.closed()).await.unwrap();
+    let end = timeout(TIMEOUT, connection.closed()).await.unwrap();
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Leaving), "{end}");
 }
 
 #[test]
 fn a_restart_is_noticed_by_the_next_packet() {
-    let site = Site::new();
-    let credentials = site.credentials("n1");
+    let ca = TestCa::new();
+    let credentials = ca.credentials("n1");
     let runtime = || tokio::runtime::Runtime::new().unwrap();
     let (first, dialling) = (runtime(), runtime());
     let (n1, mut accepted) =
-        first.block_on(async { start(&credentials, Clients::Off, anywhere()) });
+        first.block_on(async { start(&credentials, Clients::Off, any_port()) });
     let address = n1.local_address().unwrap();
     let (n2, _accepted) =
-        dialling.block_on(async { start(&site.credentials("n2"), Clients::Off, anywhere()) });
+        dialling.block_on(async { start(&ca.credentials("n2"), Clients::Off, any_port()) });
     let connection = dialling
         .block_on(n2.connect_gossip(address, None))
         .unwrap()
         .connection;
-    // Once a word of its own has come, the handshake is confirmed. Before, the dialler repeats that and no data.
+    // A datagram from the server confirms the handshake. Until then, the dialler retransmits handshake
+    // packets instead of data.
     let served = first.block_on(accepted.gossip.recv()).unwrap();
     let hello = bytes::Bytes::from_static(b"hello");
     served.connection.send_datagram(hello.clone()).unwrap();
@@ -318,8 +319,8 @@ fn a_restart_is_noticed_by_the_next_packet() {
         dialling.block_on(connection.read_datagram()).unwrap(),
         hello
     );
-    // The first process ends without a word: its tasks go first, then its handles and its socket.
-    first.shutdown_timeout(SOON);
+    // Simulate a crash: stop the tasks first, so that dropping the handles sends no close frame.
+    first.shutdown_timeout(TIMEOUT);
     drop((n1, accepted, served));
     let second = runtime();
     let (_n1, _accepted) = second.block_on(async { start(&credentials, Clients::Off, address) });
@@ -328,9 +329,9 @@ fn a_restart_is_noticed_by_the_next_packet() {
             .send_datagram(bytes::Bytes::from_static(b"are you there"))
             .unwrap();
         let clock = TokioClock::system();
-        let asked = clock.now();
-        let end = timeout(SOON, connection.closed()).await.unwrap();
-        (end, Duration::from(clock.now().saturating_sub(asked)))
+        let sent_at = clock.now();
+        let end = timeout(TIMEOUT, connection.closed()).await.unwrap();
+        (end, Duration::from(clock.now().saturating_sub(sent_at)))
     });
     assert_eq!(ended.0, ConnectionError::Reset);
     println!("a restart is noticed {:?} after the next packet", ended.1);
@@ -339,16 +340,12 @@ fn a_restart_is_noticed_by_the_next_packet() {
 
 #[tokio::test]
 async fn the_newest_common_version_is_negotiated() {
-    let site = Site::new();
-    let (n1, mut accepted) = start(&site.credentials("n1"), Clients::Certificate, anywhere());
-    let endpoint = quinn::Endpoint::client(anywhere()).unwrap();
+    let ca = TestCa::new();
+    let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Certificate, any_port());
+    let endpoint = quinn::Endpoint::client(any_port()).unwrap();
     let dial = |name: &str, versions: &[u8]| {
         let ids = versions.iter().map(|it| format!("{name}/{it}").into());
-        let tls = super::tls::client(
-            &site.credentials("n2"),
-            ids.collect(),
-            &TokioClock::system(),
-        );
+        let tls = super::tls::client(&ca.credentials("n2"), ids.collect(), &TokioClock::system());
         let config = quinn::ClientConfig::new(Arc::new(tls.unwrap()));
         endpoint
             .connect_with(config, n1.local_address().unwrap(), "prod")

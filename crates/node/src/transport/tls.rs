@@ -1,6 +1,10 @@
 //! TLS configuration for QUIC: version 1.3 only, `ring` only, no early data, no resumption.
 //!
-//! One server configuration serves all protocols.
+//! One server configuration serves all protocols, and the credentials can be replaced at run time.
+//!
+//! Invariants: a handshake uses one complete set of credentials; an existing connection keeps the set that it
+//! was made with. The keys of connection ids, resets and address tokens are those from startup, so the values
+//! already issued stay valid.
 
 use std::sync::Arc;
 
@@ -42,7 +46,7 @@ pub(super) fn server(
 ) -> Result<QuicServerConfig, TlsError> {
     let verifier =
         WebPkiClientVerifier::builder_with_provider(credentials.roots().clone(), ring_provider());
-    // Peers without a certificate are turned away after the handshake, where the protocol is known.
+    // Peers without a certificate are refused after the handshake, when the protocol is known.
     let verifier = match clients {
         Clients::Open => verifier.allow_unauthenticated(),
         Clients::Off | Clients::Certificate => verifier,
@@ -98,82 +102,81 @@ fn ring_provider() -> Arc<CryptoProvider> {
     Arc::new(provider::default_provider())
 }
 
-/// The credentials in force.
+/// The TLS configurations for the current credentials.
 #[derive(Debug)]
-pub(super) struct Proof {
-    dialling: ArcSwap<Dialling>,
-    accepting: Accepting,
+pub(super) struct TlsConfigs {
+    client_configs: ArcSwap<ClientConfigs>,
+    server_settings: ServerSettings,
 }
 
-/// The dialling side, by protocol.
-pub(super) struct Dialling {
+/// The client configuration of each protocol.
+pub(super) struct ClientConfigs {
     pub(super) peer: Arc<QuicClientConfig>,
     pub(super) gossip: Arc<QuicClientConfig>,
     pub(super) expires_unix_seconds: u64,
 }
 
-/// What the accepting side needs beside credentials.
+/// The inputs of a server configuration, other than the credentials.
 #[derive(Debug)]
-struct Accepting {
+struct ServerSettings {
     clients: Clients,
     http3: Arc<Http3Queue>,
     clock: TokioClock,
     token_key: hkdf::Prk,
 }
 
-impl Proof {
-    /// The first credentials, and the accepting side of them.
+impl TlsConfigs {
+    /// Builds the configurations for the initial credentials.
     pub(super) fn new(
         credentials: &Credentials,
         clients: Clients,
         clock: &TokioClock,
     ) -> Result<(Self, ServerConfig), TlsError> {
-        let accepting = Accepting {
+        let server_settings = ServerSettings {
             clients,
             http3: Arc::default(),
             clock: clock.clone(),
             token_key: settings::token_key(credentials),
         };
-        let server = accepting.config(credentials)?;
-        let dialling = ArcSwap::from_pointee(Dialling::new(credentials, clock)?);
-        let proof = Self {
-            dialling,
-            accepting,
+        let server = server_settings.config(credentials)?;
+        let client_configs = ArcSwap::from_pointee(ClientConfigs::new(credentials, clock)?);
+        let tls = Self {
+            client_configs,
+            server_settings,
         };
-        Ok((proof, server))
+        Ok((tls, server))
     }
 
     /// The queue that decides whether new server configurations offer HTTP/3.
     pub(super) const fn http3(&self) -> &Arc<Http3Queue> {
-        &self.accepting.http3
+        &self.server_settings.http3
     }
 
-    /// What to dial with now.
-    pub(super) fn dialling(&self) -> Arc<Dialling> {
-        self.dialling.load_full()
+    pub(super) fn client_configs(&self) -> Arc<ClientConfigs> {
+        self.client_configs.load_full()
     }
 
-    /// Uses other credentials for all connections that are made from now on.
+    /// Uses new credentials for future connections.
     pub(super) fn replace(
         &self,
         endpoint: &Endpoint,
         credentials: &Credentials,
     ) -> Result<(), TlsError> {
-        let server = self.accepting.config(credentials)?;
-        let dialling = Dialling::new(credentials, &self.accepting.clock)?;
+        let server = self.server_settings.config(credentials)?;
+        let client_configs = ClientConfigs::new(credentials, &self.server_settings.clock)?;
         endpoint.set_server_config(Some(server));
-        self.dialling.store(Arc::new(dialling));
+        self.client_configs.store(Arc::new(client_configs));
         Ok(())
     }
 }
 
-impl std::fmt::Debug for Dialling {
+impl std::fmt::Debug for ClientConfigs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Dialling").finish_non_exhaustive()
     }
 }
 
-impl Dialling {
+impl ClientConfigs {
     fn new(credentials: &Credentials, clock: &TokioClock) -> Result<Self, TlsError> {
         Ok(Self {
             expires_unix_seconds: credentials.lifetime().until_unix_seconds,
@@ -183,18 +186,18 @@ impl Dialling {
     }
 }
 
-impl Accepting {
+impl ServerSettings {
     fn config(&self, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
         let tls = server(credentials, self.clients, self.http3.is_open(), &self.clock)?;
         Ok(settings::server(tls, self.token_key.clone(), &self.clock))
     }
 }
 
-/// A configuration that cannot be made from checked credentials: a bug, or a library's limits.
+/// rustls rejected credentials that had passed validation, which indicates a bug or a library limit.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("TLS cannot be configured: {reason}")]
 pub struct TlsError {
-    /// What the library says.
+    /// The library's error message.
     pub reason: String,
 }
 

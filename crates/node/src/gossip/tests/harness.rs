@@ -1,5 +1,5 @@
-//! Nodes for the tests: control and transport on real sockets, each on a runtime of its own so that it can be
-//! killed; and the log.
+//! Test nodes with a control task and a transport but no data plane. Each has its own runtime, so that it can
+//! be killed. The log is captured for assertions.
 
 use std::{
     cell::RefCell,
@@ -36,17 +36,17 @@ use crate::{
     view::View,
 };
 
-/// No connection gets so old.
+/// A maximum connection age that no test reaches.
 const AGE: Duration = Duration::from_secs(3600);
 
-/// A cluster to be.
-pub(super) struct Site {
+/// A cluster's name and CA.
+pub(super) struct TestCluster {
     pub(super) cluster: ClusterName,
     pub(super) authority: Authority,
 }
 
-/// A node to be.
-pub(super) struct Plan {
+/// The settings of a node to start.
+pub(super) struct NodeSpec {
     pub(super) name: String,
     /// Its certificate; a new one if none.
     pub(super) pem: Option<Pem>,
@@ -56,29 +56,29 @@ pub(super) struct Plan {
     pub(super) hash_key: [u8; 16],
 }
 
-/// A node at work.
+/// A running node.
 pub(super) struct Member {
     pub(super) control: Control,
     pub(super) transport: Arc<Transport>,
     pub(super) address: SocketAddr,
     pub(super) identity: Identity,
-    /// Whether its data plane hears every node at every time; else it never hears any.
-    pub(super) hears: Arc<AtomicBool>,
+    /// Whether the mock data plane reports every peer as just heard, or none as ever heard.
+    pub(super) is_hearing: Arc<AtomicBool>,
     pem: Pem,
-    cut: Arc<Cut>,
+    cut: Arc<FaultySocket>,
     runtime: Runtime,
-    /// Kept open: nobody in these tests takes them.
+    /// Keeps the unused accept queues open.
     _accepted: (Receiver<NodeConnection>, Receiver<ClientConnection>),
 }
 
-/// What is left of a killed node.
-pub(super) struct Dead {
+/// The state from which a killed node restarts.
+pub(super) struct Killed {
     name: String,
     address: SocketAddr,
     pem: Pem,
 }
 
-impl Plan {
+impl NodeSpec {
     pub(super) fn new(name: &str, address: SocketAddr, seeds: &[SocketAddr]) -> Self {
         Self {
             name: name.to_owned(),
@@ -91,8 +91,8 @@ impl Plan {
     }
 }
 
-/// There are no counts to wait for.
-async fn be_warm(control: Control) {
+/// Reports every view as warm, since there are no counters to wait for.
+async fn report_warm(control: Control) {
     let mut changes = control.changes();
     while changes.changed().await.is_ok() {
         control.warm(&changes.borrow_and_update());
@@ -103,9 +103,9 @@ pub(super) fn unix_seconds() -> u64 {
     TokioClock::system_unix_seconds()
 }
 
-impl Site {
+impl TestCluster {
     pub(super) fn new(cluster: &str) -> Self {
-        listen();
+        capture_log();
         let cluster = ClusterName::new(cluster).unwrap();
         let validity = Validity::new(unix_seconds(), AUTHORITY_SPAN);
         let authority = Authority::new(&cluster, validity).unwrap();
@@ -135,7 +135,7 @@ impl Site {
         Credentials::from_pem(&pem, &holder).unwrap()
     }
 
-    /// Credentials of this site's authority for whatever the leaf says.
+    /// Credentials that skip validation, so that the leaf may have any role.
     pub(super) fn unchecked(&self, name: &str, leaf: &Pem) -> Credentials {
         let node = NodeId::new(name).unwrap();
         let authority = self.authority.pem().certificate;
@@ -147,37 +147,37 @@ impl Site {
         Credentials::unchecked(&pem, &self.cluster, &node)
     }
 
-    /// Starts a node; port 0 takes any.
+    /// Starts a node. Port 0 selects a free port.
     pub(super) fn start(&self, name: &str, address: SocketAddr, seeds: &[SocketAddr]) -> Member {
-        self.run(Plan::new(name, address, seeds))
+        self.run(NodeSpec::new(name, address, seeds))
     }
 
-    /// Starts a node with what a killed one left behind.
-    pub(super) fn restart(&self, dead: Dead, seeds: &[SocketAddr]) -> Member {
-        let plan = Plan::new(&dead.name, dead.address, seeds);
-        self.run(Plan {
+    /// Restarts a killed node with the same address and certificate.
+    pub(super) fn restart(&self, dead: Killed, seeds: &[SocketAddr]) -> Member {
+        let spec = NodeSpec::new(&dead.name, dead.address, seeds);
+        self.run(NodeSpec {
             pem: Some(dead.pem),
-            ..plan
+            ..spec
         })
     }
 
-    pub(super) fn run(&self, plan: Plan) -> Member {
-        let pem = plan.pem.clone().unwrap_or_else(|| self.issue(&plan.name));
-        let credentials = self.credentials(&plan.name, &pem);
+    pub(super) fn run(&self, spec: NodeSpec) -> Member {
+        let pem = spec.pem.clone().unwrap_or_else(|| self.issue(&spec.name));
+        let credentials = self.credentials(&spec.name, &pem);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
         let entered = runtime.enter();
-        let (surroundings, cut) = surroundings(plan.address);
+        let (surroundings, cut) = surroundings(spec.address);
         let clock = surroundings.clock.clone();
         let (transport, accepted) =
             Transport::start(&credentials, (Clients::Certificate, AGE), &surroundings).unwrap();
         let address = transport.local_address().unwrap();
-        let config = self.config(&plan, address);
+        let config = self.config(&spec, address);
         let identity = first_identity(&config, BootId(surroundings.seed), &clock);
-        let hears = Arc::new(AtomicBool::new(false));
+        let is_hearing = Arc::new(AtomicBool::new(false));
         let control = Control::start(ControlStart {
             config: Arc::new(config),
             identity: identity.clone(),
@@ -186,14 +186,14 @@ impl Site {
             clock: clock.clone(),
             seed: surroundings.seed,
             host: ControlHost::OwnThread,
-            resolver: plan.resolver,
+            resolver: spec.resolver,
             last_heard: Arc::new({
-                let hears = hears.clone();
-                move |_: &NodeId| hears.load(Ordering::SeqCst).then(|| clock.now())
+                let is_hearing = is_hearing.clone();
+                move |_: &NodeId| is_hearing.load(Ordering::SeqCst).then(|| clock.now())
             }),
         })
         .unwrap();
-        tokio::spawn(be_warm(control.clone()));
+        tokio::spawn(report_warm(control.clone()));
         drop(entered);
         let kept = (accepted.peers, accepted.clients);
         Member {
@@ -202,22 +202,22 @@ impl Site {
             address,
             identity,
             pem,
-            hears,
+            is_hearing,
             cut,
             runtime,
             _accepted: kept,
         }
     }
 
-    fn config(&self, plan: &Plan, address: SocketAddr) -> NodeConfig {
+    fn config(&self, spec: &NodeSpec, address: SocketAddr) -> NodeConfig {
         NodeConfig {
             cluster: self.cluster.clone(),
-            hash_key: HashKey::new(plan.hash_key),
-            node: NodeId::new(&plan.name).unwrap(),
+            hash_key: HashKey::new(spec.hash_key),
+            node: NodeId::new(&spec.name).unwrap(),
             weight: 1,
             peer_address: address,
             api_address: address,
-            seeds: plan.seeds.clone(),
+            seeds: spec.seeds.clone(),
             last_generation: 0,
             max_memory_bytes: 1 << 20,
             inline_limits: InlineLimits::Allow,
@@ -226,9 +226,9 @@ impl Site {
         }
     }
 
-    /// An endpoint without control: for those who only knock. Must be called in a runtime.
-    pub(super) fn knock(&self, credentials: &Credentials) -> Arc<Transport> {
-        let (surroundings, _cut) = surroundings(anywhere());
+    /// A transport without a control task. Must be called in a runtime.
+    pub(super) fn bare_transport(&self, credentials: &Credentials) -> Arc<Transport> {
+        let (surroundings, _cut) = surroundings(any_port());
         Transport::start(credentials, (Clients::Certificate, AGE), &surroundings)
             .unwrap()
             .0
@@ -249,22 +249,22 @@ impl Member {
         self.view().placement.members().len()
     }
 
-    /// Nothing comes to it or goes from it any more.
+    /// Drops all packets to and from the node.
     pub(super) fn cut_off(&self) {
         self.cut.cut();
     }
 
     pub(super) fn reconnect(&self) {
-        self.cut.mend();
+        self.cut.restore();
     }
 
-    /// Ends it as a signal does that nobody can catch: without a word.
-    pub(super) fn kill(self) -> Dead {
+    /// Stops the node without notifying its peers, like SIGKILL.
+    pub(super) fn kill(self) -> Killed {
         self.cut.cut();
         drop((self.control, self.transport));
         self.runtime.shutdown_timeout(Duration::from_secs(5));
         let name = self.identity.node.as_str().to_owned();
-        Dead {
+        Killed {
             name,
             address: self.address,
             pem: self.pem,
@@ -272,7 +272,7 @@ impl Member {
     }
 }
 
-/// Waits until all of these members see the same placement of `count` members. Says how long it took.
+/// Waits until all these members have the same placement of `count` members, and returns the time taken.
 pub(super) fn wait_for_agreement(members: &[&Member], count: usize, within: Duration) -> Duration {
     wait_for("one placement", within, || {
         let first = members.first().unwrap().view().placement.fingerprint();
@@ -282,7 +282,7 @@ pub(super) fn wait_for_agreement(members: &[&Member], count: usize, within: Dura
     })
 }
 
-/// Waits for a condition; panics when it does not come.
+/// Polls a condition, and panics if it is not met in time.
 #[expect(
     clippy::disallowed_methods,
     reason = "polls a condition of other threads, with a deadline"
@@ -297,19 +297,19 @@ pub(super) fn wait_for(what: &str, within: Duration, condition: impl Fn() -> boo
 }
 
 /// Any free port of loopback.
-pub(super) fn anywhere() -> SocketAddr {
+pub(super) fn any_port() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
-fn surroundings(address: SocketAddr) -> (Surroundings, Arc<Cut>) {
-    // The kernel gives a killed node's port back when its last task has gone.
+fn surroundings(address: SocketAddr) -> (Surroundings, Arc<FaultySocket>) {
+    // A killed node's port becomes free when its last task has stopped.
     let bound = RefCell::new(None);
     wait_for("the port", Duration::from_secs(5), || {
         *bound.borrow_mut() = crate::transport::bind(address).ok();
         bound.borrow().is_some()
     });
     let bound = bound.into_inner();
-    let cut = Arc::new(Cut::new(bound.unwrap()));
+    let cut = Arc::new(FaultySocket::new(bound.unwrap()));
     let seed = u64::from(cut.port()) << 32 | u64::from(std::process::id());
     let surroundings = Surroundings {
         clock: TokioClock::system(),
@@ -323,13 +323,14 @@ fn surroundings(address: SocketAddr) -> (Surroundings, Arc<Cut>) {
     (surroundings, cut)
 }
 
+/// A socket that can drop all packets.
 #[derive(Debug)]
-struct Cut {
+struct FaultySocket {
     inner: Arc<dyn AsyncUdpSocket>,
     is_cut: AtomicBool,
 }
 
-impl Cut {
+impl FaultySocket {
     fn new(inner: Arc<dyn AsyncUdpSocket>) -> Self {
         Self {
             inner,
@@ -341,7 +342,7 @@ impl Cut {
         self.is_cut.store(true, Ordering::SeqCst);
     }
 
-    fn mend(&self) {
+    fn restore(&self) {
         self.is_cut.store(false, Ordering::SeqCst);
     }
 
@@ -350,7 +351,7 @@ impl Cut {
     }
 }
 
-impl AsyncUdpSocket for Cut {
+impl AsyncUdpSocket for FaultySocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.inner.clone().create_io_poller()
     }
@@ -383,7 +384,7 @@ impl AsyncUdpSocket for Cut {
 }
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
-static LISTENING: Once = Once::new();
+static CAPTURE: Once = Once::new();
 
 struct Writer;
 
@@ -398,9 +399,9 @@ impl Write for Writer {
     }
 }
 
-/// Takes the log of this crate from now on.
-fn listen() {
-    LISTENING.call_once(|| {
+/// Starts capturing this crate's log.
+fn capture_log() {
+    CAPTURE.call_once(|| {
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter("tollgate_node=debug")
             .with_ansi(false)
@@ -410,7 +411,7 @@ fn listen() {
 }
 
 /// The lines that contain all of `parts`.
-pub(super) fn lines(parts: &[&str]) -> Vec<String> {
+pub(super) fn log_lines(parts: &[&str]) -> Vec<String> {
     let log = LOG.lock();
     let log = String::from_utf8_lossy(&log);
     let found = log
@@ -421,5 +422,7 @@ pub(super) fn lines(parts: &[&str]) -> Vec<String> {
 
 pub(super) fn wait_for_line(parts: &[&str]) {
     let what = format!("a log line with {parts:?}");
-    wait_for(&what, Duration::from_secs(20), || !lines(parts).is_empty());
+    wait_for(&what, Duration::from_secs(20), || {
+        !log_lines(parts).is_empty()
+    });
 }

@@ -1,4 +1,4 @@
-//! Starting, dying, sleeping, being cut off, leaving.
+//! Tests of cold starts, crashes, pauses, partitions and leaving.
 
 #![expect(clippy::print_stdout, reason = "the times that were measured")]
 
@@ -14,29 +14,31 @@ use std::{
 
 use tollgate_wire::identity::Phase;
 
-use super::harness::{Member, Plan, Site, anywhere, lines, wait_for, wait_for_agreement};
+use super::harness::{
+    Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement,
+};
 use crate::{
     config::Seed,
     gossip::events::Command,
     seeds::{LookUp, Resolve},
 };
 
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A free address, kept until it is needed: nobody answers there.
+/// Reserves an address at which nothing responds.
 fn reserved() -> UdpSocket {
-    UdpSocket::bind(anywhere()).unwrap()
+    UdpSocket::bind(any_port()).unwrap()
 }
 
-fn three(site: &Site) -> [Member; 3] {
-    let n1 = site.start("n1", anywhere(), &[]);
-    let n2 = site.start("n2", anywhere(), &[n1.address]);
-    let n3 = site.start("n3", anywhere(), &[n1.address, n2.address]);
-    wait_for_agreement(&[&n1, &n2, &n3], 3, SOON);
+fn three(cluster: &TestCluster) -> [Member; 3] {
+    let n1 = cluster.start("n1", any_port(), &[]);
+    let n2 = cluster.start("n2", any_port(), &[n1.address]);
+    let n3 = cluster.start("n3", any_port(), &[n1.address, n2.address]);
+    wait_for_agreement(&[&n1, &n2, &n3], 3, TIMEOUT);
     [n1, n2, n3]
 }
 
-/// Collects the phases of every view of a member, and whether it ever owned anything unless active.
+/// Collects a member's phases, and asserts that it is in the placement exactly while it is active.
 fn watch(member: &Member) -> std::thread::JoinHandle<Vec<Phase>> {
     let mut changes = member.control.changes();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -64,17 +66,17 @@ fn watch(member: &Member) -> std::thread::JoinHandle<Vec<Phase>> {
 }
 
 #[test]
-fn a_cold_start_of_three_agrees_soon_and_owns_nothing_before() {
-    let site = Site::new("cold");
+fn three_nodes_agree_after_a_cold_start_and_own_nothing_while_joining() {
+    let cluster = TestCluster::new("cold");
     let sockets = [reserved(), reserved(), reserved()];
     let addresses = sockets.map(|socket| socket.local_addr().unwrap());
     let start = |index: usize| {
         let name = format!("n{}", index + 1);
-        site.start(&name, addresses[index], &addresses)
+        cluster.start(&name, addresses[index], &addresses)
     };
     let members = [start(0), start(1), start(2)];
     let watched: Vec<_> = members.iter().map(watch).collect();
-    let took = wait_for_agreement(&members.each_ref(), 3, SOON);
+    let took = wait_for_agreement(&members.each_ref(), 3, TIMEOUT);
     println!("cold start of three: {took:?}");
     for member in members {
         member.kill();
@@ -87,35 +89,35 @@ fn a_cold_start_of_three_agrees_soon_and_owns_nothing_before() {
 #[test]
 #[ignore = "long tier"]
 fn without_its_seeds_a_node_waits_then_goes_on_alone_and_joins_later() {
-    let site = Site::new("alone");
+    let cluster = TestCluster::new("alone");
     let seed = reserved();
     let address = seed.local_addr().unwrap();
-    let n2 = site.start("n2", anywhere(), &[address]);
-    let took = wait_for("going on alone", SOON, || n2.phase() == Phase::Active);
+    let n2 = cluster.start("n2", any_port(), &[address]);
+    let took = wait_for("going on alone", TIMEOUT, || n2.phase() == Phase::Active);
     println!("alone after {took:?}");
     assert!(took > Duration::from_millis(2_900), "{took:?}");
     assert!(took < Duration::from_millis(4_500), "{took:?}");
     let seeds = format!("seeds=\"{address}\"");
-    let told = lines(&["WARN", "no seed answered within the join timeout", &seeds]);
-    assert_eq!(told.len(), 1, "{told:#?}");
+    let logged = log_lines(&["WARN", "no seed answered within the join timeout", &seeds]);
+    assert_eq!(logged.len(), 1, "{logged:#?}");
     drop(seed);
-    let n1 = site.start("n1", address, &[]);
-    let took = wait_for_agreement(&[&n1, &n2], 2, SOON);
+    let n1 = cluster.start("n1", address, &[]);
+    let took = wait_for_agreement(&[&n1, &n2], 2, TIMEOUT);
     println!("found by the lone node after {took:?}");
-    let warned = lines(&["WARN", &seeds]);
+    let warned = log_lines(&["WARN", &seeds]);
     assert_eq!(warned.len(), 1, "not again within a minute: {warned:#?}");
 }
 
 #[test]
 #[ignore = "long tier"]
 fn a_killed_member_is_gone_soon_and_comes_back_when_it_is_started_again() {
-    let site = Site::new("killed");
-    let [n1, n2, n3] = three(&site);
+    let cluster = TestCluster::new("killed");
+    let [n1, n2, n3] = three(&cluster);
     let (address, boot) = (n2.address, n2.identity.boot);
     let dead = n2.kill();
     let took = wait_for_agreement(&[&n1, &n3], 2, Duration::from_secs(8));
     println!("a killed member is gone after {took:?}");
-    let n2 = site.restart(dead, &[n1.address]);
+    let n2 = cluster.restart(dead, &[n1.address]);
     let took = wait_for_agreement(&[&n1, &n2, &n3], 3, Duration::from_secs(5));
     println!("restarted, it is active after {took:?}");
     let known = n1
@@ -135,11 +137,11 @@ fn a_killed_member_is_gone_soon_and_comes_back_when_it_is_started_again() {
 #[test]
 #[ignore = "long tier"]
 fn a_member_that_is_restarted_at_once_is_noticed_at_once() {
-    let site = Site::new("restarted");
-    let [n1, n2, n3] = three(&site);
+    let cluster = TestCluster::new("restarted");
+    let [n1, n2, n3] = three(&cluster);
     let generation = n2.view().identity.generation;
     let dead = n2.kill();
-    let n2 = site.restart(dead, &[n1.address, n3.address]);
+    let n2 = cluster.restart(dead, &[n1.address, n3.address]);
     let took = wait_for("the new boot everywhere", Duration::from_secs(5), || {
         [&n1, &n3].iter().all(|member| {
             let view = member.view();
@@ -154,41 +156,41 @@ fn a_member_that_is_restarted_at_once_is_noticed_at_once() {
 #[test]
 #[ignore = "long tier"]
 fn a_member_that_was_restarted_with_another_key_and_no_seeds_is_found_again() {
-    let site = Site::new("rekeyed");
-    let [n1, n2, n3] = three(&site);
+    let cluster = TestCluster::new("rekeyed");
+    let [n1, n2, n3] = three(&cluster);
     let address = n2.address;
     n2.kill();
-    // Nothing tells the others that their connections lead to nobody.
-    let n2 = site.start("n2", address, &[]);
+    // With a new key it cannot send stateless resets for its old connections.
+    let n2 = cluster.start("n2", address, &[]);
     let took = wait_for_agreement(&[&n1, &n2, &n3], 3, Duration::from_secs(12));
     println!("with another key and no seeds, it is found after {took:?}");
 }
 
 #[test]
 #[ignore = "long tier"]
-fn a_member_that_slept_comes_back_by_itself_and_joins_first() {
-    let site = Site::new("asleep");
-    let [n1, n2, n3] = three(&site);
+fn a_paused_member_rejoins_through_the_joining_phase() {
+    let cluster = TestCluster::new("asleep");
+    let [n1, n2, n3] = three(&cluster);
     let generation = n3.view().identity.generation;
     let phases = watch(&n3);
     n3.control.command(Command::Stall(Duration::from_secs(5)));
     let took = wait_for_agreement(&[&n1, &n2], 2, Duration::from_secs(8));
     println!("a sleeping member is gone after {took:?}");
-    wait_for("waking up", SOON, || {
+    wait_for("waking up", TIMEOUT, || {
         n3.view().identity.generation > generation
     });
     let took = wait_for_agreement(&[&n1, &n2, &n3], 3, Duration::from_secs(5));
     println!("awake, it is back after {took:?}");
     let renewed = format!("generation={}", n3.view().identity.generation - 1);
-    let told = lines(&[
+    let logged = log_lines(&[
         "this node comes back under a new identity",
         &renewed,
-        "slept",
+        "paused",
     ]);
     assert_eq!(
-        told.len(),
+        logged.len(),
         1,
-        "it noticed by itself, before it was told: {told:#?}"
+        "it detected the pause before a peer notified it: {logged:#?}"
     );
     n3.kill();
     assert_eq!(
@@ -197,40 +199,40 @@ fn a_member_that_slept_comes_back_by_itself_and_joins_first() {
     );
 }
 
-/// A laptop that slept, a host that was restored: each has changed who it is before it hears of the others.
+/// As after a suspended host: every node changes identity before it learns of the others' changes.
 #[test]
 #[ignore = "long tier"]
-fn all_that_come_back_at_once_know_each_other_at_once() {
-    let site = Site::new("together");
-    let members = three(&site);
+fn members_that_rejoin_together_converge_quickly() {
+    let cluster = TestCluster::new("together");
+    let members = three(&cluster);
     for round in 0..20 {
         let before = members.each_ref().map(|it| it.view().identity.generation);
         members.iter().for_each(|it| it.control.renew());
-        wait_for("a new identity", SOON, || {
+        wait_for("a new identity", TIMEOUT, || {
             let now = members.each_ref().map(|it| it.view().identity.generation);
             now.iter().zip(before).all(|(now, before)| *now > before)
         });
-        // Whom nobody hears is given up after three seconds.
+        // Faster than the three seconds after which a silent member is declared down.
         let took = wait_for_agreement(&members.each_ref(), 3, Duration::from_secs(2));
         println!("round {round}: back after {took:?}");
     }
 }
 
-/// A seed that was gone before is nobody to wait for.
+/// A seed that was already down before the rejoin is not awaited.
 #[test]
 #[ignore = "long tier"]
-fn all_that_come_back_at_once_do_not_wait_for_a_dead_seed() {
-    let site = Site::new("together-seeds");
+fn members_that_rejoin_together_do_not_wait_for_a_dead_seed() {
+    let cluster = TestCluster::new("together-seeds");
     let dead = reserved();
     let dead = dead.local_addr().unwrap();
-    let n1 = site.start("n1", anywhere(), &[dead]);
-    let n2 = site.start("n2", anywhere(), &[n1.address, dead]);
-    let n3 = site.start("n3", anywhere(), &[n1.address, dead]);
+    let n1 = cluster.start("n1", any_port(), &[dead]);
+    let n2 = cluster.start("n2", any_port(), &[n1.address, dead]);
+    let n3 = cluster.start("n3", any_port(), &[n1.address, dead]);
     let members = [&n1, &n2, &n3];
-    wait_for_agreement(&members, 3, SOON);
+    wait_for_agreement(&members, 3, TIMEOUT);
     let before = members.map(|it| it.view().identity.generation);
     members.iter().for_each(|it| it.control.renew());
-    wait_for("a new identity", SOON, || {
+    wait_for("a new identity", TIMEOUT, || {
         let now = members.map(|it| it.view().identity.generation);
         now.iter().zip(before).all(|(now, before)| *now > before)
     });
@@ -240,16 +242,16 @@ fn all_that_come_back_at_once_do_not_wait_for_a_dead_seed() {
 
 #[test]
 #[ignore = "long tier"]
-fn a_member_that_was_cut_off_comes_back_by_itself() {
-    let site = Site::new("cut");
-    let [n1, n2, n3] = three(&site);
+fn an_isolated_member_rejoins() {
+    let cluster = TestCluster::new("cut");
+    let [n1, n2, n3] = three(&cluster);
     n1.cut_off();
     let took = wait_for_agreement(&[&n2, &n3], 2, Duration::from_secs(8));
     println!("cut off, it is gone after {took:?}");
-    wait_for("being alone", SOON, || n1.placed() == 1);
+    wait_for("being alone", TIMEOUT, || n1.placed() == 1);
     let others = [&n2, &n3].map(|member| member.view().identity.generation);
     n1.reconnect();
-    let took = wait_for_agreement(&[&n1, &n2, &n3], 3, SOON);
+    let took = wait_for_agreement(&[&n1, &n2, &n3], 3, TIMEOUT);
     println!("connected again, it is back after {took:?}");
     let after = [&n2, &n3].map(|member| member.view().identity.generation);
     assert_eq!(others, after, "only the one that was cut off is renewed");
@@ -257,12 +259,12 @@ fn a_member_that_was_cut_off_comes_back_by_itself() {
 
 #[test]
 #[ignore = "long tier"]
-fn a_leaving_member_says_so_and_is_gone_at_once() {
-    let site = Site::new("leaving");
-    let n1 = site.start("n1", anywhere(), &[]);
-    let n2 = site.start("leaver", anywhere(), &[n1.address]);
-    let n3 = site.start("n3", anywhere(), &[n1.address, n2.address]);
-    wait_for_agreement(&[&n1, &n2, &n3], 3, SOON);
+fn a_leaving_member_is_removed_without_suspicion() {
+    let cluster = TestCluster::new("leaving");
+    let n1 = cluster.start("n1", any_port(), &[]);
+    let n2 = cluster.start("leaver", any_port(), &[n1.address]);
+    let n3 = cluster.start("n3", any_port(), &[n1.address, n2.address]);
+    wait_for_agreement(&[&n1, &n2, &n3], 3, TIMEOUT);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(n2.control.leave());
     assert_eq!(n2.phase(), Phase::Leaving);
@@ -282,46 +284,46 @@ fn a_leaving_member_says_so_and_is_gone_at_once() {
     });
     println!("it is forgotten after {took:?}");
     let gone = ["INFO", "a member is gone", "node_id=leaver", "why=\"left\""];
-    wait_for("the lines of both", SOON, || lines(&gone).len() == 2);
-    let doubted = lines(&["is doubted", "node_id=leaver"]);
+    wait_for("the lines of both", TIMEOUT, || log_lines(&gone).len() == 2);
+    let doubted = log_lines(&["is doubted", "node_id=leaver"]);
     assert!(doubted.is_empty(), "{doubted:#?}");
-    let warned = lines(&["WARN", "leaver"]);
+    let warned = log_lines(&["WARN", "leaver"]);
     assert!(warned.is_empty(), "{warned:#?}");
 }
 
 #[test]
 #[ignore = "long tier"]
 fn a_member_that_the_data_plane_hears_keeps_its_slots() {
-    let site = Site::new("heard");
-    let [n1, n2, n3] = three(&site);
+    let cluster = TestCluster::new("heard");
+    let [n1, n2, n3] = three(&cluster);
     for other in [&n1, &n2] {
-        other.hears.store(true, Ordering::SeqCst);
+        other.is_hearing.store(true, Ordering::SeqCst);
     }
     n3.control.command(Command::Stall(Duration::from_secs(30)));
     let vetoed = ["a member is said to be down, but it is heard", "node_id=n3"];
-    let before = lines(&vetoed).len();
-    wait_for("the veto of both", SOON, || {
-        lines(&vetoed).len() >= before + 2
+    let before = log_lines(&vetoed).len();
+    wait_for("the veto of both", TIMEOUT, || {
+        log_lines(&vetoed).len() >= before + 2
     });
     assert_eq!([n1.placed(), n2.placed()], [3, 3]);
     for other in [&n1, &n2] {
-        other.hears.store(false, Ordering::SeqCst);
+        other.is_hearing.store(false, Ordering::SeqCst);
     }
-    wait_for_agreement(&[&n1, &n2], 2, SOON);
+    wait_for_agreement(&[&n1, &n2], 2, TIMEOUT);
 }
 
-/// Finds nothing until it was asked three times.
+/// A resolver that fails the first two lookups.
 #[derive(Debug)]
 struct LateName {
-    asked: AtomicU32,
+    lookups: AtomicU32,
     address: SocketAddr,
 }
 
 impl Resolve for LateName {
     fn look_up<'a>(&'a self, host: &'a str, _port: u16) -> LookUp<'a> {
         assert_eq!(host, "seed.test");
-        let asked = self.asked.fetch_add(1, Ordering::SeqCst);
-        let found = if asked < 2 {
+        let lookups = self.lookups.fetch_add(1, Ordering::SeqCst);
+        let found = if lookups < 2 {
             Err(io::ErrorKind::NotFound.into())
         } else {
             Ok(vec![self.address])
@@ -332,34 +334,34 @@ impl Resolve for LateName {
 
 #[test]
 fn the_name_of_a_seed_is_looked_up_until_it_is_found() {
-    let site = Site::new("names");
-    let n1 = site.start("n1", anywhere(), &[]);
+    let cluster = TestCluster::new("names");
+    let n1 = cluster.start("n1", any_port(), &[]);
     let resolver = Arc::new(LateName {
-        asked: AtomicU32::new(0),
+        lookups: AtomicU32::new(0),
         address: n1.address,
     });
     let seed = Seed::Name {
         host: "seed.test".to_owned(),
         port: 7601,
     };
-    let plan = Plan::new("n2", anywhere(), &[]);
-    let n2 = site.run(Plan {
+    let spec = NodeSpec::new("n2", any_port(), &[]);
+    let n2 = cluster.run(NodeSpec {
         seeds: vec![seed],
         resolver: resolver.clone(),
-        ..plan
+        ..spec
     });
-    wait_for_agreement(&[&n1, &n2], 2, SOON);
-    assert!(resolver.asked.load(Ordering::SeqCst) >= 3);
+    wait_for_agreement(&[&n1, &n2], 2, TIMEOUT);
+    assert!(resolver.lookups.load(Ordering::SeqCst) >= 3);
 }
 
 #[test]
-fn a_pull_copies_the_state_of_the_one_that_is_named() {
-    let site = Site::new("pulls");
-    let n1 = site.start("puller", anywhere(), &[]);
-    let n2 = site.start("pulled", anywhere(), &[n1.address]);
-    wait_for_agreement(&[&n1, &n2], 2, SOON);
-    let copies = || lines(&["a member copies the state", "node_id=puller"]).len();
-    assert_eq!(copies(), 0);
+fn a_pull_fetches_the_list_of_the_named_member() {
+    let cluster = TestCluster::new("pulls");
+    let n1 = cluster.start("puller", any_port(), &[]);
+    let n2 = cluster.start("pulled", any_port(), &[n1.address]);
+    wait_for_agreement(&[&n1, &n2], 2, TIMEOUT);
+    let fetches = || log_lines(&["serving the member list", "node_id=puller"]).len();
+    assert_eq!(fetches(), 0);
     n1.control.pull(&n2.identity.node);
-    wait_for("the copy", SOON, || copies() == 1);
+    wait_for("the copy", TIMEOUT, || fetches() == 1);
 }
