@@ -1,11 +1,12 @@
-//! Control: finds, watches and joins the other members, and publishes what it knows as a [`View`].
+//! The control plane: discovers members, detects failures with SWIM gossip and publishes the membership as a
+//! [`View`].
 //!
-//! One task owns the gossip library, the membership and the joining; everything else talks to it
-//! through [`Control`]. Its packets are datagrams on QUIC connections of their own, never in the clear.
+//! One task, the `driver`, owns the gossip library (foca), the membership and the join procedure. Other code
+//! reaches it through [`Control`]. Gossip packets are datagrams on dedicated QUIC connections.
 //!
-//! Invariants: a packet counts only if its sender is the node of the connection's certificate; a node
-//! that was told that it is down, or that finds that it slept, owns nothing until it has copied a
-//! member's state again; nothing here is on the path of a check.
+//! Invariants: a packet is accepted only if its sender matches the connection's certificate; a node that was
+//! declared down, or was paused for too long, owns no slots until it has rejoined; no check waits for this
+//! module.
 
 mod codec;
 mod discovery;
@@ -42,18 +43,18 @@ use crate::{
     view::{View, ViewStamp},
 };
 
-/// Commands that wait for control; above it they are dropped, as they can be given again.
-const COMMANDS: usize = 1_024;
+/// The capacity of the command queue. Commands that do not fit are dropped, because callers repeat them.
+const COMMAND_QUEUE: usize = 1_024;
 
-/// When the data plane last had a datagram from a node: nodes that are heard keep their slots.
+/// The data plane's evidence about a peer's liveness. A member that still responds keeps its slots.
 pub trait LastHeard: Send + Sync + 'static {
-    /// The instant of the node's clock, or `None` if it never had one.
+    /// When the data plane last received a response from `node`, on this node's clock.
     fn last_heard(&self, node: &NodeId) -> Option<Nanos>;
 
     /// Asks the data plane to ping a node that gossip suspects.
     fn probe(&self, _node: &NodeId) {}
 
-    /// How long a node has owed the data plane a response, or `None` if there is no link to it.
+    /// How long a response from `node` has been outstanding, or `None` if there is no link to it.
     fn silence(&self, _node: &NodeId) -> Option<Nanos> {
         None
     }
@@ -71,25 +72,25 @@ impl<F: Fn(&NodeId) -> Option<Nanos> + Send + Sync + 'static> LastHeard for F {
     }
 }
 
-/// What control is started with.
+/// The inputs of [`Control::start`].
 pub struct ControlStart {
     /// The node's settings.
     pub config: Arc<NodeConfig>,
     /// This node, from [`first_identity`].
     pub identity: Identity,
-    /// The way to the others.
+    /// The QUIC endpoint.
     pub transport: Arc<Transport>,
     /// Accepted gossip connections.
     pub accepted: mpsc::Receiver<NodeConnection>,
-    /// What time it is.
+    /// The node's clock.
     pub clock: crate::clock::TokioClock,
-    /// All of control's randomness comes from this.
+    /// The seed of the control task's randomness.
     pub seed: u64,
-    /// Where control runs.
+    /// Where the control task runs.
     pub host: ControlHost,
     /// Looks up the names of seeds.
     pub resolver: Arc<dyn Resolve>,
-    /// What the data plane hears.
+    /// The data plane's evidence about peers.
     pub last_heard: Arc<dyn LastHeard>,
 }
 
@@ -101,12 +102,12 @@ impl std::fmt::Debug for ControlStart {
     }
 }
 
-/// Control that cannot be started: the system has no threads or no timers to give.
+/// The control task's thread or runtime could not be created.
 #[derive(Debug, Error)]
 #[error("control cannot be started")]
 pub struct ControlError(#[from] std::io::Error);
 
-/// The handle to control. When the last one is dropped, control ends without a word to the others.
+/// A handle to the control task. When the last one is dropped, the task stops without notifying its peers.
 #[derive(Clone, Debug)]
 pub struct Control {
     views: Arc<ArcSwap<View>>,
@@ -129,7 +130,7 @@ impl Introductions {
 }
 
 impl Control {
-    /// Starts control: on a thread of its own, or on the current runtime.
+    /// Starts the control task, on its own thread or on the current runtime.
     ///
     /// # Errors
     /// [`ControlError`]: nothing was started.
@@ -142,7 +143,7 @@ impl Control {
         dns_ttl: Option<Duration>,
     ) -> Result<Self, ControlError> {
         let host = start.host;
-        let (commands_in, commands) = mpsc::channel(COMMANDS);
+        let (commands_tx, commands) = mpsc::channel(COMMAND_QUEUE);
         let (driver, published) = Driver::new(start, dns_ttl.map(Nanos::from), commands);
         match host {
             ControlHost::Shared => {
@@ -162,7 +163,7 @@ impl Control {
             views: published.views,
             changes: published.changes,
             discovery: published.discovery,
-            commands: commands_in,
+            commands: commands_tx,
         })
     }
 
@@ -172,13 +173,13 @@ impl Control {
         self.views.load_full()
     }
 
-    /// Where the view is published: for those who read it for every check.
+    /// The shared cell that holds the current view, for callers that read it on every check.
     #[must_use]
     pub fn views(&self) -> Arc<ArcSwap<View>> {
         self.views.clone()
     }
 
-    /// Tells of every new view. A slow reader misses views between, never the last.
+    /// Subscribes to new views. A slow receiver may skip views, but always gets the latest.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Arc<View>> {
         self.changes.clone()
@@ -197,49 +198,53 @@ impl Control {
         self.command(Command::ChangeAddress(ip));
     }
 
-    /// Copies the member state of a node again: its view differs from ours. Copies under way are not
-    /// doubled.
+    /// Fetches the member list of a peer whose view differs from this node's. Does nothing if that fetch is
+    /// already in progress.
     pub fn pull(&self, from: &NodeId) {
         self.command(Command::Pull(from.clone()));
     }
 
-    /// Comes back under a new identity: joining, then active when a member's state was copied. For a
-    /// data plane that noticed that this process slept.
+    /// Rejoins under a new identity, for example after the process was paused. The node is in the joining
+    /// phase until it has fetched a member list.
     pub fn renew(&self) {
         self.command(Command::Renew);
     }
 
-    /// The data plane has the counts of the slots to come, by this view. Until it says so of the latest view a
-    /// joining node is not active; it can be said again.
+    /// Reports that the data plane has the counters of the slots that it will own after joining `view`. A
+    /// joining node becomes active once this has been reported for the latest view.
     pub fn warm(&self, view: &View) {
         self.command(Command::Warm(ViewStamp::of(view)));
     }
 
-    /// Tells the others that this node is leaving; returns when the view says so. It keeps
-    /// watching them until [`Control::depart`].
+    /// Enters the leaving phase, and returns when the view shows it. Failure detection continues until
+    /// [`Control::depart`].
     pub async fn leave(&self) {
-        let (done, told) = oneshot::channel();
-        self.ask(Command::Leave(done), told).await;
+        let (done, completed) = oneshot::channel();
+        self.command_and_wait(Command::Leave(done), completed).await;
     }
 
-    /// Says goodbye and ends control; returns when it has ended, at most [`LEAVE_TIMEOUT`] later.
+    /// Announces this node's departure and stops the control task. Waits at most [`LEAVE_TIMEOUT`].
     pub async fn depart(&self) {
-        let (done, told) = oneshot::channel();
-        self.ask(Command::Depart(done), told).await;
+        let (done, completed) = oneshot::channel();
+        self.command_and_wait(Command::Depart(done), completed)
+            .await;
     }
 
     fn command(&self, command: Command) {
         if let Err(error) = self.commands.try_send(command) {
-            tracing::debug!(%error, "control takes no command");
+            tracing::debug!(%error, "dropped a command for the control task");
         }
     }
 
-    async fn ask(&self, command: Command, told: oneshot::Receiver<()>) {
+    async fn command_and_wait(&self, command: Command, completed: oneshot::Receiver<()>) {
         if self.commands.send(command).await.is_err() {
             return;
         }
-        if tokio::time::timeout(LEAVE_TIMEOUT, told).await.is_err() {
-            tracing::warn!("control did not answer in time");
+        if tokio::time::timeout(LEAVE_TIMEOUT, completed)
+            .await
+            .is_err()
+        {
+            tracing::warn!("a command for the control task timed out");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Gossip packets as bytes.
+//! Encodes and decodes gossip packets.
 //!
-//! The layout is `wire`'s encoding of plain tuples, so that the library's own types may change. Invariant:
-//! what does not fit is not written at all.
+//! The wire format consists of plain tuples, so it does not depend on foca's types. Invariant: an item that
+//! does not fit the buffer is not written at all.
 
 use bytes::{Buf, BufMut};
 use foca::{Header, Incarnation, Member, Message, ProbeNumber, State};
@@ -9,11 +9,11 @@ use tollgate_wire::{CodecError, decode_gossip, encode_gossip, identity::Identity
 
 use super::identity::Gossiped;
 
-/// Writes and reads the parts of a packet.
+/// The codec for a packet's header and member updates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GossipCodec;
 
-/// A message: which one, its probe's number, and the member that it is about.
+/// The message kind, the probe number, and the target or origin of an indirect probe.
 type MessageParts<I> = (u8, ProbeNumber, Option<I>);
 type HeaderParts<I> = (I, Incarnation, I, MessageParts<I>);
 type MemberParts<I> = (I, Incarnation, u8);
@@ -73,8 +73,8 @@ impl foca::Codec<Gossiped> for GossipCodec {
     }
 }
 
-/// Whether a packet with this message is answered.
-pub(super) const fn expects_answer(message: &Message<Gossiped>) -> bool {
+/// Whether the recipient replies to this message.
+pub(super) const fn expects_reply(message: &Message<Gossiped>) -> bool {
     match message {
         Message::Ping(_)
         | Message::PingReq { .. }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_comes_back_and_leaves_what_follows() {
+    fn headers_and_members_round_trip() {
         for message in messages() {
             let header = header(message);
             let mut bytes = Vec::new();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_not_begun() {
+    fn a_member_that_does_not_fit_writes_nothing() {
         let member = Member::alive(Gossiped(identity("n1", 1)));
         let mut whole = Vec::new();
         GossipCodec.encode_member(&member, &mut whole).unwrap();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_is_cut_short_or_unknown_is_refused() {
+    fn truncated_and_unknown_messages_are_rejected() {
         let header = header(Message::Announce);
         let mut bytes = Vec::new();
         GossipCodec.encode_header(&header, &mut bytes).unwrap();

@@ -4,9 +4,9 @@
 //! look up their seeds every few seconds and dial only addresses that are not members, so groups that
 //! have never met merge, and a complete cluster sends nothing but the lookups.
 //!
-//! Joining ends when a copied member list names an active member and the counters have arrived, when
-//! every target has responded and none is active (a cold start), or after the join timeout. With
-//! `dns_ttl`, the last two also need a DNS answer that cannot predate the running members.
+//! Joining ends when a fetched member list names an active member and the counters have arrived, when every
+//! target has responded and none is active (a cold start), or after the join timeout. With `dns_ttl`, the
+//! last two also need a DNS answer that cannot predate the running members.
 
 mod attempts;
 mod round;
@@ -24,9 +24,9 @@ pub(crate) use self::attempts::list;
 pub(super) use self::round::Round;
 use self::{
     attempts::Attempts,
-    seed_addresses::{Listing, name_of},
+    seed_addresses::{SeedAddresses, name_of},
 };
-use super::{events::Lookup, member_list::CopyError, timing::SEEK_PERIOD};
+use super::{events::Lookup, member_list::FetchError, timing::URGENT_DISCOVERY_PERIOD};
 use crate::{config::Seed, telemetry::OnceAMinute, transport::DialError};
 
 /// The most addresses that a node dials in one round while it is joining or alone.
@@ -60,24 +60,25 @@ pub(crate) struct Discovery {
 
 /// The members that gossip knows.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct KnownMembers {
     /// This node, then the current members.
     pub(super) members: Vec<Identity>,
     /// The addresses of current and former members, without this node's.
     pub(super) addresses: BTreeSet<SocketAddr>,
 }
 
-/// How hard a node looks for others.
+/// How often a node dials its seeds, and how many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effort {
-    /// It is joining or alone.
+pub(super) enum Urgency {
+    /// The node is joining or alone.
     Urgent,
     Routine,
 }
 
+/// Schedules discovery rounds and tracks this node's progress in joining.
 #[derive(Debug)]
 pub(super) struct Joiner {
-    listing: Listing,
+    seed_addresses: SeedAddresses,
     attempts: Attempts,
     join_timeout: Nanos,
     joining: Joining,
@@ -96,7 +97,7 @@ pub(super) struct Joiner {
     duplicate: Option<SocketAddr>,
     context: Round,
     random: StdRng,
-    current: Option<Current>,
+    current: Option<ActiveRound>,
     next_urgent: Nanos,
     next_routine: Nanos,
     refusal_log: OnceAMinute,
@@ -105,8 +106,8 @@ pub(super) struct Joiner {
 
 /// The round in progress.
 #[derive(Debug)]
-struct Current {
-    effort: Effort,
+struct ActiveRound {
+    urgency: Urgency,
     started: Nanos,
     /// Whether a name was resolved.
     has_answer: bool,
@@ -134,10 +135,10 @@ impl Joiner {
         } else {
             Seeds::Some
         };
-        let listing = Listing::new(start.seeds);
-        let dns_ttl = start.dns_ttl.filter(|_| listing.has_names());
+        let seed_addresses = SeedAddresses::new(start.seeds);
+        let dns_ttl = start.dns_ttl.filter(|_| seed_addresses.has_names());
         Self {
-            listing,
+            seed_addresses,
             attempts: Attempts::default(),
             join_timeout: start.join_timeout,
             joining: Joining::new(now, others, start.join_timeout),
@@ -160,7 +161,7 @@ impl Joiner {
 
     /// Starts joining again. `knew_others` includes former members; `up` has the current ones.
     pub(super) fn restart(&mut self, now: Nanos, knew_others: bool, up: BTreeSet<SocketAddr>) {
-        let has_others = knew_others || !self.listing.seeds().is_empty();
+        let has_others = knew_others || !self.seed_addresses.seeds().is_empty();
         let others = if has_others { Seeds::Some } else { Seeds::None };
         self.joining = Joining::new(now, others, self.join_timeout);
         (self.began, self.next_urgent) = (now, now);
@@ -175,7 +176,7 @@ impl Joiner {
         self.joining.is_done() && self.duplicate.is_none()
     }
 
-    /// Whether the member list has yet to be copied.
+    /// Whether a member list has yet to be fetched.
     pub(super) fn needs_members(&self) -> bool {
         self.joining.needs_members() || self.duplicate.is_some()
     }
@@ -189,7 +190,7 @@ impl Joiner {
         self.duplicate = Some(address);
     }
 
-    /// Gossip has found an active member, whose list a joining node can copy at once.
+    /// Gossip has found an active member, whose list a joining node can fetch at once.
     pub(super) fn handle_active_known(&mut self, now: Nanos) {
         if !self.is_done() {
             self.next_urgent = self.next_urgent.min(now);
@@ -198,16 +199,21 @@ impl Joiner {
 
     pub(super) fn handle_new_member(&mut self, now: Nanos, address: SocketAddr) {
         if let Some(ttl) = self.dns_ttl {
-            self.listing.expect(address, now.saturating_add(ttl));
+            self.seed_addresses.expect(address, now.saturating_add(ttl));
         }
     }
 
-    /// A member list was copied from `node`; `knows_active` says whether it names an active member.
-    pub(super) fn handle_answer(&mut self, now: Nanos, node: &NodeId, knows_active: bool) {
+    /// A member list was fetched from `node`.
+    pub(super) fn handle_member_list(
+        &mut self,
+        now: Nanos,
+        node: &NodeId,
+        has_active_member: bool,
+    ) {
         if self.joining.needs_members() && self.found.insert(node.clone()) {
             self.joining.handle_found(now);
         }
-        if knows_active {
+        if has_active_member {
             self.handle_cluster_found(now);
         }
     }
@@ -241,7 +247,7 @@ impl Joiner {
         match self.joining.handle_timeout(now.saturating_sub(slack)) {
             Some(JoinNews::Refused) => self.log_refusal(now),
             Some(JoinNews::Alone)
-                if !self.listing.seeds().is_empty() && self.alone_log.is_due(now) =>
+                if !self.seed_addresses.seeds().is_empty() && self.alone_log.is_due(now) =>
             {
                 tracing::warn!(
                     seeds = self.seed_names(),
@@ -259,32 +265,38 @@ impl Joiner {
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) and [`start_round`](Self::start_round) next.
-    pub(super) fn poll_timeout(&self, effort: Option<Effort>, slack: Nanos) -> Option<Nanos> {
+    pub(super) fn poll_timeout(&self, urgency: Option<Urgency>, slack: Nanos) -> Option<Nanos> {
         let deadline = self.joining.poll_timeout().filter(|_| self.may_time_out());
         let deadline = deadline.map(|at| at.saturating_add(slack));
         // The driver's heartbeat is frequent enough for routine rounds.
-        let round =
-            (effort == Some(Effort::Urgent) && self.current.is_none()).then_some(self.next_urgent);
+        let round = (urgency == Some(Urgency::Urgent) && self.current.is_none())
+            .then_some(self.next_urgent);
         round.into_iter().chain(deadline).min()
     }
 
     /// Starts a round if one is due.
-    pub(super) fn start_round(&mut self, now: Nanos, effort: Effort) {
-        let due = match effort {
-            Effort::Urgent => self.next_urgent,
-            Effort::Routine => self.next_routine,
+    pub(super) fn start_round(&mut self, now: Nanos, urgency: Urgency) {
+        let due = match urgency {
+            Urgency::Urgent => self.next_urgent,
+            Urgency::Routine => self.next_routine,
         };
         if self.current.is_some() || now < due {
             return;
         }
         let period = Nanos::from_millis(self.random.random_range(ROUTINE_PERIOD_MS));
-        (self.next_urgent, self.next_routine) =
-            (now.saturating_add(SEEK_PERIOD), now.saturating_add(period));
+        (self.next_urgent, self.next_routine) = (
+            now.saturating_add(URGENT_DISCOVERY_PERIOD),
+            now.saturating_add(period),
+        );
         self.context.number += 1;
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.context.clone().resolve(self.listing.seeds().to_vec()));
-        self.current = Some(Current {
-            effort,
+        tasks.spawn(
+            self.context
+                .clone()
+                .resolve(self.seed_addresses.seeds().to_vec()),
+        );
+        self.current = Some(ActiveRound {
+            urgency,
             started: now,
             has_answer: false,
             has_failure: false,
@@ -293,26 +305,26 @@ impl Joiner {
         });
     }
 
-    /// The effort of a round, unless it has been aborted.
-    pub(super) fn effort_of(&self, round: u64) -> Option<Effort> {
+    /// The urgency of a round, unless it has been aborted.
+    pub(super) fn urgency_of(&self, round: u64) -> Option<Urgency> {
         let current = self
             .current
             .as_ref()
             .filter(|_| round == self.context.number);
-        current.map(|current| current.effort)
+        current.map(|current| current.urgency)
     }
 
-    pub(super) fn handle_resolved(&mut self, lookups: Vec<Lookup>, known: Known) {
+    pub(super) fn handle_resolved(&mut self, lookups: Vec<Lookup>, known: KnownMembers) {
         let Some(mut current) = self.current.take() else {
             return;
         };
         current.has_answer = lookups.iter().any(|lookup| lookup.result.is_ok());
         let members = known.members.iter().map(|member| member.peer).collect();
-        self.listing
+        self.seed_addresses
             .handle_lookups(current.started, lookups, &members);
-        let targets = match current.effort {
-            Effort::Urgent => self.urgent_targets(&known),
-            Effort::Routine => self.routine_targets(&known, &members),
+        let targets = match current.urgency {
+            Urgency::Urgent => self.urgent_targets(&known),
+            Urgency::Routine => self.routine_targets(&known, &members),
         };
         current
             .tasks
@@ -320,7 +332,7 @@ impl Joiner {
         self.current = Some(current);
     }
 
-    /// A target responded. Call it before [`handle_answer`](Self::handle_answer).
+    /// A target responded. Call it before [`handle_member_list`](Self::handle_member_list).
     pub(super) fn handle_reached(&mut self, now: Nanos, address: SocketAddr, node: NodeId) {
         self.attempts.handle_reached(now, address, node);
         if self.awaited.remove(&address) && self.awaited.is_empty() {
@@ -332,13 +344,13 @@ impl Joiner {
         &mut self,
         now: Nanos,
         address: SocketAddr,
-        error: CopyError,
+        error: FetchError,
         own: &NodeId,
     ) {
-        if error == CopyError::Dial(DialError::Itself) {
+        if error == FetchError::Dial(DialError::Itself) {
             return self.attempts.handle_reached(now, address, own.clone());
         }
-        let (is_joining, shown) = (!self.is_done(), error.to_string());
+        let (is_joining, message) = (!self.is_done(), error.to_string());
         let duplicate = error.duplicate_at(address);
         if let Some(current) = &mut self.current {
             current.has_failure = true;
@@ -356,15 +368,19 @@ impl Joiner {
             self.attempts.handle_refused(now, address, error)
         };
         if is_new_refusal {
-            tracing::warn!(%address, error = shown, "a seed does not take this node in");
+            tracing::warn!(%address, error = message, "a seed does not take this node in");
         } else {
-            tracing::debug!(%address, error = shown, "a seed was not reached");
+            tracing::debug!(%address, error = message, "cannot join through a seed");
         }
     }
 
     /// Ends the round, and returns what is known now.
-    pub(super) fn handle_done(&mut self, now: Nanos, known: &Known) -> Discovery {
-        if let Some(round) = self.current.take().filter(|it| it.effort == Effort::Urgent) {
+    pub(super) fn handle_done(&mut self, now: Nanos, known: &KnownMembers) -> Discovery {
+        if let Some(round) = self
+            .current
+            .take()
+            .filter(|it| it.urgency == Urgency::Urgent)
+        {
             if self.duplicate.is_some() && round.duplicate.is_none() {
                 self.duplicate = None;
                 self.restart(now, true, BTreeSet::new());
@@ -373,7 +389,7 @@ impl Joiner {
             }
         }
         let is_alone = known.members.len() == 1;
-        if is_alone && self.is_done() && !self.listing.seeds().is_empty() {
+        if is_alone && self.is_done() && !self.seed_addresses.seeds().is_empty() {
             let errors = self.errors();
             if !errors.is_empty() && self.alone_log.is_due(now) {
                 tracing::warn!(
@@ -389,14 +405,18 @@ impl Joiner {
         self.discovery(now, known)
     }
 
-    fn advance_joining(&mut self, now: Nanos, round: &Current, known: &Known) {
+    /// After an urgent round, decides whether this is a cold start in which the node may become active.
+    fn advance_joining(&mut self, now: Nanos, round: &ActiveRound, known: &KnownMembers) {
         if self.attempts.refusals().next().is_none() {
             self.joining.handle_refusals_over(now);
         }
         if let Some((since, ttl)) = self.awaits_dns_since.zip(self.dns_ttl) {
             let is_fresh = round.has_answer && round.started >= since.saturating_add(ttl);
             // An answer that lists this node is as new as the node, unless the address had an earlier owner.
-            let lists_self = self.listing.addresses().contains(&known.members[0].peer);
+            let lists_self = self
+                .seed_addresses
+                .addresses()
+                .contains(&known.members[0].peer);
             let is_settled = match known.members.len() {
                 1 => is_fresh && !round.has_failure,
                 _ => is_fresh || lists_self,
@@ -414,7 +434,7 @@ impl Joiner {
             }
             self.awaits_dns_since = None;
         }
-        if !round.has_failure && self.listing.failures().is_empty() {
+        if !round.has_failure && self.seed_addresses.failures().is_empty() {
             self.handle_cluster_found(now);
         }
     }
@@ -432,8 +452,8 @@ impl Joiner {
     }
 
     /// A random sample of seeds and former members, after the addresses that this node waits for.
-    fn urgent_targets(&mut self, known: &Known) -> Vec<SocketAddr> {
-        let mut all = self.listing.addresses();
+    fn urgent_targets(&mut self, known: &KnownMembers) -> Vec<SocketAddr> {
+        let mut all = self.seed_addresses.addresses();
         all.extend(
             known
                 .addresses
@@ -445,7 +465,7 @@ impl Joiner {
         self.attempts.retain(|address| all.contains(address));
         let mut targets = Vec::from_iter(all);
         targets.shuffle(&mut self.random);
-        let seeds = self.listing.addresses();
+        let seeds = self.seed_addresses.addresses();
         targets.sort_by_key(|it| {
             (
                 Some(*it) != self.duplicate,
@@ -460,16 +480,17 @@ impl Joiner {
     /// The seeds that are not members, least recently dialled first.
     fn routine_targets(
         &mut self,
-        known: &Known,
+        known: &KnownMembers,
         members: &BTreeSet<SocketAddr>,
     ) -> Vec<SocketAddr> {
-        let strangers = &self.listing.addresses() - members;
-        self.attempts.retain(|address| strangers.contains(address));
+        let non_members = &self.seed_addresses.addresses() - members;
+        self.attempts
+            .retain(|address| non_members.contains(address));
         // A seed may be another address of a member, or a load balancer. The cluster as a whole dials
         // such a seed about once a period, so that its load does not grow with the cluster.
         let is_my_turn = self.random.random_range(0..known.members.len()) == 0;
         let is_member = |node: &NodeId| known.members.iter().any(|member| member.node == *node);
-        let mut targets = Vec::from_iter(strangers);
+        let mut targets = Vec::from_iter(non_members);
         targets.retain(|it| is_my_turn || !self.attempts.reached(*it).is_some_and(is_member));
         targets.shuffle(&mut self.random);
         targets.sort_by_key(|it| self.attempts.last_dialled(*it));
@@ -477,8 +498,9 @@ impl Joiner {
         targets
     }
 
-    fn discovery(&self, now: Nanos, known: &Known) -> Discovery {
-        let (seeds, is_refused) = (self.listing.addresses(), self.is_refused());
+    /// Summarizes the state of discovery, with warnings for the operator.
+    fn discovery(&self, now: Nanos, known: &KnownMembers) -> Discovery {
+        let (seeds, is_refused) = (self.seed_addresses.addresses(), self.is_refused());
         let mut warnings = Vec::new();
         let mut refusals: Vec<_> = self.attempts.refusals().collect();
         refusals.retain(|(address, _)| is_refused || seeds.contains(address));
@@ -493,14 +515,14 @@ impl Joiner {
             };
             warnings.push(format!("{effect}; {}", error.advice(*address)));
         }
-        let patience = match self.listing.has_names() {
+        let grace = match self.seed_addresses.has_names() {
             true => SILENT_NAME.saturating_add(self.dns_ttl.unwrap_or_default()),
             false => SILENT_ADDRESS,
         };
         let is_reported = |(address, since): &(SocketAddr, Nanos)| {
             seeds.contains(address)
                 && !known.addresses.contains(address)
-                && now.saturating_sub(*since) >= patience
+                && now.saturating_sub(*since) >= grace
         };
         let silent = list(self.attempts.silences().filter(is_reported).map(|it| it.0));
         if self.awaits_dns_since.is_some() && !is_refused {
@@ -520,14 +542,17 @@ impl Joiner {
                 "seeds that have never responded: {silent}; nodes that run there count separately, \
                  so check UDP between the nodes, or remove these seeds"
             ));
-        } else if known.members.len() == 1 && !is_refused && !self.listing.failures().is_empty() {
+        } else if known.members.len() == 1
+            && !is_refused
+            && !self.seed_addresses.failures().is_empty()
+        {
             warnings.push(format!(
                 "this node is alone and cannot look up its seeds ({}); check their names and DNS",
-                list(self.listing.failures().iter())
+                list(self.seed_addresses.failures().iter())
             ));
         }
         Discovery {
-            delisted: self.listing.delisted(),
+            delisted: self.seed_addresses.delisted(),
             is_refused,
             is_shut_out: known.members.len() == 1 && !refusals.is_empty(),
             warnings,
@@ -549,12 +574,12 @@ impl Joiner {
     }
 
     fn seed_names(&self) -> String {
-        list(self.listing.seeds().iter().map(name_of))
+        list(self.seed_addresses.seeds().iter().map(name_of))
     }
 
     fn errors(&self) -> String {
         list(
-            self.listing
+            self.seed_addresses
                 .failures()
                 .iter()
                 .cloned()

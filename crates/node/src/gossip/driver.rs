@@ -1,10 +1,11 @@
-//! The one task of control: takes events, runs the gossip library, the membership and the joining,
-//! and publishes.
+//! The control task's event loop: runs foca, the membership and discovery, and publishes views.
 //!
-//! Waits in one place only. Invariants: after each wake-up the events that are there come before the timers
-//! that are due, so that an answer that arrived is not counted as missing; what the library wants sent,
-//! timed or told is done before the next wait; if the process slept longer than others wait for a
-//! suspect, it renews itself before it looks at anything else.
+//! Invariants:
+//! - Queued events are handled before due timers, so an ack that has arrived is not counted as missing.
+//! - All of foca's output (packets, timers and notifications) is processed before the next wait.
+//! - After a pause longer than the suspicion timeout, the node rejoins before it handles anything else.
+//! - The membership learns of members only through foca. After a rejoin, it treats the members that foca no
+//!   longer knows as down.
 
 mod inbound;
 mod lifecycle;
@@ -21,14 +22,14 @@ use tollgate_cluster::{LocalHealth, MemberState, Membership, cluster_fingerprint
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
-use self::lifecycle::Life;
+use self::lifecycle::Lifecycle;
 use super::{
     ControlStart, LastHeard,
-    codec::{GossipCodec, expects_answer},
+    codec::{GossipCodec, expects_reply},
     discovery::{Joiner, JoinerStart, Round},
     events::{Command, Event},
     identity::Gossiped,
-    isolation::{Hearing, without_gone},
+    isolation::{IsolationDetector, strip_down_updates},
     pool::{Packet, Pool},
     publisher::{Published, Publisher, log_change},
     timing,
@@ -41,14 +42,14 @@ use crate::{
     view::ViewStamp,
 };
 
-/// Events that wait for the driver; above it the connections read slower.
-const EVENTS: usize = 1_024;
-/// Events that are handled before timers have their turn.
-const BATCH: usize = 256;
+/// The capacity of the event queue. A full queue slows the connections' readers.
+const EVENT_QUEUE: usize = 1_024;
+/// The most events that are handled before the timers run.
+const EVENT_BATCH: usize = 256;
 
-type Library = Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>;
+type Swim = Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>;
 
-/// Control at work.
+/// The state of the control task.
 pub(super) struct Driver {
     clock: TokioClock,
     fingerprint: u64,
@@ -56,55 +57,55 @@ pub(super) struct Driver {
     commands: mpsc::Receiver<Command>,
     accepted: mpsc::Receiver<NodeConnection>,
     events: mpsc::Receiver<Event>,
-    events_in: mpsc::Sender<Event>,
+    events_tx: mpsc::Sender<Event>,
     random: StdRng,
-    foca: Library,
+    foca: Swim,
     outbox: AccumulatingRuntime<Gossiped>,
     timers: Timers,
-    /// For how many members the library is set.
-    sized_for: usize,
+    /// The number of members for which foca is configured.
+    cluster_size: usize,
     membership: Membership,
     joiner: Joiner,
     pool: Pool,
     transport: Arc<crate::transport::Transport>,
     publisher: Publisher,
-    /// Whether the view is older than what is known.
+    /// Whether the membership has changed since the last published view.
     unpublished: bool,
     /// Changes of other members wait until then, so that a burst of them causes one rebalance.
     coalesce_until: Option<Nanos>,
-    /// The gossip timer, while there is no news to spread.
+    /// foca's periodic gossip timer, held back while there are no updates to spread.
     parked: Option<Timer<Gossiped>>,
     health: LocalHealth,
-    /// Whose state is being copied.
-    copying: BTreeSet<NodeId>,
-    /// Nodes with other cluster settings that the log names already.
-    told_settings: BTreeSet<NodeId>,
-    told_twin: OnceAMinute,
-    /// By what view the data plane was warm last.
+    /// The peers whose member list is being fetched.
+    fetching: BTreeSet<NodeId>,
+    /// The nodes with other cluster settings that have been logged.
+    logged_mismatches: BTreeSet<NodeId>,
+    duplicate_log: OnceAMinute,
+    /// The last view for which the data plane had the counters of its future slots.
     warm: Option<ViewStamp>,
-    life: Life,
-    hearing: Hearing,
+    lifecycle: Lifecycle,
+    isolation: IsolationDetector,
 }
 
 /// Why the driver woke up.
 enum Wake {
     Event(Event),
     Command(Command),
-    /// No handle is left.
+    /// Every [`Control`](super::Control) has been dropped.
     Abandoned,
     Accepted(NodeConnection),
     Time,
 }
 
 impl Driver {
-    /// A driver that has not run, and where it will publish.
+    /// Creates the driver and the readers' side of its views.
     pub(super) fn new(
         start: ControlStart,
         dns_ttl: Option<Nanos>,
         commands: mpsc::Receiver<Command>,
     ) -> (Self, Published) {
         let now = start.clock.now();
-        let (events_in, events) = mpsc::channel(EVENTS);
+        let (events_tx, events) = mpsc::channel(EVENT_QUEUE);
         let fingerprint = cluster_fingerprint(&start.config.cluster, &start.config.hash_key);
         let joiner = Joiner::new(
             now,
@@ -117,7 +118,7 @@ impl Driver {
                     transport: start.transport.clone(),
                     resolver: start.resolver,
                     fingerprint,
-                    events: events_in.clone(),
+                    events: events_tx.clone(),
                 },
                 random: StdRng::seed_from_u64(!start.seed),
             },
@@ -130,20 +131,20 @@ impl Driver {
         let membership = Membership::new(own.clone());
         let (publisher, published) = Publisher::new(&membership);
         let driver = Self {
-            foca: library(own, &mut random),
+            foca: new_foca(own, &mut random),
             clock: start.clock,
             fingerprint,
             last_heard: start.last_heard,
             commands,
             accepted: start.accepted,
             events,
-            pool: Pool::new(start.transport.clone(), events_in.clone()),
+            pool: Pool::new(start.transport.clone(), events_tx.clone()),
             transport: start.transport,
-            events_in,
+            events_tx,
             random,
             outbox: AccumulatingRuntime::new(),
             timers: Timers::default(),
-            sized_for: 1,
+            cluster_size: 1,
             membership,
             joiner,
             publisher,
@@ -151,17 +152,17 @@ impl Driver {
             coalesce_until: None,
             parked: None,
             health: LocalHealth::default(),
-            copying: BTreeSet::new(),
-            told_settings: BTreeSet::new(),
-            told_twin: OnceAMinute::default(),
+            fetching: BTreeSet::new(),
+            logged_mismatches: BTreeSet::new(),
+            duplicate_log: OnceAMinute::default(),
             warm: None,
-            life: Life::Member,
-            hearing: Hearing::new(now),
+            lifecycle: Lifecycle::Member,
+            isolation: IsolationDetector::new(now),
         };
         (driver, published)
     }
 
-    /// Runs until it has departed or no handle is left.
+    /// Runs until the node has departed or every handle has been dropped.
     pub(super) async fn run(mut self) {
         let own = self.membership.own();
         tracing::info!(
@@ -172,23 +173,23 @@ impl Driver {
             "control has started"
         );
         let mut now = self.clock.now();
-        while !self.life.is_over() {
+        while !self.lifecycle.is_over() {
             // From the last wake-up, so that a pause while handling it counts as lateness too.
             let deadline = self.next_deadline(now);
             let wake = self.wait(deadline).await;
             now = self.clock.now();
-            self.notice_sleep(now, deadline);
+            self.detect_pause(now, deadline);
             if matches!(wake, Wake::Abandoned) {
                 break;
             }
             self.handle(now, wake);
-            for _ in 0..BATCH {
+            for _ in 0..EVENT_BATCH {
                 let Ok(event) = self.events.try_recv() else {
                     break;
                 };
                 self.handle(now, Wake::Event(event));
             }
-            self.handle_time(now);
+            self.handle_timers(now);
             self.settle(now);
         }
         tracing::info!(node_id = %self.membership.own().node, "control has ended");
@@ -212,8 +213,8 @@ impl Driver {
                 .map(|at| at.saturating_add(self.slack(now))),
             self.pool.poll_timeout(self.slack(now)),
             self.coalesce_until,
-            self.joiner.poll_timeout(self.effort(), self.slack(now)),
-            self.life.next_goodbye(),
+            self.joiner.poll_timeout(self.urgency(), self.slack(now)),
+            self.lifecycle.next_announcement(),
         ];
         let heartbeat = now.saturating_add(timing::HEARTBEAT);
         deadlines
@@ -236,10 +237,10 @@ impl Driver {
     fn handle_event(&mut self, now: Nanos, event: Event) {
         match event {
             Event::Dialled { node, result } => self.pool.handle_dialled(now, &node, result),
-            Event::Packet { line, packet } => self.handle_packet(now, &line, &packet),
-            Event::StateAsked(asked) => self.answer_state(asked),
-            Event::Closed { line, error } => self.handle_closed(now, &line, &error),
-            Event::Copied { node, result } => self.handle_copied(now, &node, result),
+            Event::Packet { source, packet } => self.handle_packet(now, &source, &packet),
+            Event::MemberListRequest(request) => self.serve_member_list(request),
+            Event::Closed { source, error } => self.handle_closed(now, &source, &error),
+            Event::Fetched { node, result } => self.handle_fetched(now, &node, result),
             Event::Discovery { round, progress } => self.handle_discovery(now, round, progress),
         }
     }
@@ -247,7 +248,7 @@ impl Driver {
     fn handle_command(&mut self, now: Nanos, command: Command) {
         match command {
             Command::Pull(node) => self.pull(&node),
-            Command::Renew => self.renew(now, "asked to"),
+            Command::Renew => self.renew(now, "requested"),
             Command::ChangeAddress(ip) => self.change_address(now, ip),
             Command::Introduce(identity) => self.introduce(*identity),
             Command::Warm(warm) => self.warm = Some(warm),
@@ -258,8 +259,8 @@ impl Driver {
         }
     }
 
-    /// Everything that is due.
-    fn handle_time(&mut self, now: Nanos) {
+    /// Runs all timers that are due.
+    fn handle_timers(&mut self, now: Nanos) {
         while let Some(timer) = self.timers.pop_due(now) {
             if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
                 self.parked = Some(timer);
@@ -273,7 +274,7 @@ impl Driver {
                 if silence == Nanos::ZERO {
                     continue;
                 }
-                let needed = timing::suspicion(self.sized_for).saturating_add(self.slack(now));
+                let needed = timing::suspicion(self.cluster_size).saturating_add(self.slack(now));
                 if silence < needed {
                     self.timers
                         .set(now.saturating_add(needed.saturating_sub(silence)), timer);
@@ -281,11 +282,11 @@ impl Driver {
                 }
             }
             if let Err(error) = self.foca.handle_timer(timer, &mut self.outbox) {
-                tracing::debug!(%error, "a gossip timer went wrong");
+                tracing::debug!(%error, "a gossip timer failed");
             }
             self.drain(now);
         }
-        self.say_goodbye(now);
+        self.announce_departure(now);
         self.discover(now);
         self.pool.handle_timeout(now, self.slack(now));
         self.pool.forget_unused(now);
@@ -320,8 +321,8 @@ impl Driver {
     }
 }
 
-/// The gossip library with nothing known, for this identity.
-fn library(own: Identity, random: &mut StdRng) -> Library {
+/// A foca instance with no members.
+fn new_foca(own: Identity, random: &mut StdRng) -> Swim {
     Foca::new(
         Gossiped(own),
         timing::config(1),
@@ -331,7 +332,7 @@ fn library(own: Identity, random: &mut StdRng) -> Library {
 }
 
 impl Driver {
-    /// Does what the library wants done.
+    /// Processes foca's output: sets its timers, sends its packets and handles its notifications.
     pub(super) fn drain(&mut self, now: Nanos) {
         while self.outbox.backlog() > 0 {
             while let Some((after, timer)) = self.outbox.to_schedule() {
@@ -339,25 +340,32 @@ impl Driver {
             }
             while let Some((to, bytes)) = self.outbox.to_send() {
                 let own = self.membership.own();
-                // An old identity of this node may be among those that are down.
+                // foca also contacts down members, which may include an earlier identity of this node.
                 if to.0.node == own.node || to.0.peer == own.peer {
                     continue;
                 }
-                if self.is_false_alarm(&to.0, &bytes) {
+                if self.is_spurious_down_notice(&to.0, &bytes) {
                     continue;
                 }
-                let told = if self.hearing.is_deaf(now) {
-                    without_gone(&bytes)
+                let outgoing = if self.isolation.is_isolated(now) {
+                    strip_down_updates(&bytes)
                 } else {
                     Some(bytes)
                 };
-                if let Some(bytes) = told {
-                    let asks = asks(&bytes);
-                    self.pool.send(now, &to.0, Packet { bytes, asks });
+                if let Some(bytes) = outgoing {
+                    let expects_reply = packet_expects_reply(&bytes);
+                    self.pool.send(
+                        now,
+                        &to.0,
+                        Packet {
+                            bytes,
+                            expects_reply,
+                        },
+                    );
                 }
             }
-            while let Some(news) = self.outbox.to_notify() {
-                self.handle_news(now, news);
+            while let Some(notification) = self.outbox.to_notify() {
+                self.handle_notification(now, notification);
             }
         }
         if let Some(timer) = self.parked.take_if(|_| self.foca.updates_backlog() > 0) {
@@ -365,21 +373,21 @@ impl Driver {
         }
     }
 
-    /// Whether a member is told that it was given up, and was not: the library says so at the end of each suspicion, even
-    /// if the suspect had denied it.
-    fn is_false_alarm(&self, to: &Identity, packet: &[u8]) -> bool {
+    /// Whether the packet notifies a live member that it is down. foca sends that at the end of every
+    /// suspicion, even one that was refuted.
+    fn is_spurious_down_notice(&self, to: &Identity, packet: &[u8]) -> bool {
         let header = GossipCodec.decode_header(&mut &*packet);
         header.is_ok_and(|header| header.message == Message::TurnUndead) && self.is_up(to)
     }
 
-    /// Brings joining, membership and view up to date.
+    /// Publishes pending changes, and activates this node once it has finished joining.
     pub(super) fn settle(&mut self, now: Nanos) {
         self.drain(now);
-        self.publish_news(now);
-        // After what is known was published: it is by that view that the data plane must be warm.
+        self.publish_changes(now);
+        // Check after publishing, because the data plane must be warm for the latest view.
         if !self.joiner.is_done()
             && self.coalesce_until.is_none()
-            && self.warm.is_some_and(|warm| self.is_as_now(warm))
+            && self.warm.is_some_and(|warm| self.is_current(warm))
         {
             let is_vacant = self.membership.placement().members().is_empty();
             // Then warm means that the leaving members have offered every slot.
@@ -393,20 +401,20 @@ impl Driver {
             }
             self.joiner.handle_warm();
         }
-        if matches!(self.life, Life::Member)
+        if matches!(self.lifecycle, Lifecycle::Member)
             && self.joiner.is_done()
             && self.membership.own().phase == Phase::Joining
         {
-            self.doubt_unknown(now);
+            self.mark_unknown_down(now);
             self.enter(Phase::Active);
             self.drain(now);
-            self.publish_news(now);
+            self.publish_changes(now);
         }
     }
 
-    fn publish_news(&mut self, now: Nanos) {
+    fn publish_changes(&mut self, now: Nanos) {
         self.resize();
-        self.weigh_doubts(now);
+        self.resolve_pending_down(now);
         self.coalesce_until.take_if(|until| *until <= now);
         if self.coalesce_until.is_some() {
             return;
@@ -417,22 +425,22 @@ impl Driver {
         }
         if std::mem::take(&mut self.unpublished) {
             self.publisher.publish(&self.membership);
-            self.coalesce_until = timing::coalescing(self.sized_for, self.slack(now))
+            self.coalesce_until = timing::coalescing(self.cluster_size, self.slack(now))
                 .map(|it| now.saturating_add(it));
         }
     }
 
-    /// Whether the data plane was warm by what is known now.
-    fn is_as_now(&self, warm: ViewStamp) -> bool {
+    /// Whether `warm` matches the current membership.
+    fn is_current(&self, warm: ViewStamp) -> bool {
         let members = self.membership.peers().map(|member| member.identity);
         warm == ViewStamp::new(self.membership.own(), &self.membership.placement(), members)
     }
 
-    fn handle_news(&mut self, now: Nanos, news: OwnedNotification<Gossiped>) {
-        match news {
+    fn handle_notification(&mut self, now: Nanos, notification: OwnedNotification<Gossiped>) {
+        match notification {
             OwnedNotification::MemberUp(member) => self.handle_up(now, member.0),
             OwnedNotification::MemberDown(member) => {
-                self.hearing.handle_down(now, &member.0);
+                self.isolation.handle_down(now, &member.0);
                 self.membership.handle_down(now, &member.0);
             }
             OwnedNotification::Rename(_was, is) => {
@@ -440,17 +448,17 @@ impl Driver {
                     self.handle_up(now, is.0);
                 }
             }
-            OwnedNotification::Defunct => self.renew(now, "was given up by the others"),
-            // It never renews by itself.
+            OwnedNotification::Defunct => self.renew(now, "declared down by a peer"),
+            // Never occurs, because [`Gossiped`] does not renew itself.
             OwnedNotification::Rejoin(_) => {}
-            OwnedNotification::Active => tracing::debug!("gossip has somebody to talk to"),
-            OwnedNotification::Idle => tracing::debug!("gossip has nobody to talk to"),
+            OwnedNotification::Active => tracing::debug!("gossip has peers"),
+            OwnedNotification::Idle => tracing::debug!("gossip has no peers"),
         }
     }
 
     fn handle_up(&mut self, now: Nanos, identity: Identity) {
-        if self.notice_twin(now, &identity) {
-            return self.step_back(now, identity.peer);
+        if self.detect_duplicate(now, &identity) {
+            return self.yield_to_duplicate(now, identity.peer);
         }
         if self
             .membership
@@ -465,8 +473,8 @@ impl Driver {
         self.membership.handle_up(now, identity);
     }
 
-    /// Doubts whoever the library does not know to be up: remembered from before a renewal.
-    pub(super) fn doubt_unknown(&mut self, now: Nanos) {
+    /// Reports as down the members from before a rejoin that foca does not list as up.
+    pub(super) fn mark_unknown_down(&mut self, now: Nanos) {
         let peers = self.membership.peers().map(|member| member.identity);
         let is_up = |identity: &&Identity| {
             let mut up = self.foca.iter_members().map(|member| &member.id().0.node);
@@ -478,14 +486,15 @@ impl Driver {
         }
     }
 
-    /// Decides on doubts with all evidence that there is.
-    fn weigh_doubts(&mut self, now: Nanos) {
-        let doubted = self.membership.peers().filter(|member| match member.state {
+    /// Lets packets from the data plane or gossip veto pending Down verdicts, then applies those whose grace
+    /// period has ended.
+    fn resolve_pending_down(&mut self, now: Nanos) {
+        let pending = self.membership.peers().filter(|member| match member.state {
             MemberState::DownPending => true,
             MemberState::Up => false,
         });
-        let doubted: Vec<_> = doubted.map(|member| member.identity.node.clone()).collect();
-        for node in doubted {
+        let pending: Vec<_> = pending.map(|member| member.identity.node.clone()).collect();
+        for node in pending {
             self.last_heard.probe(&node);
             let heard = [
                 self.last_heard.last_heard(&node),
@@ -499,49 +508,49 @@ impl Driver {
             .handle_timeout(now.saturating_sub(self.slack(now)));
     }
 
-    /// Suspicion and the spreading of news depend on the number of members.
+    /// Reconfigures foca, whose suspicion timeout and gossip rate depend on the cluster size.
     fn resize(&mut self) {
         let members = self.foca.num_members().saturating_add(1);
-        if members == self.sized_for {
+        if members == self.cluster_size {
             return;
         }
-        self.sized_for = members;
+        self.cluster_size = members;
         if let Err(error) = self.foca.set_config(timing::config(members)) {
-            tracing::warn!(%error, "the gossip settings were not changed");
+            tracing::warn!(%error, "cannot change the gossip settings");
         }
     }
 
-    /// Hands members to the library.
-    pub(super) fn take_in(
+    /// Applies member states to foca, and gossips them if `broadcast` is set.
+    pub(super) fn apply_members(
         &mut self,
         members: impl Iterator<Item = foca::Member<Gossiped>>,
-        spread: bool,
+        broadcast: bool,
     ) {
-        if let Err(error) = self.foca.apply_many(members, spread, &mut self.outbox) {
-            tracing::warn!(%error, "members were not taken in");
+        if let Err(error) = self.foca.apply_many(members, broadcast, &mut self.outbox) {
+            tracing::warn!(%error, "cannot apply member updates");
         }
     }
 
-    /// Whether the library knows exactly this identity, whatever of it.
+    /// Whether foca has this exact identity, in any state.
     pub(super) fn is_known(&self, identity: &Identity) -> bool {
         let mut known = self.foca.iter_membership_state();
         known.any(|member| member.id().0 == *identity)
     }
 
-    /// Whether the library knows exactly this identity to be up, or takes it for that.
+    /// Whether foca has this exact identity as alive or suspect.
     fn is_up(&self, identity: &Identity) -> bool {
         let mut up = self.foca.iter_members();
         up.any(|member| member.id().0 == *identity)
     }
 
-    /// Whether the library knows exactly this identity to be down.
+    /// Whether foca has this exact identity as down.
     pub(super) fn is_down(&self, identity: &Identity) -> bool {
         let mut known = self.foca.iter_membership_state();
         known.any(|member| member.state() == State::Down && member.id().0 == *identity)
     }
 }
 
-fn asks(mut packet: &[u8]) -> bool {
+fn packet_expects_reply(mut packet: &[u8]) -> bool {
     let header = foca::Codec::decode_header(&mut GossipCodec, &mut packet);
-    header.is_ok_and(|header| expects_answer(&header.message))
+    header.is_ok_and(|header| expects_reply(&header.message))
 }

@@ -1,6 +1,5 @@
-//! What the driver is told, by whom.
-//!
-//! Commands come from the handle, events from the tasks that the driver started.
+//! The inputs of the driver: commands from [`Control`](super::Control), and events from the driver's own I/O
+//! tasks.
 
 use std::{
     collections::BTreeSet,
@@ -13,93 +12,84 @@ use tokio::sync::oneshot;
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::Identity;
 
-use super::member_list::{Copied, CopyError};
+use super::member_list::{FetchError, MemberList};
 use crate::{
     transport::{DialError, NodeConnection},
     view::ViewStamp,
 };
 
-/// What the handle asks for.
+/// A request from [`Control`](super::Control).
 #[derive(Debug)]
 pub(super) enum Command {
-    /// Copy a member's state.
+    /// Fetch a member's list of members.
     Pull(NodeId),
-    /// Come back under a new identity.
+    /// Rejoin under a new identity.
     Renew,
     /// Rejoin at another IP address.
     ChangeAddress(IpAddr),
     /// A peer's status named this identity.
     Introduce(Box<Identity>),
-    /// The counts of the slots to come are here.
+    /// The counters of this node's future slots have arrived, for this view.
     Warm(ViewStamp),
-    /// Go to the phase leaving.
+    /// Enter the leaving phase.
     Leave(oneshot::Sender<()>),
-    /// Say goodbye and end.
+    /// Announce the departure and stop.
     Depart(oneshot::Sender<()>),
-    /// Stand still, as a stopped process does.
+    /// Block the thread, to simulate a paused process.
     #[cfg(test)]
     Stall(std::time::Duration),
 }
 
-/// The number of a gossip connection in its pool; never used twice.
+/// Identifies a gossip connection in the pool. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LineId(pub(super) u64);
+pub(super) struct ConnectionId(pub(super) u64);
 
-/// A gossip connection as its events name it.
+/// The connection on which an event occurred.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
-    /// Its number.
-    pub(super) id: LineId,
-    /// Who is at its other end, by certificate.
+pub(super) struct ConnectionRef {
+    pub(super) id: ConnectionId,
+    /// The node id in the remote certificate.
     pub(super) node: NodeId,
 }
 
-/// A question for the member state.
+/// A peer's request for this node's member list.
 #[derive(Debug)]
-pub(super) struct StateAsked {
-    /// Where.
-    pub(super) line: Line,
-    /// The asker's cluster fingerprint.
-    pub(super) theirs: u64,
-    /// Where the answer goes.
-    pub(super) answer: SendStream,
+pub(super) struct MemberListRequest {
+    pub(super) source: ConnectionRef,
+    /// The requester's cluster fingerprint.
+    pub(super) fingerprint: u64,
+    pub(super) response: SendStream,
 }
 
-/// What a task has to tell.
+/// A report from an I/O task.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A dial that the pool started has ended.
     Dialled {
-        /// Who was dialled.
         node: NodeId,
-        /// What became of it.
         result: Result<NodeConnection, DialError>,
     },
-    /// A packet came.
+    /// A gossip packet has arrived.
     Packet {
-        /// Where.
-        line: Line,
-        /// The packet.
+        source: ConnectionRef,
         packet: Bytes,
     },
-    /// A member asks for the member state.
-    StateAsked(StateAsked),
+    MemberListRequest(MemberListRequest),
     /// A connection has ended.
     Closed {
-        /// Which.
-        line: Line,
-        /// Why.
+        source: ConnectionRef,
         error: ConnectionError,
     },
-    /// A copy that the driver started has ended.
-    Copied {
-        /// Whose state.
+    /// A fetch for [`Command::Pull`] has ended.
+    Fetched {
         node: NodeId,
-        /// What became of it.
-        result: Result<Copied, CopyError>,
+        result: Result<MemberList, FetchError>,
     },
     /// A discovery round has taken a step.
-    Discovery { round: u64, progress: Progress },
+    Discovery {
+        round: u64,
+        progress: Progress,
+    },
 }
 
 /// A step of a round.
@@ -108,7 +98,7 @@ pub(super) enum Progress {
     Resolved(Vec<Lookup>),
     Response {
         address: SocketAddr,
-        result: Result<Box<Copied>, CopyError>,
+        result: Result<Box<MemberList>, FetchError>,
     },
     Done,
 }

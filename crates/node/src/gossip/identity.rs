@@ -1,7 +1,7 @@
-//! This node's identity, and identities as the gossip library sees them.
+//! Creates this node's identities, and adapts [`Identity`] to foca.
 //!
-//! Invariant: of two identities with one address the one with the larger generation wins, and every
-//! new identity of a node has a larger generation than all it is known to have had.
+//! Invariants: of two identities with the same address, the higher generation wins; each new identity of a
+//! node has a higher generation than all its known earlier ones.
 
 use std::net::SocketAddr;
 
@@ -15,10 +15,11 @@ use crate::{
     config::NodeConfig,
 };
 
-/// How far a renewed generation lies above the last: more than any number of changes of phase.
+/// The minimum increase of the generation on a rejoin. It exceeds any number of phase changes, which each add
+/// one.
 const GENERATION_STEP: u64 = 1 << 20;
 
-/// The identity that a node starts with: joining.
+/// The identity with which a node starts, in the joining phase.
 #[must_use]
 pub fn first_identity(config: &NodeConfig, boot: BootId, clock: &TokioClock) -> Identity {
     Identity {
@@ -35,21 +36,21 @@ pub fn first_identity(config: &NodeConfig, boot: BootId, clock: &TokioClock) -> 
     }
 }
 
-/// A generation that wins against `last` and against any that a clock gave before.
+/// A generation above `last`, and not below the Unix time in milliseconds.
 pub(super) fn generation_after(last: u64, clock: &TokioClock) -> u64 {
     let now = clock.now().as_nanos() / 1_000_000;
     let unix_millis = clock.unix_millis_at_origin().saturating_add(now);
     unix_millis.max(last.saturating_add(GENERATION_STEP))
 }
 
-/// An identity as the gossip library sees it.
+/// An [`Identity`] that implements foca's identity trait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Gossiped(pub(super) Identity);
 
 impl foca::Identity for Gossiped {
     type Addr = SocketAddr;
 
-    /// Never by itself: the driver renews, because a renewed node must join again.
+    /// foca must not renew the identity. The driver does, because a renewed node has to rejoin.
     fn renew(&self) -> Option<Self> {
         None
     }
@@ -71,7 +72,7 @@ mod tests {
     use crate::{clock::TokioClock, gossip::tests::identity};
 
     #[test]
-    fn a_new_generation_wins_whatever_the_clock_says() {
+    fn a_new_generation_wins_even_if_the_clock_is_behind() {
         let ahead = 1_800_000_000_000;
         let clock = TokioClock::new(ahead / 2);
         assert!(generation_after(0, &clock) >= ahead / 2);
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_with_one_address_the_later_stays_and_nobody_renews_by_itself() {
+    fn the_higher_generation_wins_and_foca_never_renews() {
         let (older, newer) = (Gossiped(identity("n1", 1)), Gossiped(identity("n1", 2)));
         assert!(newer.win_addr_conflict(&older));
         assert!(!older.win_addr_conflict(&newer));

@@ -1,9 +1,11 @@
-//! Whether this node hears anybody.
+//! Detects that this node is isolated: it receives no gossip, although it may still be able to send.
 //!
-//! Who hears nobody while others hear it would have the whole cluster come back under new identities: whoever is said to
-//! be gone must. So it goes on asking, and tells whom it suspects, since those can say that they are there; but not whom
-//! it gave up. If one of these then turns out to have been there all the time, it was this node that was cut off.
-//! Invariant: who is told to be gone was given up by a node that hears.
+//! All probes of such a node fail. If it broadcast Down, every healthy peer would have to rejoin under a new
+//! identity. So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down
+//! verdicts to itself. If a known member is heard afterwards, the node concludes that it was isolated and
+//! rejoins (decision 15).
+//!
+//! Invariant: an isolated node never broadcasts Down.
 
 use std::collections::VecDeque;
 
@@ -12,62 +14,63 @@ use foca::{Codec as _, Message, State};
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Identity;
 
-use super::{codec::GossipCodec, timing::DEAF_AFTER};
+use super::{codec::GossipCodec, timing::ISOLATED_AFTER};
 
-/// Of those who were given up in silence so many are remembered: the last.
-const MAX_GIVEN_UP: usize = 1_024;
+/// The most members in `marked_down`. The oldest is dropped first.
+const MAX_MARKED_DOWN: usize = 1_024;
 
-/// When anybody was heard last, and who was given up without hearing anybody.
+/// Tracks the last gossip received, and the members that were marked down during a silence.
 #[derive(Debug)]
-pub(super) struct Hearing {
-    heard: Nanos,
-    /// Whether anybody was given up since then.
-    gave_up: bool,
-    /// Those of earlier silences too: whoever was there all the time may speak late.
-    given_up: VecDeque<Identity>,
+pub(super) struct IsolationDetector {
+    last_heard: Nanos,
+    /// Whether a member was marked down during the current silence.
+    marked_any: bool,
+    /// Includes earlier silences, because a member that was running all along may be heard much later.
+    marked_down: VecDeque<Identity>,
 }
 
-impl Hearing {
+impl IsolationDetector {
     pub(super) const fn new(now: Nanos) -> Self {
         Self {
-            heard: now,
-            gave_up: false,
-            given_up: VecDeque::new(),
+            last_heard: now,
+            marked_any: false,
+            marked_down: VecDeque::new(),
         }
     }
 
-    pub(super) fn is_deaf(&self, now: Nanos) -> bool {
-        now.saturating_sub(self.heard) > DEAF_AFTER
+    pub(super) fn is_isolated(&self, now: Nanos) -> bool {
+        now.saturating_sub(self.last_heard) > ISOLATED_AFTER
     }
 
-    /// This node itself was late by so much: what came meanwhile has not been looked at yet.
+    /// Discounts this node's own lateness: packets that arrived meanwhile have not been read yet.
     pub(super) fn handle_late(&mut self, late: Nanos) {
-        self.heard = self.heard.saturating_add(late);
+        self.last_heard = self.last_heard.saturating_add(late);
     }
 
-    /// Somebody is given up.
-    pub(super) fn handle_down(&mut self, now: Nanos, gone: &Identity) {
-        if !self.is_deaf(now) {
+    /// Records that foca has marked a member down.
+    pub(super) fn handle_down(&mut self, now: Nanos, member: &Identity) {
+        if !self.is_isolated(now) {
             return;
         }
-        self.gave_up = true;
-        if self.given_up.len() >= MAX_GIVEN_UP {
-            self.given_up.pop_front();
+        self.marked_any = true;
+        if self.marked_down.len() >= MAX_MARKED_DOWN {
+            self.marked_down.pop_front();
         }
-        self.given_up.push_back(gone.clone());
+        self.marked_down.push_back(member.clone());
     }
 
-    /// Somebody is heard, known already or not; whether it shows that others were given up wrongly.
-    pub(super) fn handle_heard(&mut self, now: Nanos, speaker: &Identity, is_known: bool) -> bool {
-        self.heard = now;
-        let gave_up = std::mem::take(&mut self.gave_up);
-        gave_up && is_known || self.given_up.contains(speaker)
+    /// Records gossip from `sender`. Returns whether it shows that this node was isolated and marked members
+    /// down wrongly.
+    pub(super) fn handle_heard(&mut self, now: Nanos, sender: &Identity, is_known: bool) -> bool {
+        self.last_heard = now;
+        let marked_any = std::mem::take(&mut self.marked_any);
+        marked_any && is_known || self.marked_down.contains(sender)
     }
 }
 
-/// What a node that hears nobody says: all but who is gone. `None`: nothing, as the packet itself tells its receiver that
-/// it is.
-pub(super) fn without_gone(packet: &Bytes) -> Option<Bytes> {
+/// Removes the Down updates from an outgoing packet. Returns `None` for `TurnUndead`, which itself notifies
+/// the recipient that it is down.
+pub(super) fn strip_down_updates(packet: &Bytes) -> Option<Bytes> {
     let mut rest = &**packet;
     let header = GossipCodec.decode_header(&mut rest).ok()?;
     if header.message == Message::TurnUndead {
@@ -77,17 +80,17 @@ pub(super) fn without_gone(packet: &Bytes) -> Option<Bytes> {
     let Ok(count) = rest.try_get_u16() else {
         return Some(packet.clone());
     };
-    let (mut told, mut members) = (0, BytesMut::new());
+    let (mut kept, mut members) = (0, BytesMut::new());
     for _ in 0..count {
         let from = rest;
         let member = GossipCodec.decode_member(&mut rest).ok()?;
         if member.state() != State::Down {
-            told += 1;
+            kept += 1;
             members.extend_from_slice(from.get(..from.len().saturating_sub(rest.len()))?);
         }
     }
     let mut packet = BytesMut::from(head);
-    packet.put_u16(told);
+    packet.put_u16(kept);
     packet.unsplit(members);
     Some(packet.freeze())
 }
@@ -96,39 +99,42 @@ pub(super) fn without_gone(packet: &Bytes) -> Option<Bytes> {
 mod tests {
     use tollgate_limit::Nanos;
 
-    use super::Hearing;
-    use crate::gossip::{tests::identity, timing::DEAF_AFTER};
+    use super::IsolationDetector;
+    use crate::gossip::{tests::identity, timing::ISOLATED_AFTER};
 
-    const SILENCE: Nanos = Nanos::new(DEAF_AFTER.as_nanos() + 1);
+    const SILENCE: Nanos = Nanos::new(ISOLATED_AFTER.as_nanos() + 1);
 
     fn after(silences: u32) -> Nanos {
         Nanos::new(SILENCE.as_nanos() * u64::from(silences))
     }
 
     #[test]
-    fn one_that_really_died_does_not_make_the_next_silence_a_cut() {
+    fn a_real_crash_does_not_make_the_next_silence_an_isolation() {
         let (known, dead) = (identity("known", 1), identity("dead", 1));
-        let mut hearing = Hearing::new(after(0));
-        hearing.handle_down(after(1), &dead);
+        let mut isolation = IsolationDetector::new(after(0));
+        isolation.handle_down(after(1), &dead);
         let back = identity("dead", 2);
-        assert!(!hearing.handle_heard(after(1), &back, false), "a new start");
-        assert!(!hearing.handle_heard(after(2), &back, true));
-        assert!(!hearing.handle_heard(after(3), &known, true));
         assert!(
-            hearing.handle_heard(after(3), &dead, false),
+            !isolation.handle_heard(after(1), &back, false),
+            "a new start"
+        );
+        assert!(!isolation.handle_heard(after(2), &back, true));
+        assert!(!isolation.handle_heard(after(3), &known, true));
+        assert!(
+            isolation.handle_heard(after(3), &dead, false),
             "it was there all the time"
         );
     }
 
     #[test]
-    fn whoever_was_known_and_speaks_after_others_were_given_up_shows_a_cut() {
-        let mut hearing = Hearing::new(after(0));
-        hearing.handle_down(after(0), &identity("dead", 1));
+    fn a_known_sender_after_a_down_verdict_shows_isolation() {
+        let mut isolation = IsolationDetector::new(after(0));
+        isolation.handle_down(after(0), &identity("dead", 1));
         assert!(
-            !hearing.handle_heard(after(1), &identity("known", 1), true),
+            !isolation.handle_heard(after(1), &identity("known", 1), true),
             "others were heard"
         );
-        hearing.handle_down(after(2), &identity("dead", 1));
-        assert!(hearing.handle_heard(after(2), &identity("known", 1), true));
+        isolation.handle_down(after(2), &identity("dead", 1));
+        assert!(isolation.handle_heard(after(2), &identity("known", 1), true));
     }
 }

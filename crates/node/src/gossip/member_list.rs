@@ -1,9 +1,10 @@
-//! Copying a member's whole state over a stream.
+//! Fetches and serves a node's complete member list over a QUIC stream.
 //!
-//! Asked: the asker's cluster fingerprint. Answered: the answerer's, then members in the gossip
-//! encoding, the answerer first. Invariants: a copy takes at most [`COPY_TIMEOUT`] and
-//! [`MAX_STATE`] bytes; the first member is the node of the certificate; nothing is taken from a node whose
-//! cluster has other settings.
+//! The request is the requester's cluster fingerprint. The response is the responder's fingerprint, followed
+//! by its members in the gossip encoding, itself first.
+//!
+//! Invariants: a fetch takes at most [`FETCH_TIMEOUT`] and [`MAX_LIST_BYTES`]; the first member matches the
+//! certificate; a list from a cluster with other settings is rejected.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -23,26 +24,24 @@ use tollgate_wire::{
 use super::{codec::GossipCodec, identity::Gossiped};
 use crate::transport::{DialError, NodeConnection, close::CloseCode, may_heal};
 
-/// How long a copy may take.
-pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most bytes of a state: a few thousand members.
-pub(super) const MAX_STATE: usize = 1 << 20;
-/// The bytes of a fingerprint.
-const FINGERPRINT: usize = 8;
+/// The timeout of a fetch.
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum size of a list, which is enough for a few thousand members.
+pub(super) const MAX_LIST_BYTES: usize = 1 << 20;
+const FINGERPRINT_BYTES: usize = 8;
 
-/// A member's state, and the connection that it came on.
+/// A fetched member list.
 #[derive(Debug)]
-pub(super) struct Copied {
-    /// Where it came.
+pub(super) struct MemberList {
+    /// The connection on which it arrived.
     pub(super) from: NodeConnection,
-    /// Who it came from.
-    pub(super) answerer: Identity,
-    /// All that it knows, itself first.
+    pub(super) responder: Identity,
+    /// All members that the responder knows, itself first.
     pub(super) members: Vec<Member<Gossiped>>,
 }
 
-impl Copied {
-    /// Whether it names a member at that address that is not down.
+impl MemberList {
+    /// Whether it lists a running member at `address`.
     pub(super) fn knows(&self, address: SocketAddr) -> bool {
         self.running().any(|it| it.peer == address)
     }
@@ -53,34 +52,30 @@ impl Copied {
         running.map(|it| &it.id().0)
     }
 
-    /// Whether it names an active member that is not down.
-    pub(super) fn knows_active(&self) -> bool {
+    /// Whether it lists a running member in the active phase.
+    pub(super) fn has_active_member(&self) -> bool {
         self.running().any(|it| it.phase == Phase::Active)
     }
 }
 
-/// A state that was not copied. Nothing was changed.
+/// A member list could not be fetched. Nothing was changed.
 #[derive(Clone, Debug, Error, PartialEq)]
-pub(super) enum CopyError {
-    /// The member was not reached.
+pub(super) enum FetchError {
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// The stream broke.
-    #[error("the stream broke: {0}")]
+    #[error("the stream failed: {0}")]
     Stream(String),
-    /// The connection was closed.
     #[error("the connection was closed: {0}")]
     Closed(quinn::ConnectionError),
-    /// It took too long.
-    #[error("the copy took too long")]
+    #[error("fetching the member list timed out")]
     TimedOut,
-    /// It is no state.
+    /// The response is not a member list.
     #[error(transparent)]
     Malformed(#[from] CodecError),
-    /// The node at the other end is not the one that it says it is.
-    #[error("the state is not the state of the node of the certificate")]
+    /// The first member does not match the certificate.
+    #[error("the sender of the member list does not match its certificate")]
     OtherSender,
-    /// The cluster there has another hash key or number of slots.
+    /// The responder's cluster has another name, hash key or number of slots.
     #[error("the node has other cluster settings (name, slots or hash key)")]
     OtherCluster,
     /// The list has a running process with the id of another one: this node, or one of its members.
@@ -92,8 +87,8 @@ pub(super) enum CopyError {
     },
 }
 
-impl CopyError {
-    /// Whether it may go away by itself.
+impl FetchError {
+    /// Whether the error may be transient.
     pub(super) fn may_heal(&self) -> bool {
         match self {
             Self::Dial(error) => error.may_heal(),
@@ -158,7 +153,7 @@ impl CopyError {
         }
     }
 
-    /// What an operator compares between both nodes when it does not go away.
+    /// The settings that an operator should compare between the two nodes if the error persists.
     pub(super) fn to_compare(&self) -> &'static str {
         match self {
             Self::Dial(DialError::SameName | DialError::Itself) | Self::DuplicateId { .. } => {
@@ -181,62 +176,68 @@ impl CopyError {
 const CLUSTER_SETTINGS: &str =
     "the name, the slots and the hash key of the cluster, and the log of that node";
 
-/// Asks for the state of the node at the other end.
-pub(super) async fn fetch(from: NodeConnection, fingerprint: u64) -> Result<Copied, CopyError> {
-    let fetched = timeout(COPY_TIMEOUT, fetch_bytes(&from.connection, fingerprint)).await;
-    let bytes = fetched.map_err(|_elapsed| CopyError::TimedOut)??;
+/// Fetches the member list of the node at the other end of `from`.
+pub(super) async fn fetch(
+    from: NodeConnection,
+    fingerprint: u64,
+) -> Result<MemberList, FetchError> {
+    let fetched = timeout(FETCH_TIMEOUT, fetch_bytes(&from.connection, fingerprint)).await;
+    let bytes = fetched.map_err(|_elapsed| FetchError::TimedOut)??;
     let (theirs, mut rest) = split_fingerprint(&bytes).ok_or(CodecError::Malformed)?;
     if theirs != fingerprint {
-        return Err(CopyError::OtherCluster);
+        return Err(FetchError::OtherCluster);
     }
     let mut members = Vec::new();
     while rest.has_remaining() {
         members.push(GossipCodec.decode_member(&mut rest)?);
     }
-    let answerer = members.first().ok_or(CodecError::Malformed)?.id().0.clone();
-    if answerer.node != from.node {
-        return Err(CopyError::OtherSender);
+    let responder = members.first().ok_or(CodecError::Malformed)?.id().0.clone();
+    if responder.node != from.node {
+        return Err(FetchError::OtherSender);
     }
-    Ok(Copied {
+    Ok(MemberList {
         from,
-        answerer,
+        responder,
         members,
     })
 }
 
-async fn fetch_bytes(connection: &Connection, fingerprint: u64) -> Result<Vec<u8>, CopyError> {
-    let (mut ask, mut answer) = connection.open_bi().await.map_err(CopyError::Closed)?;
-    let written = ask.write_all(&fingerprint.to_le_bytes()).await;
+async fn fetch_bytes(connection: &Connection, fingerprint: u64) -> Result<Vec<u8>, FetchError> {
+    let (mut request, mut response) = connection.open_bi().await.map_err(FetchError::Closed)?;
+    let written = request.write_all(&fingerprint.to_le_bytes()).await;
     written.map_err(|error| {
         if let WriteError::ConnectionLost(error) = error {
-            CopyError::Closed(error)
+            FetchError::Closed(error)
         } else {
-            CopyError::Stream(error.to_string())
+            FetchError::Stream(error.to_string())
         }
     })?;
-    ask.finish()
-        .map_err(|error| CopyError::Stream(error.to_string()))?;
-    let read = answer.read_to_end(MAX_STATE + FINGERPRINT).await;
+    request
+        .finish()
+        .map_err(|error| FetchError::Stream(error.to_string()))?;
+    let read = response
+        .read_to_end(MAX_LIST_BYTES + FINGERPRINT_BYTES)
+        .await;
     read.map_err(|error| {
         if let ReadToEndError::Read(ReadError::ConnectionLost(error)) = error {
-            CopyError::Closed(error)
+            FetchError::Closed(error)
         } else {
-            CopyError::Stream(error.to_string())
+            FetchError::Stream(error.to_string())
         }
     })
 }
 
-/// Reads what the asker says of its cluster.
-pub(super) async fn read_ask(ask: &mut RecvStream) -> Result<u64, CopyError> {
-    let mut bytes = [0; FINGERPRINT];
-    let read = timeout(COPY_TIMEOUT, ask.read_exact(&mut bytes)).await;
-    let read: Result<(), ReadExactError> = read.map_err(|_elapsed| CopyError::TimedOut)?;
-    read.map_err(|error| CopyError::Stream(error.to_string()))?;
+/// Reads a request and returns the requester's cluster fingerprint.
+pub(super) async fn read_request(request: &mut RecvStream) -> Result<u64, FetchError> {
+    let mut bytes = [0; FINGERPRINT_BYTES];
+    let read = timeout(FETCH_TIMEOUT, request.read_exact(&mut bytes)).await;
+    let read: Result<(), ReadExactError> = read.map_err(|_elapsed| FetchError::TimedOut)?;
+    read.map_err(|error| FetchError::Stream(error.to_string()))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// The answer: this node's fingerprint, this node, then the others, active ones first, as many as fit.
-pub(super) fn answer<'a>(
+/// Encodes a response. Down members come last, so they are the first to be cut off at the size limit.
+pub(super) fn encode_response<'a>(
     fingerprint: u64,
     own: &'a Member<Gossiped>,
     others: impl Iterator<Item = &'a Member<Gossiped>>,
@@ -246,7 +247,7 @@ pub(super) fn answer<'a>(
     for member in std::iter::once(own).chain(up).chain(down) {
         let length = bytes.len();
         let written = GossipCodec.encode_member(member, &mut bytes);
-        if written.is_err() || bytes.len() > MAX_STATE {
+        if written.is_err() || bytes.len() > MAX_LIST_BYTES {
             bytes.truncate(length);
             break;
         }
@@ -254,16 +255,15 @@ pub(super) fn answer<'a>(
     bytes
 }
 
-/// Writes the answer.
-pub(super) async fn write_answer(mut stream: SendStream, bytes: Vec<u8>) {
-    let written = timeout(COPY_TIMEOUT, stream.write_all(&bytes)).await;
+pub(super) async fn write_response(mut stream: SendStream, bytes: Vec<u8>) {
+    let written = timeout(FETCH_TIMEOUT, stream.write_all(&bytes)).await;
     let finished = matches!(written, Ok(Ok(()))) && stream.finish().is_ok();
     if !finished {
-        tracing::debug!("a member did not take the member state");
+        tracing::debug!("cannot send the member list");
     }
 }
 
 fn split_fingerprint(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (fingerprint, rest) = bytes.split_first_chunk::<FINGERPRINT>()?;
+    let (fingerprint, rest) = bytes.split_first_chunk::<FINGERPRINT_BYTES>()?;
     Some((u64::from_le_bytes(*fingerprint), rest))
 }

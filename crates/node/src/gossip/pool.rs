@@ -1,13 +1,13 @@
-//! The gossip connections, by node.
+//! The pool of gossip connections: dials on demand, buffers packets during a dial and replaces stale
+//! connections.
 //!
-//! Dials on demand, keeps packets while it dials, replaces what has gone stale. Both sides dial, so two
-//! nodes may have several connections; all are read, the liveliest is written to. A connection to a
-//! dead process swallows datagrams until its idle timeout: so a packet that wants an answer and has none
-//! after a probe's round trip goes out on a fresh connection as well. So does one for which there are only connections
-//! that have reached their age; they are closed when something was heard on another one.
+//! Both sides dial, so two nodes may have several connections. All are read, and packets go to the most
+//! recently active one. A connection to a dead process drops datagrams silently until its idle timeout, so a
+//! packet whose reply is overdue is resent on a new connection. A node also dials when all its connections to
+//! a peer have reached their maximum age, and closes those once the new one has delivered a packet.
 //!
-//! Invariants: a bounded number of connections and one dial for each node; packets that wait are bounded
-//! and the oldest go first, as gossip repeats itself.
+//! Invariants: each peer has a bounded number of connections and at most one dial; the buffer of a dial is
+//! bounded and drops its oldest packets, since gossip is redundant.
 
 mod peer;
 
@@ -21,7 +21,7 @@ use tollgate_wire::identity::{BootId, Identity};
 
 use self::peer::Peer;
 use super::{
-    events::{Event, Line, LineId, StateAsked},
+    events::{ConnectionId, ConnectionRef, Event, MemberListRequest},
     member_list,
 };
 use crate::transport::{
@@ -31,10 +31,10 @@ use crate::transport::{
     pacer::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
 };
 
-/// Dials at a time; above it packets are dropped.
+/// The most concurrent dials. A packet that would need another one is dropped.
 const MAX_DIALS: usize = 64;
-/// With connections to this many peers, news is not worth another handshake.
-const ENOUGH_FOR_NEWS: usize = 12;
+/// With connections to this many peers, only packets that expect a reply cause a dial to a further peer.
+const ENOUGH_FOR_UPDATES: usize = 12;
 /// The pause after a dial that was refused or failed.
 const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
 /// How long a node without a connection is remembered.
@@ -46,8 +46,8 @@ pub(super) struct Pool {
     transport: Arc<Transport>,
     events: mpsc::Sender<Event>,
     peers: BTreeMap<NodeId, Peer>,
-    lines_made: u64,
-    /// Whether this node is leaving: what others then close is no fault.
+    next_id: u64,
+    /// While this node is leaving, refused connections are expected and not logged as warnings.
     leaving: bool,
 }
 
@@ -55,8 +55,7 @@ pub(super) struct Pool {
 #[derive(Clone, Debug)]
 pub(super) struct Packet {
     pub(super) bytes: Bytes,
-    /// Whether it wants an answer.
-    pub(super) asks: bool,
+    pub(super) expects_reply: bool,
 }
 
 impl Pool {
@@ -65,48 +64,51 @@ impl Pool {
             transport,
             events,
             peers: BTreeMap::new(),
-            lines_made: 0,
+            next_id: 0,
             leaving: false,
         }
     }
 
-    /// From now on nobody is missed who takes nothing from this node.
+    /// Stops the warnings about peers that refuse this node.
     pub(super) const fn leave(&mut self) {
         self.leaving = true;
     }
 
-    /// Takes in a connection, and sends what waited for one.
+    /// Adds a connection, starts its reader and sends the buffered packets.
     pub(super) fn add(&mut self, now: Nanos, accepted: NodeConnection) {
         let NodeConnection { connection, node } = accepted;
         let peer = self.peers.entry(node.clone()).or_default();
         if peer.has(&connection) {
             return;
         }
-        self.lines_made = self.lines_made.wrapping_add(1);
-        let id = LineId(self.lines_made);
+        self.next_id = self.next_id.wrapping_add(1);
+        let id = ConnectionId(self.next_id);
         peer.add(now, id, connection.clone());
-        tokio::spawn(read(connection, Line { id, node }, self.events.clone()));
+        tokio::spawn(read(
+            connection,
+            ConnectionRef { id, node },
+            self.events.clone(),
+        ));
     }
 
     /// Sends a packet, dialling if need be.
     pub(super) fn send(&mut self, now: Nanos, to: &Identity, packet: Packet) {
         let peer = self.peers.entry(to.node.clone()).or_default();
-        if packet.asks {
-            peer.note_ask(now, to, &packet);
+        if packet.expects_reply {
+            peer.track_request(now, to, &packet);
         }
         let is_sent = peer.send(now, &packet);
-        // Each node speaks to the others at moments of its own: that spreads the dials.
-        if !is_sent || peer.wants_another(now, self.transport.connection_age().into()) {
-            // News can take another way; a probe that is not sent makes its target a suspect.
-            if packet.asks
-                || (is_sent || self.connected() < ENOUGH_FOR_NEWS) && self.may_dial(now, to)
+        // Replacing old connections only when sending spreads the dials over time.
+        if !is_sent || peer.needs_replacement(now, self.transport.connection_age().into()) {
+            // An update can reach the peer through others, but an unsent probe would make it a suspect.
+            if packet.expects_reply
+                || (is_sent || self.connected() < ENOUGH_FOR_UPDATES) && self.may_dial(now, to)
             {
                 self.dial(now, to, packet);
             }
         }
     }
 
-    /// A dial has ended.
     pub(super) fn handle_dialled(
         &mut self,
         now: Nanos,
@@ -124,45 +126,45 @@ impl Pool {
                 if let Some(peer) = self.peers.get_mut(node) {
                     peer.stop_dialling();
                     peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
-                    peer.tell(node, self.leaving || error.may_heal(), &error);
+                    peer.log_failure(node, self.leaving || error.may_heal(), &error);
                 }
             }
         }
     }
 
-    /// Something came on a connection, from that boot.
-    pub(super) fn handle_heard(&mut self, now: Nanos, line: &Line, boot: BootId) {
-        if let Some(peer) = self.peers.get_mut(&line.node) {
-            peer.handle_heard(now, line.id, boot);
+    /// Records a packet that `boot` sent on this connection.
+    pub(super) fn handle_heard(&mut self, now: Nanos, source: &ConnectionRef, boot: BootId) {
+        if let Some(peer) = self.peers.get_mut(&source.node) {
+            peer.handle_heard(now, source.id, boot);
         }
     }
 
-    /// A connection has ended. `Some` is the boot that said goodbye on it.
+    /// Removes a closed connection. If the peer closed it because it is leaving, returns the peer's boot.
     pub(super) fn handle_closed(
         &mut self,
         now: Nanos,
-        line: &Line,
+        source: &ConnectionRef,
         error: &ConnectionError,
     ) -> Option<BootId> {
-        let peer = self.peers.get_mut(&line.node)?;
-        let boot = peer.remove(line.id);
-        tracing::debug!(node_id = %line.node, %error, "a gossip connection has ended");
+        let peer = self.peers.get_mut(&source.node)?;
+        let boot = peer.remove(source.id);
+        tracing::debug!(node_id = %source.node, %error, "a gossip connection has ended");
         match CloseCode::of(error) {
             Some(CloseCode::Leaving) => return boot,
             Some(CloseCode::Refused | CloseCode::Malformed | CloseCode::Busy) => {
                 peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
-                peer.tell(&line.node, self.leaving || may_heal(error), error);
+                peer.log_failure(&source.node, self.leaving || may_heal(error), error);
             }
             Some(CloseCode::Replaced) | None => {}
         }
-        // Its process is gone or another one: what it was asked last goes out on a fresh connection.
-        if let Some((to, packet)) = peer.take_ask(now) {
+        // The process has stopped or restarted, so resend the last request on a new connection.
+        if let Some((to, packet)) = peer.take_request(now) {
             self.send(now, &to, packet);
         }
         None
     }
 
-    /// Asks again, on fresh connections, whoever has not answered; closes what was replaced.
+    /// Resends overdue requests on new connections, and closes the connections that were replaced.
     pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
         let age = self.transport.connection_age().into();
         for peer in self.peers.values() {
@@ -171,7 +173,7 @@ impl Pool {
         let late = self
             .peers
             .values_mut()
-            .filter_map(|peer| peer.take_late_ask(now.saturating_sub(slack)));
+            .filter_map(|peer| peer.take_overdue_request(now.saturating_sub(slack)));
         let late: Vec<_> = late.collect();
         for (to, packet) in late {
             if self.may_dial(now, &to) {
@@ -182,7 +184,7 @@ impl Pool {
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub(super) fn poll_timeout(&self, slack: Nanos) -> Option<Nanos> {
-        let first = self.peers.values().filter_map(Peer::ask_is_late_at).min();
+        let first = self.peers.values().filter_map(Peer::request_deadline).min();
         first.map(|at| at.saturating_add(slack))
     }
 
@@ -191,22 +193,27 @@ impl Pool {
         self.peers.get(node)?.last_heard
     }
 
-    /// The liveliest connection to a node.
+    /// The most recently active connection to a node.
     pub(super) fn connection(&self, node: &NodeId) -> Option<Connection> {
         self.peers.get(node)?.connection()
     }
 
     /// Closes one connection.
-    pub(super) fn close(&self, line: &Line, code: CloseCode) {
-        if let Some(peer) = self.peers.get(&line.node) {
-            peer.close(line.id, code);
+    pub(super) fn close(&self, source: &ConnectionRef, code: CloseCode) {
+        if let Some(peer) = self.peers.get(&source.node) {
+            peer.close(source.id, code);
         }
     }
 
-    /// Closes one connection, with words for the other side's operator.
-    pub(super) fn close_saying(&self, line: &Line, code: CloseCode, words: &'static str) {
-        if let Some(peer) = self.peers.get(&line.node) {
-            peer.close_saying(line.id, code, words);
+    /// Closes one connection with a reason phrase for the remote operator.
+    pub(super) fn close_saying(
+        &self,
+        source: &ConnectionRef,
+        code: CloseCode,
+        reason: &'static str,
+    ) {
+        if let Some(peer) = self.peers.get(&source.node) {
+            peer.close_saying(source.id, code, reason);
         }
     }
 
@@ -218,7 +225,7 @@ impl Pool {
         self.peers.clear();
     }
 
-    /// Forgets nodes that nothing was sent to or heard of for long.
+    /// Removes peers that have no connection and have been unused for [`FORGET_AFTER`].
     pub(super) fn forget_unused(&mut self, now: Nanos) {
         self.peers.retain(|_node, peer| {
             peer.is_in_use() || now.saturating_sub(peer.last_used) < FORGET_AFTER
@@ -233,7 +240,7 @@ impl Pool {
     fn may_dial(&self, now: Nanos, to: &Identity) -> bool {
         let slack = self.transport.activity.slack();
         let since = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));
-        let most = if slack > DIAL_COUNTS_FOR {
+        let max_dials = if slack > DIAL_COUNTS_FOR {
             1
         } else {
             CONCURRENT_DIALS
@@ -242,10 +249,10 @@ impl Pool {
         others
             .filter(|(_, peer)| peer.is_dialling() && peer.dialled_at > since)
             .count()
-            < most
+            < max_dials
     }
 
-    /// Dials unless it dials already; the packet waits for it.
+    /// Buffers the packet, and starts a dial unless one is in progress.
     fn dial(&mut self, now: Nanos, to: &Identity, packet: Packet) {
         let dials = self
             .peers
@@ -274,56 +281,72 @@ async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Even
     let result = transport.connect_gossip(to.peer, Some(&to.node)).await;
     let node = to.node;
     if events.send(Event::Dialled { node, result }).await.is_err() {
-        tracing::trace!("control has ended");
+        tracing::trace!("dropped an event: the control task has stopped");
     }
 }
 
-/// Reads until the connection or control ends.
-pub(super) async fn read(connection: Connection, line: Line, events: mpsc::Sender<Event>) {
-    if let Err(error) = read_all(&connection, &line, &events).await
-        && events.send(Event::Closed { line, error }).await.is_err()
+/// Turns a connection's datagrams and streams into events, until it or the driver ends. A full event queue
+/// slows the reading, and QUIC then drops the oldest datagrams.
+pub(super) async fn read(
+    connection: Connection,
+    source: ConnectionRef,
+    events: mpsc::Sender<Event>,
+) {
+    if let Err(error) = read_all(&connection, &source, &events).await
+        && events.send(Event::Closed { source, error }).await.is_err()
     {
-        tracing::trace!("control has ended");
+        tracing::trace!("dropped an event: the control task has stopped");
     }
 }
 
-/// `Ok` when control has ended.
+/// Returns `Ok` when the driver has stopped.
 async fn read_all(
     connection: &Connection,
-    line: &Line,
+    source: &ConnectionRef,
     events: &mpsc::Sender<Event>,
 ) -> Result<(), ConnectionError> {
     loop {
         tokio::select! {
             biased;
             packet = connection.read_datagram() => {
-                let event = Event::Packet { line: line.clone(), packet: packet? };
+                let event = Event::Packet { source: source.clone(), packet: packet? };
                 if events.send(event).await.is_err() {
                     return Ok(());
                 }
             }
             stream = connection.accept_bi() => {
-                // As many at a time as the connection allows streams.
-                let (answer, ask) = stream?;
-                tokio::spawn(hand_on(line.clone(), answer, ask, events.clone()));
+                // The connection's stream limit bounds the number of these tasks.
+                let (response, request_stream) = stream?;
+                tokio::spawn(forward_request(source.clone(), response, request_stream, events.clone()));
             }
         }
     }
 }
 
-/// Hands on a question for the member state.
-async fn hand_on(line: Line, answer: SendStream, mut ask: RecvStream, events: mpsc::Sender<Event>) {
-    match member_list::read_ask(&mut ask).await {
-        Ok(theirs) => {
-            let asked = StateAsked {
-                line,
-                theirs,
-                answer,
+/// Reads a request for the member list and passes it to the driver.
+async fn forward_request(
+    source: ConnectionRef,
+    response: SendStream,
+    mut request_stream: RecvStream,
+    events: mpsc::Sender<Event>,
+) {
+    match member_list::read_request(&mut request_stream).await {
+        Ok(fingerprint) => {
+            let request = MemberListRequest {
+                source,
+                fingerprint,
+                response,
             };
-            if events.send(Event::StateAsked(asked)).await.is_err() {
-                tracing::trace!("control has ended");
+            if events
+                .send(Event::MemberListRequest(request))
+                .await
+                .is_err()
+            {
+                tracing::trace!("dropped an event: the control task has stopped");
             }
         }
-        Err(error) => tracing::debug!(node_id = %line.node, %error, "no question came"),
+        Err(error) => {
+            tracing::debug!(node_id = %source.node, %error, "cannot read a member list request")
+        }
     }
 }

@@ -1,6 +1,6 @@
-//! Publishing views.
+//! Publishes views and discovery results, and logs membership changes.
 //!
-//! Invariant: readers see whole views, in order; a view is built once however many changes led to it.
+//! Invariant: readers see complete views in order. One view may cover several changes.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tollgate_cluster::{Change, Gone, Membership};
 use super::discovery::Discovery;
 use crate::view::View;
 
-/// Where views are read.
+/// The readers' side of a [`Publisher`].
 #[derive(Debug)]
 pub(super) struct Published {
     pub(super) views: Arc<ArcSwap<View>>,
@@ -19,7 +19,7 @@ pub(super) struct Published {
     pub(super) discovery: Arc<ArcSwap<Discovery>>,
 }
 
-/// Where views are published.
+/// The driver's side.
 #[derive(Debug)]
 pub(super) struct Publisher {
     views: Arc<ArcSwap<View>>,
@@ -77,7 +77,7 @@ fn view_of(membership: &Membership) -> View {
     }
 }
 
-/// Tells of a change.
+/// Logs a membership change. The messages are documented in `docs/monitoring.md`.
 pub(super) fn log_change(change: &Change) {
     match change {
         Change::MemberUp(is) => {

@@ -1,4 +1,4 @@
-//! Tests of control over real sockets on loopback.
+//! Tests of the control task, over loopback sockets.
 
 mod harness;
 mod lifecycle;
@@ -12,7 +12,7 @@ use std::{
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
-/// Some identity of this generation.
+/// An active identity with this generation.
 pub(crate) fn identity(node: &str, generation: u64) -> Identity {
     Identity {
         node: NodeId::new(node).unwrap(),
@@ -28,11 +28,8 @@ pub(crate) fn identity(node: &str, generation: u64) -> Identity {
     }
 }
 
-/// Stands still, as a stopped process does.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a process that is stopped does just that"
-)]
+/// Blocks the thread, to simulate a paused process.
+#[expect(clippy::disallowed_methods, reason = "simulates a paused process")]
 pub(super) fn stall(span: Duration) {
     std::thread::sleep(span);
 }

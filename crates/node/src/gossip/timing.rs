@@ -1,4 +1,4 @@
-//! How often, how long, how much: the numbers of gossip.
+//! The intervals and limits of gossip, and the queue of foca's timers.
 //!
 //! Invariants: a probe ends before the next begins; a packet fits a QUIC datagram on every path.
 
@@ -14,49 +14,49 @@ use tollgate_limit::Nanos;
 
 use super::identity::Gossiped;
 
-/// How often a member is probed, one after the other.
+/// The time between probes, which go to the members in turn.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);
-/// How long the direct answer to a probe may take.
+/// How long to wait for a direct ack before probing indirectly.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(150);
-/// How often news is passed on, and to how many.
+/// How often updates are gossiped, and to how many members.
 const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
 const GOSSIP_MEMBERS: usize = 3;
-/// How often a member is asked for what it knows.
+/// How often this node announces itself, which makes the recipient reply with its members.
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(10);
 const ANNOUNCE_MEMBERS: usize = 1;
-/// Who heard nobody for so long may be the one that is cut off, and accuses nobody: two probes of its own went unanswered.
-pub(super) const DEAF_AFTER: Nanos = Nanos::from_millis(1_000);
-/// How often members that are down are called, and how many: they may be back.
+/// A node that has received no gossip for this long (two probes) may be isolated, and broadcasts no Down.
+pub(super) const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_000);
+/// How often this node announces itself to down members, which may have recovered, and to how many.
 const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 const ANNOUNCE_DOWN_MEMBERS: usize = 2;
-/// How often each member passes a piece of news on: for 1.6 s, nearly as long as a suspect has. Who heard nothing for a
-/// moment still hears that it is suspected, and that those whom it suspects are there.
-const NEWS_TIMES: u8 = 48;
+/// How many times each member transmits an update. That takes 1.6 s, nearly the suspicion timeout, so that
+/// after a short outage a node still receives suspicions about itself and refutations of its own.
+const MAX_TRANSMISSIONS: u8 = 48;
 /// A larger cluster gossips, refreshes fingerprints and repeats handoff requests less often.
 pub(crate) const SMALL_CLUSTER: usize = 16;
-/// How long a member that is down is remembered, and called.
+/// How long a down member is remembered and contacted.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// The largest packet: fits the smallest datagram that QUIC promises, less its overhead.
+/// The largest packet: the smallest datagram that QUIC guarantees, less its overhead.
 pub(super) const MAX_PACKET: usize = 1_150;
 
-/// How often seeds are asked while this node is alone or joining.
-pub(super) const SEEK_PERIOD: Nanos = Nanos::from_millis(1_000);
-/// The longest sleep of the driver: what its lateness is measured by.
+/// How often seeds are dialled while this node is alone or joining.
+pub(super) const URGENT_DISCOVERY_PERIOD: Nanos = Nanos::from_millis(1_000);
+/// The driver's longest sleep, so that it measures its own lateness at least this often.
 pub(super) const HEARTBEAT: Nanos = Nanos::from_millis(500);
-/// How long leaving may take to be told, in all.
+/// How long [`Control::leave`](super::Control::leave) and [`Control::depart`](super::Control::depart) wait.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often goodbye is said, and with which pause.
-pub(super) const GOODBYES: u32 = 4;
-/// The pause between goodbyes.
-pub(super) const GOODBYE_PAUSE: Nanos = Nanos::from_millis(100);
+/// How many times a departure is announced.
+pub(super) const DEPARTURE_ANNOUNCEMENTS: u32 = 4;
+/// The time between those announcements.
+pub(super) const DEPARTURE_INTERVAL: Nanos = Nanos::from_millis(100);
 
-/// The settings of the gossip library for a cluster of `members`.
+/// foca's configuration for a cluster of `members`.
 pub(super) fn config(members: usize) -> Config {
-    // News lasts as long in a large cluster, with a third of the packets per member.
-    let (period, fan_out, times) = if members > SMALL_CLUSTER {
-        (2 * GOSSIP_PERIOD, GOSSIP_MEMBERS - 1, NEWS_TIMES / 3)
+    // In a large cluster updates circulate for as long, with a third of the packets per member.
+    let (period, fan_out, transmissions) = if members > SMALL_CLUSTER {
+        (2 * GOSSIP_PERIOD, GOSSIP_MEMBERS - 1, MAX_TRANSMISSIONS / 3)
     } else {
-        (GOSSIP_PERIOD, GOSSIP_MEMBERS, NEWS_TIMES)
+        (GOSSIP_PERIOD, GOSSIP_MEMBERS, MAX_TRANSMISSIONS)
     };
     let members = u32::try_from(members).ok().and_then(NonZeroU32::new);
     let lan = Config::new_lan(members.unwrap_or(NonZeroU32::MIN));
@@ -66,7 +66,7 @@ pub(super) fn config(members: usize) -> Config {
         // The preset's is 4 * max(1, log10 N) s.
         suspect_to_down_after: lan.suspect_to_down_after / 2,
         remove_down_after: Some(REMOVE_DOWN_AFTER),
-        max_transmissions: NonZeroU8::new(times).unwrap_or(lan.max_transmissions),
+        max_transmissions: NonZeroU8::new(transmissions).unwrap_or(lan.max_transmissions),
         max_packet_size: NonZeroUsize::new(MAX_PACKET).unwrap_or(lan.max_packet_size),
         periodic_announce: periodic(ANNOUNCE_PERIOD, ANNOUNCE_MEMBERS),
         periodic_announce_to_down_members: periodic(ANNOUNCE_DOWN_PERIOD, ANNOUNCE_DOWN_MEMBERS),
@@ -75,7 +75,8 @@ pub(super) fn config(members: usize) -> Config {
     }
 }
 
-/// How long a suspect has to answer; a driver that slept longer may have been given up by the others.
+/// How long a suspect has to refute a suspicion. A node that was paused for longer may have been declared
+/// down.
 pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
 }
@@ -94,16 +95,17 @@ fn periodic(frequency: Duration, members: usize) -> Option<PeriodicParams> {
     })
 }
 
-/// Timers that have not fired. As many as the library sets: a handful, and one for each member
-/// that is suspected or remembered as down.
+/// foca's pending timers: a few periodic ones, and one for each suspect or down member.
+///
+/// Every timer fires. They are ordered by deadline, then by foca's ordering, then by insertion.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    heap: BinaryHeap<Reverse<Due>>,
-    set: u64,
+    heap: BinaryHeap<Reverse<PendingTimer>>,
+    inserted: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Due {
+struct PendingTimer {
     at: Nanos,
     timer: Timer<Gossiped>,
     number: u64,
@@ -111,11 +113,11 @@ struct Due {
 
 impl Timers {
     pub(super) fn set(&mut self, at: Nanos, timer: Timer<Gossiped>) {
-        self.set = self.set.wrapping_add(1);
-        self.heap.push(Reverse(Due {
+        self.inserted = self.inserted.wrapping_add(1);
+        self.heap.push(Reverse(PendingTimer {
             at,
             timer,
-            number: self.set,
+            number: self.inserted,
         }));
     }
 
@@ -132,7 +134,7 @@ impl Timers {
     }
 }
 
-impl Ord for Due {
+impl Ord for PendingTimer {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_time = self.at.cmp(&other.at);
         by_time
@@ -141,7 +143,7 @@ impl Ord for Due {
     }
 }
 
-impl PartialOrd for Due {
+impl PartialOrd for PendingTimer {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn timers_come_by_deadline_then_kind_then_turn() {
+    fn timers_fire_by_deadline_then_kind_then_insertion() {
         let down = |name| Timer::RemoveDown(Gossiped(identity(name, 1)));
         let indirect = Timer::SendIndirectProbe {
             probed_id: Gossiped(identity("a", 1)),

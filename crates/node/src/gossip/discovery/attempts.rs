@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Display, net::SocketAddr};
 
 use tollgate_limit::{Nanos, NodeId};
 
-use crate::gossip::member_list::CopyError;
+use crate::gossip::member_list::FetchError;
 
 /// How many items a list names; the others are counted.
 const NAMED: usize = 4;
@@ -21,13 +21,13 @@ struct Attempt {
 
 #[derive(Debug)]
 enum Outcome {
-    /// This node responded. Its advertised address may be a different one.
+    /// The node that responded. Its advertised address may be a different one.
     Reached(NodeId),
     Silent {
         since: Nanos,
-        error: CopyError,
+        error: FetchError,
     },
-    Refused(CopyError),
+    Refused(FetchError),
 }
 
 impl Attempts {
@@ -45,7 +45,7 @@ impl Attempts {
         &mut self,
         at: Nanos,
         address: SocketAddr,
-        error: CopyError,
+        error: FetchError,
     ) -> bool {
         let outcome = Outcome::Refused(error);
         let last = self.0.insert(address, Attempt { at, outcome });
@@ -58,7 +58,7 @@ impl Attempts {
         &mut self,
         at: Nanos,
         address: SocketAddr,
-        error: CopyError,
+        error: FetchError,
         is_joining: bool,
     ) {
         let outcome = match self.0.remove(&address).map(|last| last.outcome) {
@@ -87,7 +87,7 @@ impl Attempts {
         }
     }
 
-    pub(super) fn refusals(&self) -> impl Iterator<Item = (SocketAddr, &CopyError)> {
+    pub(super) fn refusals(&self) -> impl Iterator<Item = (SocketAddr, &FetchError)> {
         self.0
             .iter()
             .filter_map(|(address, attempt)| match &attempt.outcome {
@@ -139,7 +139,7 @@ mod tests {
     use tollgate_limit::Nanos;
 
     use super::{Attempts, list};
-    use crate::{gossip::member_list::CopyError, transport::DialError};
+    use crate::{gossip::member_list::FetchError, transport::DialError};
 
     const NOW: Nanos = Nanos::ZERO;
 
@@ -150,18 +150,18 @@ mod tests {
     #[test]
     fn a_refusal_is_new_once_and_outlasts_silence_while_joining() {
         let mut attempts = Attempts::default();
-        assert!(attempts.handle_refused(NOW, at(1), CopyError::OtherCluster));
-        attempts.handle_silence(NOW, at(1), CopyError::TimedOut, true);
-        assert!(!attempts.handle_refused(NOW, at(1), CopyError::OtherCluster));
-        attempts.handle_silence(NOW, at(1), CopyError::TimedOut, false);
+        assert!(attempts.handle_refused(NOW, at(1), FetchError::OtherCluster));
+        attempts.handle_silence(NOW, at(1), FetchError::TimedOut, true);
+        assert!(!attempts.handle_refused(NOW, at(1), FetchError::OtherCluster));
+        attempts.handle_silence(NOW, at(1), FetchError::TimedOut, false);
         assert_eq!(attempts.refusals().count(), 0);
     }
 
     #[test]
-    fn a_process_with_the_same_name_refuses_until_it_ends() {
+    fn a_duplicate_id_is_a_refusal_only_while_that_process_responds() {
         let mut attempts = Attempts::default();
-        attempts.handle_refused(NOW, at(1), CopyError::Dial(DialError::SameName));
-        attempts.handle_silence(NOW, at(1), CopyError::TimedOut, true);
+        attempts.handle_refused(NOW, at(1), FetchError::Dial(DialError::SameName));
+        attempts.handle_silence(NOW, at(1), FetchError::TimedOut, true);
         assert_eq!(attempts.refusals().count(), 0);
     }
 

@@ -1,4 +1,4 @@
-//! The I/O of one discovery round: looks up the seeds' names, then copies member lists.
+//! The I/O of one discovery round: looks up the seeds' names, then fetches member lists.
 //!
 //! Every step has a timeout, so a round always ends.
 
@@ -14,17 +14,17 @@ use crate::{
     gossip::{
         events::{Event, Lookup, Progress},
         member_list,
-        member_list::{Copied, CopyError},
+        member_list::{FetchError, MemberList},
     },
     seeds::{LOOK_UP_TIMEOUT, Resolve},
     transport::{DialError, Transport, close::CloseCode, pacer::Pacer},
 };
 
-/// A round ends early after this many copies, if they name an active member or every address.
-const ENOUGH_COPIES: usize = 4;
+/// A round ends early after this many member lists, if they name an active member or every address.
+const ENOUGH_LISTS: usize = 4;
 /// How long a process that may share its id with another one has to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most duplicate ids that are probed for one copy.
+/// The most duplicate ids that are probed for one member list.
 const MAX_PROBES: usize = 4;
 
 /// What the tasks of a round need.
@@ -61,13 +61,13 @@ impl Round {
             async move { (address, response.await) }
         };
         let mut requests: FuturesUnordered<_> = targets.iter().copied().map(request).collect();
-        let (mut copies, mut unknown) = (0, targets.clone());
-        while (copies < ENOUGH_COPIES || !unknown.is_empty())
+        let (mut lists, mut unknown) = (0, targets.clone());
+        while (lists < ENOUGH_LISTS || !unknown.is_empty())
             && let Some((address, result)) = requests.next().await
         {
-            if let Ok(copied) = &result {
-                copies += 1;
-                unknown.retain(|it| !copied.knows_active() && !copied.knows(*it));
+            if let Ok(fetched) = &result {
+                lists += 1;
+                unknown.retain(|it| !fetched.has_active_member() && !fetched.knows(*it));
             }
             let result = result.map(Box::new);
             self.send(Progress::Response { address, result }).await;
@@ -85,15 +85,15 @@ impl Round {
         }
     }
 
-    /// Copies a member list, unless merging it would put two running processes under one id.
+    /// Fetches a member list, and rejects it if merging it would put two running processes under one id.
     async fn request(
         &self,
         address: SocketAddr,
         members: &[Identity],
-    ) -> Result<Copied, CopyError> {
+    ) -> Result<MemberList, FetchError> {
         let connection = self.transport.connect_gossip(address, None).await?;
-        let copied = member_list::fetch(connection, self.fingerprint).await?;
-        let conflicts: Vec<_> = copied
+        let fetched = member_list::fetch(connection, self.fingerprint).await?;
+        let conflicts: Vec<_> = fetched
             .running()
             .filter_map(|theirs| {
                 let index = members.iter().position(|ours| ours.node == theirs.node)?;
@@ -108,15 +108,15 @@ impl Round {
             .collect();
         for (is_own, ours, theirs) in conflicts {
             if self.responds(theirs).await && (is_own || self.responds(ours).await) {
-                CloseCode::Replaced.close(&copied.from.connection);
-                return Err(CopyError::DuplicateId {
+                CloseCode::Replaced.close(&fetched.from.connection);
+                return Err(FetchError::DuplicateId {
                     node: theirs.node.clone(),
                     address: theirs.peer,
                     is_own,
                 });
             }
         }
-        Ok(copied)
+        Ok(fetched)
     }
 
     /// Whether a process with this member's id is running at its address.
@@ -140,7 +140,7 @@ impl Round {
             progress,
         };
         if self.events.send(event).await.is_err() {
-            tracing::trace!("control has ended");
+            tracing::trace!("dropped an event: the control task has stopped");
         }
     }
 }

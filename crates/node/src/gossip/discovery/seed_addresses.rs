@@ -18,7 +18,7 @@ const REMEMBERED_FOR: Nanos = Nanos::from_millis(600_000);
 const MAX_ENTRIES: usize = 8_192;
 
 #[derive(Debug)]
-pub(super) struct Listing {
+pub(super) struct SeedAddresses {
     seeds: Vec<Seed>,
     /// By seed: its address, or the last successful answer for its name.
     answers: Vec<BTreeSet<SocketAddr>>,
@@ -36,7 +36,7 @@ struct Entry {
     misses: u8,
 }
 
-impl Listing {
+impl SeedAddresses {
     pub(super) fn new(seeds: Vec<Seed>) -> Self {
         let answers = seeds.iter().map(|seed| match seed {
             Seed::Address(address) => BTreeSet::from([*address]),
@@ -162,8 +162,9 @@ mod tests {
     /// One lookup every 4 s, in which an empty answer is a failure. Port 9 is expected by 6 s.
     fn delisted(answers: &[&[u16]], members: &[u16]) -> Vec<u16> {
         let host = "nodes".to_owned();
-        let mut listing = Listing::new(vec![Seed::Name { host, port: 1 }, Seed::Address(at(7))]);
-        listing.expect(at(9), Nanos::from_millis(6_000));
+        let mut seed_addresses =
+            SeedAddresses::new(vec![Seed::Name { host, port: 1 }, Seed::Address(at(7))]);
+        seed_addresses.expect(at(9), Nanos::from_millis(6_000));
         let set = |ports: &[u16]| ports.iter().copied().map(at).collect::<BTreeSet<_>>();
         for (number, answer) in (0..).zip(answers) {
             let result = if answer.is_empty() {
@@ -172,9 +173,17 @@ mod tests {
                 Ok(set(answer))
             };
             let lookups = vec![Lookup { seed: 0, result }];
-            listing.handle_lookups(Nanos::from_millis(4_000 * number), lookups, &set(members));
+            seed_addresses.handle_lookups(
+                Nanos::from_millis(4_000 * number),
+                lookups,
+                &set(members),
+            );
         }
-        listing.delisted().iter().map(SocketAddr::port).collect()
+        seed_addresses
+            .delisted()
+            .iter()
+            .map(SocketAddr::port)
+            .collect()
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! What comes from other nodes: packets, copies of their state, the ends of their connections.
+//! Handles input from other nodes: gossip packets, member lists, closed connections and discovery results.
 //!
-//! Invariant: a packet whose sender is not the node of the connection's certificate changes nothing.
+//! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,140 +10,150 @@ use tollgate_cluster::Membership;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
-use super::{Driver, Gossiped, Life};
+use super::{Driver, Gossiped, Lifecycle};
 use crate::{
     gossip::{
         codec::GossipCodec,
-        discovery::{Effort, Known},
-        events::{Event, Line, Progress, StateAsked},
+        discovery::{KnownMembers, Urgency},
+        events::{ConnectionRef, Event, MemberListRequest, Progress},
         identity::generation_after,
         member_list,
-        member_list::{Copied, CopyError},
+        member_list::{FetchError, MemberList},
     },
     transport::{NodeConnection, close::CloseCode},
 };
 
-/// Nodes with other settings that are remembered; the list starts anew above it.
-const MAX_TOLD: usize = 64;
-/// Copies at a time; above it no more are started.
-const MAX_COPIES: usize = 8;
+/// The most nodes with other cluster settings that are remembered. The set is cleared when it is full.
+const MAX_LOGGED_MISMATCHES: usize = 64;
+/// The most concurrent fetches of member lists.
+const MAX_FETCHES: usize = 8;
 
 impl Driver {
-    pub(super) fn handle_packet(&mut self, now: Nanos, line: &Line, packet: &[u8]) {
+    pub(super) fn handle_packet(&mut self, now: Nanos, source: &ConnectionRef, packet: &[u8]) {
         let mut rest = packet;
         let header: Header<Gossiped> = match GossipCodec.decode_header(&mut rest) {
             Ok(header) => header,
             Err(error) => {
-                tracing::warn!(node_id = %line.node, %error, "refused a gossip packet: it is malformed");
-                self.pool.close(line, CloseCode::Malformed);
+                tracing::warn!(node_id = %source.node, %error, "refused a gossip packet: it is malformed");
+                self.pool.close(source, CloseCode::Malformed);
                 return;
             }
         };
         let sender = &header.src.0;
-        if sender.node != line.node {
+        if sender.node != source.node {
             tracing::warn!(
-                node_id = %line.node,
+                node_id = %source.node,
                 claimed = %sender.node,
-                "refused a gossip packet: its sender is not the node of the certificate"
+                "refused a gossip packet: its sender does not match the certificate"
             );
-            self.pool.close(line, CloseCode::Malformed);
+            self.pool.close(source, CloseCode::Malformed);
             return;
         }
         if self.joiner.has_duplicate() {
             return;
         }
-        self.pool.handle_heard(now, line, sender.boot);
-        self.membership.handle_heard(now, &line.node);
-        self.renew_if_cut_off(now, sender);
+        self.pool.handle_heard(now, source, sender.boot);
+        self.membership.handle_heard(now, &source.node);
+        self.renew_if_isolated(now, sender);
         if let Err(error) = self.foca.handle_data(packet, &mut self.outbox) {
-            tracing::debug!(node_id = %line.node, %error, "a gossip packet was not taken");
+            tracing::debug!(node_id = %source.node, %error, "ignored a gossip packet");
         }
-        self.correct(&header);
+        self.announce_if_outdated(&header);
     }
 
-    /// Tells who this node is to one that speaks to whom it was: the library takes nothing of such a packet. Two that change
-    /// at once would hear nothing of each other until they took each other for dead.
-    fn correct(&mut self, header: &Header<Gossiped>) {
+    /// Announces the current identity to a peer that addressed an earlier one, whose packets foca ignores.
+    /// Otherwise two nodes that change identity at the same time would ignore each other until both were
+    /// declared down.
+    fn announce_if_outdated(&mut self, header: &Header<Gossiped>) {
         let own = self.membership.own();
         let is_outdated = header.dst.0.node == own.node && header.dst.0.generation < own.generation;
-        let takes_part = matches!(self.life, Life::Member | Life::Leaving);
-        if !is_outdated || !takes_part || header.message == Message::Announce {
+        let is_running = matches!(self.lifecycle, Lifecycle::Member | Lifecycle::Leaving);
+        if !is_outdated || !is_running || header.message == Message::Announce {
             return;
         }
         if let Err(error) = self.foca.announce(header.src.clone(), &mut self.outbox) {
-            tracing::debug!(%error, "a member was not told who this node is");
+            tracing::debug!(%error, "cannot announce this node's current identity");
         }
     }
 
-    /// Whoever was given up and still speaks was not the one who was cut off, if this node has nobody left or heard
-    /// nobody meanwhile. But one that leaves speaks to the last.
-    fn renew_if_cut_off(&mut self, now: Nanos, speaker: &Identity) {
-        let is_known = self.is_known(speaker);
-        let was_deaf = self.hearing.handle_heard(now, speaker, is_known);
-        let nobody_left = || self.foca.num_members() == 0 && self.is_down(speaker);
-        if speaker.phase != Phase::Leaving && (was_deaf || nobody_left()) {
-            self.renew(now, "was cut off");
+    /// Rejoins if a packet shows that this node was isolated: it marked members down during a silence, or it
+    /// has no members left and the sender is one that it marked down. A leaving sender proves nothing,
+    /// because it keeps sending after it is marked down.
+    fn renew_if_isolated(&mut self, now: Nanos, sender: &Identity) {
+        let is_known = self.is_known(sender);
+        let was_isolated = self.isolation.handle_heard(now, sender, is_known);
+        let is_alone = || self.foca.num_members() == 0 && self.is_down(sender);
+        if sender.phase != Phase::Leaving && (was_isolated || is_alone()) {
+            self.renew(now, "isolated");
         }
     }
 
-    pub(super) fn handle_closed(&mut self, now: Nanos, line: &Line, error: &ConnectionError) {
-        let Some(left) = self.pool.handle_closed(now, line, error) else {
+    /// Marks a peer down at once if it closed the connection because it is leaving.
+    pub(super) fn handle_closed(
+        &mut self,
+        now: Nanos,
+        source: &ConnectionRef,
+        error: &ConnectionError,
+    ) {
+        let Some(left_boot) = self.pool.handle_closed(now, source, error) else {
             return;
         };
         let mut members = self.foca.iter_members().map(Member::id);
-        let is_it = |member: &&Gossiped| member.0.node == line.node && member.0.boot == left;
-        let member = members.find(is_it).cloned();
+        let is_leaver =
+            |member: &&Gossiped| member.0.node == source.node && member.0.boot == left_boot;
+        let member = members.find(is_leaver).cloned();
         drop(members);
         if let Some(member) = member {
-            self.take_in(std::iter::once(Member::down(member)), true);
+            self.apply_members(std::iter::once(Member::down(member)), true);
         }
     }
 
-    pub(super) fn answer_state(&mut self, asked: StateAsked) {
-        let StateAsked {
-            line,
-            theirs,
-            answer,
-        } = asked;
-        if theirs != self.fingerprint {
-            self.refuse_settings(&line);
+    pub(super) fn serve_member_list(&mut self, request: MemberListRequest) {
+        let MemberListRequest {
+            source,
+            fingerprint,
+            response,
+        } = request;
+        if fingerprint != self.fingerprint {
+            self.refuse_settings(&source);
             return;
         }
         let own = Member::alive(self.foca.identity().clone());
-        let bytes = member_list::answer(self.fingerprint, &own, self.foca.iter_membership_state());
-        tracing::debug!(node_id = %line.node, bytes = bytes.len(), "a member copies the state");
-        tokio::spawn(member_list::write_answer(answer, bytes));
+        let bytes =
+            member_list::encode_response(self.fingerprint, &own, self.foca.iter_membership_state());
+        tracing::debug!(node_id = %source.node, bytes = bytes.len(), "serving the member list");
+        tokio::spawn(member_list::write_response(response, bytes));
     }
 
-    /// One line for each node, however often it comes back.
-    fn refuse_settings(&mut self, line: &Line) {
-        if self.told_settings.len() >= MAX_TOLD {
-            self.told_settings.clear();
+    /// Closes the connection of a node with other cluster settings. Each such node is logged once.
+    fn refuse_settings(&mut self, source: &ConnectionRef) {
+        if self.logged_mismatches.len() >= MAX_LOGGED_MISMATCHES {
+            self.logged_mismatches.clear();
         }
-        if self.told_settings.insert(line.node.clone()) {
+        if self.logged_mismatches.insert(source.node.clone()) {
             tracing::warn!(
-                node_id = %line.node,
+                node_id = %source.node,
                 "refused a node with other cluster settings (name, slots or hash key)"
             );
         }
-        let words = "other cluster settings (name, slots or hash key)";
-        self.pool.close_saying(line, CloseCode::Refused, words);
+        let reason = "other cluster settings (name, slots or hash key)";
+        self.pool.close_saying(source, CloseCode::Refused, reason);
     }
 
-    /// Copies the state of a member, if it is known and not being copied.
+    /// Starts fetching a member's list, unless that is already in progress.
     pub(super) fn pull(&mut self, node: &NodeId) {
         let Some(member) = self.membership.member(node) else {
             return;
         };
         let identity = member.identity.clone();
         if identity.node == self.membership.own().node
-            || self.copying.len() >= MAX_COPIES
-            || !self.copying.insert(identity.node.clone())
+            || self.fetching.len() >= MAX_FETCHES
+            || !self.fetching.insert(identity.node.clone())
         {
             return;
         }
         let open = self.pool.connection(&identity.node);
-        let (transport, events) = (self.transport.clone(), self.events_in.clone());
+        let (transport, events) = (self.transport.clone(), self.events_tx.clone());
         let fingerprint = self.fingerprint;
         tokio::spawn(async move {
             let node = identity.node.clone();
@@ -158,33 +168,33 @@ impl Driver {
                 Ok(from) => member_list::fetch(from, fingerprint).await,
                 Err(error) => Err(error.into()),
             };
-            if events.send(Event::Copied { node, result }).await.is_err() {
-                tracing::trace!("control has ended");
+            if events.send(Event::Fetched { node, result }).await.is_err() {
+                tracing::trace!("dropped an event: the control task has stopped");
             }
         });
     }
 
-    pub(super) fn handle_copied(
+    pub(super) fn handle_fetched(
         &mut self,
         now: Nanos,
         node: &NodeId,
-        result: Result<Copied, CopyError>,
+        result: Result<MemberList, FetchError>,
     ) {
-        self.copying.remove(node);
+        self.fetching.remove(node);
         match result {
-            Ok(copied) => self.take_state(now, copied),
-            Err(error) => tracing::debug!(node_id = %node, %error, "a state was not copied"),
+            Ok(fetched) => self.merge_member_list(now, fetched),
+            Err(error) => tracing::debug!(node_id = %node, %error, "cannot fetch a member list"),
         }
     }
 
-    /// Takes in what another member knows, and tells it of this node.
-    pub(super) fn take_state(&mut self, now: Nanos, copied: Copied) {
-        let knows_active = copied.knows_active();
-        let Copied {
+    /// Merges a fetched member list, and announces this node to the responder.
+    pub(super) fn merge_member_list(&mut self, now: Nanos, fetched: MemberList) {
+        let has_active_member = fetched.has_active_member();
+        let MemberList {
             from,
-            answerer,
+            responder,
             members,
-        } = copied;
+        } = fetched;
         self.pool.add(now, from);
         let own = self.membership.own().clone();
         let is_up = |member: &&Member<Gossiped>| member.state() != State::Down;
@@ -192,7 +202,7 @@ impl Driver {
             member.id().0.node == own.node || member.id().0.peer == own.peer
         };
         for member in members.iter().filter(is_up) {
-            self.notice_twin(now, &member.id().0);
+            self.detect_duplicate(now, &member.id().0);
         }
         let newest_own = members
             .iter()
@@ -200,68 +210,69 @@ impl Driver {
             .map(|member| member.id().0.generation)
             .max();
         if newest_own.is_some_and(|newest| newest > own.generation) {
-            self.outdo(newest_own.unwrap_or_default());
+            self.raise_generation(newest_own.unwrap_or_default());
         } else {
-            self.renew_if_cut_off(now, &answerer);
+            self.renew_if_isolated(now, &responder);
         }
-        // What others remember of earlier identities of this node is of no use to it.
+        // Skip the earlier identities of this node.
         let own = self.membership.own().clone();
         let others = members.into_iter().filter(|member| {
             member.id().0 == own
                 || (member.id().0.node != own.node && member.id().0.peer != own.peer)
         });
-        self.take_in(others, false);
+        self.apply_members(others, false);
         if let Err(error) = self
             .foca
-            .announce(Gossiped(answerer.clone()), &mut self.outbox)
+            .announce(Gossiped(responder.clone()), &mut self.outbox)
         {
-            tracing::debug!(%error, "this node was not announced");
+            tracing::debug!(%error, "cannot announce this node");
         }
         self.drain(now);
-        self.joiner.handle_answer(now, &answerer.node, knows_active);
+        self.joiner
+            .handle_member_list(now, &responder.node, has_active_member);
     }
 
-    /// Another generation for this node, above one that it is known to have had: its clock went back.
-    fn outdo(&mut self, newest: u64) {
+    /// Takes a generation above `newest`, which peers remember for this node because its clock has gone back.
+    fn raise_generation(&mut self, newest: u64) {
         let own = self.membership.own();
         let generation = generation_after(newest, &self.clock);
-        let outdone = Identity {
+        let raised = Identity {
             generation,
             ..own.clone()
         };
-        tracing::warn!(node_id = %outdone.node, generation, "this node was known with a later generation");
+        tracing::warn!(node_id = %raised.node, generation, "peers remember a higher generation of this node");
         if let Err(error) = self
             .foca
-            .change_identity(Gossiped(outdone.clone()), &mut self.outbox)
+            .change_identity(Gossiped(raised.clone()), &mut self.outbox)
         {
-            tracing::warn!(%error, "the new generation was not told");
+            tracing::warn!(%error, "cannot announce the new generation");
         }
-        self.take_in(std::iter::empty(), true);
-        self.be(outdone);
+        self.apply_members(std::iter::empty(), true);
+        self.set_identity(raised);
     }
 }
 
-/// A joining node takes a member for crashed after this much silence.
+/// A joining node assumes that a member has crashed after this much silence.
 const SILENT_AFTER: Nanos = Nanos::from_millis(1_000);
 
 impl Driver {
-    /// How hard this node looks for others, if at all.
-    pub(super) fn effort(&self) -> Option<Effort> {
-        match self.life {
-            Life::Member if self.joiner.needs_members() || self.foca.num_members() == 0 => {
-                Some(Effort::Urgent)
+    /// How urgently this node looks for others; `None` if it has stopped looking.
+    pub(super) fn urgency(&self) -> Option<Urgency> {
+        match self.lifecycle {
+            Lifecycle::Member if self.joiner.needs_members() || self.foca.num_members() == 0 => {
+                Some(Urgency::Urgent)
             }
-            Life::Member => Some(Effort::Routine),
+            Lifecycle::Member => Some(Urgency::Routine),
             // The last node to leave looks for a newcomer.
-            Life::Leaving
+            Lifecycle::Leaving
                 if self
                     .membership
                     .peers()
                     .all(|it| it.identity.phase == Phase::Leaving) =>
             {
-                Some(Effort::Routine)
+                Some(Urgency::Routine)
             }
-            Life::Leaving | Life::Departing { .. } | Life::Gone => None,
+            Lifecycle::Leaving | Lifecycle::Departing { .. } | Lifecycle::Gone => None,
         }
     }
 
@@ -278,35 +289,35 @@ impl Driver {
             self.joiner.handle_silent_member(now);
         }
         self.joiner.handle_timeout(now, self.slack(now));
-        if let Some(effort) = self.effort() {
-            self.joiner.start_round(now, effort);
+        if let Some(urgency) = self.urgency() {
+            self.joiner.start_round(now, urgency);
         }
     }
 
     pub(super) fn handle_discovery(&mut self, now: Nanos, round: u64, progress: Progress) {
-        let Some(effort) = self.joiner.effort_of(round) else {
+        let Some(urgency) = self.joiner.urgency_of(round) else {
             return;
         };
         match progress {
             Progress::Resolved(lookups) => self.joiner.handle_resolved(lookups, self.known()),
             Progress::Response {
                 address,
-                result: Ok(copied),
+                result: Ok(fetched),
             } => {
                 self.joiner
-                    .handle_reached(now, address, copied.answerer.node.clone());
-                match effort {
+                    .handle_reached(now, address, fetched.responder.node.clone());
+                match urgency {
                     _ if self.joiner.has_duplicate() => {}
-                    Effort::Urgent => self.take_state(now, *copied),
-                    Effort::Routine => self.merge_group(now, *copied),
+                    Urgency::Urgent => self.merge_member_list(now, *fetched),
+                    Urgency::Routine => self.merge_group(now, *fetched),
                 }
             }
             Progress::Response {
                 address,
                 result: Err(error),
             } => {
-                // A copy of a node that started while its seeds were unreachable.
-                if let CopyError::DuplicateId {
+                // This node is a clone of a running one, and became active while its seeds were unreachable.
+                if let FetchError::DuplicateId {
                     address,
                     is_own: true,
                     ..
@@ -314,7 +325,7 @@ impl Driver {
                     && self.joiner.is_done()
                     && self.foca.num_members() == 0
                 {
-                    return self.step_back(now, *address);
+                    return self.yield_to_duplicate(now, *address);
                 }
                 self.joiner
                     .handle_failure(now, address, error, &self.membership.own().node);
@@ -327,24 +338,24 @@ impl Driver {
     }
 
     /// Adds the members of another group and spreads them in this one.
-    fn merge_group(&mut self, now: Nanos, copied: Copied) {
+    fn merge_group(&mut self, now: Nanos, fetched: MemberList) {
         let mut known = self.foca.iter_membership_state();
         // Gossip heals a partition by itself, and decides which side rejoins.
-        if known.any(|it| it.id().0.boot == copied.answerer.boot) {
+        if known.any(|it| it.id().0.boot == fetched.responder.boot) {
             return;
         }
         drop(known);
-        self.pool.add(now, copied.from);
+        self.pool.add(now, fetched.from);
         let own = self.membership.own().clone();
-        let running = copied.members.into_iter().filter(|member| {
+        let running = fetched.members.into_iter().filter(|member| {
             member.state() != State::Down
                 && member.id().0.node != own.node
                 && member.id().0.peer != own.peer
         });
-        self.take_in(running, true);
+        self.apply_members(running, true);
         if let Err(error) = self
             .foca
-            .announce(Gossiped(copied.answerer), &mut self.outbox)
+            .announce(Gossiped(fetched.responder), &mut self.outbox)
         {
             tracing::debug!(%error, "cannot announce this node");
         }
@@ -360,15 +371,16 @@ impl Driver {
             && known.is_none_or(|it| it.identity.boot == identity.boot);
         if is_plausible
             && !self.joiner.has_duplicate()
-            && matches!(self.life, Life::Member | Life::Leaving)
+            && matches!(self.lifecycle, Lifecycle::Member | Lifecycle::Leaving)
         {
-            self.take_in(std::iter::once(Member::alive(Gossiped(identity))), false);
+            self.apply_members(std::iter::once(Member::alive(Gossiped(identity))), false);
         }
     }
 
-    /// Leaves the cluster to the process at `address`, which has this node's id, for as long as it runs.
-    pub(super) fn step_back(&mut self, now: Nanos, address: SocketAddr) {
-        if matches!(self.life, Life::Member) && !self.joiner.has_duplicate() {
+    /// Stays out of the cluster for as long as the process at `address`, which has this node's id, is
+    /// running.
+    pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
+        if matches!(self.lifecycle, Lifecycle::Member) && !self.joiner.has_duplicate() {
             self.renew(now, "another process has its id");
             self.membership = Membership::new(self.membership.own().clone());
             self.joiner.suspect_duplicate(address);
@@ -385,8 +397,8 @@ impl Driver {
         self.renew(now, "its address changed");
     }
 
-    fn known(&self) -> Known {
-        Known {
+    fn known(&self) -> KnownMembers {
+        KnownMembers {
             members: self
                 .membership
                 .members()

@@ -1,7 +1,7 @@
-//! This node's own life: joining, active, coming back, leaving.
+//! Changes this node's own identity: phases, rejoining, leaving and departure.
 //!
-//! Invariant: a node that comes back is joining, and remembers nothing of who was down: what it believed
-//! while it was cut off or asleep is worth less than what any member knows.
+//! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an
+//! isolation are less reliable than those of any member.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -9,43 +9,43 @@ use tokio::sync::oneshot;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::{Identity, Phase};
 
-use super::{Driver, library};
+use super::{Driver, new_foca};
 use crate::{
     gossip::{
         identity::{Gossiped, generation_after},
-        isolation::Hearing,
+        isolation::IsolationDetector,
         timing,
-        timing::{GOODBYE_PAUSE, GOODBYES, Timers},
+        timing::{DEPARTURE_ANNOUNCEMENTS, DEPARTURE_INTERVAL, Timers},
     },
     transport::close::CloseCode,
 };
 
-/// Where this node is in its life, beside its phase.
+/// The driver's progress towards shutdown.
 #[derive(Debug)]
-pub(super) enum Life {
-    /// It takes part.
+pub(super) enum Lifecycle {
+    /// The node is joining or active.
     Member,
-    /// It is leaving, and still watches.
+    /// The node is handing off its slots, and still detects failures.
     Leaving,
-    /// It says goodbye.
+    /// The node is announcing its departure.
     Departing {
-        /// Goodbyes to be said.
-        left: u32,
-        /// When to say the next.
+        /// The remaining announcements.
+        remaining: u32,
+        /// When the next one is due.
         next: Nanos,
-        /// Who waits for the end.
+        /// Signalled after the last one.
         done: Option<oneshot::Sender<()>>,
     },
-    /// It is gone.
+    /// The driver stops.
     Gone,
 }
 
-impl Life {
+impl Lifecycle {
     pub(super) const fn is_over(&self) -> bool {
         matches!(self, Self::Gone)
     }
 
-    pub(super) const fn next_goodbye(&self) -> Option<Nanos> {
+    pub(super) const fn next_announcement(&self) -> Option<Nanos> {
         match self {
             Self::Departing { next, .. } => Some(*next),
             Self::Member | Self::Leaving | Self::Gone => None,
@@ -54,27 +54,27 @@ impl Life {
 }
 
 impl Driver {
-    /// Renews this node if the driver was not run for longer than the others wait for a suspect.
-    pub(super) fn notice_sleep(&mut self, now: Nanos, deadline: Nanos) {
+    /// Records how late the driver woke up, and rejoins if that exceeds the suspicion timeout.
+    pub(super) fn detect_pause(&mut self, now: Nanos, deadline: Nanos) {
         let late = now.saturating_sub(deadline);
-        self.hearing.handle_late(late);
+        self.isolation.handle_late(late);
         self.health.handle_delay(now, late);
-        if late > timing::suspicion(self.sized_for) {
+        if late > timing::suspicion(self.cluster_size) {
             tracing::warn!(
                 late_ms = late.ceil_millis(),
                 "control did not run for a while"
             );
-            self.renew(now, "slept");
+            self.renew(now, "paused");
             self.settle(now);
         }
     }
 
-    /// Comes back under a new identity, knowing nobody but where to ask.
+    /// Rejoins under a new identity with a new foca instance. The members' addresses are kept for discovery.
     pub(super) fn renew(&mut self, now: Nanos, why: &'static str) {
-        let phase = match self.life {
-            Life::Member => Phase::Joining,
-            Life::Leaving => Phase::Leaving,
-            Life::Departing { .. } | Life::Gone => return,
+        let phase = match self.lifecycle {
+            Lifecycle::Member => Phase::Joining,
+            Lifecycle::Leaving => Phase::Leaving,
+            Lifecycle::Departing { .. } | Lifecycle::Gone => return,
         };
         let own = self.membership.own();
         let generation = generation_after(own.generation, &self.clock);
@@ -87,17 +87,17 @@ impl Driver {
         let known = !self.known_addresses().is_empty();
         let up = self.foca.iter_members().map(|member| member.id().0.peer);
         let up = up.collect();
-        self.foca = library(renewed.clone(), &mut self.random);
+        self.foca = new_foca(renewed.clone(), &mut self.random);
         self.outbox = foca::AccumulatingRuntime::new();
         self.timers = Timers::default();
         self.parked = None;
-        self.sized_for = 1;
+        self.cluster_size = 1;
         self.joiner.restart(now, known, up);
-        self.hearing = Hearing::new(now);
-        self.be(renewed);
+        self.isolation = IsolationDetector::new(now);
+        self.set_identity(renewed);
     }
 
-    /// Takes another phase, if it has another.
+    /// Enters `phase` under the next generation, and gossips the change.
     pub(super) fn enter(&mut self, phase: Phase) {
         let own = self.membership.own();
         if own.phase == phase {
@@ -112,84 +112,89 @@ impl Driver {
         tracing::info!(node_id = %entered.node, phase = phase.as_str(), "this node enters a phase");
         let gossiped = Gossiped(entered.clone());
         if let Err(error) = self.foca.change_identity(gossiped, &mut self.outbox) {
-            tracing::warn!(%error, "the new phase was not told");
+            tracing::warn!(%error, "cannot announce the new phase");
         }
-        // The library forgets that it is connected when the identity changes.
-        self.take_in(std::iter::empty(), true);
-        self.be(entered);
+        // A change of identity leaves foca disconnected. An empty update makes it resume.
+        self.apply_members(std::iter::empty(), true);
+        self.set_identity(entered);
     }
 
     pub(super) fn leave(&mut self, now: Nanos, done: oneshot::Sender<()>) {
-        if matches!(self.life, Life::Member) {
-            self.life = Life::Leaving;
+        if matches!(self.lifecycle, Lifecycle::Member) {
+            self.lifecycle = Lifecycle::Leaving;
             self.pool.leave();
             self.enter(Phase::Leaving);
         }
         self.settle(now);
         if done.send(()).is_err() {
-            tracing::debug!("nobody waits for the leaving");
+            tracing::debug!("the caller of leave was cancelled");
         }
     }
 
     pub(super) fn depart(&mut self, now: Nanos, done: oneshot::Sender<()>) {
         if let Err(error) = self.foca.leave_cluster(&mut self.outbox) {
-            tracing::debug!(%error, "the goodbye was not told");
+            tracing::debug!(%error, "cannot announce the departure");
         }
         self.pool.leave();
-        self.life = Life::Departing {
-            left: GOODBYES,
-            next: now.saturating_add(GOODBYE_PAUSE),
+        self.lifecycle = Lifecycle::Departing {
+            remaining: DEPARTURE_ANNOUNCEMENTS,
+            next: now.saturating_add(DEPARTURE_INTERVAL),
             done: Some(done),
         };
     }
 
-    /// Logs another process with this node's id, and returns whether `heard` is one. An earlier boot of
-    /// this node has an earlier generation, or this node's address.
-    pub(super) fn notice_twin(&mut self, now: Nanos, heard: &Identity) -> bool {
+    /// Returns whether `other` is another running process with this node's id, and logs it. An earlier boot
+    /// of this node would have a lower generation or the same address.
+    pub(super) fn detect_duplicate(&mut self, now: Nanos, other: &Identity) -> bool {
         let own = self.membership.own();
-        let is_twin = heard.node == own.node
-            && heard.boot != own.boot
-            && heard.peer != own.peer
-            && heard.generation > own.generation;
-        if is_twin && self.told_twin.is_due(now) {
+        let is_duplicate = other.node == own.node
+            && other.boot != own.boot
+            && other.peer != own.peer
+            && other.generation > own.generation;
+        if is_duplicate && self.duplicate_log.is_due(now) {
             tracing::warn!(
                 node_id = %own.node,
                 own = %own.peer,
                 own_boot = format_args!("{:016x}", own.boot.0),
-                other = %heard.peer,
-                other_boot = format_args!("{:016x}", heard.boot.0),
+                other = %other.peer,
+                other_boot = format_args!("{:016x}", other.boot.0),
                 "another process uses this node's id"
             );
         }
-        is_twin
+        is_duplicate
     }
 
-    /// Says the next goodbye when it is time; after the last the connections are closed.
-    pub(super) fn say_goodbye(&mut self, now: Nanos) {
-        let Life::Departing { left, next, done } = &mut self.life else {
+    /// Repeats the departure announcement when it is due, and closes the connections after the last one.
+    pub(super) fn announce_departure(&mut self, now: Nanos) {
+        let Lifecycle::Departing {
+            remaining,
+            next,
+            done,
+        } = &mut self.lifecycle
+        else {
             return;
         };
         if now < *next {
             return;
         }
-        *next = now.saturating_add(GOODBYE_PAUSE);
-        *left = left.saturating_sub(1);
-        if *left > 0 {
+        *next = now.saturating_add(DEPARTURE_INTERVAL);
+        *remaining = remaining.saturating_sub(1);
+        if *remaining > 0 {
             if let Err(error) = self.foca.gossip(&mut self.outbox) {
-                tracing::debug!(%error, "the goodbye was not told again");
+                tracing::debug!(%error, "cannot repeat the departure announcement");
             }
             self.drain(now);
             return;
         }
         let done = done.take();
         self.pool.close_all(CloseCode::Leaving);
-        self.life = Life::Gone;
+        self.lifecycle = Lifecycle::Gone;
         if done.is_some_and(|done| done.send(()).is_err()) {
-            tracing::debug!("nobody waits for the end");
+            tracing::debug!("the caller of depart was cancelled");
         }
     }
 
-    /// Where members are or were.
+    /// The addresses of current and former members.
     pub(super) fn known_addresses(&self) -> BTreeSet<SocketAddr> {
         let known = self
             .foca
@@ -203,7 +208,7 @@ impl Driver {
         others.map(|identity| identity.peer).collect()
     }
 
-    pub(super) fn be(&mut self, own: Identity) {
+    pub(super) fn set_identity(&mut self, own: Identity) {
         self.membership.handle_own(own);
         self.unpublished = true;
         self.coalesce_until = None;

@@ -1,7 +1,6 @@
-//! The gossip connections to one node.
+//! The gossip connections to one peer, and its last unanswered request.
 //!
-//! Knows nothing of dialling but what waits for it. Invariants: at most [`MAX_LINES`] connections and
-//! [`MAX_WAITING`] packets that wait; one ask is remembered, the last.
+//! Invariants: there are at most [`MAX_CONNECTIONS`] connections and [`MAX_WAITING`] buffered packets.
 
 use std::collections::VecDeque;
 
@@ -11,97 +10,96 @@ use tollgate_wire::identity::{BootId, Identity};
 
 use super::{super::timing::PROBE_RTT, Packet};
 use crate::{
-    gossip::{events::LineId, timing::PROBE_PERIOD},
+    gossip::{events::ConnectionId, timing::PROBE_PERIOD},
     transport::close::CloseCode,
 };
 
-/// Connections to one node; above it the least lively is closed.
-const MAX_LINES: usize = 3;
-/// Packets that wait for one dial.
+/// The most connections to one peer. A further one evicts the least recently active.
+const MAX_CONNECTIONS: usize = 3;
+/// The most packets that are buffered during a dial.
 const MAX_WAITING: usize = 32;
 
-/// The way to one node.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
-    lines: Vec<OpenLine>,
-    /// What waits for the dial under way.
+    connections: Vec<OpenConnection>,
+    /// The buffered packets; `Some` while a dial is in progress.
     waiting: Option<VecDeque<Packet>>,
-    ask: Option<Ask>,
+    request: Option<PendingRequest>,
     pub(super) dialled_at: Nanos,
     pub(super) no_dial_before: Nanos,
     pub(super) last_heard: Option<Nanos>,
     pub(super) last_used: Nanos,
-    /// Whether the log says already that this node cannot be reached.
-    told: bool,
+    /// Whether a failure has been logged as a warning since the last successful connection.
+    has_warned: bool,
 }
 
 #[derive(Debug)]
-struct OpenLine {
-    id: LineId,
+struct OpenConnection {
+    id: ConnectionId,
     connection: Connection,
     opened_at: Nanos,
-    /// When it was opened, or last heard.
-    lively_at: Nanos,
-    /// The boot that spoke last.
+    /// When it was opened or last delivered a packet.
+    active_at: Nanos,
+    /// The boot of the sender of its last packet.
     boot: Option<BootId>,
 }
 
-/// The last packet that wanted an answer and has none.
+/// The last packet that expects a reply and has not had one.
 #[derive(Debug)]
-struct Ask {
+struct PendingRequest {
     at: Nanos,
     to: Identity,
     packet: Packet,
-    /// Whether it went out on a fresh connection too.
-    asked_again: bool,
+    /// Whether it has been resent on a new connection.
+    is_resent: bool,
 }
 
 impl Peer {
     pub(super) fn has(&self, connection: &Connection) -> bool {
         let id = connection.stable_id();
-        self.lines
+        self.connections
             .iter()
-            .any(|line| line.connection.stable_id() == id)
+            .any(|open| open.connection.stable_id() == id)
     }
 
-    /// Takes in a connection, and sends what waited for one.
-    pub(super) fn add(&mut self, now: Nanos, id: LineId, connection: Connection) {
+    /// Adds a connection and sends the buffered packets on it.
+    pub(super) fn add(&mut self, now: Nanos, id: ConnectionId, connection: Connection) {
         self.last_used = now;
-        self.told = false;
-        let line = OpenLine {
+        self.has_warned = false;
+        let open = OpenConnection {
             id,
             connection,
             opened_at: now,
-            lively_at: now,
+            active_at: now,
             boot: None,
         };
         for packet in self.waiting.iter_mut().flat_map(std::mem::take) {
-            line.send(&packet);
+            open.send(&packet);
         }
-        self.lines.push(line);
-        if self.lines.len() > MAX_LINES {
-            let lines = self.lines.iter().enumerate();
-            let least = lines.min_by_key(|(_, line)| (line.lively_at, line.id));
+        self.connections.push(open);
+        if self.connections.len() > MAX_CONNECTIONS {
+            let connections = self.connections.iter().enumerate();
+            let least = connections.min_by_key(|(_, open)| (open.active_at, open.id));
             if let Some((index, _)) = least {
-                CloseCode::Replaced.close(&self.lines.remove(index).connection);
+                CloseCode::Replaced.close(&self.connections.remove(index).connection);
             }
         }
     }
 
-    /// Sends a packet on the liveliest connection; `false` if there is none.
+    /// Sends a packet on the most recently active connection. Returns `false` if there is none.
     pub(super) fn send(&mut self, now: Nanos, packet: &Packet) -> bool {
         self.last_used = now;
-        while let Some(line) = self.liveliest() {
-            if line.send(packet) {
+        while let Some(open) = self.most_active() {
+            if open.send(packet) {
                 return true;
             }
-            let id = line.id;
-            self.lines.retain(|line| line.id != id);
+            let id = open.id;
+            self.connections.retain(|open| open.id != id);
         }
         false
     }
 
-    /// Lets a packet wait for a dial; `true` if the dial must be started.
+    /// Buffers a packet. Returns whether the caller must start a dial.
     pub(super) fn wait_for_dial(&mut self, packet: Packet) -> bool {
         let start = self.waiting.is_none();
         let waiting = self.waiting.get_or_insert_default();
@@ -116,17 +114,20 @@ impl Peer {
         self.waiting.is_some()
     }
 
-    /// Whether all connections have reached that age, and none is being made.
-    pub(super) fn wants_another(&self, now: Nanos, age: Nanos) -> bool {
-        !self.is_dialling() && self.lines.iter().all(|line| line.is_older(now, age))
+    /// Whether all connections have reached `age` and no dial is in progress.
+    pub(super) fn needs_replacement(&self, now: Nanos, age: Nanos) -> bool {
+        !self.is_dialling() && self.connections.iter().all(|open| open.is_older(now, age))
     }
 
-    /// Closes connections that have reached that age, once something was heard on a younger one.
+    /// Closes the connections that have reached `age`, once a younger one has delivered a packet.
     pub(super) fn close_replaced(&self, now: Nanos, age: Nanos) {
-        let is_proved = |line: &OpenLine| !line.is_older(now, age) && line.boot.is_some();
-        if self.lines.iter().any(is_proved) {
-            let old = self.lines.iter().filter(|line| line.is_older(now, age));
-            old.for_each(|line| CloseCode::Replaced.close(&line.connection));
+        let is_proven = |open: &OpenConnection| !open.is_older(now, age) && open.boot.is_some();
+        if self.connections.iter().any(is_proven) {
+            let old = self
+                .connections
+                .iter()
+                .filter(|open| open.is_older(now, age));
+            old.for_each(|open| CloseCode::Replaced.close(&open.connection));
         }
     }
 
@@ -135,109 +136,114 @@ impl Peer {
     }
 
     pub(super) const fn is_in_use(&self) -> bool {
-        !self.lines.is_empty() || self.is_dialling()
+        !self.connections.is_empty() || self.is_dialling()
     }
 
-    pub(super) fn handle_heard(&mut self, now: Nanos, id: LineId, boot: BootId) {
+    pub(super) fn handle_heard(&mut self, now: Nanos, id: ConnectionId, boot: BootId) {
         self.last_heard = Some(now);
-        self.ask = None;
-        if let Some(line) = self.lines.iter_mut().find(|line| line.id == id) {
-            line.lively_at = now;
-            line.boot = Some(boot);
+        self.request = None;
+        if let Some(open) = self.connections.iter_mut().find(|open| open.id == id) {
+            open.active_at = now;
+            open.boot = Some(boot);
         }
     }
 
-    /// Removes a connection; the boot that spoke last on it.
-    pub(super) fn remove(&mut self, id: LineId) -> Option<BootId> {
-        let index = self.lines.iter().position(|line| line.id == id)?;
-        self.lines.remove(index).boot
+    /// Removes a connection, and returns the boot that last sent on it.
+    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<BootId> {
+        let index = self.connections.iter().position(|open| open.id == id)?;
+        self.connections.remove(index).boot
     }
 
-    /// Remembers a packet that wants an answer.
-    pub(super) fn note_ask(&mut self, at: Nanos, to: &Identity, packet: &Packet) {
+    /// Remembers a packet that expects a reply, in place of any earlier one.
+    pub(super) fn track_request(&mut self, at: Nanos, to: &Identity, packet: &Packet) {
         let (to, packet) = (to.clone(), packet.clone());
-        self.ask = Some(Ask {
+        self.request = Some(PendingRequest {
             at,
             to,
             packet,
-            asked_again: false,
+            is_resent: false,
         });
     }
 
-    /// What may be asked again because its connection is lost.
-    pub(super) fn take_ask(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
-        let ask = self.ask.take()?;
-        let is_fresh = now.saturating_sub(ask.at) < PROBE_PERIOD.into();
-        is_fresh.then_some((ask.to, ask.packet))
+    /// Takes the unanswered request after a lost connection, unless its probe period is over.
+    pub(super) fn take_request(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
+        let request = self.request.take()?;
+        let is_fresh = now.saturating_sub(request.at) < PROBE_PERIOD.into();
+        is_fresh.then_some((request.to, request.packet))
     }
 
-    /// What was not answered within a probe's round trip; told once.
-    pub(super) fn take_late_ask(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
-        if self.ask_is_late_at()? > now {
+    /// Returns the request, once, if it has had no reply within [`PROBE_RTT`].
+    pub(super) fn take_overdue_request(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
+        if self.request_deadline()? > now {
             return None;
         }
-        let ask = self.ask.as_mut()?;
-        ask.asked_again = true;
-        Some((ask.to.clone(), ask.packet.clone()))
+        let request = self.request.as_mut()?;
+        request.is_resent = true;
+        Some((request.to.clone(), request.packet.clone()))
     }
 
-    pub(super) fn ask_is_late_at(&self) -> Option<Nanos> {
-        let ask = self.ask.as_ref().filter(|ask| !ask.asked_again)?;
-        Some(ask.at.saturating_add(PROBE_RTT.into()))
+    pub(super) fn request_deadline(&self) -> Option<Nanos> {
+        let request = self.request.as_ref().filter(|request| !request.is_resent)?;
+        Some(request.at.saturating_add(PROBE_RTT.into()))
     }
 
     pub(super) fn connection(&self) -> Option<Connection> {
-        self.liveliest().map(|line| line.connection.clone())
+        self.most_active().map(|open| open.connection.clone())
     }
 
-    pub(super) fn close(&self, id: LineId, code: CloseCode) {
-        if let Some(line) = self.lines.iter().find(|line| line.id == id) {
-            code.close(&line.connection);
+    pub(super) fn close(&self, id: ConnectionId, code: CloseCode) {
+        if let Some(open) = self.connections.iter().find(|open| open.id == id) {
+            code.close(&open.connection);
         }
     }
 
-    pub(super) fn close_saying(&self, id: LineId, code: CloseCode, words: &'static str) {
-        if let Some(line) = self.lines.iter().find(|line| line.id == id) {
-            code.close_saying(&line.connection, words);
+    pub(super) fn close_saying(&self, id: ConnectionId, code: CloseCode, reason: &'static str) {
+        if let Some(open) = self.connections.iter().find(|open| open.id == id) {
+            code.close_saying(&open.connection, reason);
         }
     }
 
     pub(super) fn close_all(&self, code: CloseCode) {
-        for line in &self.lines {
-            code.close(&line.connection);
+        for open in &self.connections {
+            code.close(&open.connection);
         }
     }
 
-    /// One line for each time that a node stops being reachable, unless that is `expected`: waiting cures it,
-    /// or this node is leaving.
-    pub(super) fn tell(&mut self, node: &NodeId, expected: bool, error: &impl std::fmt::Display) {
-        if expected || self.told {
-            tracing::debug!(node_id = %node, %error, "a member was not reached");
+    /// Warns once per outage. Failures that are `expected` (transient, or while leaving) are logged at debug
+    /// level.
+    pub(super) fn log_failure(
+        &mut self,
+        node: &NodeId,
+        expected: bool,
+        error: &impl std::fmt::Display,
+    ) {
+        if expected || self.has_warned {
+            tracing::debug!(node_id = %node, %error, "cannot reach a member");
         } else {
-            self.told = true;
+            self.has_warned = true;
             tracing::warn!(node_id = %node, %error, "a member takes no gossip from this node");
         }
     }
 
-    fn liveliest(&self) -> Option<&OpenLine> {
-        self.lines
+    fn most_active(&self) -> Option<&OpenConnection> {
+        self.connections
             .iter()
-            .max_by_key(|line| (line.lively_at, line.id))
+            .max_by_key(|open| (open.active_at, open.id))
     }
 }
 
-impl OpenLine {
+impl OpenConnection {
     fn is_older(&self, now: Nanos, age: Nanos) -> bool {
         now.saturating_sub(self.opened_at) >= age
     }
 
-    /// Sends a packet; `false` if the connection is gone.
+    /// Sends a packet. Returns `false` if the connection is lost.
     fn send(&self, packet: &Packet) -> bool {
         match self.connection.send_datagram(packet.bytes.clone()) {
             Ok(()) => true,
             Err(SendDatagramError::ConnectionLost(_)) => false,
             Err(error) => {
-                tracing::debug!(%error, "a gossip packet was not sent");
+                tracing::debug!(%error, "cannot send a gossip packet");
                 true
             }
         }
