@@ -1,4 +1,6 @@
-//! Wakes the node's maintenance task, which sleeps while the node is idle.
+//! Wakes the maintenance task, which sleeps while the node is idle, and shares the slack that it measures.
+//!
+//! Slack is the time that a node adds to its failure detection timeouts while it is overloaded itself.
 
 use std::{
     pin::pin,

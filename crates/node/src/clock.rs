@@ -1,10 +1,9 @@
-//! The clock: monotonic nanoseconds since its origin, and wall time as an offset from them.
+//! The node's clock: monotonic nanoseconds since an origin, and wall time as an offset from that origin.
 //!
-//! It does not start at its origin but [`BEFORE`] after it: counts that come from other nodes may be older than
-//! this process, and must have an instant of this clock.
+//! The origin lies [`ORIGIN_OFFSET`] before the process start, so that older counts from other nodes have a
+//! valid timestamp.
 //!
-//! The only file that asks what time it is. Tokio's clock is the system's in production and the
-//! paused one in the simulator.
+//! No other file reads the time. Tokio's clock is the system's in production, and virtual in the simulator.
 
 use std::{
     sync::{
@@ -18,13 +17,13 @@ use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::time::Instant;
 use tollgate_limit::Nanos;
 
-/// How long before its start a clock has its origin: longer than the longest window.
-pub(crate) const BEFORE: Duration = Duration::from_secs(11 * 366 * 24 * 3600);
+/// The time from a clock's origin to its start. It exceeds the longest window.
+pub(crate) const ORIGIN_OFFSET: Duration = Duration::from_secs(11 * 366 * 24 * 3600);
 
 /// A smaller difference from the system's wall clock is taken for measurement error.
 const TOLERANCE_MILLIS: u64 = 20;
 
-/// What time it is.
+/// A source of monotonic time and wall time.
 pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
     /// Monotonic time since the clock's origin; never goes back.
     fn now(&self) -> Nanos;
@@ -44,10 +43,10 @@ pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
     }
 }
 
-/// Tokio's clock.
+/// A [`Clock`] based on tokio's clock.
 #[derive(Clone, Debug)]
 pub struct TokioClock {
-    /// What [`BEFORE`] after the origin is on tokio's clock.
+    /// The instant at which this clock was created.
     start: Instant,
     /// Shared by all clones.
     unix_millis_at_origin: Arc<AtomicU64>,
@@ -62,7 +61,9 @@ impl TokioClock {
     pub fn new(unix_millis: u64) -> Self {
         Self {
             start: Instant::now(),
-            unix_millis_at_origin: Arc::new(unix_millis.saturating_sub(millis(BEFORE)).into()),
+            unix_millis_at_origin: Arc::new(
+                unix_millis.saturating_sub(millis(ORIGIN_OFFSET)).into(),
+            ),
             is_system: false,
         }
     }
@@ -82,8 +83,8 @@ impl TokioClock {
         since_epoch().as_secs()
     }
 
-    /// Unix time in seconds for what others have dated: the system's as it is now, which may have been put right since
-    /// the start.
+    /// Unix time in seconds, for validating certificates. A system clock reads the current wall time, which
+    /// may have been corrected since the start.
     pub(crate) fn calendar_seconds(&self) -> u64 {
         if self.is_system {
             Self::system_unix_seconds()
@@ -116,10 +117,10 @@ impl TokioClock {
         Nanos::from_millis(self.unix_millis_at_origin())
     }
 
-    /// The instant of tokio's clock that `at` is, for its timers.
+    /// Converts `at` to an instant for tokio's timers.
     #[must_use]
     pub fn instant(&self, at: Nanos) -> Instant {
-        let since = Duration::from(at).saturating_sub(BEFORE);
+        let since = Duration::from(at).saturating_sub(ORIGIN_OFFSET);
         self.start.checked_add(since).unwrap_or(self.start)
     }
 }
@@ -128,7 +129,7 @@ impl Clock for TokioClock {
     #[expect(clippy::disallowed_methods, reason = "this is the clock")]
     fn now(&self) -> Nanos {
         let since = Instant::now().saturating_duration_since(self.start);
-        since.saturating_add(BEFORE).into()
+        since.saturating_add(ORIGIN_OFFSET).into()
     }
 
     fn unix_millis_at_origin(&self) -> u64 {
@@ -147,7 +148,7 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Wall time as it is now: certificates are dated by others.
+/// Gives rustls and quinn the current wall time.
 #[derive(Debug)]
 pub(crate) struct ClockTime(TokioClock);
 
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_put_right_after_the_start_dates_certificates() {
+    fn certificates_are_validated_with_the_corrected_wall_clock() {
         let hour_ago = millis(since_epoch()) - 3_600_000;
         let behind = TokioClock {
             is_system: true,

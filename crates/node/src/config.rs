@@ -1,4 +1,5 @@
-//! What a node is told at its start, checked and typed. Files and arguments are the program's affair.
+//! A node's validated settings and its injected environment. The binary parses files and arguments into
+//! these.
 
 pub(crate) mod timeouts;
 
@@ -22,21 +23,21 @@ pub struct NodeConfig {
     pub node: NodeId,
     /// Its share of slots relative to the others', at least 1.
     pub weight: u8,
-    /// Where peers reach this node (what gossip tells; the socket is handed in).
+    /// The address that gossip advertises to peers. The socket itself is in [`Surroundings`].
     pub peer_address: SocketAddr,
-    /// Where this node's HTTP interface listens (what gossip tells).
+    /// The address of the HTTP API that gossip advertises.
     pub api_address: SocketAddr,
-    /// Where other members may be found. Empty: this node is the cluster's first.
+    /// The addresses at which to find other members. If it is empty, this node starts a new cluster.
     pub seeds: Vec<Seed>,
-    /// The largest generation that this node is known to have had; 0 if none is known.
+    /// The highest known generation of this node's earlier runs, or 0.
     pub last_generation: u64,
-    /// The counters' memory, in bytes.
+    /// The memory limit of the counters, in bytes.
     pub max_memory_bytes: u64,
     /// Whether checks may bring their own limit.
     pub inline_limits: InlineLimits,
     /// Who may use the client protocol over QUIC.
     pub clients: Clients,
-    /// How long things may take.
+    /// The timeouts.
     pub timeouts: Timeouts,
 }
 
@@ -51,7 +52,7 @@ pub struct NodeOptions {
     pub dns_ttl: Option<Duration>,
 }
 
-/// Where another member may be found.
+/// An address at which to find another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seed {
     /// An address.
@@ -68,16 +69,16 @@ pub enum Seed {
 /// Whether checks may bring their own limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InlineLimits {
-    /// They may.
+    /// Inline limits are accepted.
     Allow,
-    /// They are refused.
+    /// Inline limits are rejected.
     Refuse,
 }
 
 /// Who may use the client protocol over QUIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clients {
-    /// Nobody.
+    /// The protocol is disabled.
     Off,
     /// Holders of a client certificate of this cluster.
     Certificate,
@@ -85,30 +86,30 @@ pub enum Clients {
     Open,
 }
 
-/// What a node gets from outside: everything that differs between production and simulation.
+/// A node's environment: everything that differs between production and the simulator.
 #[derive(Debug)]
 pub struct Surroundings {
-    /// What time it is.
+    /// The clock.
     pub clock: TokioClock,
-    /// The UDP socket, bound.
+    /// The bound UDP socket.
     pub socket: Arc<dyn quinn::AsyncUdpSocket>,
-    /// Timers and tasks of quinn.
+    /// The runtime for quinn's timers and tasks.
     pub runtime: Arc<dyn quinn::Runtime>,
-    /// All randomness of the node comes from this; logged at start.
+    /// The seed of all the node's randomness.
     pub seed: u64,
-    /// Where control runs.
+    /// Where the control task runs.
     pub control: ControlHost,
     /// Looks up the names of seeds.
     pub resolver: Arc<dyn Resolve>,
-    /// Takes the spans of checks that are part of recorded traces; without it none are made.
+    /// Receives the spans of traced checks. If it is `None`, no spans are created.
     pub spans: Option<mpsc::Sender<Span>>,
 }
 
-/// Where control (gossip, membership) runs.
+/// Where the control task (gossip and membership) runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControlHost {
-    /// On a thread of its own: it must not wait behind checks.
+    /// On its own thread, so that checks cannot delay it.
     OwnThread,
-    /// On the runtime that the node is started on: the simulator's.
+    /// On the runtime that starts the node, as in the simulator.
     Shared,
 }

@@ -1,4 +1,4 @@
-//! Looking up the names of seeds.
+//! The DNS resolver for the names of seeds.
 //!
 //! The caller provides the resolver, so that the simulator can use its own.
 
@@ -9,7 +9,7 @@ pub const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most addresses of one name that the program uses to detect its own address.
 pub const MAX_ADDRESSES: usize = 16;
 
-/// A look-up under way.
+/// A lookup in progress.
 pub type LookUp<'a> = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'a>>;
 
 /// Finds the addresses of a name.

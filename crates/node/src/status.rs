@@ -1,4 +1,7 @@
-//! This node's [`MemberStatus`], and the latest one from each peer.
+//! Holds this node's [`MemberStatus`] and the latest one from each peer.
+//!
+//! A status carries what gossip does not, such as the release, the zone, trusted CAs, missing voters and lost
+//! slots. Nodes send it directly to each peer.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,14 +15,14 @@ use tollgate_wire::{
 
 use crate::{credentials::Credentials, lost_slots::LostSlots, view::View};
 
-/// The statuses of this many former or future members are kept.
-const MAX_STRANGERS: usize = 64;
+/// The most statuses that are kept of nodes outside the current view.
+const MAX_NON_MEMBERS: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct StatusBoard {
     own: Mutex<MemberStatus>,
     peers: Mutex<BTreeMap<NodeId, MemberStatus>>,
-    /// Voters to forget at the next count.
+    /// The voters that an operator has removed, until the next quorum count.
     forgotten: Mutex<Vec<NodeId>>,
     lost: Arc<LostSlots>,
 }
@@ -49,7 +52,7 @@ impl StatusBoard {
         status
     }
 
-    /// Returns whether this node's identity has changed.
+    /// Updates this node's status from a new view. Returns whether its identity has changed.
     pub(crate) fn handle_view(&self, view: &View) -> bool {
         let mut own = self.own.lock();
         let joining = view.members.iter().filter(|it| it.phase == Phase::Joining);
@@ -63,7 +66,7 @@ impl StatusBoard {
         (own.issuer, own.trusted) = (issuer, trusted);
     }
 
-    /// Returns whether the list has changed.
+    /// Sets the voters that this node cannot reach. Returns whether the list has changed.
     pub(crate) fn set_missing(&self, mut missing: Vec<NodeId>) -> bool {
         missing.truncate(MemberStatus::MAX_VOTERS);
         let mut own = self.own.lock();
@@ -79,7 +82,7 @@ impl StatusBoard {
         self.forget(std::mem::take(&mut status.forgotten));
         status.joining = Vec::new();
         let mut peers = self.peers.lock();
-        if peers.len() >= view.members.len() + MAX_STRANGERS {
+        if peers.len() >= view.members.len() + MAX_NON_MEMBERS {
             peers.retain(|node, _| view.member(node).is_some());
         }
         peers.insert(status.identity.node.clone(), status);
@@ -95,7 +98,7 @@ impl StatusBoard {
         std::mem::take(&mut *self.forgotten.lock())
     }
 
-    /// Reads the status of this process of a member, if it has sent one.
+    /// Reads a member's status, if its current boot has sent one.
     pub(crate) fn read<T>(
         &self,
         member: &Identity,

@@ -6,25 +6,25 @@ pub(crate) mod spans;
 
 use tollgate_limit::Nanos;
 
-/// How long a line is not told again.
-const QUIET: Nanos = Nanos::from_millis(60_000);
+/// The minimum time between two log lines of one kind.
+const LOG_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
-/// Whether one line is due.
+/// Limits a recurring log line to once a minute.
 #[derive(Debug, Default)]
 pub(crate) struct OnceAMinute {
     last: Option<Nanos>,
 }
 
 impl OnceAMinute {
-    /// `true` at first and again [`QUIET`] after it was last `true`.
+    /// Returns whether to log now: on the first call, and then once per [`LOG_INTERVAL`].
     pub(crate) fn is_due(&mut self, now: Nanos) -> bool {
-        let quiet = self
+        let is_throttled = self
             .last
-            .is_some_and(|last| now.saturating_sub(last) < QUIET);
-        if !quiet {
+            .is_some_and(|last| now.saturating_sub(last) < LOG_INTERVAL);
+        if !is_throttled {
             self.last = Some(now);
         }
-        !quiet
+        !is_throttled
     }
 }
 

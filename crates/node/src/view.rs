@@ -1,4 +1,4 @@
-//! What control publishes and checks read: one immutable picture of the cluster.
+//! The immutable snapshot of the cluster that the control task publishes and checks read.
 
 use std::sync::Arc;
 
@@ -9,18 +9,18 @@ use tollgate_wire::identity::{BootId, Identity, Phase};
 /// The cluster as this node sees it.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// Who owns which slot: the active members.
+    /// The assignment of slots to the active members.
     pub placement: Arc<Placement>,
     /// This node in the placement; `None` while it is not active.
     pub own: Option<MemberIndex>,
     /// This node's identity as it is gossiped now, with its phase.
     pub identity: Identity,
-    /// All other members known, whatever their phase, by name.
+    /// All other members in any phase, sorted by id.
     pub members: Arc<[Identity]>,
 }
 
 impl View {
-    /// The boot of a member of the placement; `None` for this node, or one that is not known.
+    /// The boot of a member of the placement; `None` for this node or an unknown member.
     pub(crate) fn boot_of(&self, member: MemberIndex) -> Option<BootId> {
         Some(self.member(self.placement.member(member)?)?.boot)
     }
@@ -60,12 +60,12 @@ impl View {
     }
 }
 
-/// What distinguishes two views for a node that is joining or leaving.
+/// The parts of a view that matter to a node that is joining or leaving, for cheap comparison.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ViewStamp {
     generation: u64,
     placement: u64,
-    /// The other members; in a cold start, only those that are leaving.
+    /// The number of other members; while the placement is empty, only of those that are leaving.
     members: usize,
 }
 

@@ -1,22 +1,21 @@
-//! Derives the timeouts of forwarded checks from measured round trips.
+//! A node's timeouts, and how those of forwarded checks follow the measured round trips.
 
 use std::time::Duration;
 
 use tollgate_limit::Nanos;
 use tollgate_wire::peer::Way;
 
-/// What is kept of a check's deadline for its answer, when nobody is waited for any more: a timer of the runtime
-/// fires up to a millisecond late.
-const ANSWERING: Duration = Duration::from_millis(2);
+/// The part of a check's deadline that is reserved for responding, since a timer can fire a millisecond late.
+const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
 /// Allows for timer granularity and processing at both ends.
 const MARGIN: Duration = Duration::from_millis(4);
 /// An adaptive wait for the owner leaves this much of the deadline to a standby on this node.
 pub(crate) const LOCAL_FAILOVER: Duration = Duration::from_millis(2);
 
-/// How long things may take.
+/// A node's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// A check is answered within this.
+    /// The maximum time to answer a check.
     pub check_deadline: Duration,
     /// How long to wait for the owner. May be [`Self::ADAPTIVE`].
     pub forward: Duration,
@@ -24,7 +23,7 @@ pub struct Timeouts {
     pub standby: Duration,
     /// How long a joining node looks for others.
     pub join: Duration,
-    /// How long a connection is used; then another one takes its place, with the certificates of that time.
+    /// The maximum age of a connection. Its replacement uses the certificates that are current then.
     pub connection_age: Duration,
 }
 
@@ -42,10 +41,11 @@ impl Timeouts {
         }
     }
 
-    /// How long a check, or a change of a counter, waits for others at most: of a short deadline three quarters.
+    /// How long a check or an adjustment may wait for other nodes: the deadline less [`RESPONSE_RESERVE`],
+    /// but at least three quarters of it.
     pub(crate) fn longest_wait(&self) -> Nanos {
-        let answering = ANSWERING.min(self.check_deadline / 4);
-        self.check_deadline.saturating_sub(answering).into()
+        let reserve = RESPONSE_RESERVE.min(self.check_deadline / 4);
+        self.check_deadline.saturating_sub(reserve).into()
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn timeout(timeouts: &Timeouts, way: Way, round_trip: Nanos, budget: 
     let defaults = Timeouts::default();
     let (configured, default) = match way {
         Way::Owner | Way::Relayed { .. } => (timeouts.forward, defaults.forward),
-        // Only the fallback comes after it, so it may have all that the owner has left.
+        // Only the fallback follows, so the standby may use all the time that the owner leaves.
         Way::Standby { .. } => (
             timeouts.standby,
             Duration::from(defaults.longest_wait()) - defaults.forward,

@@ -1,8 +1,7 @@
-//! The keys that this node is asked for most, by name: counters know hashes alone.
+//! Finds the most frequently checked keys by sampling, and keeps their names: the store has only hashes.
 //!
-//! A sample of the checks is looked at, of many a smaller part, so that it costs the same however many there are.
-//! What is told covers the last one to two [`PERIOD`]s. Invariant: a check that is not looked at pays one load and one
-//! multiplication.
+//! The sampling rate falls as the load rises, so the cost stays constant. A report covers the last one to two
+//! [`PERIOD`]s. An unsampled check costs one atomic load and one multiplication.
 
 #[cfg(test)]
 mod tests;
@@ -19,17 +18,17 @@ use tollgate_limit::{
     Subject,
 };
 
-/// How long is counted before counting starts anew.
+/// The length of a counting period.
 const PERIOD: Nanos = Nanos::from_millis(10_000);
-/// About so many checks are looked at in a period.
-const LOOKED_AT: u64 = 4_096;
-/// Of a key's name so many characters of each value are kept.
-const MOST_CHARS: usize = 64;
+/// The target number of samples in a period.
+const SAMPLES_PER_PERIOD: u64 = 4_096;
+/// The most characters that are kept of each attribute value.
+const MAX_VALUE_CHARS: usize = 64;
 
 /// Counts a sample of checks by key.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
-    /// One of so many checks is looked at: a power of two.
+    /// One check in this many is sampled. A power of two.
     stride: AtomicU64,
     periods: Mutex<Periods>,
 }
@@ -37,40 +36,40 @@ pub(crate) struct HotKeys {
 #[derive(Debug, Default)]
 struct Periods {
     since: Nanos,
-    /// Checks that were looked at since, or since the stride grew.
-    looked_at: u64,
+    /// The samples since the period began or the stride last grew.
+    samples: u64,
     current: Sketch,
     last: Sketch,
-    /// When the last one began.
+    /// The start of the previous period.
     last_since: Nanos,
 }
 
-/// A check that is looked at: the names of its keys.
+/// A sampled check, with the names of its keys.
 pub(crate) struct Sample {
     names: SmallVec<[(KeyHash, String); 2]>,
-    /// Of so many checks it is one.
+    /// The number of checks that it represents.
     weight: u64,
 }
 
-/// A key that is asked for often.
+/// A frequently checked key.
 #[derive(Clone, Debug)]
 pub struct HotKey {
     /// Its limit.
     pub limit: Arc<Limit>,
-    /// The attributes that it is counted by, `name=value` and more; long values are cut.
+    /// Its key attributes as comma-separated `name=value` pairs. Long values are truncated.
     pub name: String,
-    /// Checks of it, about.
+    /// The estimated number of checks.
     pub checks: u64,
-    /// Of these, refused by this limit.
+    /// The estimated number of those that this limit refused.
     pub refused: u64,
 }
 
-/// The keys that a node was asked for most.
+/// A node's most frequently checked keys.
 #[derive(Clone, Debug, Default)]
 pub struct HotReport {
-    /// How long was counted.
+    /// The time that the report covers.
     pub length: Nanos,
-    /// The most asked for first.
+    /// The keys, most frequent first.
     pub keys: Vec<HotKey>,
 }
 
@@ -84,7 +83,7 @@ impl Default for HotKeys {
 }
 
 impl HotKeys {
-    /// Whether the check of that number is looked at, and what it is called then.
+    /// Returns a sample if the check with this sequence number is selected.
     pub(crate) fn sample(
         &self,
         number: u64,
@@ -119,22 +118,22 @@ impl HotKeys {
     /// How many checks the one with this number stands for; `None` if it is not sampled.
     fn weight(&self, number: u64) -> Option<u64> {
         let weight = self.stride.load(Ordering::Relaxed);
-        // Not each so many-th: clients ask in turn, too.
+        // Hash the number: taking every nth check would alias with clients that rotate through their keys.
         let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         (mixed & weight.wrapping_sub(1) == 0).then_some(weight)
     }
 
-    /// What became of one that is looked at.
+    /// Counts a sampled check and its outcome.
     pub(crate) fn record(&self, now: Nanos, sample: Sample, decision: &Decision) {
         let Sample { names, weight } = sample;
         let mut periods = self.periods.lock();
-        periods.turn(now, &self.stride);
+        periods.rotate(now, &self.stride);
         for (key, name) in names {
             let mut limits = decision.limits.iter();
             let Some(limit) = limits.find(|limit| limit.key == key) else {
                 continue;
             };
-            periods.current.add(Counted {
+            periods.current.add(KeyCount {
                 key,
                 limit: Arc::clone(&limit.limit),
                 name,
@@ -146,29 +145,29 @@ impl HotKeys {
                 },
             });
         }
-        periods.looked_at = periods.looked_at.saturating_add(1);
-        if periods.looked_at > LOOKED_AT {
-            periods.looked_at = 0;
+        periods.samples = periods.samples.saturating_add(1);
+        if periods.samples > SAMPLES_PER_PERIOD {
+            periods.samples = 0;
             self.stride
                 .store(weight.saturating_mul(2), Ordering::Relaxed);
         }
     }
 
-    /// The keys that were asked for most.
+    /// The most frequent keys of the current and the previous period.
     pub(crate) fn report(&self, now: Nanos) -> HotReport {
         let mut periods = self.periods.lock();
-        periods.turn(now, &self.stride);
+        periods.rotate(now, &self.stride);
         let mut both = periods.last.clone();
-        for counted in periods.current.keys() {
-            both.add(counted.clone());
+        for entry in periods.current.keys() {
+            both.add(entry.clone());
         }
         let length = now.saturating_sub(periods.last_since);
         drop(periods);
-        let keys = both.keys().iter().map(|counted| HotKey {
-            limit: Arc::clone(&counted.limit),
-            name: counted.name.clone(),
-            checks: counted.checks,
-            refused: counted.refused,
+        let keys = both.keys().iter().map(|entry| HotKey {
+            limit: Arc::clone(&entry.limit),
+            name: entry.name.clone(),
+            checks: entry.checks,
+            refused: entry.refused,
         });
         let mut keys: Vec<_> = keys.collect();
         keys.sort_by(|one, other| {
@@ -183,27 +182,26 @@ impl HotKeys {
 
 impl Periods {
     /// Begins a new period if the current one is over.
-    fn turn(&mut self, now: Nanos, stride: &AtomicU64) {
+    fn rotate(&mut self, now: Nanos, stride: &AtomicU64) {
         let length = now.saturating_sub(self.since);
         if length < PERIOD {
             return;
         }
         let current = std::mem::take(&mut self.current);
-        let many = current.total() / LOOKED_AT;
-        // A power of two at least as large.
+        let many = current.total() / SAMPLES_PER_PERIOD;
         let next = many.checked_next_power_of_two().unwrap_or(1).max(1);
         stride.store(next, Ordering::Relaxed);
-        let is_just_over = length < PERIOD.saturating_add(PERIOD);
-        (self.last, self.last_since) = if is_just_over {
+        let is_adjacent = length < PERIOD.saturating_add(PERIOD);
+        (self.last, self.last_since) = if is_adjacent {
             (current, self.since)
         } else {
             (Sketch::default(), now)
         };
-        (self.since, self.looked_at) = (now, 0);
+        (self.since, self.samples) = (now, 0);
     }
 }
 
-/// What a key is called: the attributes that the limit counts by.
+/// A key's display name, from the attributes that its limit counts by.
 fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
     let mut name = String::new();
     for (attribute, value) in limit.display_key(attributes) {
@@ -219,7 +217,7 @@ fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
                 it
             }
         });
-        name.extend(chars.by_ref().take(MOST_CHARS));
+        name.extend(chars.by_ref().take(MAX_VALUE_CHARS));
         if chars.next().is_some() {
             name.push('…');
         }
@@ -227,12 +225,12 @@ fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
     name
 }
 
-/// Keys that are held.
-const MOST_KEYS: usize = 128;
+/// The capacity of a [`Sketch`].
+const MAX_KEYS: usize = 128;
 
-/// One key, and how often it came.
+/// A key and its counts.
 #[derive(Clone, Debug)]
-struct Counted {
+struct KeyCount {
     key: KeyHash,
     limit: Arc<Limit>,
     name: String,
@@ -241,42 +239,46 @@ struct Counted {
     refused: u64,
 }
 
-/// The most frequent keys.
+/// A top-k summary in fixed memory: the Space-Saving algorithm of Metwally, Agrawal and El Abbadi (2005).
+///
+/// Any key with more than `1 / MAX_KEYS` of the total is present, and no key is overcounted by more than that
+/// share.
 #[derive(Clone, Debug, Default)]
 struct Sketch {
-    keys: Vec<Counted>,
+    keys: Vec<KeyCount>,
     total: u64,
 }
 
 impl Sketch {
-    /// Adds what came.
-    fn add(&mut self, counted: Counted) {
-        self.total = self.total.saturating_add(counted.checks);
+    /// Adds to a key's counts. If the sketch is full, a new key replaces the rarest one and inherits its
+    /// checks.
+    fn add(&mut self, entry: KeyCount) {
+        self.total = self.total.saturating_add(entry.checks);
         let mut known = self.keys.iter_mut();
-        if let Some(known) = known.find(|known| known.key == counted.key) {
-            known.checks = known.checks.saturating_add(counted.checks);
-            known.refused = known.refused.saturating_add(counted.refused);
+        if let Some(known) = known.find(|known| known.key == entry.key) {
+            known.checks = known.checks.saturating_add(entry.checks);
+            known.refused = known.refused.saturating_add(entry.refused);
             return;
         }
-        if self.keys.len() < MOST_KEYS {
-            self.keys.push(counted);
+        if self.keys.len() < MAX_KEYS {
+            self.keys.push(entry);
             return;
         }
         if let Some(least) = self.keys.iter_mut().min_by_key(|known| known.checks) {
-            *least = Counted {
-                checks: least.checks.saturating_add(counted.checks),
-                ..counted
+            *least = KeyCount {
+                checks: least.checks.saturating_add(entry.checks),
+                ..entry
             };
         }
     }
 
-    /// All that was added.
+    /// The sum of all checks that were added.
     const fn total(&self) -> u64 {
         self.total
     }
 
-    /// What is held, in no order.
-    fn keys(&self) -> &[Counted] {
+    /// The tracked keys, unordered.
+    fn keys(&self) -> &[KeyCount] {
         &self.keys
     }
 }

@@ -1,12 +1,12 @@
-//! What the data plane counts for its metrics: atomics that the check path raises.
+//! The atomic counters and histograms behind the data plane's metrics.
 //!
-//! Relaxed: each number is exact, two read together may be one event apart.
+//! All accesses are relaxed: each value is exact, but two values read together may be one event apart.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollgate_limit::Nanos;
 
-/// Upper bounds of the buckets of forward latencies, in microseconds; above the last is one more.
+/// The upper bounds of the buckets of forwarding latency, in microseconds. A final bucket has no bound.
 pub const LATENCY_BOUNDS_MICROS: [u64; 14] = [
     50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000,
     1_000_000,
@@ -33,12 +33,12 @@ pub(crate) struct Latencies {
     sum_nanos: AtomicU64,
 }
 
-/// A reading of a histogram of latencies.
+/// A snapshot of a latency histogram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LatencyReading {
     /// Latencies in each bucket of [`LATENCY_BOUNDS_MICROS`], and above the last; not cumulative.
     pub buckets: [u64; LATENCY_BOUNDS_MICROS.len() + 1],
-    /// The sum of all, in nanoseconds.
+    /// The sum of all latencies, in nanoseconds.
     pub sum_nanos: u64,
 }
 
@@ -60,25 +60,25 @@ impl Latencies {
     }
 }
 
-/// What one node counts on its data plane.
+/// The node-wide counters.
 #[derive(Debug, Default)]
 pub(crate) struct NodeCounters {
     /// Checks of peers that this node decided.
     pub(crate) decided_for_peers: Counter,
-    /// Checks of peers that were answered from what was decided before.
+    /// Duplicate checks from peers that were answered with the earlier decision.
     pub(crate) repeated: Counter,
-    /// Checks of peers whose key is not this node's.
+    /// Checks from peers for keys that this node does not own.
     pub(crate) not_owner: Counter,
-    /// Checks that were relayed to who decides, as a standby or after a slot was handed over.
+    /// Checks that this node relayed, as a standby or after a handoff.
     pub(crate) relayed: Counter,
-    /// Checks that were decided on a copy.
+    /// Checks that this node decided from a replica.
     pub(crate) decided_as_standby: Counter,
-    /// Checks that waited while this node was paused.
+    /// Checks that were rejected because they had waited too long, as during a pause.
     pub(crate) too_late: Counter,
-    /// Pauses noticed.
+    /// Detected pauses of this process.
     pub(crate) pauses: Counter,
-    /// Verdicts that admitted although counts may have been missing.
+    /// Admissions that were marked as degraded.
     pub(crate) degraded_admissions: Counter,
-    /// Charges given back at their owner.
+    /// Rollbacks that this node applied for peers.
     pub(crate) given_back: Counter,
 }

@@ -1,8 +1,7 @@
-//! Spans of checks that are part of a recorded trace: one at the node that is asked, and one below it at each node that
-//! decides for it or passes it on.
+//! Creates the spans of traced checks: one on the entry node, and a child on each node that decides or
+//! relays.
 //!
-//! Knows nothing of who takes them. Invariants: without a taker nothing is made; a taker that is slow costs spans and
-//! never a check: at most [`MAX_SPANS`] wait.
+//! Invariants: no span is created without an exporter; a slow exporter loses spans and never delays a check.
 
 use std::{
     num::NonZeroU64,
@@ -14,46 +13,46 @@ use tollgate_limit::{DecidedBy, Decision, Nanos, TraceContext, Verdict};
 
 use crate::clock::{Clock, TokioClock};
 
-/// Spans that may wait for their taker.
+/// The capacity of the queue to the exporter.
 pub const MAX_SPANS: usize = 4_096;
 
-/// What one node did for a check.
+/// One node's work on a traced check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The trace, and this span's own id.
     pub context: TraceContext,
-    /// The span that asked for it.
+    /// The parent span's id.
     pub parent: NonZeroU64,
-    /// What was done.
+    /// The operation.
     pub did: Did,
-    /// When it began, in nanoseconds of Unix time.
+    /// The start, in nanoseconds of Unix time.
     pub since: u64,
-    /// When it ended.
+    /// The end, in nanoseconds of Unix time.
     pub until: u64,
     /// Whether the check was admitted.
     pub is_allowed: bool,
 }
 
-/// What a span tells of.
+/// The operation that a span covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Did {
-    /// Answered a check: policy and name of each limit, and who decided it.
+    /// Answered a check as the entry node. Lists each limit as `policy/name`, with its decider.
     Answer(Vec<(String, DecidedBy)>),
-    /// Decided so many limits for a peer, as the owner of their keys or as its standby.
+    /// Decided this many limits for a peer, as owner or standby.
     Decide(usize),
-    /// Passed so many limits of a peer on to another one, that decided.
+    /// Relayed this many limits of a peer's check to another node.
     Relay(usize),
 }
 
-/// Makes spans, if somebody takes them.
+/// Creates spans and sends them to the exporter, if there is one.
 #[derive(Debug)]
 pub(crate) struct Spans {
-    taker: Option<mpsc::Sender<Span>>,
+    exporter: Option<mpsc::Sender<Span>>,
     clock: TokioClock,
     next: AtomicU64,
 }
 
-/// A span that has begun.
+/// A span that has started and not ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenSpan {
     pub(crate) context: TraceContext,
@@ -62,67 +61,67 @@ pub(crate) struct OpenSpan {
 }
 
 impl Spans {
-    /// `seed` is another one for each start of a node.
-    pub(crate) fn new(taker: Option<mpsc::Sender<Span>>, clock: TokioClock, seed: u64) -> Self {
+    /// `seed` must differ for each boot, so that span ids do.
+    pub(crate) fn new(exporter: Option<mpsc::Sender<Span>>, clock: TokioClock, seed: u64) -> Self {
         Self {
-            taker,
+            exporter,
             clock,
             next: AtomicU64::new(seed),
         }
     }
 
-    /// Begins a span below another one; `None` if nobody takes it.
-    pub(crate) fn begin(&self, below: TraceContext, since: Nanos) -> Option<OpenSpan> {
-        self.taker.as_ref()?;
-        // Ids of one node differ since they are a permutation of running numbers (the finalizer of SplitMix64).
+    /// Starts a child of `parent`. Returns `None` if there is no exporter.
+    pub(crate) fn begin(&self, parent: TraceContext, since: Nanos) -> Option<OpenSpan> {
+        self.exporter.as_ref()?;
+        // The SplitMix64 finalizer is a permutation, so a node's ids are unique.
         let mut id = self.next.fetch_add(1, Ordering::Relaxed);
         id = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         id = (id ^ (id >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         Some(OpenSpan {
             context: TraceContext {
-                trace: below.trace,
+                trace: parent.trace,
                 span: NonZeroU64::new(id ^ (id >> 31)).unwrap_or(NonZeroU64::MIN),
             },
-            parent: below.span,
+            parent: parent.span,
             since,
         })
     }
 
-    /// A check was answered.
-    pub(crate) fn answered(&self, begun: OpenSpan, decision: &Decision) {
+    /// Ends the entry node's span.
+    pub(crate) fn answered(&self, open: OpenSpan, decision: &Decision) {
         let limits = decision.limits.iter();
         let limits = limits.map(|it| {
             let (policy, name) = (it.limit.policy(), it.limit.name());
             (format!("{policy}/{name}"), it.decided_by)
         });
-        self.end(begun, Did::Answer(limits.collect()), decision.is_allowed());
+        self.end(open, Did::Answer(limits.collect()), decision.is_allowed());
     }
 
-    /// A peer's check was decided, by this node or by another one.
-    pub(crate) fn decided(&self, begun: OpenSpan, is_relayed: bool, verdicts: &[Verdict]) {
+    /// Ends the span of a peer's check that this node decided or relayed.
+    pub(crate) fn decided(&self, open: OpenSpan, is_relayed: bool, verdicts: &[Verdict]) {
         let did = if is_relayed {
             Did::Relay(verdicts.len())
         } else {
             Did::Decide(verdicts.len())
         };
         let is_allowed = verdicts.iter().all(Verdict::is_allowed);
-        self.end(begun, did, is_allowed);
+        self.end(open, did, is_allowed);
     }
 
-    fn end(&self, begun: OpenSpan, did: Did, is_allowed: bool) {
+    fn end(&self, open: OpenSpan, did: Did, is_allowed: bool) {
         let origin = Nanos::from_millis(self.clock.unix_millis_at_origin());
         let unix = |at: Nanos| origin.saturating_add(at).as_nanos();
         let span = Span {
-            context: begun.context,
-            parent: begun.parent,
+            context: open.context,
+            parent: open.parent,
             did,
-            since: unix(begun.since),
+            since: unix(open.since),
             until: unix(self.clock.now()),
             is_allowed,
         };
-        if let Some(taker) = &self.taker {
-            // One that is slow goes without.
-            drop(taker.try_send(span));
+        if let Some(exporter) = &self.exporter {
+            // The span is dropped if the queue is full.
+            drop(exporter.try_send(span));
         }
     }
 }

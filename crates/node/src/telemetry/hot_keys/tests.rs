@@ -1,4 +1,4 @@
-//! That frequent keys are found, told by name, and forgotten.
+//! Tests that frequent keys are found, named and forgotten.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,14 +7,14 @@ use tollgate_limit::{
     Attributes, Call, Cost, Fallback, HashKey, KeyHash, Limit, Mode, Nanos, Question, Subject,
 };
 
-use super::{Counted, LOOKED_AT, MOST_KEYS, PERIOD, Sketch};
+use super::{KeyCount, MAX_KEYS, PERIOD, SAMPLES_PER_PERIOD, Sketch};
 use crate::node::{
     Node,
     tests::cluster::{Cluster, limit},
 };
 
-fn counted(number: u8, limit: &Arc<Limit>) -> Counted {
-    Counted {
+fn entry(number: u8, limit: &Arc<Limit>) -> KeyCount {
+    KeyCount {
         key: KeyHash::from_halves(u64::from(number), 0),
         limit: Arc::clone(limit),
         name: number.to_string(),
@@ -24,7 +24,7 @@ fn counted(number: u8, limit: &Arc<Limit>) -> Counted {
 }
 
 proptest! {
-    /// The two promises of the paper, on streams of up to 256 keys, some of them frequent.
+    /// The two guarantees of Space-Saving, on streams of up to 256 keys, some of them frequent.
     #[test]
     fn frequent_keys_are_held_and_overcounted_by_a_share_at_most(
         stream in prop::collection::vec(prop_oneof![0_u8..8, any::<u8>()], 0..4_000)
@@ -34,11 +34,11 @@ proptest! {
         let mut sketch = Sketch::default();
         let mut exact = BTreeMap::<String, u64>::new();
         for number in &stream {
-            sketch.add(counted(*number, &limit));
+            sketch.add(entry(*number, &limit));
             *exact.entry(number.to_string()).or_default() += 1;
         }
-        let share = sketch.total() / u64::try_from(MOST_KEYS).unwrap();
-        prop_assert!(sketch.keys().len() <= MOST_KEYS);
+        let share = sketch.total() / u64::try_from(MAX_KEYS).unwrap();
+        prop_assert!(sketch.keys().len() <= MAX_KEYS);
         let held: BTreeMap<_, _> = sketch.keys().iter().map(|it| (it.name.clone(), it)).collect();
         for (name, count) in exact {
             match held.get(&name) {
@@ -52,7 +52,7 @@ proptest! {
     }
 }
 
-fn ask(node: &Arc<Node>, now: Nanos, user: &str) {
+fn check(node: &Arc<Node>, now: Nanos, user: &str) {
     let mut attributes = Attributes::new();
     attributes.insert("user", user).unwrap();
     let question = Question {
@@ -69,37 +69,37 @@ fn ask(node: &Arc<Node>, now: Nanos, user: &str) {
 }
 
 #[tokio::test]
-async fn keys_are_told_by_name_and_about_as_often_as_they_were_asked_for() {
+async fn keys_are_reported_by_name_with_approximate_counts() {
     let cluster = Cluster::start(1, vec![limit("user", 1_000, Fallback::Deny)]).await;
     let node = &cluster.nodes[0];
     let now = node.now();
     for _ in 0..300 {
-        ask(node, now, "often");
+        check(node, now, "often");
     }
-    ask(node, now, &"x".repeat(100));
+    check(node, now, &"x".repeat(100));
     let seldom = format!("user={}…", "x".repeat(64));
-    let told = |now| {
+    let reported = |now| {
         let report = node.checker.hot.report(now);
         let keys = report.keys.into_iter();
         let keys = keys.map(|key| (key.name, key.checks, key.refused));
         keys.collect::<Vec<_>>()
     };
     assert_eq!(
-        told(now),
+        reported(now),
         [("user=often".to_owned(), 300, 0), (seldom, 1, 0)]
     );
-    // Far more than are looked at: a sample of them, of which each stands for many.
-    let many = 20 * LOOKED_AT;
+    // With far more checks than samples, the counts are estimates.
+    let many = 20 * SAMPLES_PER_PERIOD;
     for _ in 0..many {
-        ask(node, now, "often");
+        check(node, now, "often");
     }
-    let keys = told(now);
+    let keys = reported(now);
     let (name, checks, refused) = &keys[0];
     assert_eq!(name, "user=often");
-    let close = |told: u64, exact: u64| told.abs_diff(exact) < exact / 10;
+    let close = |reported: u64, exact: u64| reported.abs_diff(exact) < exact / 10;
     assert!(close(*checks, many + 300), "{checks} of {many}");
     assert!(close(*refused, many - 700), "{refused} of {many}");
     // They are forgotten after two periods.
     let after = |periods: u64| now.saturating_add(Nanos::new(periods * PERIOD.as_nanos()));
-    assert!(told(after(1)).len() == 2 && told(after(3)).is_empty());
+    assert!(reported(after(1)).len() == 2 && reported(after(3)).is_empty());
 }
