@@ -7,62 +7,49 @@
 mod leave;
 mod maintenance;
 mod monitor;
-mod relay;
+mod packet_relay;
 mod report;
 mod router;
-mod tasks;
+mod start;
 #[cfg(test)]
 pub(crate) mod tests;
 mod voters;
 
 use std::{
     net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use thiserror::Error;
-use tokio::{
-    runtime::Handle,
-    sync::{Mutex, mpsc, watch},
-};
-use tollgate_cluster::{Switch, cluster_fingerprint};
+use tokio::sync::{Mutex, mpsc, watch};
+use tollgate_cluster::Switch;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, Cost, CounterOperation, KeyHash, KeySpace,
-    Limit, LimitSpec, Nanos, Policies, Question, Receipt, Rule, SlotId, SpecError, StoreConfig,
-    Tally,
+    Limit, LimitSpec, Nanos, Policies, Question, Receipt, Rule, SlotId, Tally,
 };
-use tollgate_wire::{
-    identity::{BootId, Phase},
-    peer::Switches,
-};
+use tollgate_wire::{identity::Phase, peer::Switches};
 
 pub use self::{
     report::{Connectivity, MemberDetails, MemberReport, NodeReport, PeerPath, PeerReport},
+    start::StartError,
     voters::ForgetError,
 };
 use crate::{
     adjustments::{Actions, Adjuster, CounterReading, CounterUnreachable},
-    check::{Checked, Checker, Forwarder, Pipeline, Purpose},
+    check::{Checked, Checker, Purpose},
     clock::{Clock as _, TokioClock},
-    config::{InlineLimits, NodeConfig, NodeOptions, Surroundings},
+    config::{InlineLimits, NodeConfig},
     credentials::Credentials,
     direct_counters::{Counting, DirectCounters},
-    fallback::LocalShares,
-    gossip::{Control, ControlError, ControlStart, first_identity},
+    gossip::Control,
     owner::Owner,
-    peer_server::{Callers, PeerServer},
-    persistence::{Persistence, PersistenceReport, Persister},
+    peer_server::PeerServer,
+    persistence::{PersistenceReport, Persister},
     replication::Pump,
     routes::RouteTable,
-    status::StatusBoard,
-    telemetry::{hot_keys::HotReport, spans::Spans},
+    telemetry::hot_keys::HotReport,
     transport::{
-        Http3Connection, Transport, TransportError,
+        Http3Connection, Transport,
         clients::{AuthorizedStream, ClientStream, ClientStreams},
         tls::TlsError,
     },
@@ -90,226 +77,7 @@ pub struct Node {
     inline_tally: &'static Tally,
 }
 
-/// A node that cannot be started.
-#[derive(Debug, Error)]
-pub enum StartError {
-    /// The endpoint cannot be started.
-    #[error(transparent)]
-    Transport(#[from] TransportError),
-    /// Control cannot be started.
-    #[error(transparent)]
-    Control(#[from] ControlError),
-    /// A limit of the node itself is wrong: a bug.
-    #[error(transparent)]
-    Limit(#[from] SpecError),
-}
-
 impl Node {
-    /// Starts a node on the current runtime.
-    ///
-    /// # Errors
-    /// [`StartError`]: nothing runs.
-    pub fn start(
-        config: NodeConfig,
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-    ) -> Result<Arc<Self>, StartError> {
-        Self::start_with(config, credentials, policies, surroundings, None)
-    }
-
-    /// As [`start`](Self::start), optionally saving and restoring its counters.
-    ///
-    /// # Errors
-    /// [`StartError`]: nothing runs.
-    pub fn start_with(
-        config: NodeConfig,
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-        persistence: Option<Persistence>,
-    ) -> Result<Arc<Self>, StartError> {
-        let workers = Handle::current();
-        Self::start_on(
-            &workers,
-            config,
-            credentials,
-            policies,
-            surroundings,
-            persistence,
-        )
-    }
-
-    /// As [`start_with`](Self::start_with), with QUIC and the checks of peers on `workers`, which may
-    /// have many threads. Replication and handoff stay on the current runtime, which should have one.
-    ///
-    /// # Errors
-    /// [`StartError`]: nothing runs.
-    pub fn start_on(
-        workers: &Handle,
-        config: NodeConfig,
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-        persistence: Option<Persistence>,
-    ) -> Result<Arc<Self>, StartError> {
-        let config = (config, NodeOptions::default());
-        Self::start_with_options(
-            workers,
-            config,
-            credentials,
-            policies,
-            surroundings,
-            persistence,
-        )
-    }
-
-    /// As [`start_on`](Self::start_on), with optional settings.
-    ///
-    /// # Errors
-    /// [`StartError`]: nothing runs.
-    pub fn start_with_options(
-        workers: &Handle,
-        (config, options): (NodeConfig, NodeOptions),
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-        persistence: Option<Persistence>,
-    ) -> Result<Arc<Self>, StartError> {
-        let Surroundings {
-            clock,
-            seed,
-            control: host,
-            ..
-        } = &surroundings;
-        let boot = BootId(StdRng::seed_from_u64(*seed).random());
-        let context = workers.enter();
-        let (transport, accepted) = Transport::start(
-            &credentials,
-            (config.clients, config.timeouts.connection_age),
-            &surroundings,
-        )?;
-        let clients = ClientStreams::start(accepted.clients);
-        drop(context);
-        let mut identity = first_identity(&config, boot, clock);
-        if let Some(zone) = &options.zone {
-            identity.set_zone(zone.id());
-        }
-        let routes = Arc::new(RouteTable::new(identity.clone()));
-        let last_heard = monitor::LinkEvidence {
-            routes: Arc::clone(&routes),
-            activity: Arc::clone(&transport.activity),
-            clock: clock.clone(),
-        };
-        let start = ControlStart {
-            config: Arc::new(config.clone()),
-            identity,
-            transport: Arc::clone(&transport),
-            accepted: accepted.gossip,
-            clock: clock.clone(),
-            seed: *seed,
-            host: *host,
-            resolver: Arc::clone(&surroundings.resolver),
-            last_heard: Arc::new(last_heard),
-        };
-        let control = Control::start_with(start, options.dns_ttl)?;
-        let network = Network {
-            transport,
-            control,
-            routes,
-            clients,
-        };
-        let mut node = Self::assemble(config, &options, boot, policies, network, &surroundings)?;
-        node.server.statuses.set_credentials(&credentials);
-        if let Some(persistence) = persistence {
-            let persister =
-                Persister::start(persistence, &node.owner, *host).map_err(ControlError::from)?;
-            persister.turn(node.now(), &node.view());
-            node.persister = Some(persister);
-        }
-        let node = Arc::new(node);
-        tasks::start(&node, *seed, accepted.peers);
-        Ok(node)
-    }
-
-    fn assemble(
-        config: NodeConfig,
-        options: &NodeOptions,
-        boot: BootId,
-        policies: Arc<Policies>,
-        network: Network,
-        surroundings: &Surroundings,
-    ) -> Result<Self, SpecError> {
-        let (control, routes) = (network.control, network.routes);
-        let clock = surroundings.clock.clone();
-        let store = store_config(&config, &clock, boot);
-        let activity = Arc::clone(&network.transport.activity);
-        let owner = Arc::new(Owner::new(&config, boot, &clock, &store, activity));
-        // A node that is alone decides from its first instant on.
-        owner.handle_view(&control.view());
-        let shares = Arc::new(LocalShares::new(store));
-        let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
-        let server = Arc::new(PeerServer {
-            statuses: status_board(&control, options, &owner),
-            introductions: control.introductions(),
-            owner: Arc::clone(&owner),
-            cluster: config.cluster.clone(),
-            cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
-            policies_fingerprint: AtomicU64::new(policies.fingerprint()),
-            view: control.views(),
-            routes: Arc::clone(&routes),
-            switches: Arc::default(),
-            callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
-            spans: Arc::new(spans),
-            main: Handle::current(),
-        });
-        let adjuster = Arc::new(Adjuster {
-            queue: Arc::default(),
-            owner: Arc::clone(&owner),
-            routes: Arc::clone(&routes),
-            control: control.clone(),
-        });
-        let pump = Arc::new(Pump {
-            owner: Arc::clone(&owner),
-            shares: Arc::clone(&shares),
-            statuses: Arc::clone(&server.statuses),
-            routes: Arc::clone(&routes),
-            control: control.clone(),
-        });
-        let forwarder = Forwarder {
-            owner: Arc::clone(&owner),
-            routes: Arc::clone(&routes),
-            control: control.clone(),
-            timeouts: config.timeouts,
-            cache: Arc::default(),
-            shares,
-        };
-        let inline_tally = &*Box::leak(Box::default());
-        let checker = Arc::new(Checker::new(
-            Pipeline::new(forwarder, Arc::clone(&adjuster.queue), inline_tally),
-            policies,
-            Arc::clone(&server.switches),
-            Arc::clone(&server.spans),
-        ));
-        Ok(Self {
-            actions: Arc::new(Actions::new(&config, &checker, &adjuster)?),
-            direct: Arc::new(DirectCounters::new(&config, &checker, &adjuster)?),
-            transport: network.transport,
-            clients: Mutex::new(network.clients),
-            config,
-            clock,
-            control,
-            routes,
-            owner,
-            checker,
-            server,
-            adjuster,
-            pump,
-            persister: None,
-            inline_tally,
-        })
-    }
-
     /// Decides a check. `now` is a reading of [`Node::now`], one for each batch.
     ///
     /// # Errors
@@ -605,29 +373,5 @@ impl Node {
     /// As [`Self::next_client_stream`], with the client's rights.
     pub async fn next_authorized_stream(&self) -> Option<AuthorizedStream> {
         self.clients.lock().await.next().await
-    }
-}
-
-/// The parts that start before the data plane.
-struct Network {
-    transport: Arc<Transport>,
-    control: Control,
-    routes: Arc<RouteTable>,
-    clients: ClientStreams,
-}
-
-fn status_board(control: &Control, options: &NodeOptions, owner: &Owner) -> Arc<StatusBoard> {
-    let identity = control.view().identity.clone();
-    let lost = Arc::clone(&owner.degradation.lost);
-    Arc::new(StatusBoard::new(identity, options.zone.as_ref(), lost))
-}
-
-fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreConfig {
-    StoreConfig {
-        max_bytes: config.max_memory_bytes,
-        unix_origin: clock.unix_origin(),
-        // A boot id is random, so the numbers of two boots never meet.
-        writer: boot.0,
-        first_permit: boot.0.max(1),
     }
 }

@@ -1,6 +1,6 @@
 //! Whole nodes, over real sockets: forwarding, all-or-nothing across owners, fallback.
 
-mod act;
+mod adjustments;
 pub(crate) mod cluster;
 mod survival;
 
