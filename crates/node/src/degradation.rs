@@ -1,6 +1,8 @@
-//! The rule for `degraded`: another node may be deciding the same key, or has decided it unseen.
+//! Decides when a response is `degraded`: another node may be deciding the same key, or counts may be
+//! missing.
 //!
-//! This is the part that applies to owners and standbys alike. A healthy node reads four atomics.
+//! This covers the conditions that apply to owners and standbys alike. On a healthy node it costs four atomic
+//! reads.
 
 use std::sync::{
     Arc, OnceLock,
@@ -26,7 +28,7 @@ pub(crate) struct Degradation {
 }
 
 impl Degradation {
-    /// Whether a decision of this node on that key is degraded.
+    /// Whether this node's decision on the key is degraded.
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
         if self.is_restoring() && self.awaits_saved(&ask.rule) {
@@ -76,7 +78,8 @@ impl Degradation {
         self.minority_of.store(voters, Ordering::Relaxed);
     }
 
-    /// Marks all responses until then: this node is starved, or shut out by its seeds.
+    /// Marks all decisions as degraded until `until`, for example while this node is starved or refused by
+    /// its seeds.
     pub(crate) fn set_contested(&self, until: Nanos) {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);

@@ -191,8 +191,7 @@ pub(crate) enum Response {
 pub(crate) struct SentRequest {
     /// A retry of the same check reuses this number, so that the peer can deduplicate it.
     pub(crate) number: u64,
-    /// The peer's boot when the request was sent. If the peer has restarted since, a rollback for this boot
-    /// is not applied as such, so the error is an over-count.
+    /// The peer's boot when the request was sent. The charge is attributed to it, never to a later boot.
     pub(crate) boot: BootId,
     pub(crate) response: oneshot::Receiver<Response>,
 }

@@ -1,8 +1,7 @@
-//! One node: its parts put together, started and stopped.
+//! [`Node`], the facade through which the front ends use a running node.
 //!
-//! Order of a start: TLS and socket, control (gossip, membership, joining), then the tasks of the data
-//! plane. A node that is started answers checks at once: while it is joining, by forwarding or by
-//! fallback.
+//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
+//! `packet_relay`), report its state (`report`) and stop it (`leave`).
 
 mod leave;
 mod maintenance;
@@ -78,7 +77,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Decides a check. `now` is a reading of [`Node::now`], one for each batch.
+    /// Decides a check. `now` comes from [`Node::now`], and one reading may serve a whole batch.
     ///
     /// # Errors
     /// [`CheckError`] if the request is invalid; nothing was counted.
@@ -107,7 +106,8 @@ impl Node {
         self.direct.limit(space)
     }
 
-    /// Does something with what a check charged. It is done even if the asker goes away.
+    /// Refunds, settles, releases or reports the charges in a receipt. The action completes even if the
+    /// caller is cancelled.
     ///
     /// # Errors
     /// [`ActionError`]: nothing was changed.
@@ -120,11 +120,11 @@ impl Node {
         self.actions.act(now, receipt, action).await
     }
 
-    /// Gives back what such a check would cost, the oldest first, on every limit that it meets but those
-    /// on concurrency; bans stay. The future says [`ActionError::Unreachable`] if nothing was changed.
+    /// Refunds the cost of `question`, oldest charges first, on every matching limit except concurrency
+    /// limits. Bans stay. The future returns [`ActionError::Unreachable`] if nothing was changed.
     ///
     /// # Errors
-    /// [`CheckError`]: the asker's fault, nothing was changed.
+    /// [`CheckError`] if the request is invalid; nothing was changed.
     pub fn refund(
         self: Arc<Self>,
         now: Nanos,
@@ -136,11 +136,12 @@ impl Node {
         Arc::clone(&self.actions).refund(now, question)
     }
 
-    /// Forgets all that is counted for a key, its ban too, wherever its owner is. Sent again until the
-    /// check deadline and not after: a reset that comes late would forget what it was not asked to.
+    /// Clears a key's counter and ban at its owner. Retries stop at the check deadline, because a late reset
+    /// would also clear later charges.
     ///
     /// # Errors
-    /// [`CounterUnreachable`] within the check deadline: whether it is reset is not known, ask again.
+    /// [`CounterUnreachable`] within the check deadline. The reset may or may not have been applied, so retry
+    /// it.
     pub async fn reset(
         self: &Arc<Self>,
         key: KeyHash,
@@ -165,7 +166,8 @@ impl Node {
         self.adjuster.read_counter(&routes, deadline, ask).await
     }
 
-    /// The keys checked most often through this node in the last 10 to 20 seconds, whoever owns them.
+    /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other
+    /// owners.
     #[must_use]
     pub fn hot_keys(&self) -> HotReport {
         self.checker.hot.report(self.now())
@@ -177,7 +179,7 @@ impl Node {
         self.routes.owners_reached().await;
     }
 
-    /// A reading of this node's monotonic clock: one for each check or batch.
+    /// The time on this node's monotonic clock. Read it once for each check or batch.
     #[must_use]
     pub fn now(&self) -> Nanos {
         self.clock.now()
@@ -208,7 +210,7 @@ impl Node {
         }
     }
 
-    /// Its settings.
+    /// This node's settings.
     #[must_use]
     pub const fn config(&self) -> &NodeConfig {
         &self.config
@@ -220,13 +222,13 @@ impl Node {
         self.control.view()
     }
 
-    /// Tells every change of the view.
+    /// Subscribes to changes of the view.
     #[must_use]
     pub fn view_changes(&self) -> watch::Receiver<Arc<View>> {
         self.control.changes()
     }
 
-    /// Whether this node is a full member: it owns its share.
+    /// Whether this node is in the active phase, and so is assigned slots.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.view().phase() == Phase::Active
@@ -251,14 +253,13 @@ impl Node {
         self.persister.as_ref().map(Persister::report)
     }
 
-    /// The policies in force.
+    /// The current policies.
     #[must_use]
     pub fn policies(&self) -> Arc<Policies> {
         self.checker.policies.load_full()
     }
 
-    /// Puts other policies in force. Counters are kept, and so is the tally of each limit that keeps its
-    /// name.
+    /// Replaces the policies. Counters are kept, and so is the tally of each limit that keeps its name.
     pub fn replace_policies(&self, mut policies: Policies) {
         policies.inherit(&self.checker.policies.load());
         let fingerprint = policies.fingerprint();
@@ -273,8 +274,8 @@ impl Node {
         fingerprint.fetch_xor(old ^ new, Ordering::Relaxed);
     }
 
-    /// Proves itself with other credentials from now on. Connections that stand are replaced by and by, without a
-    /// check that fails for it.
+    /// Uses new credentials for future connections. Existing connections are replaced at their maximum age,
+    /// without failing any check.
     ///
     /// # Errors
     /// [`TlsError`]: nothing was changed.
@@ -298,7 +299,7 @@ impl Node {
         self.owner.degradation.set_contested(until);
     }
 
-    /// What became of checks that brought their own limit.
+    /// The outcomes of checks with inline limits.
     #[must_use]
     pub const fn inline_tally(&self) -> &Tally {
         self.inline_tally
@@ -307,7 +308,7 @@ impl Node {
     /// Compiles a limit that came with a check.
     ///
     /// # Errors
-    /// [`CheckError`]: the asker's fault.
+    /// [`CheckError`] if the limit is invalid or inline limits are disabled.
     pub fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {
         match self.config.inline_limits {
             InlineLimits::Refuse => Err(CheckError::InlineOff),
@@ -315,7 +316,7 @@ impl Node {
         }
     }
 
-    /// Sets a switch of the cluster; within a second it is so on every node.
+    /// Sets a cluster-wide switch. It reaches every node within a second.
     pub fn set_switch(&self, switch: Switch, on: bool) {
         let unix_millis = self.clock.unix_millis(self.now());
         let by = (&self.config.node, unix_millis);
@@ -338,7 +339,8 @@ impl Node {
         self.checker.switches.registers()
     }
 
-    /// Whether this node decides in just the slots that it owns, and none is on its way.
+    /// Whether this node holds exactly the slots that the placement assigns to it, with no handoff in
+    /// progress.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let view = self.view();
@@ -348,7 +350,7 @@ impl Node {
             && slots.all(|slot| self.owner.states.holds(slot) == owns(slot))
     }
 
-    /// Whether this node decides in a slot.
+    /// Whether this node holds a slot, and so decides its checks.
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
         self.owner.states.holds(slot)
@@ -365,12 +367,14 @@ impl Node {
         self.transport.offer_http3(credentials)
     }
 
-    /// The next stream of a client of the QUIC protocol; `None` when the node has stopped.
+    /// As [`Self::next_authorized_stream`], without the client's rights.
+    #[deprecated(since = "0.3.0", note = "use `next_authorized_stream`")]
     pub async fn next_client_stream(&self) -> Option<ClientStream> {
         Some(self.next_authorized_stream().await?.stream)
     }
 
-    /// As [`Self::next_client_stream`], with the client's rights.
+    /// The next stream of a client of the QUIC protocol, with the client's rights; `None` when the node has
+    /// stopped.
     pub async fn next_authorized_stream(&self) -> Option<AuthorizedStream> {
         self.clients.lock().await.next().await
     }

@@ -1,7 +1,7 @@
-//! Leaving: slots and what was counted for others go to the others, and those who do not know yet are still answered
-//! for a while.
+//! Graceful shutdown: hands off the slots, delivers pending counts and saves the counters.
 //!
-//! Knows nothing of how slots move. Each wait has a bound, behind which the node goes all the same and says so.
+//! The node keeps relaying checks for a while, for peers that have an old view. Each wait is bounded: after a
+//! timeout, the node logs a warning and continues.
 
 use std::time::Duration;
 
@@ -12,24 +12,28 @@ use crate::{
     clock::Clock as _, config::Seed, persistence::JOURNAL_LAG, transport::close::CloseCode,
 };
 
-/// How long a node that leaves waits at most until its slots are handed over.
-const DRAIN: Duration = Duration::from_secs(5);
+/// The longest wait for the handoff of all slots.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much of that time the last node waits for a newcomer.
-const NEWCOMER: Duration = Duration::from_secs(4);
-/// How long it passes checks on after that.
-const RELAY: Duration = Duration::from_secs(1);
-/// How long a node that goes waits for owners to take changes of their counters, and how often it looks.
-const LAST_CHANGES: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the node relays checks after the handoff.
+const RELAY_PERIOD: Duration = Duration::from_secs(1);
+/// The longest wait for owners to acknowledge adjustments and reports.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often that is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping node waits for its disk.
-const LAST_WRITE: Duration = Duration::from_secs(5);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Leaves the cluster: [`hand_over`](Self::hand_over), [`depart`](Self::depart), [`save`](Self::save).
     pub async fn leave(&self) {
         self.hand_over().await;
         self.depart().await;
-        if tokio::time::timeout(LAST_WRITE, self.save()).await.is_err() {
+        if tokio::time::timeout(SAVE_TIMEOUT, self.save())
+            .await
+            .is_err()
+        {
             warn!("stopping before the last counters were saved");
         }
     }
@@ -42,7 +46,7 @@ impl Node {
         }
     }
 
-    /// Hands its slots over, and still answers whoever asks. Takes 6.3 seconds at most.
+    /// Hands off this node's slots while it keeps serving. Takes at most 6.3 seconds.
     pub async fn hand_over(&self) {
         if self.persister.is_some() && !self.view().members.is_empty() {
             // If all nodes stop at once, this is the last chance for changes to reach a second disk.
@@ -53,9 +57,9 @@ impl Node {
         self.owner.unreported.flush();
         self.owner.activity.touch();
         let started = self.clock.instant(self.clock.now());
-        let until = started + DRAIN;
+        let until = started + HANDOFF_TIMEOUT;
         loop {
-            drop(tokio::time::timeout_at(started + NEWCOMER, self.await_newcomer()).await);
+            drop(tokio::time::timeout_at(started + NEWCOMER_TIMEOUT, self.await_newcomer()).await);
             if self.view().members.is_empty() {
                 break;
             }
@@ -64,9 +68,9 @@ impl Node {
             if is_late {
                 warn!("leaving before all slots were handed over");
             }
-            // Those who do not know yet still ask this node, or hand slots over to it.
-            tokio::time::sleep(RELAY).await;
-            let may_wait = self.clock.instant(self.clock.now()) < started + NEWCOMER;
+            // Peers with an old view may still send checks or hand off slots to this node.
+            tokio::time::sleep(RELAY_PERIOD).await;
+            let may_wait = self.clock.instant(self.clock.now()) < started + NEWCOMER_TIMEOUT;
             if is_late
                 || handoff.is_drained_for(&self.view()) && !(may_wait && self.needs_newcomer())
             {
@@ -97,13 +101,13 @@ impl Node {
         while self.needs_newcomer() && views.changed().await.is_ok() {}
     }
 
-    /// Tells peers of the changes that still wait, that it goes, and closes all connections: no peer can be asked
-    /// any more. Takes a second and the timeouts of control and transport at most.
+    /// Delivers pending adjustments and reports, announces the departure and closes all connections. Takes at
+    /// most one second plus the timeouts of the control task and the transport.
     pub async fn depart(&self) {
         self.owner.unreported.flush();
         self.owner.activity.touch();
-        let told = tokio::time::timeout(LAST_CHANGES, self.all_told());
-        if told.await.is_err() {
+        let delivered = tokio::time::timeout(DELIVERY_TIMEOUT, self.await_deliveries());
+        if delivered.await.is_err() {
             warn!("leaving before all changes of counters were told");
         }
         if let Some(persister) = &self.persister {
@@ -113,17 +117,17 @@ impl Node {
         self.transport.close(CloseCode::Leaving).await;
     }
 
-    /// Waits until no change of a counter waits for its owner, and nothing that was counted in its stead. Who goes
-    /// alone has nobody to tell.
-    async fn all_told(&self) {
-        let waits = || {
+    /// Waits until all adjustments, and all counts made on behalf of other owners, are delivered. The last
+    /// node does not wait for the counts, which have no recipient.
+    async fn await_deliveries(&self) {
+        let is_pending = || {
             let routes = self.routes.load();
             self.adjuster.queue.waiting() > 0
                 || routes.links().any(|link| link.has_pending_adjustments())
                 || routes.view.has_takers() && !self.owner.unreported.is_empty()
         };
-        while waits() {
-            tokio::time::sleep(LOOK_AGAIN).await;
+        while is_pending() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

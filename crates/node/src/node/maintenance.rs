@@ -19,7 +19,7 @@ const BUSY_TICK: Nanos = Nanos::from_millis(50);
 const IDLE_TICK: Nanos = Nanos::from_millis(500);
 /// How long a node counts as loaded after a counter has changed.
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
-/// How long fallback counts rest before they are reported.
+/// How often idle fallback counts are released for reporting to their owners.
 const SHARES_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// One shard is swept for each such interval, so that a round takes ten seconds.
 const SWEEP_MS_PER_SHARD: u64 = 9;
@@ -27,13 +27,13 @@ const SWEEP_MS_PER_SHARD: u64 = 9;
 const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
 /// A node that is paused again within this time is starved, and counts as such for as long.
 const STARVED_FOR: Nanos = Nanos::from_millis(500);
-/// How long pauses are counted before the log names them again at level warn.
-const PAUSES_QUIET: Nanos = Nanos::from_millis(60_000);
+/// The minimum time between two warnings about pauses.
+const PAUSE_WARNING_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 #[derive(Debug, Default)]
 struct Maintenance {
     health: LocalHealth,
-    pauses: UntoldPauses,
+    pauses: PauseLog,
     resumed_at: Nanos,
     busy_until: Nanos,
     last_turn: Nanos,
@@ -85,7 +85,7 @@ impl Maintenance {
             return;
         };
         node.owner.counters.pauses.increment();
-        self.pauses.tell(now, pause.length);
+        self.pauses.record(now, pause.length);
         let ran_for = now
             .saturating_sub(pause.length)
             .saturating_sub(self.resumed_at);
@@ -97,7 +97,7 @@ impl Maintenance {
         self.resumed_at = now;
     }
 
-    /// Returns when to call it again.
+    /// Sends due replication updates and reports, and returns when to call it again.
     fn replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
         if now >= self.next_shares {
             self.next_shares = now.saturating_add(SHARES_INTERVAL);
@@ -142,16 +142,16 @@ impl Maintenance {
     }
 }
 
-/// Pauses since the log last named any at level warn: one line each [`PAUSES_QUIET`].
+/// Aggregates pauses into one warning per [`PAUSE_WARNING_INTERVAL`].
 #[derive(Debug, Default)]
-struct UntoldPauses {
-    told: Option<Nanos>,
-    number: u64,
+struct PauseLog {
+    warned_at: Option<Nanos>,
+    count: u64,
     longest: Nanos,
 }
 
-impl UntoldPauses {
-    fn tell(&mut self, now: Nanos, length: Nanos) {
+impl PauseLog {
+    fn record(&mut self, now: Nanos, length: Nanos) {
         let length_ms = length.ceil_millis();
         match self.add(now, length) {
             Some((pauses, longest)) => warn!(
@@ -163,20 +163,20 @@ impl UntoldPauses {
         }
     }
 
-    /// The number of pauses and the longest, if they are due.
+    /// Adds a pause. If a warning is due, returns the number of pauses since the last one and the longest.
     fn add(&mut self, now: Nanos, length: Nanos) -> Option<(u64, Nanos)> {
-        self.number = self.number.saturating_add(1);
+        self.count = self.count.saturating_add(1);
         self.longest = self.longest.max(length);
         if self
-            .told
-            .is_some_and(|told| now.saturating_sub(told) < PAUSES_QUIET)
+            .warned_at
+            .is_some_and(|warned_at| now.saturating_sub(warned_at) < PAUSE_WARNING_INTERVAL)
         {
             return None;
         }
-        self.told = Some(now);
-        let (number, longest) = (self.number, self.longest);
-        (self.number, self.longest) = (0, Nanos::default());
-        Some((number, longest))
+        self.warned_at = Some(now);
+        let (count, longest) = (self.count, self.longest);
+        (self.count, self.longest) = (0, Nanos::default());
+        Some((count, longest))
     }
 }
 
@@ -184,17 +184,17 @@ impl UntoldPauses {
 mod tests {
     use tollgate_limit::Nanos;
 
-    use super::UntoldPauses;
+    use super::PauseLog;
 
     #[test]
-    fn pauses_are_told_at_once_and_then_together_once_a_minute() {
+    fn the_first_pause_is_logged_at_once_and_later_ones_once_a_minute() {
         let at = |second: u64| Nanos::from_millis(second * 1_000);
         let long = Nanos::from_millis;
-        let mut untold = UntoldPauses::default();
-        assert_eq!(untold.add(at(1), long(60)), Some((1, long(60))));
-        assert_eq!(untold.add(at(2), long(400)), None);
-        assert_eq!(untold.add(at(60), long(70)), None);
-        assert_eq!(untold.add(at(61), long(80)), Some((3, long(400))));
-        assert_eq!(untold.add(at(130), long(90)), Some((1, long(90))));
+        let mut log = PauseLog::default();
+        assert_eq!(log.add(at(1), long(60)), Some((1, long(60))));
+        assert_eq!(log.add(at(2), long(400)), None);
+        assert_eq!(log.add(at(60), long(70)), None);
+        assert_eq!(log.add(at(61), long(80)), Some((3, long(400))));
+        assert_eq!(log.add(at(130), long(90)), Some((1, long(90))));
     }
 }

@@ -37,7 +37,7 @@ const OVERLOADED: Nanos = Nanos::from_millis(1_000);
 const PING_SPACING: Nanos = Nanos::from_millis(900);
 /// Fingerprints are refreshed once this node's own have been stable for this long.
 const STABLE_AFTER: Nanos = Nanos::from_millis(400);
-/// How long a round trip says something about the current load.
+/// How long a round-trip sample reflects the current load.
 const RECENT: Nanos = Nanos::from_millis(1_500);
 /// The most pings of one turn that refresh a fingerprint.
 const MAX_REFRESHES: usize = 2;
@@ -65,7 +65,7 @@ struct Peer<'a> {
     member: &'a Identity,
     link: &'a Link,
     health: Health,
-    /// Its silence, less what its distance and this node's own lateness explain.
+    /// Its silence, less its round trip and this node's slack.
     overdue: Nanos,
     has_detour: bool,
 }
@@ -95,7 +95,7 @@ impl Monitor {
         }
     }
 
-    /// Takes a turn. Returns whether a link needs another one soon.
+    /// Examines all links once. Returns whether a link needs another turn soon.
     pub(super) fn turn(&mut self, node: &Node, now: Nanos, slack: Nanos) -> bool {
         let (routes, socket) = (node.routes.load(), &node.transport.socket);
         socket.expire(now);
@@ -132,10 +132,10 @@ impl Monitor {
         self.check_credentials(node, now, &routes.view);
         ping_witnesses(now, &peers);
         self.repair_view(node, now, &peers);
-        self.refresh(node, now, &peers) || has_work
+        self.send_routine_pings(node, now, &peers) || has_work
     }
 
-    /// Logs peers whose CA differs, and marks the responses of a node that its seeds have shut out.
+    /// Logs peers whose CA differs, and marks responses as degraded while this node's seeds refuse it.
     fn check_credentials(&mut self, node: &Node, now: Nanos, view: &View) {
         let distrusted = node.server.statuses.distrusted(view);
         if !distrusted.is_empty() && distrusted != self.distrusted {
@@ -154,7 +154,7 @@ impl Monitor {
     }
 
     /// Sends the routine pings. Returns whether more were due than one turn may send.
-    fn refresh(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
+    fn send_routine_pings(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
         let slack = node.owner.activity.slack();
         let (mut stale, mut routine) = (Vec::new(), Vec::new());
         for peer in peers
@@ -172,14 +172,14 @@ impl Monitor {
             }
         }
         // After a change every member pings every other, which a large cluster must spread over time.
-        let mut most = if slack < PING_INTERVAL && peers.len() <= SMALL_CLUSTER {
+        let mut max_pings = if slack < PING_INTERVAL && peers.len() <= SMALL_CLUSTER {
             MAX_REFRESHES
         } else {
             0
         };
         if now >= self.next_routine {
             self.next_routine = now.saturating_add(slack.clamp(ROUTINE_INTERVAL, PING_SPACING));
-            most = MAX_REFRESHES;
+            max_pings = MAX_REFRESHES;
             let slow = routine.iter().skip(1).find(|peer| {
                 peer.health.needs_sample()
                     || timeouts::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
@@ -190,11 +190,15 @@ impl Monitor {
                 .chain(slow)
                 .for_each(|peer| peer.link.ping(now));
         }
-        stale.iter().take(most).for_each(|peer| peer.link.ping(now));
-        stale.len() > most
+        stale
+            .iter()
+            .take(max_pings)
+            .for_each(|peer| peer.link.ping(now));
+        stale.len() > max_pings
     }
 
-    /// Copies the member list of a peer that keeps another placement: gossip may have missed this node.
+    /// Fetches the member list of a peer whose placement still differs: this node may have missed some
+    /// gossip.
     fn repair_view(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) {
         let placement = |it: Option<Fingerprints>| it.map(|it| it.placement);
         let since = self.stable_from.max(self.next_pull);
@@ -247,8 +251,9 @@ fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
         WITNESSES
     };
     let others = peers.iter().filter(|peer| !peer.is_suspect());
-    let (asked, unasked): (Vec<_>, Vec<_>) = others.partition(|peer| peer.health.last_ping > since);
-    for peer in unasked.iter().take(wanted.saturating_sub(asked.len())) {
+    let (pinged, unpinged): (Vec<_>, Vec<_>) =
+        others.partition(|peer| peer.health.last_ping > since);
+    for peer in unpinged.iter().take(wanted.saturating_sub(pinged.len())) {
         peer.link.ping(now);
     }
 }

@@ -1,4 +1,4 @@
-//! What a node tells of itself: plain numbers for metrics and for the members' list.
+//! Snapshots of a node's state, for metrics and the cluster status.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     view::View,
 };
 
-/// A node's numbers. Counters only grow; two of them may be one event apart.
+/// A snapshot of a node's metrics. Two counters may be one event apart.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
     /// Fingerprint of its placement.
@@ -24,29 +24,29 @@ pub struct NodeReport {
     pub policies: u64,
     /// All members, this node first.
     pub members: Vec<MemberReport>,
-    /// The peers that it asks.
+    /// The links to its peers.
     pub peers: Vec<PeerReport>,
-    /// Its counters.
+    /// The statistics of its counter store.
     pub store: StoreStats,
-    /// Counters of local shares: keys that were decided without their owner.
+    /// The number of keys with a fallback counter.
     pub local_shares: u64,
-    /// Counts on their way between nodes.
+    /// The state of replication and handoff.
     pub replicas: ReplicaReport,
-    /// Keys whose denial it knows.
+    /// The number of keys in the negative cache.
     pub known_denials: usize,
     /// Checks of peers that it decided.
     pub decided_for_peers: u64,
-    /// Checks of peers that were answered from what was decided before.
+    /// Duplicate checks from peers that were answered with the earlier decision.
     pub repeated: u64,
     /// Checks of peers for keys that it does not own.
     pub not_owner: u64,
-    /// Checks of peers that waited while it was paused.
+    /// Checks from peers that were rejected because they had waited too long, as during a pause.
     pub too_late: u64,
     /// Times that it was paused.
     pub pauses: u64,
-    /// Charges that peers gave back.
+    /// Rollbacks that it applied for peers.
     pub given_back: u64,
-    /// Verdicts that admitted although counts may have been missing.
+    /// Admissions that were marked as degraded.
     pub degraded_admissions: u64,
 }
 
@@ -59,28 +59,28 @@ pub struct MemberReport {
     pub is_reachable: bool,
     /// Slots that it owns.
     pub slots: usize,
-    /// Fingerprint of its placement, as it told last.
+    /// The fingerprint of its placement, from its latest pong.
     pub placement: Option<u64>,
-    /// Fingerprint of its policies, as it told last.
+    /// The fingerprint of its policies, from its latest pong.
     pub policies: Option<u64>,
 }
 
-/// The way to one peer.
+/// The metrics of the link to one peer.
 #[derive(Clone, Debug)]
 pub struct PeerReport {
     /// The peer.
     pub node: NodeId,
     /// Whether checks are sent to it now.
     pub is_usable: bool,
-    /// From asking to hearing.
+    /// The times from request to reply.
     pub latencies: LatencyReading,
-    /// Asks that it did not answer in time.
+    /// Requests that timed out.
     pub timeouts: u64,
     /// Times that its breaker opened.
     pub openings: u64,
     /// Connections made to it.
     pub connects: u64,
-    /// What it is still to be told; `None` if it follows nothing of this node.
+    /// Its replication backlog; `None` if it holds no replica of this node's slots.
     pub follower: Option<FollowerReport>,
 }
 
@@ -102,7 +102,7 @@ pub struct Connectivity {
     pub members: BTreeMap<NodeId, MemberDetails>,
 }
 
-/// What a member says about itself.
+/// The details from a member's status.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MemberDetails {
@@ -145,7 +145,7 @@ pub struct PeerPath {
 }
 
 impl Node {
-    /// Its view of the network as of now.
+    /// This node's current connectivity.
     #[must_use]
     pub fn connectivity(&self) -> Connectivity {
         let routes = self.routes.load();
@@ -212,7 +212,7 @@ impl Node {
         warnings
     }
 
-    /// Its numbers as of now.
+    /// This node's current metrics.
     #[must_use]
     pub fn report(&self) -> NodeReport {
         let routes = self.routes.load();
@@ -232,13 +232,13 @@ impl Node {
         };
         let others = routes.view.members.iter().map(|identity| {
             let link = routes.link_to(&identity.node);
-            let told = link.and_then(|link| link.fingerprints());
+            let fingerprints = link.and_then(|link| link.fingerprints());
             MemberReport {
                 identity: identity.clone(),
                 is_reachable: link.is_some_and(|link| link.is_usable()),
                 slots: slots(&identity.node),
-                placement: told.map(|Fingerprints { placement, .. }| placement),
-                policies: told.map(|Fingerprints { policies, .. }| policies),
+                placement: fingerprints.map(|Fingerprints { placement, .. }| placement),
+                policies: fingerprints.map(|Fingerprints { policies, .. }| policies),
             }
         });
         let counters = &self.owner.counters;

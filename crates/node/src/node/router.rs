@@ -21,7 +21,7 @@ use crate::{
     view::View,
 };
 
-/// Turns views into routes.
+/// Owns the links and publishes the routes.
 #[derive(Debug)]
 pub(super) struct Router {
     pub(super) owner: Arc<Owner>,
@@ -30,21 +30,21 @@ pub(super) struct Router {
     pub(super) dialler: Dialler,
     pub(super) adjustments: Arc<AdjustmentQueue>,
     pub(super) routes: Arc<RouteTable>,
-    /// Links made so far: each has a number of its own, since each counts its asks from the start.
-    pub(super) links: u64,
+    /// The number of the next link. Each link needs its own, because request numbers restart on every link.
+    pub(super) next_link: u64,
 }
 
-/// A link that is kept up, until this is dropped.
+/// A link whose connection task runs until this is dropped.
 #[derive(Debug)]
-struct Kept {
+struct RunningLink {
     link: Arc<Link>,
     identity: watch::Sender<Identity>,
 }
 
 impl Router {
-    /// Publishes routes for each new view, until control is gone.
+    /// Publishes routes for each new view, until the control task stops.
     pub(super) async fn run(mut self, mut views: watch::Receiver<Arc<View>>) {
-        let mut kept = BTreeMap::new();
+        let mut running = BTreeMap::new();
         let mut last_version = self.routes.load().view.cluster_version();
         loop {
             let view = Arc::clone(&views.borrow_and_update());
@@ -52,12 +52,14 @@ impl Router {
             if std::mem::replace(&mut last_version, version) != version {
                 info!(version, "cluster protocol version changed");
             }
-            // Before anybody asks by the new routes.
+            // Update the status and the owner before any check can use the new routes.
             self.update_status(&view);
             self.owner.handle_view(&view);
-            self.keep(&mut kept, &view);
-            self.routes
-                .publish(Routes::new(view, kept.values().map(|kept| &kept.link)));
+            self.sync_links(&mut running, &view);
+            self.routes.publish(Routes::new(
+                view,
+                running.values().map(|running| &running.link),
+            ));
             self.owner.activity.wake();
             if views.changed().await.is_err() {
                 return;
@@ -65,7 +67,8 @@ impl Router {
         }
     }
 
-    /// Marks the slots that the new view has lost, and tells the peers of those and of a new phase.
+    /// Records the slots that have lost every copy in the new view, and sends those and any new identity to
+    /// the peers.
     fn update_status(&self, view: &View) {
         let (owner, last) = (&*self.owner, self.routes.load());
         let (now, lost) = (owner.clock.now(), &owner.degradation.lost);
@@ -83,11 +86,11 @@ impl Router {
         }
     }
 
-    fn keep(&mut self, kept: &mut BTreeMap<NodeId, Kept>, view: &View) {
+    fn sync_links(&mut self, running: &mut BTreeMap<NodeId, RunningLink>, view: &View) {
         let members: BTreeSet<_> = view.members.iter().map(|member| &member.node).collect();
-        kept.retain(|node, _| members.contains(node));
+        running.retain(|node, _| members.contains(node));
         for member in view.members.iter() {
-            match kept.get(&member.node) {
+            match running.get(&member.node) {
                 Some(known) => {
                     known.identity.send_if_modified(|identity| {
                         let is_new = identity != member;
@@ -96,17 +99,17 @@ impl Router {
                     });
                 }
                 None => {
-                    kept.insert(member.node.clone(), self.start(member));
+                    running.insert(member.node.clone(), self.start(member));
                 }
             }
         }
     }
 
-    fn start(&mut self, member: &Identity) -> Kept {
+    fn start(&mut self, member: &Identity) -> RunningLink {
         let link = Arc::new(Link::new(
             member.node.clone(),
             member.boot,
-            self.links,
+            self.next_link,
             LinkContext {
                 clock: self.owner.clock.clone(),
                 adjustments: Arc::clone(&self.adjustments),
@@ -116,10 +119,10 @@ impl Router {
             },
         ));
         let mut dialler = self.dialler.clone();
-        dialler.hello.link = self.links;
-        self.links += 1;
+        dialler.hello.link = self.next_link;
+        self.next_link += 1;
         let (identity, changes) = watch::channel(member.clone());
         tokio::spawn(link::run(Arc::clone(&link), dialler, changes));
-        Kept { link, identity }
+        RunningLink { link, identity }
     }
 }

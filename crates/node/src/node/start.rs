@@ -1,5 +1,7 @@
-//! The tasks of the data plane. Each holds the node weakly or ends with what feeds it, so that a node
-//! that is dropped stops.
+//! Starts a node: creates its parts, wires them together and spawns their tasks.
+//!
+//! The transport starts first, then the control task, then the data plane. The node answers checks at once;
+//! while it is joining, it forwards them or uses their fallback.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -34,16 +36,16 @@ use crate::{
     transport::{NodeConnection, Transport, TransportError, clients::ClientStreams, pacer::Pacer},
 };
 
-/// A node that cannot be started.
+/// A node could not be started.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The endpoint cannot be started.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// Control cannot be started.
+    /// The control task cannot be started.
     #[error(transparent)]
     Control(#[from] ControlError),
-    /// A limit of the node itself is wrong: a bug.
+    /// One of the node's internal limits is invalid, which is a bug.
     #[error(transparent)]
     Limit(#[from] SpecError),
 }
@@ -52,7 +54,7 @@ impl Node {
     /// Starts a node on the current runtime.
     ///
     /// # Errors
-    /// [`StartError`]: nothing runs.
+    /// [`StartError`]: the node is not running.
     pub fn start(
         config: NodeConfig,
         credentials: Credentials,
@@ -65,7 +67,7 @@ impl Node {
     /// As [`start`](Self::start), optionally saving and restoring its counters.
     ///
     /// # Errors
-    /// [`StartError`]: nothing runs.
+    /// [`StartError`]: the node is not running.
     pub fn start_with(
         config: NodeConfig,
         credentials: Credentials,
@@ -88,7 +90,7 @@ impl Node {
     /// have many threads. Replication and handoff stay on the current runtime, which should have one.
     ///
     /// # Errors
-    /// [`StartError`]: nothing runs.
+    /// [`StartError`]: the node is not running.
     pub fn start_on(
         workers: &Handle,
         config: NodeConfig,
@@ -111,7 +113,7 @@ impl Node {
     /// As [`start_on`](Self::start_on), with optional settings.
     ///
     /// # Errors
-    /// [`StartError`]: nothing runs.
+    /// [`StartError`]: the node is not running.
     pub fn start_with_options(
         workers: &Handle,
         (config, options): (NodeConfig, NodeOptions),
@@ -189,7 +191,7 @@ impl Node {
         let store = store_config(&config, &clock, boot);
         let activity = Arc::clone(&network.transport.activity);
         let owner = Arc::new(Owner::new(&config, boot, &clock, &store, activity));
-        // A node that is alone decides from its first instant on.
+        // A node without seeds is already active, and must decide its first check.
         owner.handle_view(&control.view());
         let shares = Arc::new(LocalShares::new(store));
         let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
@@ -273,13 +275,14 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
     StoreConfig {
         max_bytes: config.max_memory_bytes,
         unix_origin: clock.unix_origin(),
-        // A boot id is random, so the numbers of two boots never meet.
+        // Boot ids are random, so the writer ids and permit numbers of two boots do not collide.
         writer: boot.0,
         first_permit: boot.0.max(1),
     }
 }
 
-/// Starts them all.
+/// Spawns the data plane's tasks. Each holds the node weakly or ends with its input, so dropping the node
+/// stops them.
 fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection>) {
     let dialler = Dialler {
         replica: node.owner.clone(),
@@ -302,7 +305,7 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
         dialler,
         adjustments: Arc::clone(&node.adjuster.queue),
         routes: Arc::clone(&node.routes),
-        links: 0,
+        next_link: 0,
     };
     tokio::spawn(router.run(node.control.changes()));
     let relay = Relay {

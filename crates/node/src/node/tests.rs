@@ -1,4 +1,4 @@
-//! Whole nodes, over real sockets: forwarding, all-or-nothing across owners, fallback.
+//! Tests of whole nodes over loopback sockets: forwarding, rollback across owners, failover and fallback.
 
 mod adjustments;
 pub(crate) mod cluster;
@@ -11,7 +11,7 @@ use tollgate_limit::{DecidedBy, Fallback, Outcome, Reason};
 use self::cluster::{Cluster, await_that, check, limit};
 
 #[tokio::test]
-async fn a_key_is_decided_by_its_owner_wherever_it_is_asked() {
+async fn a_key_is_decided_by_its_owner_from_any_entry_node() {
     let cluster = Cluster::start(3, vec![limit("user", 5, Fallback::LocalFull)]).await;
     for owner in 0..3 {
         let key = cluster.owned_by(owner, "user", 0);
@@ -22,7 +22,7 @@ async fn a_key_is_decided_by_its_owner_wherever_it_is_asked() {
                 panic!("{decision:?}")
             };
             if limit.decided_by == DecidedBy::Cached {
-                assert!(!decision.is_allowed(), "only refusals are known");
+                assert!(!decision.is_allowed(), "only refusals are cached");
                 assert_eq!(limit.node, cluster.nodes[ask % 3].config().node);
             } else {
                 assert_eq!(limit.decided_by, DecidedBy::Owner);
@@ -71,8 +71,8 @@ async fn no_check_notices_that_connections_are_replaced() {
             let [limit] = &*decision.limits else {
                 panic!("{decision:?}")
             };
-            let is_whole = limit.decided_by == DecidedBy::Owner && !limit.degraded;
-            assert!(decision.is_allowed() && is_whole, "{decision:?}");
+            let is_by_owner = limit.decided_by == DecidedBy::Owner && !limit.degraded;
+            assert!(decision.is_allowed() && is_by_owner, "{decision:?}");
             asked += 1;
         }
     }
@@ -80,7 +80,7 @@ async fn no_check_notices_that_connections_are_replaced() {
 }
 
 #[tokio::test]
-async fn a_refusal_gives_back_what_another_owner_charged() {
+async fn a_refusal_rolls_back_the_charges_on_other_owners() {
     let limits = vec![
         limit("user", 5, Fallback::LocalFull),
         limit("tenant", 2, Fallback::LocalFull),
@@ -97,14 +97,17 @@ async fn a_refusal_gives_back_what_another_owner_charged() {
     }
     for time in 0..4 {
         let refused = cluster.check(0, keys).await;
-        let said = refused.limits.iter();
-        let said: Vec<_> = said
-            .map(|said| (said.limit.name(), said.verdict.is_allowed()))
+        let outcomes = refused.limits.iter();
+        let outcomes: Vec<_> = outcomes
+            .map(|outcomes| (outcomes.limit.name(), outcomes.verdict.is_allowed()))
             .collect();
         match time {
-            0 => assert_eq!(said, [("user", true), ("tenant", false), ("route", true)]),
-            // The tenant's refusal is known: the user's owner is not asked.
-            _ => assert_eq!(said, [("tenant", false), ("route", true)]),
+            0 => assert_eq!(
+                outcomes,
+                [("user", true), ("tenant", false), ("route", true)]
+            ),
+            // The tenant's refusal is cached, so the check is not sent to the user's owner.
+            _ => assert_eq!(outcomes, [("tenant", false), ("route", true)]),
         }
     }
     await_that("the charges are back", || {
@@ -115,7 +118,7 @@ async fn a_refusal_gives_back_what_another_owner_charged() {
 }
 
 #[tokio::test]
-async fn an_own_limit_that_refuses_is_told_without_asking_anyone() {
+async fn a_local_refusal_forwards_nothing() {
     let limits = vec![
         limit("user", 5, Fallback::LocalFull),
         limit("tenant", 1, Fallback::LocalFull),
@@ -135,8 +138,8 @@ async fn an_own_limit_that_refuses_is_told_without_asking_anyone() {
     assert_eq!(cluster.used(1, "user", &user), 1);
 }
 
-/// Nodes end without a word to the others.
-async fn lose(lost: Vec<std::sync::Arc<crate::Node>>) {
+/// Stops nodes without announcing their departure.
+async fn crash(lost: Vec<std::sync::Arc<crate::Node>>) {
     for node in &lost {
         node.transport
             .close(crate::transport::close::CloseCode::Replaced)
@@ -159,7 +162,7 @@ async fn a_lost_owner_is_replaced_by_its_standby_which_has_its_counts() {
         cluster.used(0, "user", &here) == 4 && cluster.used(1, "user", &there) == 4
     })
     .await;
-    lose(cluster.nodes.split_off(2)).await;
+    crash(cluster.nodes.split_off(2)).await;
     await_that("the breakers open", || {
         cluster.nodes.iter().all(|node| {
             let routes = node.routes.load();
@@ -195,17 +198,17 @@ async fn a_lost_owner_and_standby_are_replaced_by_the_fallback_at_once() {
     let keys: Vec<_> = ["full", "fair", "allow", "deny"]
         .map(|name| (name, cluster.kept_by((1, 2), name, 0)))
         .into();
-    // Three of four are used, and this node was told.
+    // Three of four units are used, which the owner's replies tell the entry node.
     for _ in 0..3 {
         assert!(cluster.check(0, &[("full", &keys[0].1)]).await.is_allowed());
     }
-    // A fair share knows nothing of what the others used.
+    // A fair share ignores earlier usage.
     for _ in 0..3 {
         assert!(cluster.check(0, &[("fair", &keys[1].1)]).await.is_allowed());
     }
     let fresh = cluster.kept_by((1, 2), "full", 1000);
     let lost = cluster.nodes.split_off(1);
-    lose(lost).await;
+    crash(lost).await;
     await_that("the breaker opens", || {
         cluster.nodes[0]
             .routes

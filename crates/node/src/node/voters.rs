@@ -19,12 +19,12 @@ pub(super) struct Voters {
     quorum: Quorum,
     /// The last address of each member and absent voter.
     addresses: BTreeMap<NodeId, SocketAddr>,
-    /// The members that this node found while it was joining.
-    elders: BTreeSet<BootId>,
+    /// The members that were present while this node was joining.
+    prior_members: BTreeSet<BootId>,
     has_joined: bool,
 }
 
-/// A member that was not forgotten. Nothing was changed.
+/// [`Node::forget_member`] failed. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ForgetError {
@@ -56,7 +56,7 @@ impl Voters {
             self.handle_member(now, member, is_reachable);
         }
         if !std::mem::replace(&mut self.has_joined, view.phase() != Phase::Joining) {
-            self.elders = view.members.iter().map(|it| it.boot).collect();
+            self.prior_members = view.members.iter().map(|it| it.boot).collect();
         }
         let discovery = node.control.discovery();
         let is_delisted = |id: &NodeId| {
@@ -65,7 +65,8 @@ impl Voters {
             })
         };
         self.quorum.count_listed(now, is_delisted);
-        // A node that is locked out has no reason to think that the others are gone.
+        // With an expired certificate this node cannot connect, so silence does not show that the others are
+        // gone.
         if !node.transport.is_expired(&node.clock) {
             self.quorum.shrink(now);
         }
@@ -77,7 +78,7 @@ impl Voters {
         let voters = match self.quorum.is_minority() {
             true => Some(self.quorum.voters()),
             false => self
-                .missed_by_elders(node, view)
+                .inherited_missing_voters(node, view)
                 .map(|it| it + self.quorum.voters()),
         };
         match node.owner.degradation.is_minority() != voters.is_some() {
@@ -107,13 +108,13 @@ impl Voters {
 
     /// If this node has joined a minority, the number of voters that the minority cannot reach.
     /// Without this, the nodes that start on that side of a partition would form a second majority.
-    fn missed_by_elders(&self, node: &Node, view: &View) -> Option<usize> {
-        let elders = view
+    fn inherited_missing_voters(&self, node: &Node, view: &View) -> Option<usize> {
+        let prior_members = view
             .members
             .iter()
-            .filter(|it| self.elders.contains(&it.boot));
-        let missed = elders.filter_map(|elder| {
-            node.server.statuses.read(elder, |status| {
+            .filter(|it| self.prior_members.contains(&it.boot));
+        let missed = prior_members.filter_map(|member| {
+            node.server.statuses.read(member, |status| {
                 let are_unknown = status
                     .missing
                     .iter()

@@ -1,5 +1,5 @@
-//! What is done with checks after their answer, over real sockets: always for keys of another node, and
-//! at another node than the one that was asked.
+//! Tests of refunds, settles, releases and resets over loopback sockets, mostly through a node that is not
+//! the owner.
 
 use std::sync::{
     Arc,
@@ -16,7 +16,7 @@ use tollgate_limit::{
 use super::cluster::{Cluster, await_that, key_of, limit};
 use crate::{clock::Clock as _, node::Node};
 
-type Done = Result<Vec<AmendedLimit>, ActionError>;
+type ActionResult = Result<Vec<AmendedLimit>, ActionError>;
 
 fn user(units: u64) -> LimitSpec {
     limit("user", units, Fallback::LocalFull)
@@ -37,7 +37,7 @@ fn question(user: &str, cost: u64, call: Call) -> Question<'_> {
     }
 }
 
-/// A check at one node, permits included, and its receipt.
+/// Runs a check that may take permits, and returns its decision and receipt.
 async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (Decision, Receipt) {
     let checked = node.check(node.now(), &question(user, cost, Call::Acquire));
     let decision = checked.unwrap().decision().await;
@@ -45,7 +45,7 @@ async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (Decision, Receipt) {
     (decision, receipt)
 }
 
-async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> Done {
+async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResult {
     node.act(node.now(), receipt.clone(), action).await
 }
 
@@ -56,7 +56,7 @@ fn settling(cost: u64) -> Action {
     })
 }
 
-fn used_in(done: &Done) -> u64 {
+fn used_in(done: &ActionResult) -> u64 {
     let Ok([limit]) = done.as_deref() else {
         panic!("{done:?}")
     };
@@ -88,11 +88,11 @@ async fn refund_and_settle_work_at_any_node_and_once() {
 }
 
 #[tokio::test]
-async fn what_a_share_admitted_is_refunded_where_it_was_reported() {
+async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
     let cluster = Cluster::start(2, vec![user(100)]).await;
     let entry = &cluster.nodes[0];
     let user = cluster.owned_by(0, "user", 0);
-    // As if this node had not run: its share decides.
+    // Simulate a pause, so that the fallback decides.
     let later = entry.now().saturating_add(Nanos::from_millis(10_000));
     entry.owner.pause.beat(later);
     let (decision, bought) = ask(entry, &user, 30).await;
@@ -101,7 +101,7 @@ async fn what_a_share_admitted_is_refunded_where_it_was_reported() {
         cluster.used(0, "user", &user) == 30
     })
     .await;
-    // What waited has been answered by then.
+    // The pause has ended by then.
     let running = later.saturating_add(entry.config.timeouts.check_deadline.into());
     let done = entry.act(running, bought, Action::Refund).await;
     assert_eq!(used_in(&done), 0);
@@ -122,7 +122,7 @@ async fn a_permit_is_released_at_any_node() {
     };
     let user = cluster.owned_by(1, "user", 0);
     let (_, mut permit) = ask(entry, &user, 1).await;
-    // Its number is nobody else's: who gave it does not matter.
+    // Permit numbers are unique, so the granting boot does not matter.
     permit.items[0].charge.boot = 0;
     assert!(!ask(other, &user, 1).await.0.is_allowed());
     for _ in 0..2 {
@@ -132,9 +132,9 @@ async fn a_permit_is_released_at_any_node() {
     assert_eq!(used_in(&act(entry, &permit, Action::Release).await), 1);
 }
 
-/// A receipt of an owner that has restarted or has handed over: its counts are here, its slices are not.
+/// After a restart or a handoff, the owner has the counts but not the slice numbers in the receipt.
 #[tokio::test]
-async fn what_another_boot_charged_is_refunded() {
+async fn a_charge_of_another_boot_is_refunded() {
     let cluster = Cluster::start(3, vec![user(100)]).await;
     let owner = cluster.nodes[1].owner.boot.0;
     let user = cluster.owned_by(1, "user", 0);
@@ -150,7 +150,7 @@ async fn what_another_boot_charged_is_refunded() {
             let done = act(node, &old, action.clone()).await;
             assert_eq!(used_in(&done), before - less, "{action:?}");
             assert_eq!(cluster.used(1, "user", &user), before - less, "{action:?}");
-            // Charged by whoever owns it now.
+            // The current boot makes this charge.
             let (_, more) = ask(node, &user, 1).await;
             let used = used_in(&act(node, &more, settling(2)).await);
             assert_eq!(used, before - less + 2);
@@ -193,7 +193,7 @@ async fn reports_ban_and_a_reset_lifts_the_ban_everywhere() {
     let key = key_of(limit, "user", &user);
     let rule = *limit.usual_rule().unwrap();
     cluster.nodes[2].reset(key, rule).await.unwrap();
-    // It is in force where it was asked for at once, elsewhere when the denial that is known is over.
+    // The reset applies at once on its entry node, and elsewhere when the cached refusal expires.
     let (decision, _) = ask(&cluster.nodes[2], &user, 1).await;
     assert_eq!(decision.limits[0].verdict.used, 1, "{decision:?}");
     let reset = cluster.nodes[0].now();
@@ -208,7 +208,7 @@ async fn reports_ban_and_a_reset_lifts_the_ban_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_all_that_use_one_id_at_once_one_wins() {
+async fn one_of_several_concurrent_uses_of_a_receipt_succeeds() {
     let cluster = Cluster::start(3, vec![user(1_000)]).await;
     let user = cluster.owned_by(1, "user", 0);
     for _ in 0..20 {
@@ -226,7 +226,7 @@ async fn of_all_that_use_one_id_at_once_one_wins() {
 }
 
 #[tokio::test]
-async fn ids_are_in_no_tally_and_take_no_place_of_the_last_answers() {
+async fn receipt_claims_are_not_tallied_or_cached() {
     let cluster = Cluster::start(3, vec![user(1_000)]).await;
     let user = cluster.owned_by(1, "user", 0);
     let entry = &cluster.nodes[0];
@@ -246,7 +246,7 @@ async fn ids_are_in_no_tally_and_take_no_place_of_the_last_answers() {
     );
 }
 
-/// A change of the user's counter, as one for whoever owns it.
+/// An adjustment of the user's counter.
 fn amendment(cluster: &Cluster, user: &str, change: Change) -> Amendment {
     let policies = cluster.nodes[0].policies();
     let limit = policies.policy("default").unwrap().limit("user").unwrap();
@@ -259,7 +259,7 @@ fn amendment(cluster: &Cluster, user: &str, change: Change) -> Amendment {
 }
 
 #[tokio::test]
-async fn a_change_told_to_a_node_that_is_not_the_owner_reaches_the_owner_once() {
+async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
     let cluster = Cluster::start(3, vec![user(1_000)]).await;
     let (entry, wrong) = (&cluster.nodes[0], &cluster.nodes[1]);
     let routes = entry.routes.load_full();
@@ -286,7 +286,7 @@ async fn a_change_told_to_a_node_that_is_not_the_owner_reaches_the_owner_once() 
         cluster.used(2, "user", &theirs) >= 150 && cluster.used(0, "user", &own) >= 150
     })
     .await;
-    // A give-back names a slice of whoever charged: to another it is a refund of as much.
+    // A rollback names a slice of the node that charged. On any other node it becomes a refund.
     let slice = 0;
     sent.push(send(
         &theirs,
@@ -295,19 +295,19 @@ async fn a_change_told_to_a_node_that_is_not_the_owner_reaches_the_owner_once() 
             age: Nanos::MAX,
         },
     ));
-    await_that("nothing is on its way", || {
+    await_that("all adjustments are acknowledged", || {
         sent.iter().all(|sequence| link.is_acknowledged(*sequence))
             && entry.adjuster.queue.waiting() == 0
     })
     .await;
-    // Behind all that was sent to the owner.
+    // This check follows all those adjustments on the owner's stream.
     let (_, last) = ask(entry, &theirs, 1).await;
     assert_eq!(used_in(&act(entry, &last, Action::Refund).await), 147);
     assert_eq!(cluster.used(0, "user", &own), 150);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_that_are_replaced_keep_counters_and_tallies_and_the_others_hear_of_it() {
+async fn replacing_policies_keeps_counters_and_tallies_and_changes_the_fingerprint() {
     let cluster = Cluster::start(3, vec![user(40)]).await;
     let user_value = cluster.owned_by(1, "user", 0);
     let before = cluster.nodes[0].report().policies;
@@ -325,7 +325,7 @@ async fn policies_that_are_replaced_keep_counters_and_tallies_and_the_others_hea
         });
     }
     for units in 41..=60 {
-        // Each replaces policies that have decided something.
+        // Let each version of the policies decide some checks.
         await_that("checks go on", || {
             asked.load(Ordering::Relaxed) >= 20 * (units - 40)
         })
@@ -336,22 +336,23 @@ async fn policies_that_are_replaced_keep_counters_and_tallies_and_the_others_hea
     }
     let admitted: u64 = clients.join_all().await.into_iter().sum();
     assert!((40..=60).contains(&admitted), "{admitted}");
-    // Counted on: the last limit leaves what the checks so far have left of it.
+    // The counter was kept, so only the remainder of the last limit is left.
     let mut late = 0;
     while ask(&cluster.nodes[0], &user_value, 1).await.0.is_allowed() {
         late += 1;
     }
     assert_eq!(admitted + late, 60);
     assert_eq!(cluster.used(1, "user", &user_value), 60);
-    let mut told = 0;
+    let mut reported = 0;
     for node in &cluster.nodes {
         let policies = node.policies();
         let limit = policies.policy("default").unwrap().limit("user").unwrap();
-        told += limit.tally().allowed(DecidedBy::Owner) + limit.tally().refused(DecidedBy::Owner);
-        told += limit.tally().refused(DecidedBy::Cached);
+        reported +=
+            limit.tally().allowed(DecidedBy::Owner) + limit.tally().refused(DecidedBy::Owner);
+        reported += limit.tally().refused(DecidedBy::Cached);
     }
-    assert_eq!(told, 900 + late + 1);
-    // One node goes by other policies, and the others hear of it.
+    assert_eq!(reported, 900 + late + 1);
+    // The other nodes see the fingerprint of a node with different policies.
     cluster.nodes[0].replace_policies(super::cluster::policies(&[user(7)]));
     let own = cluster.nodes[0].report().policies;
     assert_ne!(own, before);
@@ -359,15 +360,15 @@ async fn policies_that_are_replaced_keep_counters_and_tallies_and_the_others_hea
     await_that("the others know", || {
         cluster.nodes[1..].iter().all(|node| {
             let members = node.report().members;
-            let told = members.iter().find(|member| member.identity.node == *name);
-            told.is_some_and(|member| member.policies == Some(own))
+            let reported = members.iter().find(|member| member.identity.node == *name);
+            reported.is_some_and(|member| member.policies == Some(own))
         })
     })
     .await;
 }
 
 #[tokio::test]
-async fn who_waits_for_a_probe_that_has_ended_does_not_wait() {
+async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
     let cluster = Cluster::start(2, vec![user(2)]).await;
     let [entry, owner] = &*cluster.nodes else {
         panic!("two nodes")
@@ -379,7 +380,7 @@ async fn who_waits_for_a_probe_that_has_ended_does_not_wait() {
     let question = |cost| question(&user, cost, Call::Check);
     let refunded = Arc::clone(owner).refund(owner.now(), &question(2)).unwrap();
     assert_eq!(used_in(&refunded.await), 0);
-    // Of that the entry node hears with the first check after a second.
+    // The entry node learns of the refund from its first check after the cached refusal expires.
     let known_until = entry.now().saturating_add(Nanos::from_millis(1_000));
     await_that("the denial is over", || entry.now() > known_until).await;
     let now = entry.now();

@@ -18,11 +18,11 @@ use crate::{
 };
 
 /// How long a condition may take to come true.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) const HASH_KEY: HashKey = HashKey::new(*b"sixteen of bytes");
 
-/// Nodes that know each other.
+/// A test cluster.
 pub(crate) struct Cluster {
     name: ClusterName,
     authority: Authority,
@@ -49,12 +49,12 @@ pub(crate) fn limit(name: &str, limit: u64, fallback: Fallback) -> LimitSpec {
 }
 
 impl Cluster {
-    /// So many active nodes; a check is never late by accident.
+    /// Starts this many active nodes, with timeouts that are too long to expire by accident.
     pub(crate) async fn start(nodes: usize, limits: Vec<LimitSpec>) -> Self {
         Self::start_aging(nodes, limits, Timeouts::default().connection_age).await
     }
 
-    /// The same with connections that live no longer than that.
+    /// As [`start`](Self::start), with a maximum connection age.
     pub(crate) async fn start_aging(nodes: usize, limits: Vec<LimitSpec>, age: Duration) -> Self {
         let name = ClusterName::new("test").unwrap();
         let clock = TokioClock::system();
@@ -140,7 +140,8 @@ impl Cluster {
         self.nodes.push(started.unwrap());
     }
 
-    /// Waits until all nodes go by one placement of so many members, and reach each other.
+    /// Waits until all nodes have a placement of `members`, reach each other and have finished their
+    /// handoffs.
     pub(crate) async fn settle(&self, members: usize) {
         await_that("one placement", || {
             self.nodes.iter().all(|node| {
@@ -155,7 +156,7 @@ impl Cluster {
         .await;
     }
 
-    /// Asks a node to admit one unit of these keys.
+    /// Runs a check of cost one with these attributes.
     pub(crate) async fn check(&self, node: usize, keys: &[(&str, &str)]) -> Decision {
         check(&self.nodes[node], keys).await
     }
@@ -184,7 +185,7 @@ impl Cluster {
         routes.is_own(key_of(limit, attribute, value).slot())
     }
 
-    /// The first value of `attribute` whose key these nodes have: owner and standby.
+    /// The first value of `attribute` whose key has this owner and standby.
     pub(crate) fn kept_by(
         &self,
         (owner, standby): (usize, usize),
@@ -208,7 +209,7 @@ impl Cluster {
         values.into_iter().find(is_kept).unwrap()
     }
 
-    /// What a limit has used for a key, as a node has it.
+    /// A key's used units in one node's store.
     pub(crate) fn used(&self, node: usize, attribute: &str, value: &str) -> u64 {
         let policies = self.nodes[node].policies();
         let limits = policies.policy("default").unwrap().limits();
@@ -225,7 +226,7 @@ impl Cluster {
     }
 }
 
-/// The default policy of these limits.
+/// A `default` policy with these limits.
 pub(crate) fn policies(limits: &[LimitSpec]) -> Policies {
     let mut policies = Policies::new();
     for spec in limits {
@@ -262,7 +263,7 @@ pub(crate) fn key_of(limit: &Limit, attribute: &str, value: &str) -> KeyHash {
 
 /// Waits until something is true.
 pub(crate) async fn await_that(what: &str, is_true: impl Fn() -> bool) {
-    let waited = tokio::time::timeout(PATIENCE, async {
+    let waited = tokio::time::timeout(TIMEOUT, async {
         while !is_true() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

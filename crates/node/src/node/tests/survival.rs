@@ -1,4 +1,4 @@
-//! What survives: counts over joins and leaves, switches, refusals that are known.
+//! Tests of handoff, reports of fallback counts, switches and the negative cache.
 
 use std::time::Duration;
 
@@ -43,12 +43,12 @@ async fn a_join_and_a_leave_keep_all_counts() {
 }
 
 #[tokio::test]
-async fn what_the_shares_admitted_is_reported_when_the_owner_is_back() {
+async fn fallback_counts_are_reported_when_the_owner_is_back() {
     let cluster = Cluster::start(2, vec![limit("user", 1_000, Fallback::Allow)]).await;
     let user = cluster.owned_by(1, "user", 0);
     let entry = &cluster.nodes[0];
     assert!(cluster.check(0, &[("user", &user)]).await.is_allowed());
-    // As if this node had not run: what it decides is by fallback.
+    // Simulate a pause, so that the fallback decides.
     let now = entry.clock().now();
     let later = now.saturating_add(tollgate_limit::Nanos::from_millis(10_000));
     let own = cluster.owned_by(0, "user", 0);
@@ -59,18 +59,18 @@ async fn what_the_shares_admitted_is_reported_when_the_owner_is_back() {
     }
     assert_eq!(cluster.used(0, "user", &own), 0);
     assert_eq!(entry.report().replicas.owed_slots, 1, "its share is known");
-    await_that("the holder takes in what its share counted", || {
+    await_that("the owner has merged the fallback counts", || {
         cluster.used(0, "user", &own) == 5
     })
     .await;
 }
 
 #[tokio::test]
-async fn what_the_shares_admitted_is_told_by_who_leaves() {
+async fn a_leaving_node_reports_its_fallback_counts() {
     let mut cluster = Cluster::start(2, vec![limit("user", 1_000, Fallback::Allow)]).await;
     let own = cluster.owned_by(0, "user", 0);
     let entry = &cluster.nodes[0];
-    // As if this node had not run: what it decides is by fallback.
+    // Simulate a pause, so that the fallback decides.
     let now = entry.clock().now();
     let later = now.saturating_add(tollgate_limit::Nanos::from_millis(60_000));
     entry.owner.pause.beat(later);
@@ -123,13 +123,16 @@ async fn switches_hold_on_every_node_within_a_second() {
     for node in 0..3 {
         let decision = cluster.check(node, &[("user", &user)]).await;
         assert!(decision.is_allowed(), "nothing is denied");
-        assert!(!decision.limits[0].verdict.is_allowed(), "but it is told");
+        assert!(
+            !decision.limits[0].verdict.is_allowed(),
+            "but the refusal is reported"
+        );
     }
     assert_eq!(cluster.used(1, "user", &user), 1);
 }
 
 #[tokio::test]
-async fn a_flood_of_what_is_refused_does_not_reach_the_owner() {
+async fn a_flood_of_refused_checks_does_not_reach_the_owner() {
     let cluster = Cluster::start(2, vec![limit("user", 2, Fallback::Deny)]).await;
     let user = cluster.owned_by(1, "user", 0);
     let before = cluster.nodes[1].report().decided_for_peers;
