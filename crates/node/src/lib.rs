@@ -1,16 +1,24 @@
-//! Runs the decisions: QUIC, TLS, tasks and timers around the state machines of `cluster`.
+//! The runtime of a Tollgate node: runs the state machines of `tollgate_cluster` with QUIC, TLS and timers.
 //!
-//! Clock, randomness, socket and name look-up are handed in ([`Surroundings`]), so that the same code runs in
-//! production and in the simulator. Must not know HTTP: accepted client streams are handed out as plain
-//! byte streams.
+//! The caller supplies the clock, randomness, socket and DNS resolver ([`Surroundings`]), so the same code runs
+//! in production and in the simulator. Front ends such as HTTP live elsewhere and use the [`Node`] facade.
 //!
-//! Two planes. *Control* (`gossip`): one task, on its own thread in production, owns foca, the
-//! membership and the joining phase, and publishes a [`View`]. *Data* (`link`, `serve`, `check`): only
-//! reads the published view; membership touches it in no other way.
+//! The control plane (`gossip`) is one task, on its own thread in production. It owns the membership and
+//! publishes a [`View`]. Checks run in the data plane, which reads that view and never waits for the task.
 //!
-//! Imports run one way. From the top: `node` wires the parts together; `actions` and `direct`; `check`, `adjuster`
-//! and `serve`; `replica` and `persistence`; `owner`; `routes`, `rebalancer` and `shares`; `link` and `saved`;
-//! `transport`.
+//! Each module imports only from the layers below it:
+//!
+//! 1. `node`
+//! 2. `direct_counters`
+//! 3. `adjustments`, `peer_server`
+//! 4. `check`, `persistence`, `replication`
+//! 5. `owner`
+//! 6. `routes`
+//! 7. `gossip`, `link`
+//! 8. `transport`
+//! 9. `config`, `degradation`, `status`
+//! 10. `lost_slots`, `persistence_state`, `telemetry`
+//! 11. `activity`, `adjustment_queue`, `certificates`, `clock`, `credentials`, `fallback`, `seeds`, `view`
 
 mod activity;
 mod adjustment_queue;
