@@ -32,8 +32,7 @@ use super::{
     isolation::{IsolationDetector, strip_down_updates},
     pool::{Packet, Pool},
     publisher::{Published, Publisher, log_change},
-    timing,
-    timing::Timers,
+    timing::{self, Timers},
 };
 use crate::{
     clock::{Clock as _, TokioClock},
@@ -81,7 +80,7 @@ pub(super) struct Driver {
     /// The nodes with other cluster settings that have been logged.
     logged_mismatches: BTreeSet<NodeId>,
     duplicate_log: OnceAMinute,
-    /// The last view for which the data plane had the counters of its future slots.
+    /// The last view for which the data plane was warm: it had the counters of its future slots.
     warm: Option<ViewStamp>,
     lifecycle: Lifecycle,
     isolation: IsolationDetector,
@@ -319,19 +318,7 @@ impl Driver {
         let member = self.membership.member(&identity.node);
         member.is_some_and(|it| it.identity.peer != identity.peer)
     }
-}
 
-/// A foca instance with no members.
-fn new_foca(own: Identity, random: &mut StdRng) -> Swim {
-    Foca::new(
-        Gossiped(own),
-        timing::config(1),
-        StdRng::from_rng(random),
-        GossipCodec,
-    )
-}
-
-impl Driver {
     /// Processes foca's output: sets its timers, sends its packets and handles its notifications.
     pub(super) fn drain(&mut self, now: Nanos) {
         while self.outbox.backlog() > 0 {
@@ -390,7 +377,7 @@ impl Driver {
             && self.warm.is_some_and(|warm| self.is_current(warm))
         {
             let is_vacant = self.membership.placement().members().is_empty();
-            // Then warm means that the leaving members have offered every slot.
+            // With an empty placement, being warm means that the leaving members have offered every slot.
             if is_vacant
                 && self
                     .membership
@@ -553,4 +540,14 @@ impl Driver {
 fn packet_expects_reply(mut packet: &[u8]) -> bool {
     let header = foca::Codec::decode_header(&mut GossipCodec, &mut packet);
     header.is_ok_and(|header| expects_reply(&header.message))
+}
+
+/// A foca instance with no members.
+fn new_foca(own: Identity, random: &mut StdRng) -> Swim {
+    Foca::new(
+        Gossiped(own),
+        timing::config(1),
+        StdRng::from_rng(random),
+        GossipCodec,
+    )
 }

@@ -346,7 +346,7 @@ async fn forward_request(
             }
         }
         Err(error) => {
-            tracing::debug!(node_id = %source.node, %error, "cannot read a member list request")
+            tracing::debug!(node_id = %source.node, %error, "cannot read a member list request");
         }
     }
 }

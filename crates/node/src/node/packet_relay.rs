@@ -16,6 +16,7 @@ use crate::{
     },
 };
 
+/// The receiving side of the tunnels that carry detours.
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
     pub(super) routes: Arc<RouteTable>,

@@ -14,6 +14,7 @@ use tracing::{info, warn};
 use super::Node;
 use crate::{routes::Routes, view::View};
 
+/// Tracks whether this node reaches a majority of the voters: the members, and those that were lost recently.
 #[derive(Debug, Default)]
 pub(super) struct Voters {
     quorum: Quorum,

@@ -6,8 +6,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    io,
-    io::IoSliceMut,
+    io::{self, IoSliceMut},
     net::SocketAddr,
     pin::Pin,
     sync::{
@@ -25,10 +24,7 @@ use quinn::{
 };
 use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_wire::{
-    relay,
-    relay::{Hop, Relayed},
-};
+use tollgate_wire::relay::{self, Hop, Relayed};
 
 use super::peer_protocol;
 use crate::clock::{Clock as _, TokioClock};

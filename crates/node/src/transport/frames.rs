@@ -6,8 +6,8 @@ use quinn::{Connection, ReadError, RecvStream};
 use thiserror::Error;
 use tollgate_limit::NodeId;
 use tollgate_wire::{
-    CodecError, frame,
-    frame::{Frame, FrameError, MAX_PEER_FRAME},
+    CodecError,
+    frame::{self, Frame, FrameError, MAX_PEER_FRAME},
 };
 use tracing::{debug, warn};
 

@@ -172,7 +172,7 @@ impl TlsConfigs {
 
 impl std::fmt::Debug for ClientConfigs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Dialling").finish_non_exhaustive()
+        f.debug_struct("ClientConfigs").finish_non_exhaustive()
     }
 }
 

@@ -13,8 +13,7 @@ use crate::{
     config::Seed,
     gossip::{
         events::{Event, Lookup, Progress},
-        member_list,
-        member_list::{FetchError, MemberList},
+        member_list::{self, FetchError, MemberList},
     },
     seeds::{LOOK_UP_TIMEOUT, Resolve},
     transport::{DialError, Transport, close::CloseCode, pacer::Pacer},

@@ -2,11 +2,8 @@
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 
-use std::net::{IpAddr, SocketAddr};
-
 use foca::{Codec as _, Header, Member, Message, State};
 use quinn::ConnectionError;
-use tollgate_cluster::Membership;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
@@ -16,9 +13,7 @@ use crate::{
         codec::GossipCodec,
         discovery::{KnownMembers, Urgency},
         events::{ConnectionRef, Event, MemberListRequest, Progress},
-        identity::generation_after,
-        member_list,
-        member_list::{FetchError, MemberList},
+        member_list::{self, FetchError, MemberList},
     },
     transport::{NodeConnection, close::CloseCode},
 };
@@ -27,6 +22,8 @@ use crate::{
 const MAX_LOGGED_MISMATCHES: usize = 64;
 /// The most concurrent fetches of member lists.
 const MAX_FETCHES: usize = 8;
+/// A joining node assumes that a member has crashed after this much silence.
+const SILENT_AFTER: Nanos = Nanos::from_millis(1_000);
 
 impl Driver {
     pub(super) fn handle_packet(&mut self, now: Nanos, source: &ConnectionRef, packet: &[u8]) {
@@ -232,30 +229,6 @@ impl Driver {
             .handle_member_list(now, &responder.node, has_active_member);
     }
 
-    /// Takes a generation above `newest`, which peers remember for this node because its clock has gone back.
-    fn raise_generation(&mut self, newest: u64) {
-        let own = self.membership.own();
-        let generation = generation_after(newest, &self.clock);
-        let raised = Identity {
-            generation,
-            ..own.clone()
-        };
-        tracing::warn!(node_id = %raised.node, generation, "peers remember a higher generation of this node");
-        if let Err(error) = self
-            .foca
-            .change_identity(Gossiped(raised.clone()), &mut self.outbox)
-        {
-            tracing::warn!(%error, "cannot announce the new generation");
-        }
-        self.apply_members(std::iter::empty(), true);
-        self.set_identity(raised);
-    }
-}
-
-/// A joining node assumes that a member has crashed after this much silence.
-const SILENT_AFTER: Nanos = Nanos::from_millis(1_000);
-
-impl Driver {
     /// How urgently this node looks for others; `None` if it has stopped looking.
     pub(super) fn urgency(&self) -> Option<Urgency> {
         match self.lifecycle {
@@ -337,7 +310,7 @@ impl Driver {
         }
     }
 
-    /// Adds the members of another group and spreads them in this one.
+    /// Merges the members of a separately started group, and gossips them to this one.
     fn merge_group(&mut self, now: Nanos, fetched: MemberList) {
         let mut known = self.foca.iter_membership_state();
         // Gossip heals a partition by itself, and decides which side rejoins.
@@ -361,8 +334,8 @@ impl Driver {
         }
     }
 
-    /// Applies an identity from a peer's status. Another process of a known member must come through
-    /// gossip, after it has made sure that the known one has stopped.
+    /// Applies an identity from a peer's status. A new boot of a known member is accepted only through
+    /// gossip, which it joins after checking that the old process has stopped.
     pub(super) fn introduce(&mut self, identity: Identity) {
         let own = self.membership.own();
         let known = self.membership.member(&identity.node);
@@ -375,26 +348,6 @@ impl Driver {
         {
             self.apply_members(std::iter::once(Member::alive(Gossiped(identity))), false);
         }
-    }
-
-    /// Stays out of the cluster for as long as the process at `address`, which has this node's id, is
-    /// running.
-    pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
-        if matches!(self.lifecycle, Lifecycle::Member) && !self.joiner.has_duplicate() {
-            self.renew(now, "another process has its id");
-            self.membership = Membership::new(self.membership.own().clone());
-            self.joiner.suspect_duplicate(address);
-        }
-    }
-
-    pub(super) fn change_address(&mut self, now: Nanos, ip: IpAddr) {
-        let mut own = self.membership.own().clone();
-        if own.api.ip() == own.peer.ip() {
-            own.api.set_ip(ip);
-        }
-        own.peer.set_ip(ip);
-        self.membership.handle_own(own);
-        self.renew(now, "its address changed");
     }
 
     fn known(&self) -> KnownMembers {

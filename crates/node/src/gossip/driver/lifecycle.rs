@@ -3,9 +3,13 @@
 //! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an
 //! isolation are less reliable than those of any member.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use tokio::sync::oneshot;
+use tollgate_cluster::Membership;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::{Identity, Phase};
 
@@ -14,8 +18,7 @@ use crate::{
     gossip::{
         identity::{Gossiped, generation_after},
         isolation::IsolationDetector,
-        timing,
-        timing::{DEPARTURE_ANNOUNCEMENTS, DEPARTURE_INTERVAL, Timers},
+        timing::{self, DEPARTURE_ANNOUNCEMENTS, DEPARTURE_INTERVAL, Timers},
     },
     transport::close::CloseCode,
 };
@@ -95,6 +98,46 @@ impl Driver {
         self.joiner.restart(now, known, up);
         self.isolation = IsolationDetector::new(now);
         self.set_identity(renewed);
+    }
+
+    /// Takes a generation above `newest`, which peers remember for this node because its clock has gone back.
+    pub(super) fn raise_generation(&mut self, newest: u64) {
+        let own = self.membership.own();
+        let generation = generation_after(newest, &self.clock);
+        let raised = Identity {
+            generation,
+            ..own.clone()
+        };
+        tracing::warn!(node_id = %raised.node, generation, "peers remember a higher generation of this node");
+        if let Err(error) = self
+            .foca
+            .change_identity(Gossiped(raised.clone()), &mut self.outbox)
+        {
+            tracing::warn!(%error, "cannot announce the new generation");
+        }
+        self.apply_members(std::iter::empty(), true);
+        self.set_identity(raised);
+    }
+
+    /// Stays out of the cluster for as long as the process at `address`, which has this node's id, is
+    /// running.
+    pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
+        if matches!(self.lifecycle, Lifecycle::Member) && !self.joiner.has_duplicate() {
+            self.renew(now, "another process has its id");
+            self.membership = Membership::new(self.membership.own().clone());
+            self.joiner.suspect_duplicate(address);
+        }
+    }
+
+    /// Rejoins at another IP address. The API address follows if it had the same IP.
+    pub(super) fn change_address(&mut self, now: Nanos, ip: IpAddr) {
+        let mut own = self.membership.own().clone();
+        if own.api.ip() == own.peer.ip() {
+            own.api.set_ip(ip);
+        }
+        own.peer.set_ip(ip);
+        self.membership.handle_own(own);
+        self.renew(now, "its address changed");
     }
 
     /// Enters `phase` under the next generation, and gossips the change.

@@ -8,9 +8,12 @@ use quinn::{Connection, SendDatagramError};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity};
 
-use super::{super::timing::PROBE_RTT, Packet};
+use super::Packet;
 use crate::{
-    gossip::{events::ConnectionId, timing::PROBE_PERIOD},
+    gossip::{
+        events::ConnectionId,
+        timing::{PROBE_PERIOD, PROBE_RTT},
+    },
     transport::close::CloseCode,
 };
 

@@ -3,8 +3,7 @@
 
 use std::{
     cell::RefCell,
-    io,
-    io::{IoSliceMut, Write},
+    io::{self, IoSliceMut, Write},
     net::{Ipv4Addr, SocketAddr},
     pin::Pin,
     sync::{
