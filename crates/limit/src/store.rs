@@ -12,18 +12,12 @@ mod arena;
 mod ban;
 mod cell;
 mod decide;
-mod export;
-mod gather;
+mod eviction;
 mod handle;
 mod index;
 mod locked;
-mod merge;
-mod outbox;
-mod pressure;
-mod replica;
+mod replication;
 mod shard;
-mod standoff;
-mod void;
 mod wall_clock;
 
 use std::sync::{
@@ -33,11 +27,11 @@ use std::sync::{
 
 use parking_lot::{Mutex, MutexGuard};
 
-pub use self::{cell::MIN_REPLICATED_WINDOW, replica::SEND_AFTER};
+pub use self::{cell::MIN_REPLICATED_WINDOW, replication::SEND_AFTER};
 use self::{
     cell::{Identity, Part},
     locked::Locked,
-    outbox::Signals,
+    replication::outbox::Signals,
     shard::Shard,
 };
 use crate::{

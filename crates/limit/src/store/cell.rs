@@ -7,7 +7,6 @@
 
 mod identity;
 mod series;
-mod standing;
 
 pub(super) use self::{
     identity::{Identity, Part, rule_of},
@@ -15,8 +14,8 @@ pub(super) use self::{
         Foreign, MOST_VERSION, Role, counter_words, is_marked, kept, mark, role, seen,
         start_foreign, start_void, unmark, version, void_end, writer,
     },
-    standing::{Standing, standing, standing_of_foreign},
 };
+pub(super) use super::eviction::usage::{Standing, standing, standing_of_foreign};
 use crate::{
     counter::{CounterMut, CounterRef},
     key::KeyHash,

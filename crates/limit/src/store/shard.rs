@@ -16,11 +16,11 @@ use super::{
     SLOTS_PER_SHARD,
     arena::Arena,
     cell::{self, Identity, Role},
+    eviction::Losses,
+    eviction::victims::Standoff,
     handle::Handle,
     index::Index,
-    outbox::{Outbox, Signals},
-    pressure::Losses,
-    standoff::Standoff,
+    replication::outbox::{Outbox, Signals},
     wall_clock::Corrections,
 };
 use crate::{counter::Moment, key::KeyHash, units::Nanos};

@@ -1,20 +1,19 @@
 //! Tests of the store as its callers see it. What takes a model, threads or a flood has a file of
 //! its own.
 
+mod adjustments;
 mod algorithms;
-mod amends;
-mod any_rules;
 mod backlog;
 mod bans;
 mod calendars;
 mod concurrency;
+mod definitions;
 mod flood;
 mod model;
-mod replica;
-mod shares;
+pub(super) mod properties;
+mod rule_options;
 mod slow;
 mod tiers;
-mod waits;
 mod wall_clock;
 
 use super::{Ask, Change, SHARD_COUNT, Store, StoreConfig};
@@ -30,7 +29,7 @@ use crate::{
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 pub(super) const NOW: Nanos = Nanos::new(1000 * SECOND);
-const MEBIBYTE: u64 = 1024 * 1024;
+pub(super) const MEBIBYTE: u64 = 1024 * 1024;
 
 fn store(max_bytes: u64) -> Store {
     Store::new(&StoreConfig {
@@ -52,12 +51,12 @@ pub(super) fn window(milliseconds: u64) -> Window {
     Window::new(Nanos::from_millis(milliseconds)).expect("a window in its bounds")
 }
 
-fn soft(limit: u64) -> Rule {
+pub(super) fn soft(limit: u64) -> Rule {
     rule(limit, 60, 10, OldestSlice::Weighted)
 }
 
 /// The key of a number, spread as hashed keys are.
-fn key(number: u64) -> KeyHash {
+pub(super) fn key(number: u64) -> KeyHash {
     let mut state = number;
     KeyHash::from_halves(mix(&mut state), mix(&mut state))
 }
@@ -77,7 +76,7 @@ fn mix(state: &mut u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-fn ask(key: KeyHash, rule: Rule, cost: u64) -> Ask {
+pub(super) fn ask(key: KeyHash, rule: Rule, cost: u64) -> Ask {
     let cost = Cost::new(cost).expect("a cost in its bounds");
     Ask { key, rule, cost }
 }
@@ -91,7 +90,7 @@ fn store_since(unix_origin: Nanos) -> Store {
 }
 
 /// A number by which every algorithm admits so many at once, and in so many milliseconds.
-fn every_algorithm(limit: u64, milliseconds: u64) -> Vec<Algorithm> {
+pub(super) fn every_algorithm(limit: u64, milliseconds: u64) -> Vec<Algorithm> {
     let window = window(milliseconds);
     let sliding = |slices, oldest| {
         Algorithm::SlidingWindow(SlidingWindow {
@@ -127,7 +126,7 @@ fn minutes(minutes: u64) -> Nanos {
     Nanos::new(minutes * 60 * SECOND)
 }
 
-fn later(seconds: u64) -> Nanos {
+pub(super) fn later(seconds: u64) -> Nanos {
     NOW.saturating_add(Nanos::new(seconds * SECOND))
 }
 
@@ -137,7 +136,7 @@ fn decide_all(store: &Store, asks: &[Ask], mode: Mode) -> Vec<Verdict> {
     verdicts
 }
 
-fn used(store: &Store, ask: &Ask) -> u64 {
+pub(super) fn used(store: &Store, ask: &Ask) -> u64 {
     store
         .read(NOW, ask.key, &ask.rule)
         .map_or(0, |verdict| verdict.used)

@@ -5,7 +5,7 @@
 
 use smallvec::SmallVec;
 
-use super::{
+use crate::store::{
     ban,
     cell::{self, Foreign, Identity, Part, Role},
     decide::is_of_entries,
@@ -22,14 +22,14 @@ use crate::{
 };
 
 /// Series of a counter, the own one included, from which on a store that decides folds those that are settled.
-pub(super) const FEW_SERIES: usize = 8;
+pub(in crate::store) const FEW_SERIES: usize = 8;
 /// And that it holds at most. Of a bucket it holds the few: each of its series tells of all others.
-pub(super) const MAX_SERIES: usize = 24;
+pub(in crate::store) const MAX_SERIES: usize = 24;
 /// And where it only keeps copies: what a store that decides holds, and what that has held lately and folded
 /// since. Copies are never folded: who decides does that.
-pub(super) const MAX_COPIED: usize = 32;
+pub(in crate::store) const MAX_COPIED: usize = 32;
 /// The longest ring of entries: what the largest limit needs.
-pub(super) const MOST_ENTRY_WORDS: usize = log::words_for(MAX_LOG_ENTRIES);
+pub(in crate::store) const MOST_ENTRY_WORDS: usize = log::words_for(MAX_LOG_ENTRIES);
 const MAX_LOG_ENTRIES: usize = 10_000;
 const _: () = assert!(
     FEW_SERIES <= bucket::merge::MAX_OTHER_WRITERS,
@@ -51,7 +51,7 @@ struct Gathered {
 impl Shard {
     /// Looks at what checks have charged: at the total, or at what that would be; `None` if there is nothing.
     #[inline]
-    pub(super) fn with_held<T>(
+    pub(in crate::store) fn with_held<T>(
         &self,
         at: Moment,
         (key, rule): (KeyHash, &Rule),
@@ -78,7 +78,7 @@ impl Shard {
     }
 
     /// Makes the total of a counter of which only others' series are held.
-    pub(super) fn gather(&mut self, at: Moment, name: (KeyHash, Identity), rule: &Rule) {
+    pub(in crate::store) fn gather(&mut self, at: Moment, name: (KeyHash, Identity), rule: &Rule) {
         if self.look_up(name.0, name.1) != Found::Others {
             return;
         }
@@ -134,7 +134,7 @@ impl Shard {
     }
 
     /// What is held of others' series of a counter.
-    pub(super) fn kept_of(
+    pub(in crate::store) fn kept_of(
         &self,
         name: (KeyHash, Identity),
     ) -> SmallVec<[SeriesRef<'_>; FEW_SERIES]> {
@@ -147,7 +147,10 @@ impl Shard {
     }
 
     /// Where all cells of a counter lie.
-    pub(super) fn handles_of(&self, name: (KeyHash, Identity)) -> SmallVec<[Handle; FEW_SERIES]> {
+    pub(in crate::store) fn handles_of(
+        &self,
+        name: (KeyHash, Identity),
+    ) -> SmallVec<[Handle; FEW_SERIES]> {
         let mut handles = SmallVec::new();
         self.each_cell_of_counter(name, |handle, _| handles.push(handle));
         handles
@@ -155,7 +158,7 @@ impl Shard {
 
     /// The ban of a key, of all writers.
     #[inline]
-    pub(super) fn ban(&self, now: Nanos, key: KeyHash) -> Option<[u64; ban::WORDS]> {
+    pub(in crate::store) fn ban(&self, now: Nanos, key: KeyHash) -> Option<[u64; ban::WORDS]> {
         let mut words = None;
         self.each_cell_of_counter((key, Identity::BAN), |_, cell| match cell::role(cell) {
             Role::Total => {
@@ -174,7 +177,7 @@ impl Shard {
     }
 
     /// Says of all that a new counter has that another has counted it.
-    pub(super) fn set_seed(&mut self, now: Nanos, (key, identity): (KeyHash, Identity)) {
+    pub(in crate::store) fn set_seed(&mut self, now: Nanos, (key, identity): (KeyHash, Identity)) {
         let Some(cell) = self.find_mut(key, identity) else {
             return;
         };
@@ -196,7 +199,7 @@ impl Shard {
     }
 
     /// Adds a cell for another writer's series.
-    pub(super) fn insert_foreign(
+    pub(in crate::store) fn insert_foreign(
         &mut self,
         now: Nanos,
         name: (KeyHash, Identity),
@@ -216,7 +219,12 @@ impl Shard {
     }
 
     /// Gives a ring of entries that many words, unless the budget or counters at their limit leave no room.
-    pub(super) fn lengthen_to(&mut self, at: Moment, name: (KeyHash, Identity), words: usize) {
+    pub(in crate::store) fn lengthen_to(
+        &mut self,
+        at: Moment,
+        name: (KeyHash, Identity),
+        words: usize,
+    ) {
         let words = words.min(MOST_ENTRY_WORDS);
         let Some(cell) = self.find(name.0, name.1) else {
             return;
@@ -242,7 +250,7 @@ impl Shard {
 }
 
 /// Words of a ring that holds as much as one of so many: few lengths, so that there are few arenas.
-pub(super) fn ring_words(words: usize) -> usize {
+pub(in crate::store) fn ring_words(words: usize) -> usize {
     let mut longer = log::MIN_WORDS;
     let mut entries = FEWEST_ENTRIES;
     while longer < words && longer < MOST_ENTRY_WORDS {
@@ -259,7 +267,7 @@ const _: () = assert!(
 );
 
 /// Copies a counter's words into a cell that may have more.
-pub(super) fn copy_words(rule: &Rule, words: &[u64], own: &mut [u64]) {
+pub(in crate::store) fn copy_words(rule: &Rule, words: &[u64], own: &mut [u64]) {
     if is_of_entries(rule) {
         log::copy_to(words, own);
     } else if let Some(own) = own.get_mut(..words.len()) {

@@ -7,9 +7,9 @@
 
 use smallvec::SmallVec;
 
-use super::{
+use crate::store::{
     cell::{self, Identity, Role, Urge},
-    merge::void_end,
+    replication::merge::void_end,
     shard::Shard,
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Voids of a counter that are held at most.
-pub(super) const MAX_VOIDS: usize = 32;
+pub(in crate::store) const MAX_VOIDS: usize = 32;
 
 /// A series that is to be void.
 struct Ended {
@@ -32,7 +32,7 @@ struct Ended {
 
 impl Shard {
     /// Makes a void of all that is counted for a key.
-    pub(super) fn void_key(&mut self, at: Moment, key: KeyHash) {
+    pub(in crate::store) fn void_key(&mut self, at: Moment, key: KeyHash) {
         let mut counters: SmallVec<[Identity; 4]> = SmallVec::new();
         self.each_cell_of(key, |_, cell| {
             counters.extend(Identity::of_cell(cell).filter(|known| !counters.contains(known)));
@@ -43,7 +43,7 @@ impl Shard {
     }
 
     /// Makes a void of each series of a counter.
-    pub(super) fn void_counter(&mut self, at: Moment, name: (KeyHash, Identity)) {
+    pub(in crate::store) fn void_counter(&mut self, at: Moment, name: (KeyHash, Identity)) {
         let own = self.writer_of(name.0);
         let mut ended: SmallVec<[Ended; 4]> = SmallVec::new();
         self.each_cell_of_counter(name, |_, cell| {
@@ -87,7 +87,7 @@ impl Shard {
     }
 
     /// Keeps a void in place of what was held of its writer, to be sent if the slot is open.
-    pub(super) fn insert_void(
+    pub(in crate::store) fn insert_void(
         &mut self,
         at: Moment,
         name: (KeyHash, Identity),
@@ -114,7 +114,7 @@ impl Shard {
     }
 
     /// Writers of a counter of which nothing counts any more.
-    pub(super) fn void_of(&self, name: (KeyHash, Identity)) -> SmallVec<[u64; 2]> {
+    pub(in crate::store) fn void_of(&self, name: (KeyHash, Identity)) -> SmallVec<[u64; 2]> {
         let mut writers = SmallVec::new();
         self.each_cell_of_counter(name, |_, cell| {
             if cell::role(cell) == Role::Void {
@@ -143,7 +143,7 @@ impl Shard {
     }
 
     /// Whether a cell of a counter that is no total is to be sent.
-    pub(super) fn is_any_marked(&self, name: (KeyHash, Identity)) -> bool {
+    pub(in crate::store) fn is_any_marked(&self, name: (KeyHash, Identity)) -> bool {
         let mut is_marked = false;
         self.each_cell_of_counter(name, |_, cell| {
             is_marked |= cell::role(cell) != Role::Total && cell::is_marked(cell);
@@ -152,7 +152,12 @@ impl Shard {
     }
 
     /// Notes that a counter is to be sent for what others counted.
-    pub(super) fn note_passed_on(&mut self, now: Nanos, name: (KeyHash, Identity), urge: Urge) {
+    pub(in crate::store) fn note_passed_on(
+        &mut self,
+        now: Nanos,
+        name: (KeyHash, Identity),
+        urge: Urge,
+    ) {
         if name.1.is_replicated() {
             self.note_urge(now, name.0, urge);
         }

@@ -2,13 +2,14 @@
 
 use proptest::prelude::*;
 
-use super::{super::any_rules::algorithms, *};
+use super::*;
+use crate::store::tests::properties::algorithms;
 use crate::{
     SHARD_COUNT,
     algorithm::bucket::merge::MAX_OTHER_WRITERS,
     rule::{Algorithm, Ban, Rule},
     series::{Body, Counter},
-    store::{gather::MAX_COPIED, void::MAX_VOIDS},
+    store::{replication::tombstone::MAX_VOIDS, replication::total::MAX_COPIED},
 };
 
 fn words() -> impl Strategy<Value = u64> {

@@ -88,7 +88,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// No time passes, so nothing drains.
 fn buckets() -> Vec<Rule> {
-    let (limit, window) = (1000, super::super::window(60_000));
+    let (limit, window) = (1000, crate::store::tests::window(60_000));
     let token = TokenBucket {
         limit,
         window,
@@ -107,7 +107,7 @@ fn buckets() -> Vec<Rule> {
 
 /// Of all algorithms that add up.
 fn rules() -> Vec<Rule> {
-    let (limit, window) = (40, super::super::window(60_000));
+    let (limit, window) = (40, crate::store::tests::window(60_000));
     let alignment = Alignment::Epoch(window);
     vec![
         soft(limit),

@@ -15,7 +15,7 @@ const MIN_LENGTH: usize = 4;
 
 /// The victims known in advance. Two lists of a fixed length.
 #[derive(Debug)]
-pub(super) struct Standoff {
+pub(in crate::store) struct Standoff {
     /// Written since the scan. One key may stand more than once.
     suspects: Vec<KeyHash>,
     /// At their limit until that instant, the first to recover last.
@@ -25,7 +25,7 @@ pub(super) struct Standoff {
 
 impl Standoff {
     /// Remembers the first to recover of all cells, as many as `length`.
-    pub(super) fn new(mut all: Vec<(Nanos, KeyHash)>, length: usize) -> Self {
+    pub(in crate::store) fn new(mut all: Vec<(Nanos, KeyHash)>, length: usize) -> Self {
         let length = length.max(MIN_LENGTH);
         if length < all.len() {
             all.select_nth_unstable(length);
@@ -42,7 +42,7 @@ impl Standoff {
     }
 
     /// Bytes allocated, itself included.
-    pub(super) const fn bytes(&self) -> usize {
+    pub(in crate::store) const fn bytes(&self) -> usize {
         let suspects = self
             .suspects
             .capacity()
@@ -55,27 +55,27 @@ impl Standoff {
     }
 
     /// Whether time has overtaken it: a cell at its limit has recovered, or none is known any more.
-    pub(super) fn is_over(&self, now: Nanos) -> bool {
+    pub(in crate::store) fn is_over(&self, now: Nanos) -> bool {
         self.waiting
             .last()
             .is_none_or(|(recovers_at, _)| *recovers_at <= now)
     }
 
     /// Notes a cell that was written.
-    pub(super) fn suspect(&mut self, key: KeyHash) {
+    pub(in crate::store) fn suspect(&mut self, key: KeyHash) {
         if self.suspects.last() != Some(&key) {
             self.suspects.push(key);
         }
     }
 
     /// Whether there is no room for one more suspect.
-    pub(super) const fn is_full(&self) -> bool {
+    pub(in crate::store) const fn is_full(&self) -> bool {
         self.suspects.len() >= self.length
     }
 
     /// Keeps the suspects that are below their limit. `recovery` says until when a key is at its
     /// limit, `None` that it is not, and nothing of a key that is gone.
-    pub(super) fn settle(&mut self, mut recovery: impl FnMut(KeyHash) -> Suspect) {
+    pub(in crate::store) fn settle(&mut self, mut recovery: impl FnMut(KeyHash) -> Suspect) {
         self.suspects.sort_unstable();
         self.suspects.dedup();
         let mut suspects = std::mem::take(&mut self.suspects);
@@ -91,12 +91,12 @@ impl Standoff {
     }
 
     /// The suspects.
-    pub(super) fn suspects(&self) -> impl Iterator<Item = KeyHash> {
+    pub(in crate::store) fn suspects(&self) -> impl Iterator<Item = KeyHash> {
         self.suspects.iter().copied()
     }
 
     /// Takes the key that recovers first.
-    pub(super) fn pop(&mut self) -> Option<(Nanos, KeyHash)> {
+    pub(in crate::store) fn pop(&mut self) -> Option<(Nanos, KeyHash)> {
         self.waiting.pop()
     }
 
@@ -122,7 +122,7 @@ impl Standoff {
 
 /// What has become of a suspect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Suspect {
+pub(in crate::store) enum Suspect {
     /// It is no longer there.
     Gone,
     /// It is below its limit.

@@ -6,7 +6,7 @@
 //!
 //! Knows nothing of links. Invariants: nothing is counted that neither said; who only keeps copies folds nothing.
 
-use super::void_end;
+use super::merge::void_end;
 use crate::{
     counter::{Moment, merge},
     key::KeyHash,
@@ -14,7 +14,7 @@ use crate::{
     store::{
         ban,
         cell::{self, Foreign, Identity, Role, Standing},
-        gather::{FEW_SERIES, MAX_COPIED, MAX_SERIES},
+        replication::total::{FEW_SERIES, MAX_COPIED, MAX_SERIES},
         shard::Shard,
     },
     units::Nanos,

@@ -6,12 +6,12 @@
 
 use smallvec::SmallVec;
 
-use super::{
+use crate::store::{
     SLOTS_PER_SHARD,
     cell::{self, Identity, Part, Role},
-    gather::FEW_SERIES,
     handle::Handle,
-    outbox::Look,
+    replication::outbox::Look,
+    replication::total::FEW_SERIES,
     shard::Shard,
 };
 use crate::{
@@ -26,7 +26,7 @@ const LEAST_SCANNED: usize = 256;
 
 /// Which counters are meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Which {
+pub(in crate::store) enum Which {
     /// All of them.
     All,
     /// Those of which something was not sent.
@@ -39,7 +39,7 @@ pub(super) enum Which {
 
 /// Which series of a counter are meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Whose {
+pub(in crate::store) enum Whose {
     /// Those of all writers.
     Everyones,
     /// What this store has counted itself.
@@ -49,12 +49,12 @@ pub(super) enum Whose {
 impl Shard {
     /// Whether the slot of a key is open.
     #[inline]
-    pub(super) fn is_open(&self, key: KeyHash) -> bool {
+    pub(in crate::store) fn is_open(&self, key: KeyHash) -> bool {
         self.open & slot_bit(key) != 0
     }
 
     /// The series of the counters of some slots. What was due to be sent still is.
-    pub(super) fn export(
+    pub(in crate::store) fn export(
         &self,
         now: Nanos,
         slots: u64,
@@ -68,7 +68,12 @@ impl Shard {
     }
 
     /// Sends what is due, of about `most` counters; returns how many.
-    pub(super) fn send_due(&mut self, now: Nanos, most: usize, out: &mut Vec<Series>) -> usize {
+    pub(in crate::store) fn send_due(
+        &mut self,
+        now: Nanos,
+        most: usize,
+        out: &mut Vec<Series>,
+    ) -> usize {
         let mut sent = 0_usize;
         while sent < most
             && let Some(look) = self.outbox.pop(now)
@@ -94,7 +99,7 @@ impl Shard {
     }
 
     /// Forgets all cells of some slots; what is counted there from now on is of another writer.
-    pub(super) fn forget(&mut self, slots: u64) -> usize {
+    pub(in crate::store) fn forget(&mut self, slots: u64) -> usize {
         let (mut handles, mut held) = (Vec::new(), 0);
         for (handle, cell) in self.cells() {
             let bit = cell::key_of(cell).map_or(0, slot_bit);

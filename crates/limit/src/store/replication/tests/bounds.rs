@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::rule::Algorithm;
-use crate::store::gather::{FEW_SERIES, MAX_COPIED, MAX_SERIES};
+use crate::store::replication::total::{FEW_SERIES, MAX_COPIED, MAX_SERIES};
 
 fn small(writer: u64) -> Store {
     Store::new(&StoreConfig {

@@ -2,11 +2,11 @@
 //!
 //! Knows nothing of what is held. Invariant: nothing that a peer has sent is trusted, whatever its words.
 
-use super::super::{
+use crate::store::{
     ban,
     cell::{self, Foreign, Identity, Part},
     decide::is_of_entries,
-    gather::{MOST_ENTRY_WORDS, ring_words},
+    replication::total::{MOST_ENTRY_WORDS, ring_words},
 };
 use crate::{
     counter::merge,
@@ -17,20 +17,20 @@ use crate::{
 };
 
 /// What a series says, in a cell's terms.
-pub(super) struct Incoming<'a> {
-    pub(super) name: (KeyHash, Identity),
+pub(in crate::store) struct Incoming<'a> {
+    pub(in crate::store) name: (KeyHash, Identity),
     /// `None` of a ban.
-    pub(super) rule: Option<Rule>,
-    pub(super) foreign: Foreign,
-    pub(super) latest: Nanos,
-    pub(super) offset: u64,
+    pub(in crate::store) rule: Option<Rule>,
+    pub(in crate::store) foreign: Foreign,
+    pub(in crate::store) latest: Nanos,
+    pub(in crate::store) offset: u64,
     /// `None` of a void.
-    pub(super) words: Option<&'a [u64]>,
+    pub(in crate::store) words: Option<&'a [u64]>,
 }
 
 impl<'a> Incoming<'a> {
     /// `None` if it cannot be one of its counter.
-    pub(super) fn of(now: Nanos, series: &'a Series) -> Option<Self> {
+    pub(in crate::store) fn of(now: Nanos, series: &'a Series) -> Option<Self> {
         let (part, algorithm) = match series.counter {
             Counter::Charges(algorithm) => (Part::Charges, Some(algorithm)),
             Counter::Failures(algorithm) => (Part::Failures, Some(algorithm)),
@@ -86,7 +86,7 @@ impl<'a> Incoming<'a> {
         })
     }
 
-    pub(super) fn kept(&self) -> Option<SeriesRef<'a>> {
+    pub(in crate::store) fn kept(&self) -> Option<SeriesRef<'a>> {
         Some(SeriesRef {
             writer: self.foreign.writer,
             latest: self.latest,
@@ -96,7 +96,7 @@ impl<'a> Incoming<'a> {
     }
 
     /// Words of the cell that holds them: of rings only few lengths.
-    pub(super) fn own_words(&self, words: &[u64]) -> usize {
+    pub(in crate::store) fn own_words(&self, words: &[u64]) -> usize {
         match &self.rule {
             Some(rule) if is_of_entries(rule) => ring_words(words.len()),
             _ => words.len(),

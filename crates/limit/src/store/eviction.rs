@@ -5,13 +5,16 @@
 //! recovers first, one for each insert. One scan serves a batch, and leaves a [`Standoff`] if all that
 //! is left is at its limit, so that its cost is spread over many inserts. Knows nothing of locks.
 
+pub(super) mod usage;
+pub(super) mod victims;
+
 use std::cmp::Ordering;
 
 use super::{
     cell::{self, Identity, Role, Standing},
+    eviction::victims::{Standoff, Suspect},
     handle::Handle,
     shard::Shard,
-    standoff::{Standoff, Suspect},
 };
 use crate::{counter::Moment, key::KeyHash, units::Nanos};
 

@@ -3,16 +3,23 @@
 //! Knows nothing of links or of who owns what. Invariants: a `try_` call on a closed slot does nothing; what is
 //! charged in an open one is in what is exported when it is closed; each shard is locked once at a time.
 
+mod compact;
+mod export;
+mod merge;
+pub(super) mod outbox;
+mod tombstone;
+mod total;
+
 use std::sync::atomic::Ordering;
 
 use super::{
     Ask, Change, Store,
-    export::{Which, Whose},
     locked::Locked,
+    replication::export::{Which, Whose},
     shard_of,
 };
 use crate::{
-    counter::merge,
+    counter::merge::finalize,
     series::{Merged, Series},
     slot_set::SlotSet,
     units::Nanos,
@@ -178,7 +185,10 @@ impl Store {
             shard.export(now, bits, (Which::All, Whose::Own), out);
             shard.forget(bits);
             drop(shard);
-            out.iter_mut().skip(known).for_each(merge::finalize);
+            out.iter_mut().skip(known).for_each(finalize);
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,18 +4,17 @@
 //! Knows nothing of links. Invariants: any order and any repetition give the same state; whatever a series says,
 //! nothing panics; at most [`MAX_SERIES`] or [`MAX_COPIED`] cells of a counter are series, [`MAX_VOIDS`] voids.
 
-mod fold;
 mod incoming;
 
 use smallvec::SmallVec;
 
 use self::incoming::Incoming;
-use super::{
+use crate::store::{
     ban,
     cell::{self, Identity, Part, Role, Urge},
     decide::is_of_entries,
-    gather::ring_words,
     handle::Handle,
+    replication::total::ring_words,
     shard::Shard,
 };
 use crate::{
@@ -27,10 +26,10 @@ use crate::{
 };
 
 /// What is held of the writer of a series.
-struct Known {
+pub(super) struct Known {
     role: Role,
-    writer: u64,
-    version: u64,
+    pub(super) writer: u64,
+    pub(super) version: u64,
     latest: Nanos,
     offset: u64,
     words: SeriesWords,
@@ -50,7 +49,7 @@ impl Known {
         }
     }
 
-    fn kept(&self) -> Option<SeriesRef<'_>> {
+    pub(super) fn kept(&self) -> Option<SeriesRef<'_>> {
         (self.role == Role::Foreign).then_some(SeriesRef {
             writer: self.writer,
             latest: self.latest,
@@ -62,7 +61,7 @@ impl Known {
 
 impl Shard {
     /// Takes a series over, if it is newer than what is held of its writer.
-    pub(super) fn merge(&mut self, now: Nanos, series: &Series) -> Merged {
+    pub(in crate::store) fn merge(&mut self, now: Nanos, series: &Series) -> Merged {
         let Some(incoming) = Incoming::of(now, series) else {
             return self.refuse();
         };
@@ -200,7 +199,7 @@ impl Shard {
         }
     }
 
-    fn known(&self, name: (KeyHash, Identity), writer: u64) -> Option<Known> {
+    pub(super) fn known(&self, name: (KeyHash, Identity), writer: u64) -> Option<Known> {
         let cell = self.cell(self.handle_of(name, writer)?)?;
         Some(Known::of(cell))
     }
@@ -217,7 +216,11 @@ impl Shard {
     }
 
     /// Where the series or the void of a writer lies.
-    pub(super) fn handle_of(&self, name: (KeyHash, Identity), writer: u64) -> Option<Handle> {
+    pub(in crate::store) fn handle_of(
+        &self,
+        name: (KeyHash, Identity),
+        writer: u64,
+    ) -> Option<Handle> {
         let mut found = None;
         self.each_cell_of_counter(name, |handle, cell| {
             if cell::role(cell) != Role::Total && cell::writer(cell) == writer {
@@ -228,7 +231,7 @@ impl Shard {
     }
 
     /// Removes what is held of a writer's series.
-    pub(super) fn remove_series(&mut self, name: (KeyHash, Identity), writer: u64) {
+    pub(in crate::store) fn remove_series(&mut self, name: (KeyHash, Identity), writer: u64) {
         if let Some(handle) = self.handle_of(name, writer) {
             self.remove_cell(handle);
         }
@@ -267,7 +270,11 @@ fn words_for_mix(
 }
 
 /// When a void may be forgotten: no copy of what it is of counts any more by then.
-pub(super) fn void_end(at: Moment, rule: Option<&Rule>, kept: Option<SeriesRef<'_>>) -> Nanos {
+pub(in crate::store) fn void_end(
+    at: Moment,
+    rule: Option<&Rule>,
+    kept: Option<SeriesRef<'_>>,
+) -> Nanos {
     let Some(rule) = rule else {
         let end = at.now.saturating_add(VOID_OF_BAN);
         return kept.map_or(end, |kept| end.max(ban::ends_at(kept.words, kept.offset)));

@@ -2,7 +2,7 @@
 //!
 //! Knows nothing of tables, budgets or locks.
 
-use super::{Role, held, is_marked, kept, role, rule_of, unsent, void_end};
+use crate::store::cell::{Role, held, is_marked, kept, role, rule_of, unsent, void_end};
 use crate::{
     algorithm::admission::Usage as _,
     counter::{CounterRef, CounterUsage, Moment, merge},

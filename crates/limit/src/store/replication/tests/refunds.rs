@@ -45,7 +45,7 @@ fn what_was_given_back_elsewhere_stays_given_back() {
 
 fn buckets() -> Vec<Algorithm> {
     let all = every_algorithm(100, 600_000);
-    all.into_iter().filter(hostile::is_bucket).collect()
+    all.into_iter().filter(malformed::is_bucket).collect()
 }
 
 /// An owner is lost, the next gives back, and the first comes back: as another writer, with the series of both.
@@ -119,7 +119,7 @@ fn who_stood_in_can_give_back_what_it_charged_when_it_has_heard_of_all() {
 fn what_has_flowed_out_of_a_bucket_does_not_go_back_elsewhere() {
     for algorithm in every_algorithm(10, 1_000)
         .into_iter()
-        .filter(hostile::is_bucket)
+        .filter(malformed::is_bucket)
     {
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         for millis in [0, 100, 400, 500, 900] {
@@ -155,7 +155,7 @@ fn what_a_bucket_started_from_is_not_counted_again() {
 fn of_what_was_charged_in_an_owners_stead_that_is_told_which_is_left() {
     for algorithm in every_algorithm(10, 1_000)
         .into_iter()
-        .filter(hostile::is_bucket)
+        .filter(malformed::is_bucket)
     {
         let (share, owner) = (store_of(1), store_of(2));
         let ask = |cost| ask(key(1), algorithm.into(), cost);

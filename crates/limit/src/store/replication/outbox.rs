@@ -10,7 +10,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use super::{SEND_AFTER, SHARD_COUNT, cell::Urge};
+use crate::store::{SEND_AFTER, SHARD_COUNT, cell::Urge};
 use crate::units::Nanos;
 
 /// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
@@ -27,7 +27,7 @@ const WORDS: usize = SHARD_COUNT / BITS;
 
 /// The lists of a shard.
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
+pub(in crate::store) struct Outbox {
     due: Vec<u64>,
     /// When the oldest write must be sent.
     due_at: Nanos,
@@ -42,7 +42,7 @@ pub(super) struct Outbox {
 
 /// What is to be looked at next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub(in crate::store) enum Look {
     /// The counters of that low half of a key.
     Named(u64),
     /// All that is urgent.
@@ -53,7 +53,7 @@ pub(super) enum Look {
 
 impl Outbox {
     /// That of the shard of that number.
-    pub(super) fn new(signals: Arc<Signals>, shard: usize) -> Self {
+    pub(in crate::store) fn new(signals: Arc<Signals>, shard: usize) -> Self {
         Self {
             signals: Some((signals, shard)),
             ..Self::default()
@@ -61,14 +61,14 @@ impl Outbox {
     }
 
     /// Bytes allocated.
-    pub(super) fn bytes(&self) -> usize {
+    pub(in crate::store) fn bytes(&self) -> usize {
         let due = self.due.capacity().saturating_mul(size_of::<u64>());
         let urgent = self.urgent.capacity().saturating_mul(size_of::<u64>());
         due.saturating_add(urgent)
     }
 
     /// Whether the list for that urge takes one more without growing.
-    pub(super) fn has_room(&self, urge: Urge) -> bool {
+    pub(in crate::store) fn has_room(&self, urge: Urge) -> bool {
         let list = if urge == Urge::Urgent {
             &self.urgent
         } else {
@@ -82,12 +82,17 @@ impl Outbox {
     }
 
     /// Counters named.
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::store) fn len(&self) -> usize {
         self.due.len().saturating_add(self.urgent.len())
     }
 
     /// Notes a counter that is sent after a while; `cells` and `affordable` bound the list.
-    pub(super) fn push_due(&mut self, now: Nanos, low: u64, (cells, affordable): (usize, usize)) {
+    pub(in crate::store) fn push_due(
+        &mut self,
+        now: Nanos,
+        low: u64,
+        (cells, affordable): (usize, usize),
+    ) {
         if !self.has_due() {
             let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
             self.due_at = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
@@ -99,7 +104,7 @@ impl Outbox {
     }
 
     /// Notes a counter that is sent at once.
-    pub(super) fn push_urgent(&mut self, low: u64, (cells, affordable): (usize, usize)) {
+    pub(in crate::store) fn push_urgent(&mut self, low: u64, (cells, affordable): (usize, usize)) {
         let before = self.urgent.len();
         self.is_urgent_overfull |= !try_push(&mut self.urgent, low, cells, affordable);
         if before == 0
@@ -110,7 +115,7 @@ impl Outbox {
     }
 
     /// Takes the next to look at: the urgent first, then what is old enough.
-    pub(super) fn pop(&mut self, now: Nanos) -> Option<Look> {
+    pub(in crate::store) fn pop(&mut self, now: Nanos) -> Option<Look> {
         if self.is_urgent_overfull {
             self.is_urgent_overfull = false;
             self.urgent.clear();
@@ -130,7 +135,7 @@ impl Outbox {
     }
 
     /// Puts back what could not be looked at to the end.
-    pub(super) const fn put_back(&mut self, look: Look) {
+    pub(in crate::store) const fn put_back(&mut self, look: Look) {
         match look {
             Look::Named(_) => {}
             Look::Urgent => self.is_urgent_overfull = true,
@@ -139,7 +144,7 @@ impl Outbox {
     }
 
     /// Tells the store what is left. Whether something is.
-    pub(super) fn signal(&self) -> bool {
+    pub(in crate::store) fn signal(&self) -> bool {
         let is_urgent = !self.urgent.is_empty() || self.is_urgent_overfull;
         let is_due = self.has_due();
         if let Some((signals, shard)) = &self.signals {
@@ -154,7 +159,7 @@ impl Outbox {
     }
 
     /// Forgets all names and gives the memory back.
-    pub(super) fn clear(&mut self) {
+    pub(in crate::store) fn clear(&mut self) {
         self.due = Vec::new();
         self.urgent = Vec::new();
         self.is_due_overfull = false;
@@ -162,7 +167,7 @@ impl Outbox {
     }
 
     /// Gives back memory that no name uses.
-    pub(super) fn trim(&mut self) {
+    pub(in crate::store) fn trim(&mut self) {
         self.due.shrink_to_fit();
         self.urgent.shrink_to_fit();
     }
@@ -187,7 +192,7 @@ fn try_push(list: &mut Vec<u64>, low: u64, cells: usize, affordable: usize) -> b
 
 /// Which shards have something to send: one look for all of them.
 #[derive(Debug)]
-pub(super) struct Signals {
+pub(in crate::store) struct Signals {
     /// Each shard's deadline, to be read without its lock.
     due_at: [AtomicU64; SHARD_COUNT],
     urgent: Bits,
@@ -208,7 +213,7 @@ impl Default for Signals {
 
 impl Signals {
     /// Takes a shard's signals if it has something to send now.
-    pub(super) fn take(&self, now: Nanos, shard: usize) -> bool {
+    pub(in crate::store) fn take(&self, now: Nanos, shard: usize) -> bool {
         let is_due = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
         let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(is_due);
         if is_ready {
@@ -218,7 +223,7 @@ impl Signals {
     }
 
     /// The earliest deadline of the pending shards.
-    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+    pub(in crate::store) fn next_deadline(&self) -> Option<Nanos> {
         let deadlines = self.pending(0).filter_map(|shard| self.due_at.get(shard));
         deadlines
             .map(|at| Nanos::new(at.load(Ordering::Relaxed)))
@@ -226,22 +231,22 @@ impl Signals {
     }
 
     /// Whether a shard has something that is sent at once.
-    pub(super) fn has_urgent(&self) -> bool {
+    pub(in crate::store) fn has_urgent(&self) -> bool {
         self.is_urgent.load(Ordering::Relaxed)
     }
 
     /// Takes that: the shards that have it are to be taken after.
-    pub(super) fn take_urgent(&self) -> bool {
+    pub(in crate::store) fn take_urgent(&self) -> bool {
         self.is_urgent.swap(false, Ordering::Relaxed)
     }
 
     /// Says that a shard may have something that is sent at once.
-    pub(super) fn set_urgent(&self) {
+    pub(in crate::store) fn set_urgent(&self) {
         self.is_urgent.store(true, Ordering::Relaxed);
     }
 
     /// The shards that are due or urgent, starting at `first` and wrapping around.
-    pub(super) fn pending(&self, first: usize) -> impl Iterator<Item = usize> {
+    pub(in crate::store) fn pending(&self, first: usize) -> impl Iterator<Item = usize> {
         let mut words = [0; WORDS];
         for (word, (due, urgent)) in words.iter_mut().zip(self.due.0.iter().zip(&self.urgent.0)) {
             *word = due.load(Ordering::Relaxed) | urgent.load(Ordering::Relaxed);
@@ -275,10 +280,10 @@ impl Signals {
 
 /// One bit for each shard. It is set under the shard's lock and taken before it, so that none is missed.
 #[derive(Debug, Default)]
-pub(super) struct Bits([AtomicU64; WORDS]);
+pub(in crate::store) struct Bits([AtomicU64; WORDS]);
 
 impl Bits {
-    pub(super) fn raise(&self, shard: usize) {
+    pub(in crate::store) fn raise(&self, shard: usize) {
         let bit = 1_u64.unbounded_shl(u32::try_from(shard % BITS).unwrap_or(0));
         if let Some(word) = self.0.get(shard / BITS) {
             word.fetch_or(bit, Ordering::Relaxed);
@@ -286,7 +291,7 @@ impl Bits {
     }
 
     /// Takes the bit of a shard.
-    pub(super) fn take(&self, shard: usize) -> bool {
+    pub(in crate::store) fn take(&self, shard: usize) -> bool {
         let bit = 1_u64.unbounded_shl(u32::try_from(shard % BITS).unwrap_or(0));
         let Some(word) = self.0.get(shard / BITS) else {
             return false;

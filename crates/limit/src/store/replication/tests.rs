@@ -2,16 +2,18 @@
 
 mod bounds;
 mod changed_rules;
-mod due;
-mod folds;
-mod hostile;
+mod compaction;
+mod convergence;
+mod malformed;
 mod moves;
 mod refunds;
-mod states;
+mod sending;
 mod threads;
-mod voids;
+mod tombstones;
 
-use super::{MEBIBYTE, NOW, ask, every_algorithm, key, key_in_shard, later, rule, soft, used};
+use crate::store::tests::{
+    MEBIBYTE, NOW, ask, every_algorithm, key, key_in_shard, later, rule, soft, used,
+};
 use crate::{
     key::{KeyHash, SlotId},
     rule::{OldestSlice, Rule},
