@@ -1,23 +1,34 @@
-//! The counter store: all counters of a node, bounded in bytes.
+//! The counter store: all counters of a node, within a fixed memory budget.
 //!
-//! It looks up, decides and writes in one step under a shard's lock; no cell leaves it, so that no
-//! update is lost to an eviction or a hand-over in between (P1). Shard = top ten bits of the slot, so
-//! that one slot lies in one shard; the place in a shard's table comes from the key's low half; all
-//! 128 bits are compared, and the window with them. Must not know of clocks, owners or frames.
+//! The store is split into shards by the top ten bits of a key's slot, so each slot lies in one
+//! shard. A check looks up, decides and writes under the shard's lock. No counter is ever used
+//! outside that lock, so an eviction or a handoff cannot lose an update (P1).
 //!
-//! Invariants: a check of several limits locks its shards once each, in ascending order, and charges
-//! all of them or none (P4); memory stays within the budget (P7).
+//! Invariants: a check of several limits charges all of them or none (P4), and memory stays within
+//! the budget (P7).
+//!
+//! Each module imports only from the rows below it:
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `decide` | Checks and adjustments on one shard |
+//! | `replication` | Exporting, merging, compacting and deleting series; open and closed slots |
+//! | `shard` | The state behind one lock: memory budget, writer ids and versions |
+//! | `eviction`, `wall_clock` | Which counters to drop; fixed windows after a clock correction |
+//! | `ban` | The length and escalation of bans |
+//! | `table` | Finding, adding and removing cells |
+//! | `cell`, `index`, `arena` | The layout of a counter; the hash index; memory for cells |
+//! | `replication::outbox` | When a changed counter is sent |
 
 mod arena;
 mod ban;
 mod cell;
 mod decide;
 mod eviction;
-mod handle;
 mod index;
-mod locked;
 mod replication;
 mod shard;
+mod table;
 mod wall_clock;
 
 use std::sync::{
@@ -26,11 +37,11 @@ use std::sync::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 
-pub use self::{cell::MIN_REPLICATED_WINDOW, replication::SEND_AFTER};
+pub use self::replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER};
 use self::{
     cell::{Identity, Part},
-    locked::Locked,
     replication::outbox::Signals,
     shard::Shard,
 };
@@ -41,29 +52,34 @@ use crate::{
     verdict::{Mode, Verdict},
 };
 
-/// Shards of a store.
+/// The number of shards in a store.
 pub const SHARD_COUNT: usize = 1024;
+const SLOTS_PER_SHARD: usize = SLOT_COUNT / SHARD_COUNT;
+/// A check of up to this many limits is decided without allocating.
+const INLINE_ASKS: usize = 4;
 
-/// What a store may take.
+/// The settings of a [`Store`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreConfig {
-    /// Unix time of the clock's origin, as carried forward by the monotonic clock: fixed windows are
-    /// aligned by it, nothing else. Default 0.
+    /// The Unix time at which the monotonic clock read zero. Used only to align fixed windows.
+    /// Default 0.
     pub unix_origin: Nanos,
-    /// The writer of the series that this store writes; the writers that follow it are this store's too. A
-    /// boot id, so that no two stores write one series. Default 1.
+    /// The store's first writer id; it also uses the ids that follow. Pass a boot id, so that no
+    /// two stores write the same series. Default 1.
     pub writer: u64,
-    /// Where the numbers of permits start: random, so that no two stores give one twice. Default 1.
+    /// The first permit number. Pass a random value, so that no two stores issue the same permit.
+    /// Default 1.
     pub first_permit: u64,
-    /// Bytes for all counters, table and bookkeeping included; each shard has an equal part. Default
-    /// 256 MiB. Clamped to [`StoreConfig::MIN_BYTES`] and [`StoreConfig::MAX_BYTES`].
+    /// The memory budget in bytes, including indexes and bookkeeping, divided equally among the
+    /// shards. Default 256 MiB. Clamped to [`StoreConfig::MIN_BYTES`] and
+    /// [`StoreConfig::MAX_BYTES`].
     pub max_bytes: u64,
 }
 
 impl StoreConfig {
-    /// The least that a store works with: room for a few counters of any kind in each shard.
+    /// The smallest budget: room for a few counters of any kind in each shard.
     pub const MIN_BYTES: u64 = 16 * 1024 * 1024;
-    /// The most that a store makes use of: more counters have no handle.
+    /// The largest budget: a shard's index cannot address more counters.
     pub const MAX_BYTES: u64 = 64 * 1024 * 1024 * 1024;
 }
 
@@ -78,14 +94,14 @@ impl Default for StoreConfig {
     }
 }
 
-/// One limit of a check, as its owner sees it.
+/// One limit of a check, in the form that the key's owner decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ask {
-    /// The counter.
+    /// The counter's key.
     pub key: KeyHash,
-    /// The algorithm and its numbers.
+    /// The algorithm and its parameters.
     pub rule: Rule,
-    /// What the check costs on this limit; with [`Cost::ZERO`] it is admitted and not counted.
+    /// The units to charge. A check of [`Cost::ZERO`] is admitted and not counted.
     pub cost: Cost,
 }
 
@@ -96,85 +112,87 @@ impl Ask {
     }
 }
 
-/// A change of one counter that is no check.
+/// An adjustment: a change to a counter other than a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Takes the cost back from where a charge went, at most down to zero; no effect if that is over.
-    /// Of a bucket's charge what has flowed out, the first charged first, is not taken back. What goes back of
-    /// later charges counts as having flowed out, but for what cannot have since the charge: too little may go
-    /// back, never too much.
-    /// Releases a permit.
+    /// Refunds the cost from the slice that was charged, down to zero, or releases a permit. Has
+    /// no effect once the charge has expired.
+    ///
+    /// A bucket drains its oldest charges first and does not refund what has drained. It treats
+    /// refunds of later charges as drain, up to the amount that can drain in `age`. The refund may
+    /// therefore be too small, but is never too large.
     GiveBack {
-        /// [`Verdict::charged_slice`] of the charge.
+        /// The [`Verdict::charged_slice`] of the charge.
         slice: u64,
-        /// The time since the charge, or more.
+        /// An upper bound on the time since the charge.
         age: Nanos,
     },
-    /// Takes the cost back, the oldest first, at most down to zero. Releases no permit.
+    /// Refunds the cost from the oldest counts, down to zero. Releases no permit.
     Refund,
-    /// As a refund, of a charge that is so old and went to another store, where its place meant something. Of a
-    /// bucket's charge what has flowed out if it lay on nothing is not taken back: too little may go back, never
-    /// too much.
+    /// Like `Refund`, for a charge made by another store, whose slice numbers do not apply here.
+    ///
+    /// A bucket withholds the part of the charge that would have drained from an otherwise empty
+    /// bucket. The refund may be too small, but is never too large.
     RefundOf {
         /// The time since the charge.
         age: Nanos,
     },
-    /// Counts the cost without asking whether it fits.
+    /// Charges the cost even if that exceeds the limit.
     Charge,
-    /// Counts the cost as failed: what reaches the limit of a rule with a ban bans the key.
+    /// Counts the cost as failures. If the rule has a ban, reaching the limit bans the key.
     Failure,
-    /// Forgets all that is counted for the key, the ban too.
+    /// Deletes all counts of the key, and its ban.
     Reset,
 }
 
-/// What a store holds and what it lost, as of one look at each shard.
+/// Gauges and totals of a store. The shards are read one after another, not atomically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Counters that are decided on here.
+    /// Counters that this store has decided on or adjusted; pure replicas are not included.
     pub keys: u64,
-    /// Bytes allocated: cells, tables, lists and the shards themselves.
+    /// Bytes allocated for cells, indexes, lists and the shards themselves.
     pub bytes: u64,
-    /// Bytes that may be allocated.
+    /// The memory budget in bytes.
     pub max_bytes: u64,
-    /// Counters dropped since they were empty.
+    /// Counters dropped because they were empty.
     pub expired: u64,
-    /// Counters below their limit dropped for want of memory.
+    /// Counters evicted while below their limit.
     pub evicted: u64,
-    /// Counters at their limit dropped for want of memory: each was a limit forgotten.
+    /// Counters evicted while at their limit. Each gave a key a new allowance.
     pub evicted_at_limit: u64,
-    /// Series of other writers that are held.
+    /// Stored series of other writers.
     pub foreign: u64,
-    /// Series of which it is held that nothing counts any more.
+    /// Stored tombstones.
     pub voids: u64,
-    /// Counters named to be sent, some of them twice.
+    /// Counters queued for replication, possibly with duplicates.
     pub due: u64,
-    /// Pairs of series that became one since their counter had too many.
+    /// Pairs of series compacted into one because their counter had too many.
     pub folded: u64,
-    /// Series that were not taken: too many of their counter, or unsound.
+    /// Received series that were rejected as malformed or because their counter had too many.
     pub refused: u64,
 }
 
-/// All counters of a node. Shared by reference between threads.
+/// All counters of a node. Threads share it by reference.
 #[derive(Debug)]
 pub struct Store {
-    shards: Box<[Padded]>,
+    shards: Box<[PaddedShard]>,
     max_bytes: u64,
     unix_origin: AtomicU64,
     next_permit: AtomicU64,
-    /// The shard that the next sweep begins with.
+    /// The shard at which the next `sweep` starts.
     next_sweep: AtomicUsize,
-    /// The shard that the next look for what is due begins with.
+    /// The shard at which the next `take_due` starts.
     next_due: AtomicUsize,
     signals: Arc<Signals>,
 }
 
-/// A shard on cache lines of its own.
+/// A shard that shares no cache line with its neighbours.
 #[derive(Debug)]
 #[repr(align(64))]
-struct Padded(Mutex<Shard>);
+struct PaddedShard(Mutex<Shard>);
 
 impl Store {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new(config: &StoreConfig) -> Self {
         let max_bytes = config.max_bytes;
@@ -184,7 +202,7 @@ impl Store {
         let shards = (0..SHARD_COUNT).map(|number| {
             let shard = Shard::new(budget, config.unix_origin);
             let shard = shard.in_store(Arc::clone(&signals), number, config.writer);
-            Padded(Mutex::new(shard))
+            PaddedShard(Mutex::new(shard))
         });
         Self {
             shards: shards.collect(),
@@ -197,63 +215,65 @@ impl Store {
         }
     }
 
-    /// Decides one limit. A refusal and a peek write nothing; the numbers of a peek are those of now.
+    /// Decides one limit. A refusal or a peek charges nothing, and reports the current usage.
     pub fn decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
-        let number = self.number_for(&ask.rule);
+        let permit = self.permit_for(&ask.rule);
         let mut shard = self.lock(shard_of(ask.key));
-        shard.decide(now, ask, mode, number)
+        shard.decide(now, ask, mode, permit)
     }
 
-    /// Decides all limits of one check, all or nothing: one verdict for each ask, in order. If one that
-    /// is enforced refuses, none is charged and the verdicts of the others say what stands without it;
-    /// one in shadow that refuses is not charged itself. Asks of one key count on top of each other.
+    /// Decides all limits of one check atomically, and appends one verdict for each ask, in order.
     ///
-    /// Allocates only for checks of more than four limits.
+    /// If an enforced limit refuses, nothing is charged, and the other verdicts report the usage
+    /// without this check. A shadow limit that refuses skips only its own charge. The costs of asks
+    /// for the same counter add up. Allocates only for checks of more than four limits.
     pub fn decide_all(&self, now: Nanos, asks: &[Ask], mode: Mode, out: &mut impl Extend<Verdict>) {
         if let [ask] = asks {
             out.extend([self.decide(now, ask, mode)]);
             return;
         }
-        let mut locked = Locked::new(self, asks);
+        let mut locked = LockedShards::new(self, asks);
         self.decide_locked(&mut locked, now, (asks, mode), out);
     }
 
     fn decide_locked(
         &self,
-        locked: &mut Locked<'_>,
+        locked: &mut LockedShards<'_>,
         now: Nanos,
         (asks, mode): (&[Ask], Mode),
         out: &mut impl Extend<Verdict>,
     ) {
-        let fits = |(at, ask): (usize, &Ask)| {
+        let admits = |(at, ask): (usize, &Ask)| {
             let pending = pending_before(asks, at);
             let shard = locked.shard(ask.key);
-            !ask.rule.is_enforced() || shard.is_some_and(|shard| shard.fits(now, ask, pending))
+            !ask.rule.is_enforced()
+                || shard.is_some_and(|shard| shard.would_admit(now, ask, pending))
         };
-        let charges = mode == Mode::Consume && asks.iter().enumerate().all(fits);
+        let charges = mode == Mode::Consume && asks.iter().enumerate().all(admits);
         for (at, ask) in asks.iter().enumerate() {
-            let number = self.number_for(&ask.rule);
+            let permit = self.permit_for(&ask.rule);
             let Some(shard) = locked.shard_mut(ask.key) else {
                 continue;
             };
             let verdict = if charges {
-                shard.decide(now, ask, mode, number)
+                shard.decide(now, ask, mode, permit)
             } else {
-                shard.foresee(now, ask, pending_before(asks, at))
+                shard.preview(now, ask, pending_before(asks, at))
             };
             out.extend([verdict]);
         }
     }
 
-    /// Changes a counter as a later message says: [`Change`] says how. `ask.cost` are the units. Returns false if
-    /// nothing was there to be given back.
+    /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to
+    /// subtract.
     pub fn amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
-        let number = self.number_for(&ask.rule);
-        self.lock(shard_of(ask.key)).amend(now, ask, change, number)
+        let permit = self.permit_for(&ask.rule);
+        self.lock(shard_of(ask.key))
+            .adjust(now, ask, change, permit)
     }
 
-    /// The number of the next permit; 0 where there is none.
-    fn number_for(&self, rule: &Rule) -> u64 {
+    /// A new permit number for a concurrency limit, and 0 for any other.
+    fn permit_for(&self, rule: &Rule) -> u64 {
         match rule.algorithm {
             Algorithm::Concurrency(_) => self.next_permit.fetch_add(1, Ordering::Relaxed).max(1),
             Algorithm::SlidingWindow(_)
@@ -264,18 +284,20 @@ impl Store {
         }
     }
 
-    /// Sets the count of a key that is not there yet; no effect on a known key.
+    /// Starts a counter at `used` units that another store has counted. They count against the
+    /// limit but are never exported. Has no effect if the counter exists.
     pub fn seed(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
-        self.lock(shard_of(key)).seed(now, (key, rule), used);
+        self.lock(shard_of(key)).seed(now, key, rule, used);
     }
 
-    /// The state of a counter, as a peek for one unit; `None` if nothing is counted for the key.
+    /// The verdict of a peek for one unit, or `None` if the key has no usage and no ban.
     #[must_use]
     pub fn read(&self, now: Nanos, key: KeyHash, rule: &Rule) -> Option<Verdict> {
         self.lock(shard_of(key)).read(now, key, rule)
     }
 
-    /// Drops the empty counters of the next `shards` shards, at most once round; returns how many.
+    /// Drops the empty counters of the next `shards` shards, visiting each at most once. Returns
+    /// the number dropped.
     pub fn sweep(&self, now: Nanos, shards: usize) -> usize {
         let shards = shards.min(SHARD_COUNT);
         let first = self.next_sweep.fetch_add(shards, Ordering::Relaxed);
@@ -293,8 +315,8 @@ impl Store {
         Nanos::new(self.unix_origin.load(Ordering::Relaxed))
     }
 
-    /// Follows a corrected wall clock. A step back visits every counter,
-    /// one shard at a time, and gives no key a new allowance.
+    /// Follows a corrected wall clock. A step back visits every counter, one shard at a time, and
+    /// gives no key a new allowance.
     pub fn set_unix_origin(&self, now: Nanos, origin: Nanos) {
         self.unix_origin.store(origin.as_nanos(), Ordering::Relaxed);
         for shard in &self.shards {
@@ -302,9 +324,9 @@ impl Store {
         }
     }
 
-    /// Removes the counters of a key; whether there was one.
+    /// Removes all counters of a key, without leaving tombstones. Returns whether it had any.
     pub fn remove(&self, key: KeyHash) -> bool {
-        self.lock(shard_of(key)).remove(key)
+        self.lock(shard_of(key)).table.remove_key(key)
     }
 
     /// Removes all counters.
@@ -314,35 +336,27 @@ impl Store {
         }
     }
 
-    /// What it holds and what it lost. Takes each shard's lock in turn, for a few sums.
+    /// The current statistics. Locks each shard briefly, one at a time.
     #[must_use]
     pub fn stats(&self) -> StoreStats {
         let mut stats = StoreStats {
             max_bytes: self.max_bytes,
             ..StoreStats::default()
         };
+        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
+        let wide = |count: usize| u64::try_from(count).unwrap_or(0);
         for shard in &self.shards {
             let shard = shard.0.lock();
-            let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-            let tally = &shard.tally;
-            let others = tally.foreign.saturating_add(tally.voids);
-            let totals = shard.len().saturating_sub(others);
-            add(&mut stats.keys, u64::try_from(totals).unwrap_or(0));
-            add(
-                &mut stats.foreign,
-                u64::try_from(tally.foreign).unwrap_or(0),
-            );
-            add(&mut stats.voids, u64::try_from(tally.voids).unwrap_or(0));
-            add(
-                &mut stats.due,
-                u64::try_from(shard.outbox.len()).unwrap_or(0),
-            );
-            add(&mut stats.folded, tally.folded);
-            add(&mut stats.refused, tally.refused);
-            add(&mut stats.bytes, u64::try_from(shard.bytes()).unwrap_or(0));
-            add(&mut stats.expired, shard.losses.expired);
-            add(&mut stats.evicted, shard.losses.evicted);
-            add(&mut stats.evicted_at_limit, shard.losses.evicted_at_limit);
+            add(&mut stats.keys, wide(shard.table.total_count()));
+            add(&mut stats.foreign, wide(shard.table.foreign_count()));
+            add(&mut stats.voids, wide(shard.table.tombstone_count()));
+            add(&mut stats.due, wide(shard.outbox.len()));
+            add(&mut stats.folded, shard.compactions);
+            add(&mut stats.refused, shard.refused_series);
+            add(&mut stats.bytes, wide(shard.bytes()));
+            add(&mut stats.expired, shard.dropped.expired);
+            add(&mut stats.evicted, shard.dropped.evicted);
+            add(&mut stats.evicted_at_limit, shard.dropped.evicted_at_limit);
         }
         stats
     }
@@ -356,23 +370,58 @@ impl Store {
     }
 }
 
+/// The locks on all shards that one check needs.
+///
+/// `INV-LOCK-ORDER`: each shard is locked once, in ascending order, so that checks which share
+/// several shards cannot deadlock.
+struct LockedShards<'a> {
+    guards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_ASKS]>,
+}
+
+impl<'a> LockedShards<'a> {
+    fn new(store: &'a Store, asks: &[Ask]) -> Self {
+        let mut shards: SmallVec<[usize; INLINE_ASKS]> =
+            asks.iter().map(|ask| shard_of(ask.key)).collect();
+        shards.sort_unstable();
+        shards.dedup();
+        let guards = shards.into_iter().map(|shard| (shard, store.lock(shard)));
+        Self {
+            guards: guards.collect(),
+        }
+    }
+
+    fn shard(&self, key: KeyHash) -> Option<&Shard> {
+        let (_, guard) = self.guards.get(self.position(key)?)?;
+        Some(guard)
+    }
+
+    fn shard_mut(&mut self, key: KeyHash) -> Option<&mut Shard> {
+        let at = self.position(key)?;
+        let (_, guard) = self.guards.get_mut(at)?;
+        Some(guard)
+    }
+
+    fn position(&self, key: KeyHash) -> Option<usize> {
+        let wanted = shard_of(key);
+        self.guards.iter().position(|(shard, _)| *shard == wanted)
+    }
+}
+
 /// The shard of a key: the top ten bits of its slot.
 fn shard_of(key: KeyHash) -> usize {
     key.slot().index() / SLOTS_PER_SHARD
 }
 
-/// What the asks before this one will charge to its counter.
+/// The units that the asks before `asks[at]` will charge to the same counter.
 fn pending_before(asks: &[Ask], at: usize) -> Cost {
     let Some((before, [ask, ..])) = asks.split_at_checked(at) else {
         return Cost::ZERO;
     };
     let same = before.iter().filter(|other| other.shares_counter_with(ask));
     let units = same.fold(0_u64, |sum, other| sum.saturating_add(other.cost.units()));
-    // More than any limit is more than any limit.
+    // No limit exceeds `MAX_UNITS`, so clamping cannot change the outcome.
     Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO)
 }
-
-const SLOTS_PER_SHARD: usize = SLOT_COUNT / SHARD_COUNT;
 
 #[cfg(test)]
 mod tests;

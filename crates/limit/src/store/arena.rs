@@ -1,39 +1,78 @@
-//! An arena: cells of one length, dense, without holes.
+//! An arena: dense storage for cells of one length, and the [`Handle`] that locates a cell.
 //!
-//! Cells lie in chunks that nearly fill a power of two bytes, because the allocator rounds other sizes
-//! up. The first few chunks are listed inline, which saves a cache miss. Only the last chunk grows, by
-//! about a kibibyte or a sixteenth. A removed cell is replaced by the last one. Invariants: every chunk
-//! but the last is full; at most two steps are spare; `chunk_bytes` is the capacity of the chunks.
+//! Cells are stored in chunks that nearly fill a power of two bytes, because the allocator rounds
+//! other sizes up. The first few chunks are listed inline, which saves a cache miss. Only the last
+//! chunk grows, in steps of about a kibibyte or a sixteenth of its size. Removing a cell moves the
+//! last one into the gap.
+//!
+//! Invariants: every chunk but the last is full, and the last has at most two steps of spare capacity.
 
 use std::num::NonZeroUsize;
 
 use smallvec::SmallVec;
 
-/// Chunks that are listed in the arena itself.
 const INLINE_CHUNKS: usize = 5;
 /// A full chunk has at most this many cells, and at least half as many.
 const MAX_CHUNK_CELLS: usize = 256;
-/// A growing step is one in so many cells of a chunk.
-const STEP_SHARE: usize = 16;
-/// Bytes that the smallest step stays below, unless two cells need more.
+/// A chunk grows by its number of cells divided by this.
+const STEP_DIVISOR: usize = 16;
+/// The size of the smallest growth step, unless two cells need more.
 const SMALL_STEP_BYTES: usize = 1024;
-/// Bytes of a word.
 const WORD_BYTES: usize = 8;
+const LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
+
+/// The location of a cell in a shard: six bits for its arena and twenty for its index.
+///
+/// Removing any cell of the arena may invalidate the handle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Handle(u32);
+
+impl Handle {
+    /// The most cells in an arena. [`StoreConfig::MAX_BYTES`] keeps a shard below this.
+    ///
+    /// [`StoreConfig::MAX_BYTES`]: crate::StoreConfig::MAX_BYTES
+    pub(super) const MAX_CELLS: usize = 1 << Self::INDEX_BITS;
+    const INDEX_BITS: u32 = 20;
+
+    pub(super) fn new(arena: usize, index: usize) -> Self {
+        let arena = u32::try_from(arena).unwrap_or(0);
+        let index = u32::try_from(index).unwrap_or(0);
+        Self(arena.unbounded_shl(Self::INDEX_BITS) | index)
+    }
+
+    pub(super) const fn from_bits(bits: u32) -> Self {
+        Self(bits)
+    }
+
+    pub(super) const fn bits(self) -> u32 {
+        self.0
+    }
+
+    pub(super) fn arena(self) -> usize {
+        usize::try_from(self.0 >> Self::INDEX_BITS).unwrap_or(usize::MAX)
+    }
+
+    pub(super) fn index(self) -> usize {
+        usize::try_from(self.0).unwrap_or(usize::MAX) % Self::MAX_CELLS
+    }
+}
 
 /// Cells of one length.
 #[derive(Debug)]
 pub(super) struct Arena {
     chunks: SmallVec<[Vec<u64>; INLINE_CHUNKS]>,
-    /// Words of a cell.
+    /// The words in each cell.
     length: usize,
+    /// The cells in a full chunk.
     chunk_cells: NonZeroUsize,
-    /// Cells in use.
+    /// The cells in use.
     cells: usize,
+    /// The capacity of all chunks.
     chunk_bytes: usize,
 }
 
 impl Arena {
-    /// An arena of cells of `length` words; allocates nothing.
+    /// Creates an arena for cells of `length` words, without allocating.
     pub(super) fn new(length: usize) -> Self {
         let rounded = length.saturating_add(1).next_power_of_two() / 2;
         let chunk_cells = rounded.saturating_mul(MAX_CHUNK_CELLS).checked_div(length);
@@ -48,22 +87,20 @@ impl Arena {
         }
     }
 
-    /// Words of a cell.
     pub(super) const fn cell_length(&self) -> usize {
         self.length
     }
 
-    /// Cells in use.
     pub(super) const fn len(&self) -> usize {
         self.cells
     }
 
-    /// Bytes allocated: the chunks and their list.
+    /// The bytes allocated for the chunks and their list.
     pub(super) fn bytes(&self) -> usize {
         self.chunk_bytes.saturating_add(self.list_bytes())
     }
 
-    /// How many bytes one more cell will allocate at least.
+    /// The fewest additional bytes that `push` can allocate.
     pub(super) fn bytes_for_one_more(&self) -> usize {
         if self.has_room() {
             return 0;
@@ -71,7 +108,6 @@ impl Arena {
         self.cell_bytes().saturating_add(self.bytes_for_list())
     }
 
-    /// The cell of this index.
     #[inline]
     pub(super) fn cell(&self, index: usize) -> Option<&[u64]> {
         let start = (index % self.chunk_cells).saturating_mul(self.length);
@@ -79,7 +115,6 @@ impl Arena {
         chunk.get(start..start.saturating_add(self.length))
     }
 
-    /// The cell of this index, to write.
     #[inline]
     pub(super) fn cell_mut(&mut self, index: usize) -> Option<&mut [u64]> {
         let start = (index % self.chunk_cells).saturating_mul(self.length);
@@ -87,11 +122,11 @@ impl Arena {
         chunk.get_mut(start..start.saturating_add(self.length))
     }
 
-    /// Takes one more cell into use, all zero. Allocates no more than `affordable` bytes, but what
-    /// one cell needs.
-    pub(super) fn push(&mut self, affordable: usize) -> usize {
+    /// Appends a zeroed cell and returns its index. Allocates at most `spare_bytes`, or what one
+    /// cell needs if that is more.
+    pub(super) fn push(&mut self, spare_bytes: usize) -> usize {
         if !self.has_room() {
-            self.grow(affordable.saturating_sub(self.bytes_for_list()));
+            self.grow(spare_bytes.saturating_sub(self.bytes_for_list()));
         }
         if let Some(chunk) = self.chunks.last_mut() {
             chunk.resize(chunk.len().saturating_add(self.length), 0);
@@ -101,8 +136,8 @@ impl Arena {
         index
     }
 
-    /// Gives up a cell; the last one takes its place. Returns the index that the last one had, if
-    /// that is another.
+    /// Removes a cell by moving the last one into its place. Returns the former index of the moved
+    /// cell, if one moved.
     pub(super) fn swap_remove(&mut self, index: usize) -> Option<usize> {
         let last = self.cells.checked_sub(1)?;
         if index > last {
@@ -128,7 +163,7 @@ impl Arena {
         (index < last).then_some(last)
     }
 
-    /// Gives back all memory that no cell uses.
+    /// Frees all unused capacity.
     pub(super) fn trim(&mut self) {
         self.shrink_last_to(0);
         self.chunks.shrink_to_fit();
@@ -154,13 +189,13 @@ impl Arena {
         }
     }
 
-    fn grow(&mut self, affordable: usize) {
+    fn grow(&mut self, spare_bytes: usize) {
         let within = self.cells % self.chunk_cells;
         if within == 0 {
             self.chunks.reserve_exact(1);
             self.chunks.push(Vec::new());
         }
-        let most = affordable.checked_div(self.cell_bytes()).unwrap_or(0);
+        let most = spare_bytes.checked_div(self.cell_bytes()).unwrap_or(0);
         let left = self.chunk_cells.get().saturating_sub(within);
         let step = self.step().min(most).min(left).max(1);
         let words = step.saturating_mul(self.length);
@@ -195,7 +230,7 @@ impl Arena {
         }
     }
 
-    /// What one more cell would add to the list of chunks.
+    /// The bytes that one more cell would add to the list of chunks.
     fn bytes_for_list(&self) -> usize {
         let length = self.chunks.len();
         if self.cells.is_multiple_of(self.chunk_cells.get()) && length == self.chunks.capacity() {
@@ -214,19 +249,114 @@ impl Arena {
                 .is_some_and(|chunk| chunk.len() < chunk.capacity())
     }
 
-    /// Cells of a growing step.
+    /// The number of cells by which the last chunk grows.
     fn step(&self) -> usize {
-        let share = (self.cells % self.chunk_cells) / STEP_SHARE;
+        let proportional = (self.cells % self.chunk_cells) / STEP_DIVISOR;
         let least = match SMALL_STEP_BYTES.checked_div(self.cell_bytes()) {
             Some(least) if least > 2 => least,
             Some(_) | None => 2,
         };
-        if share > least { share } else { least }
+        if proportional > least {
+            proportional
+        } else {
+            least
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn assert_invariants(&self) {
+        let capacity: usize = self.chunks.iter().map(Vec::capacity).sum();
+        assert_eq!(self.chunk_bytes, capacity * 8);
+        let words: usize = self.chunks.iter().map(Vec::len).sum();
+        assert_eq!(words, self.cells * self.length);
+        assert_eq!(
+            self.chunks.len(),
+            self.cells.div_ceil(self.chunk_cells.get())
+        );
+        let spare = (capacity - words) / self.length;
+        assert!(spare <= 2 * self.step(), "{spare} cells are spare");
     }
 }
 
-/// Bytes of an entry in the list of chunks.
-const LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
-
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::Arena;
+
+    fn numbered(words: usize, cells: usize) -> Arena {
+        let mut arena = Arena::new(words);
+        for number in 0..cells {
+            let index = arena.push(usize::MAX);
+            assert_eq!(index, number);
+            arena
+                .cell_mut(index)
+                .expect("just made")
+                .fill(number as u64);
+            arena.assert_invariants();
+        }
+        arena
+    }
+
+    #[test]
+    fn cells_keep_their_words_while_the_arena_grows() {
+        for words in [8, 17, 33, 67] {
+            let arena = numbered(words, 1800);
+            for index in 0..1800 {
+                let cell = arena.cell(index).expect("in use");
+                assert_eq!(cell, vec![index as u64; words]);
+            }
+        }
+    }
+
+    #[test]
+    fn the_last_cell_takes_the_place_of_a_removed_one() {
+        for words in [8, 17, 67] {
+            let mut arena = numbered(words, 1800);
+            assert_eq!(arena.swap_remove(3), Some(1799));
+            assert_eq!(arena.cell(3).expect("in use"), vec![1799; words]);
+            assert_eq!(arena.swap_remove(1798), None, "the last one itself");
+            assert_eq!(arena.swap_remove(1798), None, "not in use");
+            assert_eq!(arena.len(), 1798);
+            for left in (0..1798).rev() {
+                arena.swap_remove(left / 2);
+                arena.assert_invariants();
+                assert_eq!(arena.len(), left);
+            }
+            arena.trim();
+            assert_eq!(arena.bytes(), 0);
+        }
+    }
+
+    #[test]
+    fn growth_stays_within_the_given_bytes() {
+        for cells in [1, 2, 3, 4] {
+            let mut arena = Arena::new(17);
+            assert_eq!(arena.bytes_for_one_more(), 17 * 8);
+            arena.push(17 * 8 * cells + 7);
+            assert_eq!(arena.bytes(), 17 * 8 * cells);
+        }
+        let mut arena = Arena::new(17);
+        for cells in 1..2000 {
+            let predicted = arena.bytes() + arena.bytes_for_one_more();
+            arena.push(0);
+            assert_eq!(arena.bytes(), predicted, "with {cells} cells");
+        }
+    }
+
+    #[test]
+    fn a_full_chunk_is_within_one_cell_of_a_power_of_two() {
+        for words in [8, 9, 18, 19, 31, 67] {
+            let capacity = numbered(words, 300).chunks[0].capacity();
+            assert!(capacity.next_power_of_two() - capacity < words, "{words}");
+        }
+    }
+
+    #[test]
+    fn removal_frees_memory() {
+        let mut arena = numbered(17, 1000);
+        let full = arena.bytes();
+        for _ in 0..900 {
+            arena.swap_remove(0);
+        }
+        assert!(arena.bytes() < full / 5, "{} of {full}", arena.bytes());
+    }
+}

@@ -1,71 +1,84 @@
-//! Bans: how long a key is refused for its failures, and how the next one grows.
+//! Bans: how long a key is refused after too many failures, and how repeated bans escalate.
 //!
-//! Three words: until when on the monotonic clock, the level, and the time after which the level falls.
-//! A ban of level n lasts `length · escalation^n`, at most `longest`; the level rises by one with each
-//! ban and falls by one for each `longest` that passes without one. Of two series of one key
-//! the later end and the higher level stand. Independent of keys or failures.
+//! A ban is three words: its end on the monotonic clock, the level of the next ban, and the rule's
+//! `longest`. A ban of level n lasts `length · escalation^n`, at most `longest`. The level rises by
+//! one with each ban, and falls by one for each period of `longest` without a ban. When several
+//! writers have banned a key, the latest end and the highest level apply.
 
-use super::cell::Standing;
+use super::{
+    cell::{self, CounterId, Role},
+    table::Table,
+};
 use crate::{
+    key::KeyHash,
     rule::Ban,
     series::shifted,
     units::{Nanos, Window},
 };
 
-/// Words of a ban.
 pub(super) const WORDS: usize = 3;
-/// More than any ban grows by: the exponent is cut off there.
-const HIGHEST_LEVEL: u64 = 64;
-/// What an escalation is told in.
+/// The level stops rising here, which bounds the exponent.
+pub(super) const MAX_LEVEL: u64 = 64;
+/// [`Ban::escalation`] is in thousandths.
 const THOUSAND: u128 = 1000;
 
-/// How long a ban still is; zero if there is none.
-pub(super) fn left(words: &[u64], now: Nanos) -> Nanos {
-    let until = words.first().copied().unwrap_or(0);
-    Nanos::new(until).saturating_sub(now)
+/// When the latest ban ends or ended.
+pub(super) fn end(words: &[u64]) -> Nanos {
+    Nanos::new(words.first().copied().unwrap_or(0))
 }
 
-/// Bans from now on.
+/// The time until the ban ends, or zero if none is active.
+pub(super) fn remaining(words: &[u64], now: Nanos) -> Nanos {
+    end(words).saturating_sub(now)
+}
+
+/// Starts a ban at the current level, and raises the level.
 pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
     let level = level(words, now);
     if let [until, next_level, longest] = words {
         let end = now.saturating_add(length_at(ban, level));
         *until = (*until).max(end.as_nanos());
-        *next_level = level.saturating_add(1).min(HIGHEST_LEVEL);
+        *next_level = level.saturating_add(1).min(MAX_LEVEL);
         *longest = ban.longest.as_nanos();
     }
 }
 
-/// How a ban stands: a limit used up, then something that is remembered for a while.
-pub(super) fn standing(words: &[u64], now: Nanos) -> Standing {
-    let recovers_after = left(words, now);
-    if recovers_after > Nanos::ZERO {
-        return Standing::AtLimit { recovers_after };
-    }
-    match level(words, now) {
-        0 => Standing::Empty,
-        used => Standing::Below {
-            used,
-            limit: HIGHEST_LEVEL.saturating_add(1),
-            latest: Nanos::new(words.first().copied().unwrap_or(0)),
-        },
-    }
+/// The combined ban of all writers for a key, or `None` if it has no record of one.
+#[inline]
+pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
+    let mut combined = None;
+    table.visit_counter(CounterId::ban(key), |_, cell| match cell::role(cell) {
+        Role::Total => {
+            let local = cell::read(cell).map_or(&[][..], |state| state.words);
+            merge(combined.get_or_insert([0; WORDS]), now, local, 0);
+        }
+        Role::Foreign => {
+            if let Some(series) = cell::foreign_series(cell) {
+                let words = combined.get_or_insert([0; WORDS]);
+                merge(words, now, series.words, series.offset);
+            }
+        }
+        Role::Tombstone => {}
+    });
+    combined
 }
 
-/// Adds what another series says of the ban, whose writer's instants are `offset` behind those here: the later
-/// end and the higher level stand. Again or in another order it is the same, save that a level may have fallen by one less.
-pub(super) fn mix(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
+/// Merges another writer's ban into `words`, keeping the later end and the higher level. `offset`
+/// converts that writer's clock to the local one.
+///
+/// Merging is idempotent and order-independent, except that the level may decay by one step less.
+pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
     let [other_until, other_level, other_longest] = *other else {
         return;
     };
     if (other_until, other_level) == (0, 0) {
         return;
     }
-    // No ban is longer than the longest: not even by a clock that is wrong.
+    // Even if the writer's clock is wrong, a ban lasts no longer than `longest`.
     let latest_end = now.as_nanos().saturating_add(other_longest);
     let other = [
         shifted(other_until, offset).min(latest_end),
-        other_level.min(HIGHEST_LEVEL),
+        other_level.min(MAX_LEVEL),
         other_longest,
     ];
     let end = words.first().copied().unwrap_or(0).max(other[0]);
@@ -77,35 +90,35 @@ pub(super) fn mix(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
     }
 }
 
-/// When nothing of a ban is remembered, by the clock here.
-pub(super) fn ends_at(words: &[u64], offset: u64) -> Nanos {
+/// When the level will have fallen to zero, on the local clock.
+pub(super) fn forgotten_at(words: &[u64], offset: u64) -> Nanos {
     let [until, level, longest] = *words else {
         return Nanos::ZERO;
     };
-    let remembered = level.saturating_mul(longest);
-    Nanos::new(shifted(until, offset).saturating_add(remembered))
+    let decay_time = level.saturating_mul(longest);
+    Nanos::new(shifted(until, offset).saturating_add(decay_time))
 }
 
-/// Whether the words can be those of a ban.
-pub(super) fn is_sound(words: &[u64]) -> bool {
+/// Whether words from a peer are a well-formed ban.
+pub(super) fn is_valid(words: &[u64]) -> bool {
     let longest_of_all = Window::MAX.as_nanos();
-    matches!(*words, [_, level, longest] if level <= HIGHEST_LEVEL && longest <= longest_of_all)
+    matches!(*words, [_, level, longest] if level <= MAX_LEVEL && longest <= longest_of_all)
 }
 
 /// The level of the next ban.
-fn level(words: &[u64], now: Nanos) -> u64 {
+pub(super) fn level(words: &[u64], now: Nanos) -> u64 {
     let [until, level, longest] = words else {
         return 0;
     };
-    let without = now.as_nanos().saturating_sub(*until);
-    let fallen = without.checked_div(*longest).unwrap_or(0);
+    let since_end = now.as_nanos().saturating_sub(*until);
+    let fallen = since_end.checked_div(*longest).unwrap_or(0);
     level.saturating_sub(fallen)
 }
 
 fn length_at(ban: &Ban, level: u64) -> Nanos {
     let longest = u128::from(ban.longest.as_nanos());
     let mut length = u128::from(ban.length.as_nanos());
-    for _ in 0..level.min(HIGHEST_LEVEL) {
+    for _ in 0..level.min(MAX_LEVEL) {
         length = length.saturating_mul(u128::from(ban.escalation)) / THOUSAND;
         if length >= longest {
             break;
@@ -118,8 +131,8 @@ fn length_at(ban: &Ban, level: u64) -> Nanos {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{HIGHEST_LEVEL, WORDS, begin, ends_at, is_sound, left, mix, standing};
-    use crate::{rule::Ban, store::cell::Standing, units::Nanos};
+    use super::{MAX_LEVEL, WORDS, begin, forgotten_at, is_valid, merge, remaining};
+    use crate::{rule::Ban, store::eviction::usage::CellUsage, units::Nanos};
 
     const HOUR: u64 = 3_600_000;
 
@@ -138,23 +151,29 @@ mod tests {
         let mut now = Nanos::ZERO;
         for expected in [1, 2, 4, 8, 16, 24, 24] {
             begin(&mut words, &ban, now);
-            assert_eq!(left(&words, now), hours(expected));
+            assert_eq!(remaining(&words, now), hours(expected));
             now = now.saturating_add(hours(expected));
-            assert_eq!(left(&words, now), Nanos::ZERO);
+            assert_eq!(remaining(&words, now), Nanos::ZERO);
         }
-        // Seven bans: the next is of level 7; after 24 h · 6 without one it is of level 1.
+        // After seven bans the level is 7. Six days without a ban lower it to 1.
         now = now.saturating_add(hours(24 * 6));
         begin(&mut words, &ban, now);
-        assert_eq!(left(&words, now), hours(2));
+        assert_eq!(remaining(&words, now), hours(2));
         let end = now.saturating_add(hours(2));
         let forgotten = end.saturating_add(hours(48));
-        assert!(matches!(standing(&words, now), Standing::AtLimit { .. }));
-        assert!(matches!(standing(&words, end), Standing::Below { .. }));
-        assert_eq!(standing(&words, forgotten), Standing::Empty);
+        assert!(matches!(
+            CellUsage::of_ban(&words, now),
+            CellUsage::AtLimit { .. }
+        ));
+        assert!(matches!(
+            CellUsage::of_ban(&words, end),
+            CellUsage::BelowLimit { .. }
+        ));
+        assert_eq!(CellUsage::of_ban(&words, forgotten), CellUsage::Empty);
     }
 
     #[test]
-    fn a_ban_without_escalation_stays_as_long() {
+    fn a_ban_without_escalation_keeps_its_length() {
         let ban = Ban {
             length: hours(1),
             escalation: 1000,
@@ -163,68 +182,76 @@ mod tests {
         let mut words = [0; WORDS];
         for _ in 0..100 {
             begin(&mut words, &ban, Nanos::ZERO);
-            assert_eq!(left(&words, Nanos::ZERO), hours(1));
+            assert_eq!(remaining(&words, Nanos::ZERO), hours(1));
         }
     }
 
     #[test]
-    fn the_later_end_and_the_higher_level_stand() {
+    fn merging_keeps_the_later_end_and_the_higher_level() {
         let ban = Ban {
             length: hours(1),
             escalation: 2000,
             longest: hours(24),
         };
-        let (mut here, mut there) = ([0; WORDS], [0; WORDS]);
-        // The clock there is three hours behind.
+        let (mut local, mut remote) = ([0; WORDS], [0; WORDS]);
+        // The remote clock is three hours behind.
         let offset = hours(3).as_nanos();
-        begin(&mut there, &ban, hours(1));
-        begin(&mut there, &ban, hours(2));
-        mix(&mut here, hours(5), &there, offset);
-        assert_eq!(left(&here, hours(5)), hours(2));
-        // The third ban is of the third length.
-        begin(&mut here, &ban, hours(7));
-        assert_eq!(left(&here, hours(7)), hours(4));
-        let known = here;
-        mix(&mut here, hours(7), &there, offset);
-        assert_eq!(here, known);
-        assert_eq!(ends_at(&here, 0), hours(11 + 3 * 24));
-        assert_eq!(standing(&here, ends_at(&here, 0)), Standing::Empty);
-        // A ban without an end is one of a wrong clock.
-        mix(&mut here, hours(7), &[u64::MAX, 1, hours(24).as_nanos()], 0);
-        assert_eq!(left(&here, hours(7)), hours(24));
-        assert!(!is_sound(&[0, HIGHEST_LEVEL + 1, 0]) && !is_sound(&[0, 0, u64::MAX]));
+        begin(&mut remote, &ban, hours(1));
+        begin(&mut remote, &ban, hours(2));
+        merge(&mut local, hours(5), &remote, offset);
+        assert_eq!(remaining(&local, hours(5)), hours(2));
+        // The third ban escalates from the two remote ones.
+        begin(&mut local, &ban, hours(7));
+        assert_eq!(remaining(&local, hours(7)), hours(4));
+        let known = local;
+        merge(&mut local, hours(7), &remote, offset);
+        assert_eq!(local, known);
+        assert_eq!(forgotten_at(&local, 0), hours(11 + 3 * 24));
+        assert_eq!(
+            CellUsage::of_ban(&local, forgotten_at(&local, 0)),
+            CellUsage::Empty
+        );
+        // An endless ban comes from a wrong clock and is capped.
+        merge(
+            &mut local,
+            hours(7),
+            &[u64::MAX, 1, hours(24).as_nanos()],
+            0,
+        );
+        assert_eq!(remaining(&local, hours(7)), hours(24));
+        assert!(!is_valid(&[0, MAX_LEVEL + 1, 0]) && !is_valid(&[0, 0, u64::MAX]));
     }
 
     proptest! {
         #[test]
-        fn mixing_again_or_the_other_way_round_is_the_same(
+        fn merging_is_commutative_and_idempotent(
             [one, two] in prop::array::uniform2((0..500_u64, 0..9_u64)),
         ) {
             let longest = hours(24).as_nanos();
             let [one, two] = [one, two].map(|(until, level)| [hours(until).as_nanos(), level, longest]);
-            let (mut here, mut there) = (one, two);
+            let (mut local, mut remote) = (one, two);
             let now = hours(500);
-            mix(&mut here, now, &two, 0);
-            mix(&mut there, now, &one, 0);
-            prop_assert_eq!(here, there);
+            merge(&mut local, now, &two, 0);
+            merge(&mut remote, now, &one, 0);
+            prop_assert_eq!(local, remote);
             for series in [&one, &two] {
-                mix(&mut here, now, series, 0);
-                prop_assert_eq!(here, there);
+                merge(&mut local, now, series, 0);
+                prop_assert_eq!(local, remote);
             }
         }
 
         #[test]
-        fn no_words_do_harm(
+        fn arbitrary_words_neither_panic_nor_shorten_a_ban(
             mut words in prop::array::uniform3(any::<u64>()),
             other in prop::collection::vec(any::<u64>(), 0..5),
             now in any::<u64>(),
             offset in any::<u64>(),
         ) {
             let now = Nanos::new(now);
-            let before = left(&words, now);
-            mix(&mut words, now, &other, offset);
-            prop_assert!(left(&words, now) >= before);
-            let _ = (ends_at(&words, offset), standing(&words, now), is_sound(&other));
+            let before = remaining(&words, now);
+            merge(&mut words, now, &other, offset);
+            prop_assert!(remaining(&words, now) >= before);
+            let _ = (forgotten_at(&words, offset), CellUsage::of_ban(&words, now), is_valid(&other));
         }
     }
 }

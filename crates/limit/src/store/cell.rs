@@ -1,140 +1,195 @@
-//! A cell: one counter as a run of words, and what the words mean.
+//! The layout of a cell: a slice of `u64` words that holds one piece of a counter's state.
 //!
-//! Seven words of header, then the counter's own. A cell is a total, on which decisions are made, or what is
-//! known of another writer's series of the same counter: see `cell::series`. Knows nothing of tables, budgets
-//! or locks. Invariant: what tells a cell from the others of its key never changes: its part, the algorithm,
-//! the window, the slices, its role; only the numbers follow the rule seen last.
+//! A counter has at most one *total*, on which checks are decided, and for each writer at most one
+//! *foreign series* or *tombstone* (see [`Role`]). Every cell starts with a seven-word header:
+//!
+//! | Word | Total | Foreign series | Tombstone |
+//! | --- | --- | --- | --- |
+//! | 0, 1 | the key's high and low half | the same | the same |
+//! | 2 | `meta`: slices, kind, flags, version | the same | the same |
+//! | 3 | the window | the same | the same |
+//! | 4 | `seen`: the capacity or ceiling of the last rule | the same | the same |
+//! | 5 | `latest`: the time of the last charge | the same, on the writer's clock | the expiry |
+//! | 6 | units written since it was last sent | the writer | the writer |
+//! | body | the algorithm's words | the clock offset, then the writer's words | nothing |
+//!
+//! Invariants: a cell's [`CounterId`] and role never change, while its limit follows the most
+//! recent rule. A foreign series has exactly the version and words that its writer sent.
 
 mod identity;
-mod series;
 
-pub(super) use self::{
-    identity::{Identity, Part, rule_of},
-    series::{
-        Foreign, MOST_VERSION, Role, counter_words, is_marked, kept, mark, role, seen,
-        start_foreign, start_void, unmark, version, void_end, writer,
-    },
-};
-pub(super) use super::eviction::usage::{Standing, standing, standing_of_foreign};
+pub(super) use self::identity::{CounterId, Identity, Part, rule_of};
+use super::replication::outbox::{self, Urgency};
 use crate::{
+    algorithm::log,
     counter::{CounterMut, CounterRef},
     key::KeyHash,
-    rule::{Algorithm, OldestSlice, Rule},
-    units::{Nanos, Window},
+    rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice, Rule},
+    series::{LAST_VERSION, SeriesRef, SeriesWords},
+    units::Nanos,
 };
 
-/// Words before the counter's own: key high, key low, meta, window, what was noted of the rule, last charge,
-/// and of a total what was written since it was sent, of others their writer.
-pub(super) const HEADER_WORDS: usize = 7;
-/// In meta: the slices.
+const HEADER_WORDS: usize = 7;
+
+// Positions in the header.
+const KEY_LOW: usize = 1;
+const META: usize = 2;
+const SEEN: usize = 4;
+const EXPIRY: usize = 5;
+const UNSENT: usize = 6;
+const WRITER: usize = 6;
+
+// Fields of the `meta` word.
 const SLICES_MASK: u64 = 0xff;
-/// In meta: set if the oldest slice counts in full.
-const FULL_FLAG: u64 = 0x100;
-/// In meta: the kind, from this bit on.
+/// A sliding window's oldest slice counts in full instead of being weighted.
+const FULL_SLICE_FLAG: u64 = 0x100;
 const KIND_SHIFT: u32 = 9;
 const KIND_MASK: u64 = 0b111;
-/// The kind of a sliding window.
-const SLIDING_WINDOW: u64 = 0;
-/// In meta: set if the cell counts reported failures.
+const SLIDING_WINDOW_KIND: u64 = 0;
+/// The counter counts reported failures instead of charges.
 const FAILURES_FLAG: u64 = 0x1000;
-/// In meta: set if the cell holds another writer's series.
 const FOREIGN_FLAG: u64 = 0x2000;
-/// In meta: set if nothing of a series counts any more.
-const VOID_FLAG: u64 = 0x4000;
-/// In meta of a total: set if series are held beside it. Of others: set if they are to be sent.
+const TOMBSTONE_FLAG: u64 = 0x4000;
+/// On a total: it includes foreign series. On any other cell: it has not been sent yet.
 const MARK_FLAG: u64 = 0x8000;
-/// In meta: what tells a counter from the others of its key.
-const COUNTER_MASK: u64 = SLICES_MASK | KIND_MASK << KIND_SHIFT | FAILURES_FLAG;
-/// In meta: what a total has none of.
-const ROLE_MASK: u64 = FOREIGN_FLAG | VOID_FLAG;
-/// In meta: one write. The version, raised by each write, takes the upper 48 bits.
-const ONE_WRITE: u64 = 0x1_0000;
+/// The version takes the upper 48 bits, so an overflow cannot reach the other fields.
 const VERSION_SHIFT: u32 = 16;
-/// Cells of more words of their own have one of few lengths: so that there are few arenas.
-const LONG: usize = 34;
-const LENGTH_STEP: usize = 4;
-/// Where the steps lie: a ring of entries that doubles fills its cell.
-const STEP_OFFSET: usize = 2;
-/// Windows below this are not replicated: they are over before a copy is of use.
-pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
-/// A counter is sent at once when one in so many of its limit was written.
-const URGENT_SHARE: u64 = 32;
+const VERSION_INCREMENT: u64 = 1 << VERSION_SHIFT;
+const IDENTITY_MASK: u64 = SLICES_MASK | KIND_MASK << KIND_SHIFT | FAILURES_FLAG;
+const ROLE_MASK: u64 = FOREIGN_FLAG | TOMBSTONE_FLAG;
 
-/// The length of a cell with so many words of its own.
-pub(super) const fn length(own_words: usize) -> usize {
-    if own_words <= LONG {
-        return own_words.saturating_add(HEADER_WORDS);
+/// What a cell holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// The combined counts of this store and all foreign series.
+    Total,
+    /// The series of another writer.
+    Foreign,
+    /// A record that a writer's series is deleted up to a version.
+    Tombstone,
+}
+
+// Any cell.
+
+pub(super) fn role(cell: &[u64]) -> Role {
+    match word(cell, META) & ROLE_MASK {
+        0 => Role::Total,
+        FOREIGN_FLAG => Role::Foreign,
+        _ => Role::Tombstone,
     }
-    let stepped = own_words.saturating_add(STEP_OFFSET);
-    let stepped = stepped.next_multiple_of(LENGTH_STEP);
-    stepped
-        .saturating_sub(STEP_OFFSET)
-        .saturating_add(HEADER_WORDS)
 }
 
-/// The low half of a cell's key: its hash in the table.
-pub(super) fn low_of(cell: &[u64]) -> u64 {
-    cell.get(1).copied().unwrap_or(0)
-}
-
-/// The key of a cell.
 pub(super) fn key_of(cell: &[u64]) -> Option<KeyHash> {
     let [high, low, ..] = cell else { return None };
     Some(KeyHash::from_halves(*high, *low))
 }
 
-/// Whether a cell counts for this key.
+/// The cell's hash in the index: the low half of its key.
+pub(super) fn hash_of(cell: &[u64]) -> u64 {
+    word(cell, KEY_LOW)
+}
+
 pub(super) fn has_key(cell: &[u64], key: KeyHash) -> bool {
     matches!(cell, [high, low, ..] if *high == key.high() && *low == key.low())
 }
 
-/// Whether a cell is the total of this counter.
 #[inline]
-pub(super) fn is(cell: &[u64], key: KeyHash, identity: Identity) -> bool {
-    is_with(cell, key, identity, COUNTER_MASK | ROLE_MASK)
+pub(super) fn is_total_of(cell: &[u64], id: CounterId) -> bool {
+    matches_under_mask(cell, id, IDENTITY_MASK | ROLE_MASK)
 }
 
-/// Whether a cell is of this counter, whatever its role.
+/// Whether the cell is part of the counter, in any role.
 #[inline]
-pub(super) fn is_of(cell: &[u64], key: KeyHash, identity: Identity) -> bool {
-    is_with(cell, key, identity, COUNTER_MASK)
+pub(super) fn belongs_to(cell: &[u64], id: CounterId) -> bool {
+    matches_under_mask(cell, id, IDENTITY_MASK)
 }
 
 #[inline]
-fn is_with(cell: &[u64], key: KeyHash, identity: Identity, mask: u64) -> bool {
+fn matches_under_mask(cell: &[u64], id: CounterId, mask: u64) -> bool {
     let [high, low, meta, window, ..] = cell else {
         return false;
     };
-    *low == key.low()
-        && *high == key.high()
-        && *window == identity.window
-        && meta & mask == identity.meta
+    *low == id.key.low()
+        && *high == id.key.high()
+        && *window == id.identity.window
+        && meta & mask == id.identity.meta
 }
 
-/// Makes a fresh total of a cell, whatever was in it.
-pub(super) fn start(
-    cell: &mut [u64],
-    (key, identity): (KeyHash, Identity),
-    (capacity, now): (u64, Nanos),
-    version: u64,
-) {
-    let [high, low, meta, window, seen, latest, unsent, own @ ..] = cell else {
-        return;
-    };
-    *high = key.high();
-    *low = key.low();
-    *meta = version.unbounded_shl(VERSION_SHIFT) | identity.meta;
-    *window = identity.window;
-    *seen = capacity;
-    *latest = now.as_nanos();
-    *unsent = 0;
-    own.fill(0);
+pub(super) fn version(cell: &[u64]) -> u64 {
+    word(cell, META) >> VERSION_SHIFT
 }
 
-/// The counter of a total.
+/// The [`Rule::recorded_capacity`] value of the rule that last charged the counter.
+pub(super) fn seen(cell: &[u64]) -> u64 {
+    word(cell, SEEN)
+}
+
+pub(super) fn set_seen(cell: &mut [u64], seen: u64) {
+    set_word(cell, SEEN, seen);
+}
+
+/// The algorithm's words, including any padding. Empty for a tombstone.
+pub(super) fn counter_words(cell: &mut [u64]) -> &mut [u64] {
+    match (role(cell), cell.get_mut(HEADER_WORDS..)) {
+        (Role::Total, Some(words)) | (Role::Foreign, Some([_, words @ ..])) => words,
+        _ => &mut [],
+    }
+}
+
+/// Whether the cell has changed since it was last sent to the followers.
+pub(super) fn is_unsent(cell: &[u64]) -> bool {
+    match role(cell) {
+        Role::Total => word(cell, UNSENT) > 0,
+        Role::Foreign | Role::Tombstone => word(cell, META) & MARK_FLAG != 0,
+    }
+}
+
+pub(super) fn mark_sent(cell: &mut [u64]) {
+    match role(cell) {
+        Role::Total => set_word(cell, UNSENT, 0),
+        Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) & !MARK_FLAG),
+    }
+}
+
+fn word(cell: &[u64], position: usize) -> u64 {
+    cell.get(position).copied().unwrap_or(0)
+}
+
+fn set_word(cell: &mut [u64], position: usize, value: u64) {
+    if let Some(word) = cell.get_mut(position) {
+        *word = value;
+    }
+}
+
+// Totals.
+
+/// Overwrites a cell with an empty total.
+pub(super) fn init_total(cell: &mut [u64], id: CounterId, seen: u64, latest: Nanos, version: u64) {
+    if let Some((header, body)) = cell.split_first_chunk_mut() {
+        *header = new_header(id, version, 0, [seen, latest.as_nanos(), 0]);
+        body.fill(0);
+    }
+}
+
+fn new_header(id: CounterId, version: u64, flags: u64, rest: [u64; 3]) -> [u64; HEADER_WORDS] {
+    let CounterId { key, identity } = id;
+    let meta = version.min(LAST_VERSION).unbounded_shl(VERSION_SHIFT) | identity.meta | flags;
+    let [seen, time, unsent_or_writer] = rest;
+    [
+        key.high(),
+        key.low(),
+        meta,
+        identity.window,
+        seen,
+        time,
+        unsent_or_writer,
+    ]
+}
+
+/// The counter in a total, in the form that the algorithms read.
 #[inline]
-pub(super) fn held(cell: &[u64]) -> Option<CounterRef<'_>> {
-    let [_, _, meta, _, seen, latest, _, words @ ..] = cell else {
+pub(super) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
+    let [_, _, meta, _, seen, latest, _, words @ ..] = total else {
         return None;
     };
     Some(CounterRef {
@@ -144,156 +199,289 @@ pub(super) fn held(cell: &[u64]) -> Option<CounterRef<'_>> {
     })
 }
 
-/// How many of a cell's own words its counter takes: a window goes round in just as many as it has
-/// slices and one, a ring of entries finds out by itself.
+/// How many of a cell's `available` words the algorithm gets. A sliding window needs exactly
+/// `slices + 1`, because its position wraps at that length. The others tolerate padding.
 #[inline]
-fn words_in_use(meta: u64, own_words: usize) -> usize {
-    if (meta >> KIND_SHIFT) & KIND_MASK != SLIDING_WINDOW {
-        return own_words;
+fn words_in_use(meta: u64, available: usize) -> usize {
+    if (meta >> KIND_SHIFT) & KIND_MASK != SLIDING_WINDOW_KIND {
+        return available;
     }
     let slices = usize::try_from(meta & SLICES_MASK).unwrap_or(0);
-    slices.saturating_add(1).min(own_words)
+    slices.saturating_add(1).min(available)
 }
 
-/// Runs a change of the counter. If it says that it wrote, the write is numbered and the rule's numbers
-/// are noted. Says too whether the counter is to be sent.
+/// What a closure passed to [`write()`] did to the counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Written {
+    /// It charged this many units under the current rule, whose limit the cell then records.
+    Charge(u64),
+    /// It adjusted this many units. An adjustment may carry an outdated rule, so the cell keeps
+    /// the limit that it had.
+    Adjustment(u64),
+    Nothing,
+}
+
+/// Runs a local change on a total. If the closure wrote, this raises the version and adds the units
+/// to the unsent count. Returns the closure's result and whether to queue the counter for sending.
 #[inline]
-pub(super) fn change<T>(
-    cell: &mut [u64],
+pub(super) fn write<T>(
+    total: &mut [u64],
     rule: &Rule,
-    change: impl FnOnce(CounterMut<'_>) -> (T, Wrote),
-) -> Option<(T, Urge)> {
-    let [_, _, meta, window, seen, latest, unsent, words @ ..] = cell else {
+    change: impl FnOnce(CounterMut<'_>) -> (T, Written),
+) -> Option<(T, Urgency)> {
+    let [_, _, meta, window, seen, latest, unsent, words @ ..] = total else {
         return None;
     };
     let in_use = words_in_use(*meta, words.len());
     let words = words.get_mut(..in_use)?;
     let mut instant = Nanos::new(*latest);
-    let (result, wrote) = change(CounterMut {
+    let (result, written) = change(CounterMut {
         seen: *seen,
         latest: &mut instant,
         words,
     });
-    let (full, units) = match wrote {
-        Wrote::No => return Some((result, Urge::None)),
-        Wrote::Amended(units) => (*meta & FULL_FLAG, units),
-        Wrote::Yes(units) => {
+    let (full_slice, units) = match written {
+        Written::Nothing => return Some((result, Urgency::None)),
+        Written::Adjustment(units) => (*meta & FULL_SLICE_FLAG, units),
+        Written::Charge(units) => {
             *seen = rule.recorded_capacity();
-            let is_full = is_full(&rule.algorithm);
-            (if is_full { FULL_FLAG } else { 0 }, units)
+            let is_full = has_full_oldest_slice(&rule.algorithm);
+            (if is_full { FULL_SLICE_FLAG } else { 0 }, units)
         }
     };
     *latest = instant.as_nanos();
-    // The number of writes goes round: it must never spill into what the cell is.
-    *meta = (*meta & !FULL_FLAG | full).wrapping_add(ONE_WRITE);
+    *meta = (*meta & !FULL_SLICE_FLAG | full_slice).wrapping_add(VERSION_INCREMENT);
     let before = *unsent;
     *unsent = before.saturating_add(units.max(1));
-    Some((result, urge(*window, *seen, before, *unsent)))
+    let urgency = Urgency::after_write(*window, *seen, before, *unsent);
+    Some((result, urgency))
 }
 
-/// Changes what others' series have a part in. No write of this writer, so it has no number.
-pub(super) fn mix<T: Default>(cell: &mut [u64], change: impl FnOnce(CounterMut<'_>) -> T) -> T {
-    let [_, _, meta, _, seen, latest, _, words @ ..] = cell else {
+/// Changes the foreign part of a total. The local series is unaffected, so the version stays.
+pub(super) fn write_unversioned<T: Default>(
+    total: &mut [u64],
+    change: impl FnOnce(CounterMut<'_>) -> T,
+) -> T {
+    let [_, _, meta, _, seen, latest, _, words @ ..] = total else {
         return T::default();
     };
     let in_use = words_in_use(*meta, words.len());
     let mut instant = Nanos::new(*latest);
-    let changed = change(CounterMut {
+    let result = change(CounterMut {
         seen: *seen,
         latest: &mut instant,
         words: words.get_mut(..in_use).unwrap_or_default(),
     });
     *latest = instant.as_nanos();
-    changed
+    result
 }
 
-/// Units of a total that were written since it was sent.
-pub(super) fn unsent(cell: &[u64]) -> u64 {
-    cell.get(6).copied().unwrap_or(0)
-}
-
-/// What a total is and what of it is unsent, to be kept where its words move.
-pub(super) fn state(cell: &[u64]) -> (u64, u64) {
-    (cell.get(2).copied().unwrap_or(0), unsent(cell))
-}
-
-/// Sets that.
-pub(super) fn set_state(cell: &mut [u64], (state, to_send): (u64, u64)) {
-    if let [_, _, meta, _, _, _, unsent, ..] = cell {
-        *meta = state;
-        *unsent = to_send;
-    }
-}
-
-/// Notes what a total has seen of its rule.
-pub(super) fn set_seen(cell: &mut [u64], noted: u64) {
-    if let Some(seen) = cell.get_mut(4) {
-        *seen = noted;
-    }
-}
-
-/// Whether so much of a total is unsent that it is sent at once.
-pub(super) fn is_urgent(cell: &[u64]) -> bool {
-    matches!(cell, [_, _, _, window, seen, _, unsent, ..]
-        if is_replicated(*window) && *unsent >= urgent_from(*seen))
-}
-
-/// A total is sent.
-pub(super) fn set_sent(cell: &mut [u64]) {
-    if let Some(unsent) = cell.get_mut(6) {
-        *unsent = 0;
-    }
-}
-
-/// When a counter that was written is to be sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Urge {
-    /// That is known already, or it is never sent by itself.
-    None,
-    /// After a while.
-    Due,
-    /// At once.
-    Urgent,
-}
-
-#[inline]
-fn urge(window: u64, seen: u64, before: u64, after: u64) -> Urge {
-    let urgent = urgent_from(seen);
-    if before > 0 && (before >= urgent || after < urgent) {
-        return Urge::None;
-    }
-    if !is_replicated(window) {
-        return Urge::None;
-    }
-    if after >= urgent {
-        Urge::Urgent
-    } else {
-        Urge::Due
-    }
-}
-
-const fn urgent_from(seen: u64) -> u64 {
-    let share = seen / URGENT_SHARE;
-    if share == 0 { 1 } else { share }
-}
-
-/// Whether a counter of that word of a window is replicated: the word of a ban and those of the calendar are
-/// below the shortest window.
-pub(super) const fn is_replicated(window: u64) -> bool {
-    window < Window::MIN.as_nanos() || window >= MIN_REPLICATED_WINDOW.as_nanos()
-}
-
-pub(super) const fn is_full(algorithm: &Algorithm) -> bool {
+pub(super) const fn has_full_oldest_slice(algorithm: &Algorithm) -> bool {
     matches!(algorithm, Algorithm::SlidingWindow(window) if matches!(window.oldest, OldestSlice::Full))
 }
 
-/// Whether a change wrote anything, and how many units.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wrote {
-    /// A word changed, by the rule's numbers.
-    Yes(u64),
-    /// A word changed, by a later message, which may tell of a rule of before: its numbers are not noted.
-    Amended(u64),
-    /// All is as it was.
-    No,
+/// Whether a total has so many unsent units that it must be sent at once.
+pub(super) fn is_urgent(total: &[u64]) -> bool {
+    matches!(total, [_, _, _, window, seen, _, unsent, ..]
+        if outbox::is_replicated(*window) && *unsent >= outbox::urgent_threshold(*seen))
+}
+
+pub(super) fn includes_foreign(total: &[u64]) -> bool {
+    word(total, META) & MARK_FLAG != 0
+}
+
+pub(super) fn set_includes_foreign(total: &mut [u64]) {
+    set_word(total, META, word(total, META) | MARK_FLAG);
+}
+
+/// The flags, version and unsent count of a total, which must survive a move to a longer cell.
+#[derive(Clone, Copy)]
+pub(super) struct Bookkeeping {
+    meta: u64,
+    unsent: u64,
+}
+
+impl Bookkeeping {
+    pub(super) fn of(total: &[u64]) -> Self {
+        Self {
+            meta: word(total, META),
+            unsent: word(total, UNSENT),
+        }
+    }
+
+    pub(super) fn restore(self, total: &mut [u64]) {
+        set_word(total, META, self.meta);
+        set_word(total, UNSENT, self.unsent);
+    }
+}
+
+// Foreign series and tombstones.
+
+/// The header fields of a foreign series.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SeriesHeader {
+    pub(super) writer: u64,
+    pub(super) version: u64,
+    pub(super) seen: u64,
+    pub(super) has_full_oldest_slice: bool,
+    /// The last charge, on the writer's clock.
+    pub(super) latest: Nanos,
+    /// Converts the writer's clock to the local one by wrapping addition.
+    pub(super) offset: u64,
+}
+
+/// Overwrites a cell with a foreign series.
+pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeader, words: &[u64]) {
+    let Some((header, [offset, body @ ..])) = cell.split_first_chunk_mut() else {
+        return;
+    };
+    let mut flags = FOREIGN_FLAG;
+    if series.has_full_oldest_slice {
+        flags |= FULL_SLICE_FLAG;
+    }
+    let rest = [series.seen, series.latest.as_nanos(), series.writer];
+    *header = new_header(id, series.version, flags, rest);
+    *offset = series.offset;
+    body.fill(0);
+    if let Some(body) = body.get_mut(..words.len()) {
+        body.copy_from_slice(words);
+    }
+}
+
+/// Deletes the series of `writer` up to and including `version`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tombstone {
+    pub(super) writer: u64,
+    pub(super) version: u64,
+    pub(super) seen: u64,
+    /// When the tombstone may be dropped, on the local clock.
+    pub(super) expiry: Nanos,
+}
+
+/// Overwrites a cell with a tombstone.
+pub(super) fn init_tombstone(cell: &mut [u64], id: CounterId, tombstone: &Tombstone) {
+    if let Some(header) = cell.first_chunk_mut() {
+        let expiry = tombstone.expiry.as_nanos();
+        let rest = [tombstone.seen, expiry, tombstone.writer];
+        *header = new_header(id, tombstone.version, TOMBSTONE_FLAG, rest);
+    }
+}
+
+pub(super) fn expiry(tombstone: &[u64]) -> Nanos {
+    Nanos::new(word(tombstone, EXPIRY))
+}
+
+/// The writer of a foreign series or a tombstone.
+pub(super) fn writer(cell: &[u64]) -> u64 {
+    word(cell, WRITER)
+}
+
+/// Flags a foreign series or a tombstone to be passed on to the followers.
+pub(super) fn mark_unsent(cell: &mut [u64]) {
+    set_word(cell, META, word(cell, META) | MARK_FLAG);
+}
+
+/// The foreign series in a cell, or `None` if the cell has another role.
+pub(super) fn foreign_series(cell: &[u64]) -> Option<SeriesRef<'_>> {
+    let [_, _, meta, _, _, latest, writer, offset, words @ ..] = cell else {
+        return None;
+    };
+    (role(cell) == Role::Foreign).then_some(SeriesRef {
+        writer: *writer,
+        latest: Nanos::new(*latest),
+        offset: *offset,
+        words: words.get(..words_in_use(*meta, words.len()))?,
+    })
+}
+
+/// An owned copy of a foreign series or a tombstone, which stays valid while the table changes.
+pub(super) struct Snapshot {
+    pub(super) role: Role,
+    pub(super) writer: u64,
+    pub(super) version: u64,
+    latest: Nanos,
+    offset: u64,
+    words: SeriesWords,
+}
+
+impl Snapshot {
+    pub(super) fn of(cell: &[u64]) -> Self {
+        let series = foreign_series(cell);
+        Self {
+            role: role(cell),
+            writer: writer(cell),
+            version: version(cell),
+            latest: series.map_or(Nanos::ZERO, |series| series.latest),
+            offset: series.map_or(0, |series| series.offset),
+            words: SeriesWords::from_slice(series.map_or(&[], |series| series.words)),
+        }
+    }
+
+    /// The series, or `None` for a tombstone.
+    pub(super) fn series(&self) -> Option<SeriesRef<'_>> {
+        (self.role == Role::Foreign).then_some(SeriesRef {
+            writer: self.writer,
+            latest: self.latest,
+            offset: self.offset,
+            words: &self.words,
+        })
+    }
+}
+
+// Cell lengths. Each length needs an arena, and a shard has fewer than 64, so long bodies are
+// rounded up to a few lengths.
+
+/// The longest body that is not rounded.
+const MAX_EXACT_BODY: usize = 34;
+const LENGTH_STEP: usize = 4;
+/// Aligns the steps so that a ring fills its cell exactly after each doubling.
+const STEP_OFFSET: usize = 2;
+
+const MIN_RING_ENTRIES: usize = 3;
+const MAX_RING_ENTRIES: usize = 10_000;
+pub(super) const MAX_RING_WORDS: usize = log::words_for(MAX_RING_ENTRIES);
+const _: () = assert!(
+    log::words_for(MIN_RING_ENTRIES) == log::MIN_WORDS,
+    "the smallest ring has three entries"
+);
+const _: () = assert!(
+    MAX_LOG_LIMIT == 10_000,
+    "the longest ring fits the largest limit"
+);
+
+/// The length of a cell whose body needs `body_words`.
+pub(super) const fn length(body_words: usize) -> usize {
+    if body_words <= MAX_EXACT_BODY {
+        return body_words.saturating_add(HEADER_WORDS);
+    }
+    let stepped = body_words.saturating_add(STEP_OFFSET);
+    let stepped = stepped.next_multiple_of(LENGTH_STEP);
+    stepped
+        .saturating_sub(STEP_OFFSET)
+        .saturating_add(HEADER_WORDS)
+}
+
+/// The length of a cell for a foreign series of `words`, which follow the clock offset.
+pub(super) const fn foreign_length(words: usize) -> usize {
+    length(words.saturating_add(1))
+}
+
+/// Whether the rule's counter is a growable ring of entries.
+#[inline]
+pub(super) fn uses_ring(rule: &Rule) -> bool {
+    matches!(
+        rule.algorithm,
+        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_)
+    )
+}
+
+/// Rounds `words` up to the size of a ring of 3, 6, 12, ... entries, at most [`MAX_RING_WORDS`].
+pub(super) fn round_up_ring(words: usize) -> usize {
+    let mut rounded = log::MIN_WORDS;
+    let mut capacity = MIN_RING_ENTRIES;
+    while rounded < words && rounded < MAX_RING_WORDS {
+        capacity = capacity.saturating_mul(2);
+        rounded = log::words_for(capacity).min(MAX_RING_WORDS);
+    }
+    rounded
 }

@@ -1,39 +1,43 @@
-//! What a shard says and counts: from a key and a rule to a verdict.
+//! Checks and adjustments on one shard: from a key and a rule to a verdict.
 //!
-//! A rule's state is up to three cells of one key: what checks charged, what was reported as failed, and
-//! the ban that the failures led to. Knows nothing of locks or of other shards. Invariant: a refusal and a
-//! peek write nothing (P4).
+//! A key has up to three counters under a rule: its charges, its reported failures, and the ban
+//! that the failures led to. In the methods below, `permit` is the number that a concurrency limit
+//! gives to a new permit, and `pending` is the cost that earlier limits of the same check will
+//! charge to the same counter.
+//!
+//! Invariant: a refusal or a peek changes no count (P4).
 
 use super::{
     Ask, Change, ban,
-    cell::{self, Identity, Part, Urge, Wrote},
-    shard::{Found, Shard},
+    cell::{self, CounterId, Part, Written},
+    replication::{outbox::Urgency, tombstone, total},
+    shard::Shard,
+    table::Lookup,
 };
 use crate::{
     algorithm::admission::Usage as _,
-    counter::{self, CounterRef, CounterUsage, Moment},
+    counter::{self, CounterMut, CounterRef, CounterUsage, Moment},
     key::KeyHash,
-    rule::{Algorithm, Ban, Rule},
+    rule::{Ban, Rule},
     units::{Cost, Nanos},
     verdict::{Mode, Outcome, Reason, Verdict},
 };
 
 impl Shard {
-    /// Decides one limit; `number` names a permit.
+    /// Decides one limit, and charges it if the check is admitted and consumes.
     #[inline]
-    pub(super) fn decide(&mut self, now: Nanos, ask: &Ask, mode: Mode, number: u64) -> Verdict {
-        let Ask { key, rule, .. } = ask;
+    pub(super) fn decide(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
         let at = self.moment(now);
-        if let Some(banned) = self.banned(at, ask, Cost::ZERO) {
-            return banned;
+        if let Some(refusal) = self.refusal_if_banned(at, ask, Cost::ZERO) {
+            return refusal;
         }
-        let identity = Identity::of(&rule.algorithm, Part::Charges);
-        let found = self.look_up(*key, identity);
-        if found == Found::Others && mode == Mode::Consume {
-            self.gather(at, (*key, identity), rule);
-            return self.decide_unbanned(at, ask, mode, (number, self.look_up(*key, identity)));
+        let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
+        let found = self.table.look_up(id);
+        if found == Lookup::ForeignOnly && mode == Mode::Consume {
+            total::materialize(self, at, id, &ask.rule);
+            return self.decide_unbanned(at, ask, mode, (permit, self.table.look_up(id)));
         }
-        self.decide_unbanned(at, ask, mode, (number, found))
+        self.decide_unbanned(at, ask, mode, (permit, found))
     }
 
     #[inline]
@@ -42,67 +46,69 @@ impl Shard {
         at: Moment,
         ask: &Ask,
         mode: Mode,
-        (number, mut found): (u64, Found),
+        (permit, mut found): (u64, Lookup),
     ) -> Verdict {
         let Ask { key, rule, cost } = ask;
-        let identity = Identity::of(&rule.algorithm, Part::Charges);
-        if is_of_entries(rule) && matches!(found, Found::Total(_)) {
+        let id = CounterId::new(*key, rule, Part::Charges);
+        // A ring grows only for a check that will be charged, and growing moves its cell.
+        if cell::uses_ring(rule) && matches!(found, Lookup::Total(_)) {
             let outcome = self.outcome(at, ask, Cost::ZERO);
             if counter::should_charge(outcome, *cost, mode) {
-                self.lengthen(at, (*key, identity), rule);
-                found = self.look_up(*key, identity);
+                self.grow_ring_if_full(at, id, rule);
+                found = self.table.look_up(id);
             }
         }
-        if let Found::Total(handle) = found
-            && let Some(cell) = self.cell_mut(handle)
+        if let Lookup::Total(handle) = found
+            && let Some(cell) = self.table.cell_mut(handle)
         {
-            let (verdict, urge) = decide_cell(cell, rule, at, (*cost, mode), number);
+            let (verdict, urgency) = decide_cell(cell, rule, at, (*cost, mode), permit);
             if counter::should_charge(verdict.outcome, *cost, mode) {
                 self.note_write(at.now, *key);
-                self.note_urge(at.now, *key, urge);
+                self.schedule_send(at.now, *key, urgency);
             }
             return verdict;
         }
-        let foreseen = self.foresee_unbanned(at, ask, Cost::ZERO);
-        if !counter::should_charge(foreseen.outcome, *cost, mode) {
-            return foreseen;
+        // Only a charge creates a counter.
+        let preview = self.preview_unbanned(at, ask, Cost::ZERO);
+        if !counter::should_charge(preview.outcome, *cost, mode) {
+            return preview;
         }
-        let cell = self.insert_counter(at.now, (*key, identity), rule);
-        let (verdict, urge) = decide_cell(cell, rule, at, (*cost, mode), number);
+        let cell = self.insert_counter(at.now, id, rule);
+        let (verdict, urgency) = decide_cell(cell, rule, at, (*cost, mode), permit);
         self.note_write(at.now, *key);
-        self.note_urge(at.now, *key, urge);
+        self.schedule_send(at.now, *key, urgency);
         verdict
     }
 
-    /// What one limit would say if `pending` were charged before; charges nothing.
-    pub(super) fn foresee(&self, now: Nanos, ask: &Ask, pending: Cost) -> Verdict {
+    /// The verdict that one limit would give, without charging it.
+    pub(super) fn preview(&self, now: Nanos, ask: &Ask, pending: Cost) -> Verdict {
         let at = self.moment(now);
-        let banned = self.banned(at, ask, pending);
-        banned.unwrap_or_else(|| self.foresee_unbanned(at, ask, pending))
+        let refusal = self.refusal_if_banned(at, ask, pending);
+        refusal.unwrap_or_else(|| self.preview_unbanned(at, ask, pending))
     }
 
-    /// Whether one limit would admit a check if `pending` were charged before.
-    pub(super) fn fits(&self, now: Nanos, ask: &Ask, pending: Cost) -> bool {
+    /// Whether one limit would admit a check. Cheaper than `preview`: it computes no wait times.
+    pub(super) fn would_admit(&self, now: Nanos, ask: &Ask, pending: Cost) -> bool {
         let at = self.moment(now);
-        let is_banned = ask.rule.ban.is_some() && self.ban_left(now, ask.key) > Nanos::ZERO;
+        let is_banned = ask.rule.ban.is_some() && self.ban_remaining(now, ask.key) > Nanos::ZERO;
         !is_banned && self.outcome(at, ask, pending) == Outcome::Allow
     }
 
     fn outcome(&self, at: Moment, ask: &Ask, pending: Cost) -> Outcome {
-        self.with_held(at, (ask.key, &ask.rule), |held| {
-            let held = held.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
-            counter::outcome(&ask.rule, held, at, (ask.cost, pending))
+        total::with_charges(&self.table, at, ask.key, &ask.rule, |state| {
+            let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
+            counter::outcome(&ask.rule, state, at, (ask.cost, pending))
         })
     }
 
-    fn foresee_unbanned(&self, at: Moment, ask: &Ask, pending: Cost) -> Verdict {
-        self.with_held(at, (ask.key, &ask.rule), |held| {
-            let held = held.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
-            counter::peek(&ask.rule, held, at, (ask.cost, pending))
+    fn preview_unbanned(&self, at: Moment, ask: &Ask, pending: Cost) -> Verdict {
+        total::with_charges(&self.table, at, ask.key, &ask.rule, |state| {
+            let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
+            counter::peek(&ask.rule, state, at, (ask.cost, pending))
         })
     }
 
-    /// The state of a counter as a peek for one unit; `None` if nothing is counted for the key.
+    /// The verdict of a peek for one unit, or `None` if the key has no usage and no ban.
     pub(super) fn read(&self, now: Nanos, key: KeyHash, rule: &Rule) -> Option<Verdict> {
         let at = self.moment(now);
         let one = Ask {
@@ -110,211 +116,206 @@ impl Shard {
             rule: *rule,
             cost: Cost::ONE,
         };
-        if let Some(banned) = self.banned(at, &one, Cost::ZERO) {
-            return Some(banned);
+        if let Some(refusal) = self.refusal_if_banned(at, &one, Cost::ZERO) {
+            return Some(refusal);
         }
-        let verdict = self.with_held(at, (key, rule), |held| {
-            held.map(|held| counter::peek(rule, held, at, (Cost::ONE, Cost::ZERO)))
+        let verdict = total::with_charges(&self.table, at, key, rule, |state| {
+            state.map(|state| counter::peek(rule, state, at, (Cost::ONE, Cost::ZERO)))
         });
         verdict.filter(|verdict| verdict.used > 0)
     }
 
-    /// Changes a counter as a later message says; `number` names a permit.
-    pub(super) fn amend(&mut self, now: Nanos, ask: &Ask, change: Change, number: u64) -> bool {
+    // Adjustments.
+
+    /// Applies an adjustment. Returns false if a refund found nothing to subtract.
+    pub(super) fn adjust(&mut self, now: Nanos, ask: &Ask, change: Change, permit: u64) -> bool {
         let Ask { key, rule, cost } = ask;
         let at = self.moment(now);
-        let identity = Identity::of(&rule.algorithm, Part::Charges);
+        let id = CounterId::new(*key, rule, Part::Charges);
         match change {
             Change::GiveBack { slice, age } => {
-                return self.take(at, (*key, identity), (rule, *cost), |held| {
-                    counter::refund_at(rule, held, at, (slice, age, *cost))
+                return self.refund(at, id, ask, |state| {
+                    counter::refund_at(rule, state, at, (slice, age, *cost))
                 });
             }
             Change::Refund => {
-                return self.take(at, (*key, identity), (rule, *cost), |held| {
-                    counter::refund(rule, held, at, (*cost, Nanos::ZERO))
+                return self.refund(at, id, ask, |state| {
+                    counter::refund(rule, state, at, (*cost, Nanos::ZERO))
                 });
             }
             Change::RefundOf { age } => {
-                return self.take(at, (*key, identity), (rule, *cost), |held| {
-                    counter::refund(rule, held, at, (*cost, age))
+                return self.refund(at, id, ask, |state| {
+                    counter::refund(rule, state, at, (*cost, age))
                 });
             }
-            Change::Charge => self.charge(at, (*key, identity), rule, (cost.units(), number)),
-            Change::Failure => self.fail(at, *key, rule, *cost),
-            Change::Reset => self.void_key(at, *key),
+            Change::Charge => self.force_charge(at, id, rule, (cost.units(), permit)),
+            Change::Failure => self.record_failure(at, *key, rule, *cost),
+            Change::Reset => tombstone::delete_key(self, at, *key),
         }
         true
     }
 
-    /// Starts a counter that is not there yet with what another has counted: it is no part of what this store
-    /// counts itself.
-    pub(super) fn seed(&mut self, now: Nanos, (key, rule): (KeyHash, &Rule), used: u64) {
-        let identity = Identity::of(&rule.algorithm, Part::Charges);
-        if self.look_up(key, identity) == Found::Nothing {
-            let at = self.moment(now);
-            self.charge(at, (key, identity), rule, (used, 0));
-            self.set_seed(now, (key, identity));
+    /// Starts a missing counter at `used` units, which do not become part of the local series.
+    pub(super) fn seed(&mut self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
+        let id = CounterId::new(key, rule, Part::Charges);
+        if self.table.look_up(id) == Lookup::Missing {
+            self.force_charge(self.moment(now), id, rule, (used, 0));
+            total::convert_to_seed(self, now, id);
         }
     }
 
-    /// A failure was reported. What reaches the limit bans the key and clears its failures.
-    fn fail(&mut self, at: Moment, key: KeyHash, rule: &Rule, cost: Cost) {
-        let Some(terms) = rule.ban else { return };
-        if self.ban_left(at.now, key) > Nanos::ZERO {
+    /// Charges units without checking the limit.
+    fn force_charge(
+        &mut self,
+        at: Moment,
+        id: CounterId,
+        rule: &Rule,
+        (units, permit): (u64, u64),
+    ) {
+        if units == 0 {
             return;
         }
-        let identity = Identity::of(&rule.algorithm, Part::Failures);
-        self.charge(at, (key, identity), rule, (cost.units(), 0));
-        let failed = self.find(key, identity).and_then(cell::held);
-        let failed = failed.map_or(0, |held| CounterUsage::at(rule, held, at).used());
-        if failed >= rule.capacity() {
+        total::materialize(self, at, id, rule);
+        if cell::uses_ring(rule) {
+            self.grow_ring_if_full(at, id, rule);
+        }
+        let is_new = self.table.total(id).is_none();
+        if is_new {
+            self.insert_counter(at.now, id, rule);
+        }
+        self.write_total(at.now, id, rule, |state| {
+            // An adjustment normally leaves the counter's limit alone. But checks never write a
+            // failure counter, so it can learn a changed limit only here.
+            if is_new || id.identity.part() == Part::Failures {
+                counter::charge(rule, state, at, (units, permit));
+                return Written::Charge(units);
+            }
+            counter::charge_adjustment(rule, state, at, (units, permit));
+            Written::Adjustment(units)
+        });
+    }
+
+    /// Runs `subtract` on a counter, if it exists. Returns whether anything was subtracted.
+    fn refund(
+        &mut self,
+        at: Moment,
+        id: CounterId,
+        ask: &Ask,
+        subtract: impl FnOnce(CounterMut<'_>) -> bool,
+    ) -> bool {
+        let mut subtracted = false;
+        total::materialize(self, at, id, &ask.rule);
+        self.write_total(at.now, id, &ask.rule, |state| {
+            subtracted = subtract(state);
+            if subtracted {
+                Written::Adjustment(ask.cost.units())
+            } else {
+                Written::Nothing
+            }
+        });
+        subtracted
+    }
+
+    // Bans.
+
+    /// Counts a reported failure, and bans the key if its failures reach the limit. Failures
+    /// during a ban are ignored.
+    fn record_failure(&mut self, at: Moment, key: KeyHash, rule: &Rule, cost: Cost) {
+        let Some(terms) = rule.ban else { return };
+        if self.ban_remaining(at.now, key) > Nanos::ZERO {
+            return;
+        }
+        let id = CounterId::new(key, rule, Part::Failures);
+        self.force_charge(at, id, rule, (cost.units(), 0));
+        let state = self.table.total(id).and_then(cell::read);
+        let failures = state.map_or(0, |state| CounterUsage::at(rule, state, at).used());
+        if failures >= rule.capacity() {
             self.begin_ban(at, key, rule, &terms);
         }
     }
 
+    /// Deletes the charges and failures of a key and bans it, escalating from the earlier bans of
+    /// all writers.
     fn begin_ban(&mut self, at: Moment, key: KeyHash, rule: &Rule, terms: &Ban) {
         for part in [Part::Charges, Part::Failures] {
-            self.void_counter(at, (key, Identity::of(&rule.algorithm, part)));
+            tombstone::delete_counter(self, at, CounterId::new(key, rule, part));
         }
-        let now = at.now;
-        let known = self.ban(now, key).unwrap_or_default();
-        if self.find(key, Identity::BAN).is_none() {
-            self.insert(
-                now,
-                (key, Identity::BAN),
-                (rule.capacity(), now),
-                ban::WORDS,
-            );
+        let (now, id) = (at.now, CounterId::ban(key));
+        let earlier = ban::of_key(&self.table, now, key).unwrap_or_default();
+        if self.table.total(id).is_none() {
+            self.insert_total(now, id, (rule.capacity(), now), ban::WORDS);
         }
-        let mut urge = Urge::None;
-        if let Some(cell) = self.find_mut(key, Identity::BAN) {
-            let change = cell::change(cell, rule, |held| {
-                if let Some(words) = held.words.get_mut(..ban::WORDS) {
-                    words.copy_from_slice(&known);
-                }
-                ban::begin(held.words, terms, now);
-                *held.latest = now.max(*held.latest);
-                // A ban is sent at once.
-                ((), Wrote::Yes(u64::MAX))
-            });
-            urge = change.map_or(Urge::None, |((), urge)| urge);
-        }
-        self.note_write(now, key);
-        self.note_urge(now, key, urge);
+        self.write_total(now, id, rule, |state| {
+            if let Some(words) = state.words.get_mut(..ban::WORDS) {
+                words.copy_from_slice(&earlier);
+            }
+            ban::begin(state.words, terms, now);
+            *state.latest = now.max(*state.latest);
+            // The largest amount makes the write urgent, so the ban is sent at once.
+            Written::Charge(u64::MAX)
+        });
     }
 
-    /// The refusal of a key that is banned.
     #[inline]
-    fn banned(&self, at: Moment, ask: &Ask, pending: Cost) -> Option<Verdict> {
+    fn refusal_if_banned(&self, at: Moment, ask: &Ask, pending: Cost) -> Option<Verdict> {
         ask.rule.ban?;
-        let left = self.ban_left(at.now, ask.key);
-        (left > Nanos::ZERO).then(|| {
-            // A cost that never fits does not fit after the ban, and a debt may outlast it.
-            let without = self.foresee_unbanned(at, ask, pending);
-            let more_after = match without.remaining {
-                0 => without.more_after,
+        let ban = self.ban_remaining(at.now, ask.key);
+        (ban > Nanos::ZERO).then(|| {
+            // The wait may outlast the ban: the cost may never fit, or the key may be in debt.
+            let unbanned = self.preview_unbanned(at, ask, pending);
+            let more_after = match unbanned.remaining {
+                0 => unbanned.more_after,
                 1.. => Nanos::ZERO,
             };
             Verdict {
                 outcome: Outcome::Refuse(Reason::Banned),
-                used: without.used.max(ask.rule.capacity()),
+                used: unbanned.used.max(ask.rule.capacity()),
                 remaining: 0,
-                retry_after: without.retry_after.map(|wait| wait.max(left)),
-                more_after: more_after.max(left),
-                reset_after: without.reset_after.max(left),
+                retry_after: unbanned.retry_after.map(|wait| wait.max(ban)),
+                more_after: more_after.max(ban),
+                reset_after: unbanned.reset_after.max(ban),
                 delay: Nanos::ZERO,
                 charged_slice: 0,
             }
         })
     }
 
-    fn ban_left(&self, now: Nanos, key: KeyHash) -> Nanos {
-        let ban = self.ban(now, key);
-        ban.map_or(Nanos::ZERO, |words| ban::left(&words, now))
+    fn ban_remaining(&self, now: Nanos, key: KeyHash) -> Nanos {
+        let ban = ban::of_key(&self.table, now, key);
+        ban.map_or(Nanos::ZERO, |words| ban::remaining(&words, now))
     }
 
-    /// Counts units without asking.
-    fn charge(
+    // Writing totals.
+
+    /// Changes a total, if it exists, and notifies the evictor and the outbox.
+    fn write_total(
         &mut self,
-        at: Moment,
-        (key, identity): (KeyHash, Identity),
+        now: Nanos,
+        id: CounterId,
         rule: &Rule,
-        (units, number): (u64, u64),
+        change: impl FnOnce(CounterMut<'_>) -> Written,
     ) {
-        if units == 0 {
-            return;
-        }
-        self.gather(at, (key, identity), rule);
-        if is_of_entries(rule) {
-            self.lengthen(at, (key, identity), rule);
-        }
-        let is_new = self.find(key, identity).is_none();
-        if is_new {
-            self.insert_counter(at.now, (key, identity), rule);
-        }
-        self.change(at, (key, identity), rule, |held| {
-            // Failures are charged by nothing else, which would tell the numbers of now.
-            if is_new || identity.part() == Part::Failures {
-                counter::charge(rule, held, at, (units, number));
-                return Wrote::Yes(units);
-            }
-            counter::charge_adjustment(rule, held, at, (units, number));
-            Wrote::Amended(units)
-        });
-    }
-
-    /// Takes units out of a counter, if it is there.
-    fn take(
-        &mut self,
-        at: Moment,
-        (key, identity): (KeyHash, Identity),
-        (rule, cost): (&Rule, Cost),
-        take: impl FnOnce(counter::CounterMut<'_>) -> bool,
-    ) -> bool {
-        let mut was_there = false;
-        self.gather(at, (key, identity), rule);
-        self.change(at, (key, identity), rule, |held| {
-            was_there = take(held);
-            if was_there {
-                Wrote::Amended(cost.units())
-            } else {
-                Wrote::No
-            }
-        });
-        was_there
-    }
-
-    fn change(
-        &mut self,
-        at: Moment,
-        (key, identity): (KeyHash, Identity),
-        rule: &Rule,
-        change: impl FnOnce(counter::CounterMut<'_>) -> Wrote,
-    ) {
-        if let Some(cell) = self.find_mut(key, identity) {
-            let changed = cell::change(cell, rule, |held| ((), change(held)));
-            let urge = changed.map_or(Urge::None, |((), urge)| urge);
-            self.note_write(at.now, key);
-            self.note_urge(at.now, key, urge);
+        if let Some(cell) = self.table.total_mut(id) {
+            let written = cell::write(cell, rule, |state| ((), change(state)));
+            let urgency = written.map_or(Urgency::None, |((), urgency)| urgency);
+            self.note_write(now, id.key);
+            self.schedule_send(now, id.key, urgency);
         }
     }
 
-    /// Gives a ring of entries that is full twice the room, unless the budget or counters at their limit
-    /// leave no room.
-    fn lengthen(&mut self, at: Moment, (key, identity): (KeyHash, Identity), rule: &Rule) {
-        let Some(held) = self.find(key, identity).and_then(cell::held) else {
+    fn grow_ring_if_full(&mut self, at: Moment, id: CounterId, rule: &Rule) {
+        let Some(state) = self.table.total(id).and_then(cell::read) else {
             return;
         };
-        if let Some(words) = CounterUsage::at(rule, held, at).words_to_grow() {
-            self.lengthen_to(at, (key, identity), words);
+        if let Some(words) = CounterUsage::at(rule, state, at).words_to_grow() {
+            self.grow_ring(at.now, id, words);
         }
     }
 
-    fn insert_counter(&mut self, now: Nanos, cell: (KeyHash, Identity), rule: &Rule) -> &mut [u64] {
+    fn insert_counter(&mut self, now: Nanos, id: CounterId, rule: &Rule) -> &mut [u64] {
         let words = counter::word_count(&rule.algorithm);
-        let window = self.window_after_rewind(now, rule);
-        let cell = self.insert(now, cell, (rule.recorded_capacity(), now), words);
+        let window = self.corrections.window_after_rewind(self.moment(now), rule);
+        let cell = self.insert_total(now, id, (rule.recorded_capacity(), now), words);
         if let Some(window) = window
             && let [start, end, _] = cell::counter_words(cell)
         {
@@ -324,33 +325,26 @@ impl Shard {
     }
 }
 
-pub(super) fn is_of_entries(rule: &Rule) -> bool {
-    matches!(
-        rule.algorithm,
-        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_)
-    )
-}
-
 #[inline]
 fn decide_cell(
     cell: &mut [u64],
     rule: &Rule,
     at: Moment,
     (cost, mode): (Cost, Mode),
-    number: u64,
-) -> (Verdict, Urge) {
-    let verdict = cell::change(cell, rule, |held| {
-        let verdict = counter::decide(rule, held, at, (cost, mode), number);
-        let wrote = if counter::should_charge(verdict.outcome, cost, mode) {
-            Wrote::Yes(cost.units())
+    permit: u64,
+) -> (Verdict, Urgency) {
+    let decided = cell::write(cell, rule, |state| {
+        let verdict = counter::decide(rule, state, at, (cost, mode), permit);
+        let written = if counter::should_charge(verdict.outcome, cost, mode) {
+            Written::Charge(cost.units())
         } else {
-            Wrote::No
+            Written::Nothing
         };
-        (verdict, wrote)
+        (verdict, written)
     });
-    verdict.unwrap_or_else(|| {
-        let untouched = CounterRef::empty(rule, at.now);
-        let foreseen = counter::peek(rule, untouched, at, (cost, Cost::ZERO));
-        (foreseen, Urge::None)
+    decided.unwrap_or_else(|| {
+        let empty = CounterRef::empty(rule, at.now);
+        let verdict = counter::peek(rule, empty, at, (cost, Cost::ZERO));
+        (verdict, Urgency::None)
     })
 }

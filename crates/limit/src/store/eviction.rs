@@ -1,244 +1,224 @@
-//! What goes when memory is short (P7), and what goes with time.
+//! Eviction: which counters a shard drops when its memory is full (P7).
 //!
-//! First counters that are empty and voids, then those below their limit by the least used share of it, the
-//! oldest use first among equals, and a key at its limit only when all in the shard are: the one that
-//! recovers first, one for each insert. One scan serves a batch, and leaves a [`Standoff`] if all that
-//! is left is at its limit, so that its cost is spread over many inserts. Knows nothing of locks.
+//! Evicting a counter gives its key a new allowance, so the order minimises that gift:
+//!
+//! 1. Empty counters and tombstones.
+//! 2. Counters below their limit, by the smallest fraction used and then the oldest last charge.
+//! 3. Counters at their limit, only when no others are left. The one that recovers first is
+//!    evicted, one at a time.
+//!
+//! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their
+//! limits too. Ranking needs a scan of the shard. To spread its cost over many inserts, a scan
+//! evicts a whole batch, and leaves a [`VictimCache`] if all remaining counters are at their limit.
+//!
+//! A total is evicted together with its foreign series.
 
 pub(super) mod usage;
 pub(super) mod victims;
 
 use std::cmp::Ordering;
 
+use self::{
+    usage::CellUsage,
+    victims::{KeyState, VictimCache},
+};
 use super::{
-    cell::{self, Identity, Role, Standing},
-    eviction::victims::{Standoff, Suspect},
-    handle::Handle,
-    shard::Shard,
+    arena::Handle,
+    cell::{self, CounterId, Role},
+    table::Table,
 };
 use crate::{counter::Moment, key::KeyHash, units::Nanos};
 
-/// A batch is one in so many cells.
-const BATCH_SHARE: usize = 16;
+/// A batch is the number of cells divided by this.
+const BATCH_DIVISOR: usize = 16;
 
-/// Counters that went, by why.
+/// How many cells a shard has dropped, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Losses {
-    /// Empty.
+pub(super) struct DropCounts {
+    /// Empty, so nothing was lost.
     pub(super) expired: u64,
-    /// For want of memory, below their limit.
+    /// Evicted while below their limit.
     pub(super) evicted: u64,
-    /// For want of memory, at their limit.
+    /// Evicted while at their limit.
     pub(super) evicted_at_limit: u64,
 }
 
-/// A cell that is not at its limit, and its rank: share used, then age.
-#[derive(Clone, Copy)]
-struct Candidate {
-    handle: Handle,
-    used: u64,
-    limit: u64,
-    latest: Nanos,
+/// Evicts cells at one instant, using borrowed parts of a shard.
+pub(super) struct Evictor<'a> {
+    pub(super) at: Moment,
+    pub(super) table: &'a mut Table,
+    pub(super) victims: &'a mut Option<Box<VictimCache>>,
+    pub(super) dropped: &'a mut DropCounts,
 }
 
-impl Candidate {
-    fn rank(&self, other: &Self) -> Ordering {
-        let mine = u128::from(self.used).saturating_mul(u128::from(other.limit));
-        let theirs = u128::from(other.used).saturating_mul(u128::from(self.limit));
-        mine.cmp(&theirs).then(self.latest.cmp(&other.latest))
-    }
-}
-
-/// How all cells of a shard stand.
-#[derive(Default)]
-struct Scan {
-    empty: Vec<Handle>,
-    below: Vec<Candidate>,
-    at_limit: Vec<(Nanos, KeyHash)>,
-}
-
-impl Shard {
-    /// Frees a batch of cells, or one that is at its limit if all are.
-    pub(super) fn evict(&mut self, now: Nanos) {
-        if self.evict_known(now) {
+impl Evictor<'_> {
+    /// Evicts at least one cell of a table that is not empty.
+    pub(super) fn evict(&mut self) {
+        if self.evict_cached() {
             return;
         }
-        let (removed, standoff) = self.evict_batch(now);
-        let Some(standoff) = standoff else { return };
+        let (removed, cache) = self.evict_batch();
+        let Some(cache) = cache else { return };
         if removed == 0 {
-            self.evict_next(standoff, now);
+            self.evict_at_limit(cache);
         } else {
-            self.standoff = Some(standoff);
+            *self.victims = Some(cache);
         }
     }
 
-    /// Frees cells that are not at their limit; false if there are none.
-    pub(super) fn evict_spare(&mut self, now: Nanos) -> bool {
-        if let Some(mut standoff) = self.standoff.take()
-            && !standoff.is_over(now)
+    /// Evicts only cells that are empty or below their limit. Returns false if there are none.
+    pub(super) fn evict_below_limit(&mut self) -> bool {
+        if let Some(mut cache) = self.victims.take()
+            && !cache.is_stale(self.at.now)
         {
-            self.settle(&mut standoff, now);
-            let removed = self.evict_suspect(&standoff, now);
-            self.standoff = Some(standoff);
+            self.refresh(&mut cache);
+            let removed = self.evict_dirty(&cache);
+            *self.victims = Some(cache);
             return removed;
         }
-        let (removed, standoff) = self.evict_batch(now);
-        self.standoff = standoff;
+        let (removed, cache) = self.evict_batch();
+        *self.victims = cache;
         removed > 0
     }
 
-    /// Frees a batch of cells that are not at their limit. Returns how many, and a standoff if all that
-    /// are left are at theirs.
-    fn evict_batch(&mut self, now: Nanos) -> (usize, Option<Box<Standoff>>) {
-        let Scan {
-            empty,
-            mut below,
-            at_limit,
-        } = self.scan(now);
-        let batch = (self.len() / BATCH_SHARE).max(1);
-        let wanted = batch.saturating_sub(empty.len()).min(below.len());
-        let spared = below.len().saturating_sub(wanted);
-        if wanted > 0 && spared > 0 {
-            below.select_nth_unstable_by(wanted.saturating_sub(1), Candidate::rank);
-        }
-        below.truncate(wanted);
-        let removed = empty.len().saturating_add(wanted);
-        self.losses.expired = self.losses.expired.saturating_add(count(empty.len()));
-        self.losses.evicted = self.losses.evicted.saturating_add(count(wanted));
-        let below = below.iter().map(|candidate| candidate.handle);
-        let shared: Vec<_> = below.clone().filter_map(|cell| self.shared(cell)).collect();
-        self.remove_cells(empty.into_iter().chain(below).collect());
-        for name in shared {
-            self.remove_others(name);
-        }
-        if spared == 0 && !at_limit.is_empty() {
-            return (removed, Some(Box::new(Standoff::new(at_limit, batch))));
-        }
-        (removed, None)
-    }
-
-    /// Removes the empty counters; returns how many.
-    pub(super) fn expire(&mut self, now: Nanos) -> usize {
-        let at = self.moment(now);
-        let empty = self.cells().filter_map(|(handle, cell)| {
-            (self.standing_of(cell, at) == Some(Standing::Empty)).then_some(handle)
+    /// Removes all empty cells, and returns their number.
+    pub(super) fn remove_empty(&mut self) -> usize {
+        let empty = self.table.cells().filter_map(|(handle, cell)| {
+            (CellUsage::of(self.table, cell, self.at) == Some(CellUsage::Empty)).then_some(handle)
         });
         let empty: Vec<_> = empty.collect();
-        let dropped = empty.len();
-        self.losses.expired = self.losses.expired.saturating_add(count(dropped));
-        self.remove_cells(empty);
-        if dropped > 0 {
-            self.trim();
-        }
-        dropped
+        let removed = empty.len();
+        add(&mut self.dropped.expired, removed);
+        self.table.remove_all(empty);
+        removed
     }
 
-    /// Notes that a counter was written, in case a standoff has to know.
-    pub(super) fn note_write(&mut self, now: Nanos, key: KeyHash) {
-        let Some(mut standoff) = self.standoff.take() else {
+    /// Marks a key as dirty in the victim cache, because a write may have taken it below its limit.
+    pub(super) fn note_write(&mut self, key: KeyHash) {
+        let Some(mut cache) = self.victims.take() else {
             return;
         };
-        if standoff.is_full() {
-            self.settle(&mut standoff, now);
+        if cache.is_dirty_list_full() {
+            self.refresh(&mut cache);
         }
-        // With as many below their limit as a batch has, a scan is worth it.
-        if !standoff.is_full() {
-            standoff.suspect(key);
-            self.standoff = Some(standoff);
+        // If the list is still full, a whole batch of keys is below its limit. A new scan then
+        // pays for itself, so the cache is dropped.
+        if !cache.is_dirty_list_full() {
+            cache.mark_dirty(key);
+            *self.victims = Some(cache);
         }
     }
 
-    /// Removes the one cell that a standoff names; false if there is none or it is over.
-    fn evict_known(&mut self, now: Nanos) -> bool {
-        let Some(mut standoff) = self.standoff.take() else {
-            return false;
-        };
-        if standoff.is_over(now) {
-            return false;
+    /// Scans the table, removes all empty cells and tombstones, and fills the batch with the least
+    /// used counters. Returns the number removed, and a cache if only cells at their limit remain.
+    fn evict_batch(&mut self) -> (usize, Option<Box<VictimCache>>) {
+        let Scan {
+            disposable,
+            mut below_limit,
+            at_limit,
+        } = self.scan();
+        let batch = (self.table.len() / BATCH_DIVISOR).max(1);
+        let wanted = batch.saturating_sub(disposable.len());
+        let evicted = wanted.min(below_limit.len());
+        let spared = below_limit.len().saturating_sub(evicted);
+        if evicted > 0 && spared > 0 {
+            below_limit.select_nth_unstable_by(evicted.saturating_sub(1), Candidate::rank);
         }
-        self.settle(&mut standoff, now);
-        if !self.evict_suspect(&standoff, now) {
-            return self.evict_next(standoff, now);
+        below_limit.truncate(evicted);
+        let removed = disposable.len().saturating_add(evicted);
+        add(&mut self.dropped.expired, disposable.len());
+        add(&mut self.dropped.evicted, evicted);
+
+        let handles = below_limit.iter().map(|candidate| candidate.handle);
+        let with_foreign = handles.clone().filter_map(|it| self.id_if_has_foreign(it));
+        let with_foreign: Vec<_> = with_foreign.collect();
+        self.table
+            .remove_all(disposable.into_iter().chain(handles).collect());
+        for id in with_foreign {
+            self.table.remove_foreign(id);
         }
-        self.standoff = Some(standoff);
-        true
+        let only_at_limit = spared == 0 && !at_limit.is_empty();
+        let cache = only_at_limit.then(|| Box::new(VictimCache::new(at_limit, batch)));
+        (removed, cache)
     }
 
-    /// Removes the least used of the cells that a standoff suspects to be below their limit.
-    fn evict_suspect(&mut self, standoff: &Standoff, now: Nanos) -> bool {
-        let candidates = standoff
-            .suspects()
-            .filter_map(|key| self.candidate(key, now));
-        let Some(least) = candidates.min_by(Candidate::rank) else {
-            return false;
-        };
-        if least.used == 0 {
-            self.losses.expired = self.losses.expired.saturating_add(1);
-        } else {
-            self.losses.evicted = self.losses.evicted.saturating_add(1);
-        }
-        self.remove_with_others(least.handle);
-        true
-    }
-
-    /// Removes the cell that recovers first, with all at their limit; false if none is remembered.
-    fn evict_next(&mut self, mut standoff: Box<Standoff>, now: Nanos) -> bool {
-        let Some((victim, key)) = self.first_to_recover(&mut standoff, now) else {
-            return false;
-        };
-        self.losses.evicted_at_limit = self.losses.evicted_at_limit.saturating_add(1);
-        self.remove_with_others(victim);
-        self.standoff = Some(standoff);
-        // Of a key with several cells only the first to recover may be remembered.
-        if self.any_cell_of(key).is_some() {
-            self.note_write(now, key);
-        }
-        true
-    }
-
-    fn settle(&self, standoff: &mut Standoff, now: Nanos) {
-        standoff.settle(|key| {
-            let mut suspect = Suspect::Gone;
-            self.each_standing_of(key, now, |_, standing| {
-                suspect = match (suspect, standing) {
-                    (Suspect::Below, _) | (_, Standing::Empty | Standing::Below { .. }) => {
-                        Suspect::Below
-                    }
-                    (known, Standing::AtLimit { recovers_after }) => {
-                        let recovers_at = now.saturating_add(recovers_after);
-                        match known {
-                            Suspect::AtLimit { recovers_at: first } => Suspect::AtLimit {
-                                recovers_at: first.min(recovers_at),
-                            },
-                            Suspect::Gone | Suspect::Below => Suspect::AtLimit { recovers_at },
-                        }
-                    }
-                };
-            });
-            suspect
-        });
-    }
-
-    fn candidate(&self, key: KeyHash, now: Nanos) -> Option<Candidate> {
-        let mut least: Option<Candidate> = None;
-        self.each_standing_of(key, now, |handle, standing| {
-            let candidate = candidate_of(handle, standing);
-            least = match (least, candidate) {
-                (Some(known), Some(other)) if known.rank(&other).is_le() => Some(known),
-                (known, None) => known,
-                (_, other) => other,
+    fn scan(&self) -> Scan {
+        let mut scan = Scan::default();
+        for (handle, cell) in self.table.cells() {
+            let Some(usage) = CellUsage::of(self.table, cell, self.at) else {
+                continue;
             };
-        });
-        least
+            match usage {
+                CellUsage::Empty => scan.disposable.push(handle),
+                CellUsage::BelowLimit { .. } if cell::role(cell) == Role::Tombstone => {
+                    scan.disposable.push(handle);
+                }
+                CellUsage::BelowLimit { .. } => {
+                    scan.below_limit.extend(Candidate::new(handle, usage))
+                }
+                CellUsage::AtLimit { recovers_after } => {
+                    let recovers_at = self.at.now.saturating_add(recovers_after);
+                    let key = cell::key_of(cell);
+                    scan.at_limit.extend(key.map(|key| (recovers_at, key)));
+                }
+            }
+        }
+        scan
     }
 
-    /// The cell that recovers first of those that still stand as they were remembered.
-    fn first_to_recover(&self, standoff: &mut Standoff, now: Nanos) -> Option<(Handle, KeyHash)> {
-        while let Some((recovers_at, key)) = standoff.pop() {
+    /// Evicts one cell without a scan. Returns false if the cache is missing, stale or exhausted.
+    fn evict_cached(&mut self) -> bool {
+        let Some(mut cache) = self.victims.take() else {
+            return false;
+        };
+        if cache.is_stale(self.at.now) {
+            return false;
+        }
+        self.refresh(&mut cache);
+        if !self.evict_dirty(&cache) {
+            return self.evict_at_limit(cache);
+        }
+        *self.victims = Some(cache);
+        true
+    }
+
+    /// Evicts the least used cell of the dirty keys. Returns false if all are at their limit.
+    fn evict_dirty(&mut self, cache: &VictimCache) -> bool {
+        let candidates = cache.dirty().filter_map(|key| self.least_used_cell(key));
+        let Some(victim) = candidates.min_by(Candidate::rank) else {
+            return false;
+        };
+        if victim.used == 0 {
+            add(&mut self.dropped.expired, 1);
+        } else {
+            add(&mut self.dropped.evicted, 1);
+        }
+        self.remove_with_foreign(victim.handle);
+        true
+    }
+
+    /// Evicts the cell that recovers first. Drops the cache and returns false if it is exhausted.
+    fn evict_at_limit(&mut self, mut cache: Box<VictimCache>) -> bool {
+        let Some((victim, key)) = self.first_to_recover(&mut cache) else {
+            return false;
+        };
+        add(&mut self.dropped.evicted_at_limit, 1);
+        self.remove_with_foreign(victim);
+        *self.victims = Some(cache);
+        // The cache may have listed only this one of the key's cells, so the rest need ranking.
+        if self.table.any_handle_of_key(key).is_some() {
+            self.note_write(key);
+        }
+        true
+    }
+
+    /// Pops cache entries until one still matches the recovery time of a cell.
+    fn first_to_recover(&self, cache: &mut VictimCache) -> Option<(Handle, KeyHash)> {
+        while let Some((recovers_at, key)) = cache.pop() {
             let mut found = None;
-            self.each_standing_of(key, now, |handle, standing| {
-                if let Standing::AtLimit { recovers_after } = standing
-                    && now.saturating_add(recovers_after) == recovers_at
+            self.visit_usage(key, |handle, usage| {
+                if let CellUsage::AtLimit { recovers_after } = usage
+                    && self.at.now.saturating_add(recovers_after) == recovers_at
                 {
                     found = Some(handle);
                 }
@@ -250,109 +230,114 @@ impl Shard {
         None
     }
 
-    /// How each cell of a key stands: a key may have one for its charges, its failures and its ban.
-    fn each_standing_of(&self, key: KeyHash, now: Nanos, mut look: impl FnMut(Handle, Standing)) {
-        let at = self.moment(now);
-        self.each_cell_of(key, |handle, cell| {
-            if let Some(standing) = self.standing_of(cell, at) {
-                look(handle, standing);
+    fn refresh(&self, cache: &mut VictimCache) {
+        cache.refresh(|key| self.key_state(key));
+    }
+
+    /// A key is below its limit if any of its cells is. Otherwise its earliest recovery counts.
+    fn key_state(&self, key: KeyHash) -> KeyState {
+        let mut state = KeyState::Removed;
+        self.visit_usage(key, |_, usage| {
+            let CellUsage::AtLimit { recovers_after } = usage else {
+                state = KeyState::BelowLimit;
+                return;
+            };
+            let recovers_at = self.at.now.saturating_add(recovers_after);
+            match &mut state {
+                KeyState::Removed => state = KeyState::AtLimit { recovers_at },
+                KeyState::AtLimit { recovers_at: first } => *first = recovers_at.min(*first),
+                KeyState::BelowLimit => {}
+            }
+        });
+        state
+    }
+
+    fn least_used_cell(&self, key: KeyHash) -> Option<Candidate> {
+        let mut least: Option<Candidate> = None;
+        self.visit_usage(key, |handle, usage| {
+            if let Some(candidate) = Candidate::new(handle, usage)
+                && least.is_none_or(|least| candidate.rank(&least).is_lt())
+            {
+                least = Some(candidate);
+            }
+        });
+        least
+    }
+
+    /// Visits each cell of a key that can be evicted on its own.
+    fn visit_usage(&self, key: KeyHash, mut visit: impl FnMut(Handle, CellUsage)) {
+        self.table.visit_key(key, |handle, cell| {
+            if let Some(usage) = CellUsage::of(self.table, cell, self.at) {
+                visit(handle, usage);
             }
         });
     }
 
-    /// How a cell stands by itself; `None` of a series in a total: it goes with that.
-    pub(super) fn standing_of(&self, cell: &[u64], at: Moment) -> Option<Standing> {
-        match cell::role(cell) {
-            Role::Total => Some(cell::standing(cell, at)),
-            Role::Void => Some(cell::standing_of_foreign(cell, at)),
-            Role::Foreign => {
-                let standing = cell::standing_of_foreign(cell, at);
-                let (key, identity) = (cell::key_of(cell)?, Identity::of_cell(cell)?);
-                let is_alone = || self.find(key, identity).is_none();
-                (standing == Standing::Empty || is_alone()).then_some(standing)
-            }
+    fn remove_with_foreign(&mut self, handle: Handle) {
+        let id = self.id_if_has_foreign(handle);
+        self.table.remove(handle);
+        if let Some(id) = id {
+            self.table.remove_foreign(id);
         }
     }
 
-    /// The counter of a total that has series beside it.
-    fn shared(&self, handle: Handle) -> Option<(KeyHash, Identity)> {
-        let cell = self.cell(handle)?;
-        let is_shared = cell::role(cell) == Role::Total && cell::is_marked(cell);
-        let name = (cell::key_of(cell)?, Identity::of_cell(cell)?);
-        is_shared.then_some(name)
-    }
-
-    /// Removes a cell, and the series that are in it.
-    fn remove_with_others(&mut self, handle: Handle) {
-        let shared = self.shared(handle);
-        self.remove_cell(handle);
-        if let Some(name) = shared {
-            self.remove_others(name);
-        }
-    }
-
-    fn remove_others(&mut self, name: (KeyHash, Identity)) {
-        loop {
-            let handles = self.handles_of(name);
-            let mut foreign = handles.into_iter().filter(|handle| {
-                let cell = self.cell(*handle);
-                cell.is_some_and(|cell| cell::role(cell) == Role::Foreign)
-            });
-            let Some(handle) = foreign.next() else { return };
-            self.remove_cell(handle);
-        }
-    }
-
-    fn scan(&self, now: Nanos) -> Scan {
-        let mut scan = Scan::default();
-        let at = self.moment(now);
-        for (handle, cell) in self.cells() {
-            let Some(standing) = self.standing_of(cell, at) else {
-                continue;
-            };
-            match standing {
-                Standing::Empty => scan.empty.push(handle),
-                Standing::Below { .. } if cell::role(cell) == Role::Void => {
-                    scan.empty.push(handle);
-                }
-                Standing::Below { .. } => scan.below.extend(candidate_of(handle, standing)),
-                Standing::AtLimit { recovers_after } => {
-                    let recovers_at = now.saturating_add(recovers_after);
-                    let key = cell::key_of(cell);
-                    scan.at_limit.extend(key.map(|key| (recovers_at, key)));
-                }
-            }
-        }
-        scan
-    }
-
-    /// Removes cells, the highest handles first: a removal moves only cells above it.
-    pub(super) fn remove_cells(&mut self, mut handles: Vec<Handle>) {
-        handles.sort_unstable_by(|a, b| b.cmp(a));
-        for handle in handles {
-            self.remove_cell(handle);
-        }
+    /// The cell's counter, if the cell is a total that includes foreign series.
+    fn id_if_has_foreign(&self, handle: Handle) -> Option<CounterId> {
+        let cell = self.table.cell(handle)?;
+        let has_foreign = cell::role(cell) == Role::Total && cell::includes_foreign(cell);
+        CounterId::of_cell(cell).filter(|_| has_foreign)
     }
 }
 
-fn candidate_of(handle: Handle, standing: Standing) -> Option<Candidate> {
-    let (used, limit, latest) = match standing {
-        Standing::Empty => (0, 1, Nanos::ZERO),
-        Standing::Below {
+/// A table's cells in the three classes of the eviction order.
+#[derive(Default)]
+struct Scan {
+    /// Empty cells and tombstones.
+    disposable: Vec<Handle>,
+    below_limit: Vec<Candidate>,
+    /// The time of recovery and the key.
+    at_limit: Vec<(Nanos, KeyHash)>,
+}
+
+/// A cell that is not at its limit.
+#[derive(Clone, Copy)]
+struct Candidate {
+    handle: Handle,
+    used: u64,
+    limit: u64,
+    latest: Nanos,
+}
+
+impl Candidate {
+    fn new(handle: Handle, usage: CellUsage) -> Option<Self> {
+        let (used, limit, latest) = match usage {
+            CellUsage::Empty => (0, 1, Nanos::ZERO),
+            CellUsage::BelowLimit {
+                used,
+                limit,
+                latest,
+            } => (used, limit, latest),
+            CellUsage::AtLimit { .. } => return None,
+        };
+        Some(Self {
+            handle,
             used,
             limit,
             latest,
-        } => (used, limit, latest),
-        Standing::AtLimit { .. } => return None,
-    };
-    Some(Candidate {
-        handle,
-        used,
-        limit,
-        latest,
-    })
+        })
+    }
+
+    /// Orders by `used / limit`, then by the last charge. The smallest is evicted first.
+    fn rank(&self, other: &Self) -> Ordering {
+        let ours = u128::from(self.used).saturating_mul(u128::from(other.limit));
+        let theirs = u128::from(other.used).saturating_mul(u128::from(self.limit));
+        ours.cmp(&theirs).then(self.latest.cmp(&other.latest))
+    }
 }
 
-fn count(number: usize) -> u64 {
-    u64::try_from(number).unwrap_or(u64::MAX)
+fn add(count: &mut u64, cells: usize) {
+    *count = count.saturating_add(u64::try_from(cells).unwrap_or(u64::MAX));
 }
+
+#[cfg(test)]
+mod tests;

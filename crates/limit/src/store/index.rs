@@ -1,64 +1,64 @@
-//! The index of a shard: from a key's low half to the handle of its cell.
+//! A shard's hash index, from the low half of a key to the handles of its cells.
 //!
-//! Open addressing with linear probing over four-byte slots, each a handle and six bits of the hash:
-//! one cache line finds a key, where a table with control bytes beside its entries needs two, on two
-//! pages. Removal shifts the followers back, so that no tombstone is ever left. Knows nothing of
-//! cells: the hash of a handle comes from the caller. Invariants: the number of slots is a power of
-//! two; at most three quarters of them are taken; between a key's home and its slot none is empty.
+//! It uses open addressing with linear probing. An entry has four bytes: a handle and six bits of
+//! the hash. A lookup therefore touches one cache line, where a table with separate control bytes
+//! would touch two, on two pages. Removal shifts later entries back instead of leaving a marker.
+//! The index does not store full hashes, so callers pass a function from a handle to its hash.
+//!
+//! Invariants: the number of entries is a power of two, and at most three quarters are occupied.
+//! There is no empty entry between a hash's home position and the entry that holds it.
 
-use super::handle::Handle;
+use super::arena::Handle;
 
-/// Bits of the hash in a slot, to tell most other keys apart without a look at their cell.
+/// The hash bits kept in an entry. They rule out most other keys without reading their cells.
 const TAG_BITS: u32 = 6;
 const TAG_MASK: u32 = (1 << TAG_BITS) - 1;
-/// No handle: its arena does not exist.
+/// Marks an empty entry. No handle has this value, because a shard has fewer than 64 arenas.
 const EMPTY: u32 = u32::MAX;
-/// Slots of the smallest index.
-const MIN_SLOTS: usize = 8;
+const MIN_ENTRIES: usize = 8;
 
-/// Handles by hash.
+/// A multimap from hashes to handles.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    slots: Box<[u32]>,
-    taken: usize,
+    entries: Box<[u32]>,
+    occupied: usize,
 }
 
 impl Index {
-    /// Handles in it.
     pub(super) const fn len(&self) -> usize {
-        self.taken
+        self.occupied
     }
 
-    /// Bytes allocated.
+    /// The bytes allocated.
     pub(super) const fn bytes(&self) -> usize {
-        bytes_of(self.slots.len())
+        bytes_of(self.entries.len())
     }
 
-    /// How many bytes one more handle will allocate.
+    /// The additional bytes that `insert` would allocate.
     pub(super) const fn bytes_for_one_more(&self) -> usize {
         if self.has_room() {
             return 0;
         }
-        bytes_of(self.more_slots()).saturating_sub(self.bytes())
+        bytes_of(self.grown_size()).saturating_sub(self.bytes())
     }
 
-    /// The first handle of that hash that is the right one.
+    /// The first handle in the probe sequence of `hash` that `matches` accepts.
     #[inline]
     pub(super) fn find(
         &self,
         hash: u64,
-        mut is_right: impl FnMut(Handle) -> bool,
+        mut matches: impl FnMut(Handle) -> bool,
     ) -> Option<Handle> {
         let tag = tag_of(hash);
         let mut at = self.home(hash);
         loop {
-            let slot = *self.slots.get(at)?;
-            if slot == EMPTY {
+            let entry = *self.entries.get(at)?;
+            if entry == EMPTY {
                 return None;
             }
-            if slot & TAG_MASK == tag {
-                let handle = Handle::from_bits(slot >> TAG_BITS);
-                if is_right(handle) {
+            if entry & TAG_MASK == tag {
+                let handle = Handle::from_bits(entry >> TAG_BITS);
+                if matches(handle) {
                     return Some(handle);
                 }
             }
@@ -66,117 +66,118 @@ impl Index {
         }
     }
 
-    /// Adds a handle that is not in it.
+    /// Adds a handle that is not in the index yet.
     pub(super) fn insert(&mut self, hash: u64, handle: Handle, hash_of: impl Fn(Handle) -> u64) {
         if !self.has_room() {
-            self.resize(self.more_slots(), hash_of);
+            self.resize(self.grown_size(), hash_of);
         }
         self.put(hash, handle);
-        self.taken = self.taken.saturating_add(1);
+        self.occupied = self.occupied.saturating_add(1);
     }
 
-    /// Puts another handle of the same hash in a handle's place. Whether it was there.
+    /// Replaces a handle after its cell has moved. Returns whether `old` was present.
     pub(super) fn replace(&mut self, hash: u64, old: Handle, new: Handle) -> bool {
-        let Some(at) = self.slot_of(hash, old) else {
+        let Some(at) = self.position_of(hash, old) else {
             return false;
         };
-        self.set(at, slot(hash, new));
+        self.set(at, entry(hash, new));
         true
     }
 
-    /// Removes a handle. Whether it was there.
+    /// Removes a handle. Returns whether it was present.
     pub(super) fn remove(
         &mut self,
         hash: u64,
         handle: Handle,
         hash_of: impl Fn(Handle) -> u64,
     ) -> bool {
-        let Some(mut hole) = self.slot_of(hash, handle) else {
+        let Some(mut hole) = self.position_of(hash, handle) else {
             return false;
         };
         let mut at = self.after(hole);
-        while let Some(&follower) = self.slots.get(at).filter(|slot| **slot != EMPTY) {
-            let home = self.home(hash_of(Handle::from_bits(follower >> TAG_BITS)));
-            // It may go back to the hole unless its home lies behind it.
+        while let Some(&next) = self.entries.get(at).filter(|entry| **entry != EMPTY) {
+            let home = self.home(hash_of(Handle::from_bits(next >> TAG_BITS)));
+            // An entry can move back into the hole unless its home lies after the hole.
             if self.distance(home, at) >= self.distance(hole, at) {
-                self.set(hole, follower);
+                self.set(hole, next);
                 hole = at;
             }
             at = self.after(at);
         }
         self.set(hole, EMPTY);
-        self.taken = self.taken.saturating_sub(1);
+        self.occupied = self.occupied.saturating_sub(1);
         true
     }
 
-    /// Gives back slots if the handles fit into half of them.
+    /// Halves the index for as long as the handles fit.
     pub(super) fn trim(&mut self, hash_of: impl Fn(Handle) -> u64) {
-        if self.taken == 0 {
-            self.slots = Box::default();
+        if self.occupied == 0 {
+            self.entries = Box::default();
             return;
         }
-        let mut slots = self.slots.len();
-        while slots > MIN_SLOTS && fits(self.taken, slots / 2) {
-            slots /= 2;
+        let mut entries = self.entries.len();
+        while entries > MIN_ENTRIES && fits(self.occupied, entries / 2) {
+            entries /= 2;
         }
-        if slots < self.slots.len() {
-            self.resize(slots, hash_of);
+        if entries < self.entries.len() {
+            self.resize(entries, hash_of);
         }
     }
 
-    /// All handles, in no order.
+    /// All handles, in no particular order.
     #[cfg(test)]
     pub(super) fn iter(&self) -> impl Iterator<Item = Handle> {
-        let taken = self.slots.iter().filter(|slot| **slot != EMPTY);
-        taken.map(|slot| Handle::from_bits(slot >> TAG_BITS))
+        let occupied = self.entries.iter().filter(|entry| **entry != EMPTY);
+        occupied.map(|entry| Handle::from_bits(entry >> TAG_BITS))
     }
 
     const fn has_room(&self) -> bool {
-        fits(self.taken.saturating_add(1), self.slots.len())
+        fits(self.occupied.saturating_add(1), self.entries.len())
     }
 
-    const fn more_slots(&self) -> usize {
-        if self.slots.is_empty() {
-            MIN_SLOTS
+    const fn grown_size(&self) -> usize {
+        if self.entries.is_empty() {
+            MIN_ENTRIES
         } else {
-            self.slots.len().saturating_mul(2)
+            self.entries.len().saturating_mul(2)
         }
     }
 
-    fn resize(&mut self, slots: usize, hash_of: impl Fn(Handle) -> u64) {
-        let old = std::mem::replace(&mut self.slots, vec![EMPTY; slots].into_boxed_slice());
-        for slot in old.into_iter().filter(|slot| *slot != EMPTY) {
-            let handle = Handle::from_bits(slot >> TAG_BITS);
+    fn resize(&mut self, entries: usize, hash_of: impl Fn(Handle) -> u64) {
+        let old = std::mem::replace(&mut self.entries, vec![EMPTY; entries].into_boxed_slice());
+        for entry in old.into_iter().filter(|entry| *entry != EMPTY) {
+            let handle = Handle::from_bits(entry >> TAG_BITS);
             self.put(hash_of(handle), handle);
         }
     }
 
     fn put(&mut self, hash: u64, handle: Handle) {
         let mut at = self.home(hash);
-        while self.slots.get(at).is_some_and(|slot| *slot != EMPTY) {
+        while self.entries.get(at).is_some_and(|entry| *entry != EMPTY) {
             at = self.after(at);
         }
-        self.set(at, slot(hash, handle));
+        self.set(at, entry(hash, handle));
     }
 
-    fn slot_of(&self, hash: u64, handle: Handle) -> Option<usize> {
-        let wanted = slot(hash, handle);
+    fn position_of(&self, hash: u64, handle: Handle) -> Option<usize> {
+        let wanted = entry(hash, handle);
         let mut at = self.home(hash);
         loop {
-            match *self.slots.get(at)? {
+            match *self.entries.get(at)? {
                 EMPTY => return None,
-                slot if slot == wanted => return Some(at),
+                entry if entry == wanted => return Some(at),
                 _ => at = self.after(at),
             }
         }
     }
 
     fn set(&mut self, at: usize, value: u32) {
-        if let Some(slot) = self.slots.get_mut(at) {
-            *slot = value;
+        if let Some(entry) = self.entries.get_mut(at) {
+            *entry = value;
         }
     }
 
+    /// The position at which probing for a hash starts.
     fn home(&self, hash: u64) -> usize {
         usize::try_from(hash & u64::from(u32::MAX)).unwrap_or(0) & self.mask()
     }
@@ -190,11 +191,11 @@ impl Index {
     }
 
     fn mask(&self) -> usize {
-        self.slots.len().wrapping_sub(1)
+        self.entries.len().wrapping_sub(1)
     }
 }
 
-fn slot(hash: u64, handle: Handle) -> u32 {
+fn entry(hash: u64, handle: Handle) -> u32 {
     handle.bits() << TAG_BITS | tag_of(hash)
 }
 
@@ -202,13 +203,100 @@ fn tag_of(hash: u64) -> u32 {
     u32::try_from(hash >> (u64::BITS - TAG_BITS)).unwrap_or(0)
 }
 
-const fn fits(taken: usize, slots: usize) -> bool {
-    taken.saturating_mul(4) <= slots.saturating_mul(3)
+/// Whether the load factor is at most 3/4.
+const fn fits(occupied: usize, entries: usize) -> bool {
+    occupied.saturating_mul(4) <= entries.saturating_mul(3)
 }
 
-const fn bytes_of(slots: usize) -> usize {
-    slots.saturating_mul(size_of::<u32>())
+const fn bytes_of(entries: usize) -> usize {
+    entries.saturating_mul(size_of::<u32>())
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::collections::HashMap;
+
+    use proptest::prelude::*;
+
+    use super::{Handle, Index, TAG_BITS};
+
+    #[derive(Clone, Copy, Debug)]
+    enum Call {
+        Insert { number: usize },
+        Remove { number: usize },
+        Replace { number: usize, by: usize },
+        Trim,
+    }
+
+    fn call() -> impl Strategy<Value = Call> {
+        let number = 0_usize..120;
+        prop_oneof![
+            5 => number.clone().prop_map(|number| Call::Insert { number }),
+            3 => number.clone().prop_map(|number| Call::Remove { number }),
+            1 => (number.clone(), number).prop_map(|(number, by)| Call::Replace { number, by }),
+            1 => Just(Call::Trim),
+        ]
+    }
+
+    /// Forces collisions: few home positions, some of which wrap around, and few tags.
+    fn hash_of_number(number: usize) -> u64 {
+        let number = number as u64;
+        (number % 3) << (u64::BITS - TAG_BITS)
+            | (number % 7).wrapping_mul(37).wrapping_sub(3) & 0xffff
+    }
+
+    /// One of 200 handles that share the hash of `number`.
+    fn handle(number: usize, version: usize) -> Handle {
+        Handle::new(number % 5, number * 200 + version)
+    }
+
+    fn hash_of(handle: Handle) -> u64 {
+        hash_of_number(handle.index() / 200)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(300))]
+
+        #[test]
+        fn handles_are_found_as_in_a_plain_map(calls in prop::collection::vec(call(), 1..400)) {
+            let mut index = Index::default();
+            let mut model: HashMap<usize, Handle> = HashMap::new();
+            let mut version = 0;
+            for call in calls {
+                version = (version + 1) % 200;
+                match call {
+                    Call::Insert { number } => {
+                        if let std::collections::hash_map::Entry::Vacant(entry) = model.entry(number) {
+                            let predicted = index.bytes() + index.bytes_for_one_more();
+                            let handle = *entry.insert(handle(number, version));
+                            index.insert(hash_of(handle), handle, hash_of);
+                            prop_assert_eq!(index.bytes(), predicted);
+                        }
+                    }
+                    Call::Remove { number } => {
+                        let known = model.remove(&number);
+                        let handle = known.unwrap_or_else(|| handle(number, version));
+                        prop_assert_eq!(index.remove(hash_of(handle), handle, hash_of), known.is_some());
+                    }
+                    Call::Replace { number, by } => {
+                        let new = handle(number, by);
+                        let old = model.get(&number).copied();
+                        let known = old.unwrap_or(new);
+                        prop_assert_eq!(index.replace(hash_of(new), known, new), old.is_some());
+                        if let Some(known) = model.get_mut(&number) {
+                            *known = new;
+                        }
+                    }
+                    Call::Trim => index.trim(hash_of),
+                }
+                prop_assert_eq!(index.len(), model.len());
+                prop_assert!(model.len() * 4 <= index.entries.len() * 3);
+            }
+            for number in 0..120 {
+                let found = index.find(hash_of_number(number), |handle| handle.index() / 200 == number);
+                prop_assert_eq!(found, model.get(&number).copied());
+            }
+            prop_assert_eq!(index.iter().count(), model.len());
+        }
+    }
+}

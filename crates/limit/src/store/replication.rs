@@ -1,23 +1,34 @@
-//! What goes to other stores and what comes from them: series of counters; and which slots are decided here.
+//! The store's interface for replication and handoff.
 //!
-//! Knows nothing of links or of who owns what. Invariants: a `try_` call on a closed slot does nothing; what is
-//! charged in an open one is in what is exported when it is closed; each shard is locked once at a time.
+//! A counter is a CRDT with one versioned series for each writer (decision 8). The owner sends the
+//! series of changed counters to its followers, which merge them:
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `outbox` | Decides when a changed counter is due, and queues it |
+//! | `export` | Turns a counter's cells into series |
+//! | `merge` | Validates and stores a received series |
+//! | `total` | Combines series into the total on which checks are decided |
+//! | `compact` | Bounds the number of series in a counter |
+//! | `tombstone` | Deletes series so that stale copies cannot return |
+//!
+//! A slot is *open* while this store owns it, and *closed* while the store is only a replica or is
+//! handing the slot off.
+//!
+//! Invariants: a `try_` call on a closed slot does nothing, so an export after `close` contains
+//! every charge that such a call has made. Calls on a set of slots lock one shard at a time.
 
 mod compact;
 mod export;
 mod merge;
 pub(super) mod outbox;
-mod tombstone;
-mod total;
+pub(super) mod tombstone;
+pub(super) mod total;
 
 use std::sync::atomic::Ordering;
 
-use super::{
-    Ask, Change, Store,
-    locked::Locked,
-    replication::export::{Which, Whose},
-    shard_of,
-};
+use self::export::{Counters, Scope};
+use super::{Ask, Change, LockedShards, Store, shard_of};
 use crate::{
     counter::merge::finalize,
     series::{Merged, Series},
@@ -26,20 +37,18 @@ use crate::{
     verdict::{Mode, Verdict},
 };
 
-/// How long a charge waits at most until it is due to be sent.
-pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
-
 impl Store {
-    /// As [`decide`](Self::decide), in an open slot; `None` if it is closed: nothing was done.
+    /// Like [`decide`](Self::decide), but does nothing and returns `None` if the slot is closed.
     pub fn try_decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
-        let number = self.number_for(&ask.rule);
+        let permit = self.permit_for(&ask.rule);
         let mut shard = self.lock(shard_of(ask.key));
         shard
             .is_open(ask.key)
-            .then(|| shard.decide(now, ask, mode, number))
+            .then(|| shard.decide(now, ask, mode, permit))
     }
 
-    /// As [`decide_all`](Self::decide_all), if the slots of all asks are open; else nothing is done.
+    /// Like [`decide_all`](Self::decide_all), but does nothing and returns false if the slot of any
+    /// ask is closed.
     pub fn try_decide_all(
         &self,
         now: Nanos,
@@ -47,7 +56,7 @@ impl Store {
         mode: Mode,
         out: &mut impl Extend<Verdict>,
     ) -> bool {
-        let mut locked = Locked::new(self, asks);
+        let mut locked = LockedShards::new(self, asks);
         let is_open = |ask: &Ask| {
             let shard = locked.shard(ask.key);
             shard.is_some_and(|shard| shard.is_open(ask.key))
@@ -59,133 +68,140 @@ impl Store {
         are_open
     }
 
-    /// As [`amend`](Self::amend), in an open slot; false if it is closed: nothing was done.
+    /// Like [`amend`](Self::amend), but does nothing if the slot is closed. Returns whether it was
+    /// open.
     pub fn try_amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
-        let number = self.number_for(&ask.rule);
+        let permit = self.permit_for(&ask.rule);
         let mut shard = self.lock(shard_of(ask.key));
         let is_open = shard.is_open(ask.key);
         if is_open {
-            shard.amend(now, ask, change, number);
+            shard.adjust(now, ask, change, permit);
         }
         is_open
     }
 
-    /// Lets the `try_` calls work on these slots; all slots are open at the start.
+    /// Opens slots for the `try_` calls. All slots of a new store are open.
     pub fn open(&self, slots: &SlotSet) {
         for shard in slots.shards() {
-            self.lock(shard).open |= slots.of_shard(shard);
+            self.lock(shard).open_slots |= slots.of_shard(shard);
         }
     }
 
-    /// Those of some slots that are open.
+    /// The subset of `slots` that is open.
     #[must_use]
     pub fn opened(&self, slots: &SlotSet) -> SlotSet {
         let mut opened = SlotSet::new();
         for shard in slots.shards() {
-            let open = self.lock(shard).open;
+            let open = self.lock(shard).open_slots;
             opened.set_shard(shard, slots.of_shard(shard) & open);
         }
         opened
     }
 
-    /// Ends that. Once it returns no `try_` call on these slots is under way.
+    /// Closes slots. When this returns, no `try_` call on them is still running.
     pub fn close(&self, slots: &SlotSet) {
         for shard in slots.shards() {
-            self.lock(shard).open &= !slots.of_shard(shard);
+            self.lock(shard).open_slots &= !slots.of_shard(shard);
         }
     }
 
-    /// Exports, of those of some slots that are closed, what was not sent since it was written; with `all`
-    /// everything. What was due to be sent still is: it is exported for one, and others follow too. Returns
-    /// which they are: one that was opened again is no other's.
+    /// Exports the final delta of a handoff: the unsent counters of the closed slots in `slots`, or
+    /// all their counters if `all` is set. Returns those slots. A slot that has been reopened is
+    /// skipped, because it is no longer being handed off.
+    ///
+    /// The counters stay due, since the export goes to one node and other followers need them too.
     pub fn seal(&self, now: Nanos, slots: &SlotSet, all: bool, out: &mut Vec<Series>) -> SlotSet {
-        let which = if all { Which::All } else { Which::Unsent };
+        let counters = if all { Counters::All } else { Counters::Unsent };
         let mut sealed = SlotSet::new();
         for number in slots.shards() {
             let shard = self.lock(number);
-            let bits = slots.of_shard(number) & !shard.open;
-            shard.export(now, bits, (which, Whose::Everyones), out);
-            sealed.set_shard(number, bits);
+            let closed = slots.of_shard(number) & !shard.open_slots;
+            export::slots(&shard, now, closed, (counters, Scope::AllWriters), out);
+            sealed.set_shard(number, closed);
         }
         sealed
     }
 
-    /// All series of all counters of these slots. What was due to be sent still is.
+    /// Exports all series of all counters in `slots`. Counters that were due stay due.
     pub fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
-        for shard in slots.shards() {
-            let of = (Which::All, Whose::Everyones);
-            self.lock(shard).export(now, slots.of_shard(shard), of, out);
+        let selection = (Counters::All, Scope::AllWriters);
+        for number in slots.shards() {
+            let mask = slots.of_shard(number);
+            export::slots(&self.lock(number), now, mask, selection, out);
         }
     }
 
-    /// The series of these slots that this store writes itself. What was due to be sent still is.
+    /// Like [`export`](Self::export), but only the series that this store writes.
     pub fn export_own(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
-        for shard in slots.shards() {
-            let of = (Which::All, Whose::Own);
-            self.lock(shard).export(now, slots.of_shard(shard), of, out);
+        let selection = (Counters::All, Scope::LocalWriter);
+        for number in slots.shards() {
+            let mask = slots.of_shard(number);
+            export::slots(&self.lock(number), now, mask, selection, out);
         }
     }
 
-    /// All series of counters that are due to be sent, of about `most` counters; they are sent then.
-    /// Whether there may be more.
+    /// Exports all series of about `most` counters that are due, and marks them as sent. Returns
+    /// whether more may be due.
     pub fn take_due(&self, now: Nanos, most: usize, out: &mut Vec<Series>) -> bool {
         let was_urgent = self.signals.take_urgent();
         let first = self.next_due.load(Ordering::Relaxed);
-        let mut left = most;
+        let mut remaining = most;
         for number in self.signals.pending(first) {
-            if left == 0 {
-                // The next call begins where this one stopped.
+            if remaining == 0 {
+                // The next call resumes here, so that no shard starves.
                 self.next_due.store(number, Ordering::Relaxed);
                 break;
             }
-            if self.signals.take(now, number) {
-                let sent = self.lock(number).send_due(now, left, out);
-                left = left.saturating_sub(sent);
+            if self.signals.take_if_ready(now, number) {
+                let sent = export::take_due(&mut self.lock(number), now, remaining, out);
+                remaining = remaining.saturating_sub(sent);
             }
         }
-        if left == 0 && was_urgent {
+        if remaining == 0 && was_urgent {
             self.signals.set_urgent();
         }
-        left == 0
+        remaining == 0
     }
 
-    /// When to call [`take_due`](Self::take_due) at the latest; `None` if every change has been sent.
+    /// The latest time at which to call [`take_due`](Self::take_due), or `None` if every change
+    /// has been sent.
     #[must_use]
     pub fn next_due(&self) -> Option<Nanos> {
         self.signals.next_deadline()
     }
 
-    /// Whether a counter is due before [`SEND_AFTER`]: a look costs one atomic read.
+    /// Whether a counter should be sent now, without waiting for [`SEND_AFTER`](crate::SEND_AFTER).
+    /// Costs one atomic load.
     #[must_use]
     pub fn has_urgent(&self) -> bool {
         self.signals.has_urgent()
     }
 
-    /// Takes a series over, if it is newer than what is held of its writer.
+    /// Stores a received series if it is newer than the stored one of the same writer.
     pub fn merge(&self, now: Nanos, series: &Series) -> Merged {
-        self.lock(shard_of(series.key)).merge(now, series)
+        merge::merge(&mut self.lock(shard_of(series.key)), now, series)
     }
 
-    /// Forgets all counters of these slots; what is counted there from now on is of another writer. How
-    /// many cells were forgotten.
+    /// Removes all counters in `slots`; later charges to them get a new writer id. Returns the
+    /// number of counters, series and tombstones removed.
     pub fn forget(&self, slots: &SlotSet) -> usize {
-        let forgotten = slots
+        let removed = slots
             .shards()
             .map(|shard| self.lock(shard).forget(slots.of_shard(shard)));
-        forgotten.fold(0, usize::saturating_add)
+        removed.fold(0, usize::saturating_add)
     }
 
-    /// Exports what is left of what this store has counted itself and forgets the slots, in one step for each
-    /// shard.
+    /// Exports the final version of this store's own series in `slots` and forgets the slots,
+    /// atomically for each shard.
     pub fn withdraw(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         for number in slots.shards() {
-            let bits = slots.of_shard(number);
+            let mask = slots.of_shard(number);
             let mut shard = self.lock(number);
-            let known = out.len();
-            shard.export(now, bits, (Which::All, Whose::Own), out);
-            shard.forget(bits);
+            let first = out.len();
+            export::slots(&shard, now, mask, (Counters::All, Scope::LocalWriter), out);
+            shard.forget(mask);
             drop(shard);
-            out.iter_mut().skip(known).for_each(finalize);
+            out.iter_mut().skip(first).for_each(finalize);
         }
     }
 }

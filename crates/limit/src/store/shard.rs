@@ -1,136 +1,86 @@
-//! One shard: a table of handles and the arenas that they lead to. It is only reached under its lock.
+//! One shard: the state behind one of the store's locks.
 //!
-//! Finds, adds and removes cells; what they say is in `decide`, what goes to other stores in `export`. Knows
-//! nothing of other shards or of locks. Invariants: every cell in use has one handle in the table and every
-//! handle leads to a cell in use; what is allocated stays within the budget (`INV-BUDGET`), save for a table
-//! while it moves; a total that comes back has a version above all that this writer ever had in the shard.
-
-mod room;
-mod writers;
+//! The shard ties its table to the evictor and the outbox. Every insertion goes through it, so
+//! that it can make room first. It also assigns writer ids and the first version of each total.
+//!
+//! Invariants:
+//! - `INV-BUDGET`: allocated memory stays within the budget, except while the index is resized.
+//! - A total that is created again starts above every version that this writer has used in the
+//!   shard, so replicas accept it.
+//! - After a slot is forgotten, its counts get a new writer id. Restarting a series at zero would
+//!   overwrite the counts that other stores hold for it.
 
 use std::sync::Arc;
 
-use smallvec::SmallVec;
-
 use super::{
     SLOTS_PER_SHARD,
-    arena::Arena,
-    cell::{self, Identity, Role},
-    eviction::Losses,
-    eviction::victims::Standoff,
-    handle::Handle,
-    index::Index,
-    replication::outbox::{Outbox, Signals},
+    cell::{self, Bookkeeping, CounterId, SeriesHeader},
+    eviction::{DropCounts, Evictor, victims::VictimCache},
+    replication::outbox::{Outbox, QueueBounds, Signals, Urgency},
+    table::Table,
     wall_clock::Corrections,
 };
-use crate::{counter::Moment, key::KeyHash, units::Nanos};
+use crate::{algorithm::log, counter::Moment, key::KeyHash, units::Nanos};
 
-/// The counters of one 1024th of the key space.
+const NANOS_PER_MICROSECOND: u64 = 1000;
+
+/// The counters of 64 slots.
 ///
 /// The fields that every decision reads come first, so that they share cache lines with the lock.
 #[derive(Debug)]
 #[repr(C)]
 pub(super) struct Shard {
-    /// The slots that are open, one bit each.
-    pub(super) open: u64,
-    /// Unix time of the clock's origin.
-    pub(super) unix_origin: Nanos,
-    /// Known victims, if all cells are at their limit.
-    pub(super) standoff: Option<Box<Standoff>>,
-    index: Index,
-    /// One for each cell length that was ever needed: fewer than a handle can name.
-    arenas: SmallVec<[Arena; 1]>,
+    /// One bit for each slot, set while this store may decide checks in it. See [`slot_bit`].
+    pub(super) open_slots: u64,
+    /// The Unix time of the monotonic clock's origin.
+    unix_origin: Nanos,
+    /// Present after an eviction scan that left only counters at their limit.
+    victims: Option<Box<VictimCache>>,
+    pub(super) table: Table,
     pub(super) outbox: Outbox,
+    /// The most bytes that the shard may take, including this struct.
     budget: usize,
-    pub(super) losses: Losses,
+    pub(super) dropped: DropCounts,
     pub(super) corrections: Corrections,
-    /// The first writer of each slot.
-    writer: u64,
-    /// How often each slot was forgotten; none if none ever was.
+    /// A slot's writer id is this plus the slot's epoch.
+    base_writer: u64,
+    /// How often each slot has been forgotten. Allocated on first use.
     epochs: Option<Box<[u32; SLOTS_PER_SHARD]>>,
-    /// At least the highest version of a total that is gone.
-    highest_gone: u64,
-    /// When the first total was made: versions count from there, whatever the clock's origin is.
-    pub(super) first_total: Option<Nanos>,
-    pub(super) tally: Tally,
-}
-
-/// Cells that are no totals, and what became of series for which there was no place.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
-    pub(super) foreign: usize,
-    pub(super) voids: usize,
-    pub(super) folded: u64,
-    pub(super) refused: u64,
-}
-
-/// What is held of a counter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    /// A total.
-    Total(Handle),
-    /// Only what others counted.
-    Others,
-    /// Nothing that counts.
-    Nothing,
+    /// When the first total was created. Versions count microseconds from here, so a clock with a
+    /// distant origin does not use up their 48 bits.
+    first_total_at: Option<Nanos>,
+    pub(super) compactions: u64,
+    pub(super) refused_series: u64,
 }
 
 impl Shard {
-    /// An empty shard that may allocate so many bytes, itself included.
     pub(super) fn new(budget: usize, unix_origin: Nanos) -> Self {
         Self {
-            index: Index::default(),
-            arenas: SmallVec::new(),
-            losses: Losses::default(),
-            standoff: None,
-            budget,
+            open_slots: u64::MAX,
             unix_origin,
-            corrections: Corrections::NONE,
-            open: u64::MAX,
+            victims: None,
+            table: Table::default(),
             outbox: Outbox::default(),
-            writer: 1,
+            budget,
+            dropped: DropCounts::default(),
+            corrections: Corrections::NONE,
+            base_writer: 1,
             epochs: None,
-            highest_gone: 0,
-            first_total: None,
-            tally: Tally::default(),
+            first_total_at: None,
+            compactions: 0,
+            refused_series: 0,
         }
     }
 
-    /// That shard as one of a store.
+    /// Makes this shard number `number` of a store.
     pub(super) fn in_store(self, signals: Arc<Signals>, number: usize, writer: u64) -> Self {
         Self {
             outbox: Outbox::new(signals, number),
-            writer,
+            base_writer: writer,
             ..self
         }
     }
 
-    /// Counters.
-    pub(super) fn len(&self) -> usize {
-        self.index.len()
-    }
-
-    /// Bytes allocated, itself included.
-    pub(super) fn bytes(&self) -> usize {
-        let cells = self.arenas.iter().map(Arena::bytes);
-        cells
-            .fold(self.list_bytes(), usize::saturating_add)
-            .saturating_add(self.index.bytes())
-            .saturating_add(
-                self.standoff
-                    .as_ref()
-                    .map_or(0, |standoff| standoff.bytes()),
-            )
-            .saturating_add(self.outbox.bytes())
-            .saturating_add(
-                self.epochs
-                    .as_ref()
-                    .map_or(0, |epochs| size_of_val(&**epochs)),
-            )
-            .saturating_add(size_of::<Self>())
-    }
-
-    /// An instant, with what turns it into Unix time.
     pub(super) const fn moment(&self, now: Nanos) -> Moment {
         Moment {
             now,
@@ -138,255 +88,287 @@ impl Shard {
         }
     }
 
-    /// Removes every counter of a key, whatever its window.
-    pub(super) fn remove(&mut self, key: KeyHash) -> bool {
-        let mut removed = false;
-        while let Some((handle, _)) = self.any_cell_of(key) {
-            self.remove_cell(handle);
-            removed = true;
+    /// Follows a correction of the wall clock.
+    pub(super) fn set_unix_origin(&mut self, now: Nanos, origin: Nanos) {
+        let old_origin = std::mem::replace(&mut self.unix_origin, origin);
+        // The cached victims were ranked by when their windows end, which has now changed.
+        self.victims = None;
+        let at = self.moment(now);
+        self.corrections.record(at, old_origin, self.first_total_at);
+        let corrections = self.corrections;
+        for (key, urgency) in corrections.carry_counts(&mut self.table, at, old_origin) {
+            self.schedule_send(now, key, urgency);
+        }
+    }
+
+    // Slots and writers.
+
+    #[inline]
+    pub(super) fn is_open(&self, key: KeyHash) -> bool {
+        self.open_slots & slot_bit(key) != 0
+    }
+
+    /// The writer id under which this store currently counts for a key.
+    pub(super) fn local_writer(&self, key: KeyHash) -> u64 {
+        let at = key.slot().index() % SLOTS_PER_SHARD;
+        let epochs = self.epochs.as_ref();
+        let epoch = epochs.and_then(|epochs| epochs.get(at)).copied();
+        self.base_writer.wrapping_add(u64::from(epoch.unwrap_or(0)))
+    }
+
+    /// Removes all cells of the slots in the mask `slots`. Returns the number removed.
+    pub(super) fn forget(&mut self, slots: u64) -> usize {
+        let (mut handles, mut occupied_slots) = (Vec::new(), 0);
+        for (handle, cell) in self.table.cells() {
+            let bit = cell::key_of(cell).map_or(0, slot_bit);
+            if slots & bit != 0 {
+                handles.push(handle);
+                occupied_slots |= bit;
+            }
+        }
+        let removed = handles.len();
+        if removed > 0 {
+            self.table.remove_all(handles);
+            // An empty slot keeps its writer id: it has no live counts that others could hold.
+            self.advance_epochs(occupied_slots);
+            self.trim();
         }
         removed
     }
 
-    /// Removes the total of a counter.
-    pub(super) fn remove_one(&mut self, key: KeyHash, identity: Identity) {
-        if let Some(handle) = self.handle(key, identity) {
-            self.remove_cell(handle);
+    fn advance_epochs(&mut self, slots: u64) {
+        let epochs = self
+            .epochs
+            .get_or_insert_with(|| Box::new([0; SLOTS_PER_SHARD]));
+        for (bit, epoch) in (0..u64::BITS).zip(epochs.iter_mut()) {
+            if slots & 1_u64.unbounded_shl(bit) != 0 {
+                *epoch = epoch.wrapping_add(1);
+            }
         }
     }
 
-    /// Forgets all counters.
+    /// Removes all cells, and changes the writer id of every slot.
     pub(super) fn clear(&mut self) {
-        self.index = Index::default();
-        self.arenas = SmallVec::new();
-        self.standoff = None;
+        self.table.clear();
+        self.victims = None;
         self.outbox.clear();
-        self.tally = Tally::default();
-        // What was counted until now may have been sent.
-        self.writer = self.writer.wrapping_add(1);
+        self.compactions = 0;
+        self.refused_series = 0;
+        self.base_writer = self.base_writer.wrapping_add(1);
     }
 
-    /// Every cell in use and its handle, the highest index of each arena first, so that a removal
-    /// never moves a cell that is still to come.
-    pub(super) fn cells(&self) -> impl Iterator<Item = (Handle, &[u64])> {
-        self.arenas.iter().enumerate().flat_map(|(at, arena)| {
-            let indexes = (0..arena.len()).rev();
-            indexes.filter_map(move |index| Some((Handle::new(at, index), arena.cell(index)?)))
-        })
-    }
+    // Insertion.
 
-    /// Removes a cell; the last of its arena takes its place.
-    pub(super) fn remove_cell(&mut self, handle: Handle) {
-        let Some(cell) = cell_of(&self.arenas, handle) else {
-            return;
-        };
-        let hash = cell::low_of(cell);
-        match cell::role(cell) {
-            Role::Total => self.highest_gone = self.highest_gone.max(cell::version(cell)),
-            Role::Foreign => self.tally.foreign = self.tally.foreign.saturating_sub(1),
-            Role::Void => self.tally.voids = self.tally.voids.saturating_sub(1),
-        }
-        let arenas = &self.arenas;
-        self.index
-            .remove(hash, handle, |known| hash_of(arenas, known));
-        let Some(arena) = self.arenas.get_mut(handle.arena()) else {
-            return;
-        };
-        if let Some(last) = arena.swap_remove(handle.index()) {
-            let moved = Handle::new(handle.arena(), last);
-            let hash = arena.cell(handle.index()).map_or(0, cell::low_of);
-            let known = self.index.replace(hash, moved, handle);
-            debug_assert!(known, "a cell in use has a handle");
-        }
-    }
-
-    /// Gives back memory that no cell uses, as far as it is worth it.
-    pub(super) fn trim(&mut self) {
-        self.arenas.iter_mut().for_each(Arena::trim);
-        let arenas = &self.arenas;
-        self.index.trim(|handle| hash_of(arenas, handle));
-        self.outbox.trim();
-    }
-
-    /// Adds a total that is not there yet, with so many words of its own, all zero: what is known of it is
-    /// what it notes of the rule and its last charge.
-    pub(super) fn insert(
+    /// Adds an empty total with a body of `words`, evicting other cells if necessary.
+    pub(super) fn insert_total(
         &mut self,
         now: Nanos,
-        (key, identity): (KeyHash, Identity),
-        noted: (u64, Nanos),
-        own_words: usize,
+        id: CounterId,
+        (seen, latest): (u64, Nanos),
+        words: usize,
     ) -> &mut [u64] {
-        let words = cell::length(own_words);
-        self.make_room(now, words);
-        let since = now.saturating_sub(*self.first_total.get_or_insert(now));
-        let microseconds = since.as_nanos() / NANOS_PER_MICROSECOND;
-        let version = self.highest_gone.saturating_add(1).max(microseconds);
-        let version = version.min(cell::MOST_VERSION);
-        self.add(key, words, |cell| {
-            cell::start(cell, (key, identity), noted, version);
-        })
+        let length = cell::length(words);
+        // Eviction may retire versions, so it comes first.
+        self.make_room(now, length);
+        let age = now.saturating_sub(*self.first_total_at.get_or_insert(now));
+        let microseconds = age.as_nanos() / NANOS_PER_MICROSECOND;
+        let unused_version = self.table.retired_version().saturating_add(1);
+        let version = unused_version.max(microseconds);
+        self.table
+            .insert(id.key, length, self.table_budget(), |cell| {
+                cell::init_total(cell, id, seen, latest, version);
+            })
     }
 
-    /// Adds another cell of a key, with so many words of its own.
-    pub(super) fn insert_other(
+    /// Adds a foreign series or a tombstone, which `init` writes, evicting other cells if
+    /// necessary.
+    pub(super) fn insert_cell(
         &mut self,
         now: Nanos,
         key: KeyHash,
-        own_words: usize,
-        start: impl FnOnce(&mut [u64]),
+        length: usize,
+        init: impl FnOnce(&mut [u64]),
     ) {
-        let words = cell::length(own_words);
-        self.make_room(now, words);
-        let mut added = Role::Total;
-        self.add(key, words, |cell| {
-            start(cell);
-            added = cell::role(cell);
-        });
-        match added {
-            Role::Total => {}
-            Role::Foreign => self.tally.foreign = self.tally.foreign.saturating_add(1),
-            Role::Void => self.tally.voids = self.tally.voids.saturating_add(1),
-        }
+        self.make_room(now, length);
+        self.table.insert(key, length, self.table_budget(), init);
     }
 
-    /// Adds a cell of that length, for which there is room.
-    fn add(&mut self, key: KeyHash, words: usize, start: impl FnOnce(&mut [u64])) -> &mut [u64] {
-        let at = self
-            .arenas
-            .iter()
-            .position(|arena| arena.cell_length() == words);
-        let at = at.unwrap_or_else(|| {
-            self.arenas.push(Arena::new(words));
-            self.arenas.len().saturating_sub(1)
+    /// Adds a foreign series that this store has derived itself: a seed or a compacted series.
+    pub(super) fn insert_series(
+        &mut self,
+        now: Nanos,
+        id: CounterId,
+        header: &SeriesHeader,
+        words: &[u64],
+    ) {
+        self.insert_cell(now, id.key, cell::foreign_length(words.len()), |cell| {
+            cell::init_foreign(cell, id, header, words);
         });
-        let bytes = self.bytes().saturating_add(self.index.bytes_for_one_more());
-        let affordable = self.budget.saturating_sub(bytes);
-        let Some(arena) = self.arenas.get_mut(at) else {
-            return &mut [];
+    }
+
+    /// Moves a total's ring of entries to a cell with a body of `words`.
+    ///
+    /// Growth never evicts a counter at its limit. Without room the ring keeps its size, and a
+    /// further charge merges its two oldest entries.
+    pub(super) fn grow_ring(&mut self, now: Nanos, id: CounterId, words: usize) {
+        let words = words.min(cell::MAX_RING_WORDS);
+        let Some(total) = self.table.total(id) else {
+            return;
         };
-        let index = arena.push(affordable);
-        if let Some(cell) = arena.cell_mut(index) {
-            start(cell);
+        let Some(ring) = cell::read(total) else {
+            return;
+        };
+        if words <= ring.words.len() || !self.could_ever_fit(cell::length(words)) {
+            return;
         }
-        let arenas = &self.arenas;
-        let handle = Handle::new(at, index);
-        self.index
-            .insert(key.low(), handle, |known| hash_of(arenas, known));
-        let arena = self.arenas.get_mut(at);
-        arena
-            .and_then(|arena| arena.cell_mut(index))
-            .unwrap_or_default()
+        let mut copy = vec![0; words];
+        log::copy_to(ring.words, &mut copy);
+        let (seen, latest, old_words) = (ring.seen, ring.latest, ring.words.len());
+        let bookkeeping = Bookkeeping::of(total);
+        self.table.remove_total(id);
+        let fits = self.try_make_room(now, cell::length(words));
+        let words = if fits { words } else { old_words };
+        let total = self.insert_total(now, id, (seen, latest), words);
+        bookkeeping.restore(total);
+        log::copy_to(&copy, cell::counter_words(total));
     }
 
-    /// The total of a counter.
+    // Bookkeeping after a write.
+
+    /// Tells the evictor that a key's usage has changed.
     #[inline]
-    pub(super) fn find(&self, key: KeyHash, identity: Identity) -> Option<&[u64]> {
-        cell_of(&self.arenas, self.handle(key, identity)?)
+    pub(super) fn note_write(&mut self, now: Nanos, key: KeyHash) {
+        if self.victims.is_some() {
+            self.evictor(now).note_write(key);
+        }
     }
 
-    /// The total of a counter, to write.
+    /// Queues a key's counters for replication.
     #[inline]
-    pub(super) fn find_mut(&mut self, key: KeyHash, identity: Identity) -> Option<&mut [u64]> {
-        self.cell_mut(self.handle(key, identity)?)
+    pub(super) fn schedule_send(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
+        if urgency != Urgency::None {
+            self.push_to_outbox(now, key, urgency);
+        }
     }
 
-    /// The cell of a handle.
-    #[inline]
-    pub(super) fn cell(&self, handle: Handle) -> Option<&[u64]> {
-        cell_of(&self.arenas, handle)
+    /// Queues a counter whose foreign series or tombstones have changed, unless its window is too
+    /// short to be replicated.
+    pub(super) fn schedule_if_replicated(&mut self, now: Nanos, id: CounterId, urgency: Urgency) {
+        if id.identity.is_replicated() {
+            self.schedule_send(now, id.key, urgency);
+        }
     }
 
-    /// The cell of a handle, to write.
-    #[inline]
-    pub(super) fn cell_mut(&mut self, handle: Handle) -> Option<&mut [u64]> {
-        let arena = self.arenas.get_mut(handle.arena())?;
-        arena.cell_mut(handle.index())
+    fn push_to_outbox(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
+        // Summing the shard's bytes is only worthwhile if the queue has to grow.
+        let spare_bytes = if self.outbox.has_room(urgency) {
+            0
+        } else {
+            self.budget.saturating_sub(self.bytes())
+        };
+        let bounds = QueueBounds {
+            cells: self.table.len(),
+            spare_bytes,
+        };
+        match urgency {
+            Urgency::None => {}
+            Urgency::Due => self.outbox.push_due(now, key.low(), bounds),
+            Urgency::Urgent => self.outbox.push_urgent(key.low(), bounds),
+        }
     }
 
-    #[inline]
-    fn handle(&self, key: KeyHash, identity: Identity) -> Option<Handle> {
-        let arenas = &self.arenas;
-        self.index.find(key.low(), |handle| {
-            cell_of(arenas, handle).is_some_and(|cell| cell::is(cell, key, identity))
-        })
+    // The memory budget.
+
+    /// The bytes allocated, including this struct.
+    pub(super) fn bytes(&self) -> usize {
+        self.table.bytes().saturating_add(self.overhead_bytes())
     }
 
-    /// What is held of a counter, in one look.
-    #[inline]
-    pub(super) fn look_up(&self, key: KeyHash, identity: Identity) -> Found {
-        let arenas = &self.arenas;
-        let mut other = Found::Nothing;
-        let total = self.index.find(key.low(), |handle| {
-            let Some(cell) = cell_of(arenas, handle) else {
-                return false;
-            };
-            if cell::is(cell, key, identity) {
-                return true;
+    /// The bytes allocated outside the table's heap memory.
+    fn overhead_bytes(&self) -> usize {
+        let victims = self.victims.as_deref().map_or(0, VictimCache::bytes);
+        let epochs = self.epochs.as_deref().map_or(0, size_of_val);
+        size_of::<Self>()
+            .saturating_add(victims)
+            .saturating_add(self.outbox.bytes())
+            .saturating_add(epochs)
+    }
+
+    fn table_budget(&self) -> usize {
+        self.budget.saturating_sub(self.overhead_bytes())
+    }
+
+    /// Whether a cell of `length` words fits without eviction.
+    pub(super) fn has_room(&self, length: usize) -> bool {
+        let more = self.table.bytes_for_one_more(length);
+        self.bytes().saturating_add(more) <= self.budget
+    }
+
+    /// Whether a cell of `length` words would fit if all others were evicted.
+    fn could_ever_fit(&self, length: usize) -> bool {
+        let table = self.table.bytes_if_alone(length);
+        table.saturating_add(size_of::<Self>()) <= self.budget
+    }
+
+    /// Evicts until a cell of `length` words fits, including counters at their limit.
+    fn make_room(&mut self, now: Nanos, length: usize) {
+        while !self.has_room(length) && self.table.len() > 0 {
+            let before = self.table.len();
+            self.evictor(now).evict();
+            debug_assert!(self.table.len() < before, "an eviction frees a cell");
+            if self.table.len() == 0 {
+                self.victims = None;
             }
-            if cell::is_of(cell, key, identity) && cell::role(cell) == Role::Foreign {
-                other = Found::Others;
+            if !self.has_room(length) {
+                self.trim();
             }
-            false
-        });
-        total.map_or(other, Found::Total)
+        }
     }
 
-    /// Looks at all cells of a counter, whatever their role.
-    pub(super) fn each_cell_of_counter(
-        &self,
-        (key, identity): (KeyHash, Identity),
-        mut look: impl FnMut(Handle, &[u64]),
-    ) {
-        self.each_cell_of(key, |handle, cell| {
-            if cell::is_of(cell, key, identity) {
-                look(handle, cell);
+    /// Like `make_room`, but spares counters at their limit. Returns whether the cell fits.
+    pub(super) fn try_make_room(&mut self, now: Nanos, length: usize) -> bool {
+        while !self.has_room(length) {
+            if !self.evictor(now).evict_below_limit() {
+                self.trim();
+                return self.has_room(length);
             }
-        });
+            if !self.has_room(length) {
+                self.trim();
+            }
+        }
+        true
     }
 
-    /// Looks at all cells of keys of that low half.
-    pub(super) fn each_cell_of_low(&self, low: u64, mut look: impl FnMut(Handle, &[u64])) {
-        let arenas = &self.arenas;
-        self.index.find(low, |handle| {
-            if let Some(cell) = cell_of(arenas, handle).filter(|cell| cell::low_of(cell) == low) {
-                look(handle, cell);
-            }
-            false
-        });
+    /// Removes the empty counters and expired tombstones. Returns the number of cells removed.
+    pub(super) fn expire(&mut self, now: Nanos) -> usize {
+        let removed = self.evictor(now).remove_empty();
+        if removed > 0 {
+            self.trim();
+        }
+        removed
     }
 
-    /// Looks at all cells of a key.
-    pub(super) fn each_cell_of(&self, key: KeyHash, mut look: impl FnMut(Handle, &[u64])) {
-        let arenas = &self.arenas;
-        self.index.find(key.low(), |handle| {
-            if let Some(cell) = cell_of(arenas, handle).filter(|cell| cell::has_key(cell, key)) {
-                look(handle, cell);
-            }
-            false
-        });
+    fn trim(&mut self) {
+        self.table.trim();
+        self.outbox.trim();
     }
 
-    /// A cell of a key, whatever its window.
-    pub(super) fn any_cell_of(&self, key: KeyHash) -> Option<(Handle, &[u64])> {
-        let arenas = &self.arenas;
-        let handle = self.index.find(key.low(), |handle| {
-            cell_of(arenas, handle).is_some_and(|cell| cell::has_key(cell, key))
-        })?;
-        Some((handle, cell_of(arenas, handle)?))
+    const fn evictor(&mut self, now: Nanos) -> Evictor<'_> {
+        Evictor {
+            at: self.moment(now),
+            table: &mut self.table,
+            victims: &mut self.victims,
+            dropped: &mut self.dropped,
+        }
     }
 }
 
-fn cell_of(arenas: &[Arena], handle: Handle) -> Option<&[u64]> {
-    arenas.get(handle.arena())?.cell(handle.index())
+/// The bit of a key's slot in a mask of its shard's 64 slots.
+#[inline]
+pub(super) fn slot_bit(key: KeyHash) -> u64 {
+    let at = key.slot().index() % SLOTS_PER_SHARD;
+    1_u64.unbounded_shl(u32::try_from(at).unwrap_or(0))
 }
-
-fn hash_of(arenas: &[Arena], handle: Handle) -> u64 {
-    cell_of(arenas, handle).map_or(0, cell::low_of)
-}
-
-/// What versions count in.
-const NANOS_PER_MICROSECOND: u64 = 1000;
 
 #[cfg(test)]
 mod tests;

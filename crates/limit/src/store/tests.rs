@@ -1,20 +1,14 @@
-//! Tests of the store as its callers see it. What takes a model, threads or a flood has a file of
-//! its own.
+//! Tests of the store through its public interface, and helpers shared by all its tests.
 
 mod adjustments;
 mod algorithms;
-mod backlog;
 mod bans;
-mod calendars;
-mod concurrency;
 mod definitions;
-mod flood;
-mod model;
 pub(super) mod properties;
 mod rule_options;
-mod slow;
-mod tiers;
 mod wall_clock;
+
+use std::{sync::mpsc, thread, time::Duration};
 
 use super::{Ask, Change, SHARD_COUNT, Store, StoreConfig};
 use crate::{
@@ -30,14 +24,17 @@ use crate::{
 pub(super) const SECOND: u64 = 1_000_000_000;
 pub(super) const NOW: Nanos = Nanos::new(1000 * SECOND);
 pub(super) const MEBIBYTE: u64 = 1024 * 1024;
+/// The budget of a small shard, for tests without a store.
+pub(super) const BUDGET: usize = 12 * 1024;
 
-fn store(max_bytes: u64) -> Store {
+pub(super) fn store(max_bytes: u64) -> Store {
     Store::new(&StoreConfig {
         max_bytes,
         ..StoreConfig::default()
     })
 }
 
+/// A sliding window.
 pub(super) fn rule(limit: u64, seconds: u64, slices: u8, oldest: OldestSlice) -> Rule {
     Rule::new(Algorithm::SlidingWindow(SlidingWindow {
         limit,
@@ -48,27 +45,28 @@ pub(super) fn rule(limit: u64, seconds: u64, slices: u8, oldest: OldestSlice) ->
 }
 
 pub(super) fn window(milliseconds: u64) -> Window {
-    Window::new(Nanos::from_millis(milliseconds)).expect("a window in its bounds")
+    Window::new(Nanos::from_millis(milliseconds)).expect("a valid window")
 }
 
-pub(super) fn soft(limit: u64) -> Rule {
+/// The default algorithm with a window of one minute.
+pub(super) fn per_minute(limit: u64) -> Rule {
     rule(limit, 60, 10, OldestSlice::Weighted)
 }
 
-/// The key of a number, spread as hashed keys are.
+/// A key derived from a number, distributed like a real hash.
 pub(super) fn key(number: u64) -> KeyHash {
     let mut state = number;
-    KeyHash::from_halves(mix(&mut state), mix(&mut state))
+    KeyHash::from_halves(split_mix(&mut state), split_mix(&mut state))
 }
 
-/// The key of a number in that shard.
+/// A key derived from a number, in the given shard.
 pub(super) fn key_in_shard(shard: u64, number: u64) -> KeyHash {
     let spread = key(number);
     KeyHash::from_halves((shard << 54) | (spread.high() >> 10), spread.low())
 }
 
 /// One step of `SplitMix64`.
-fn mix(state: &mut u64) -> u64 {
+fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut mixed = *state;
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -77,11 +75,16 @@ fn mix(state: &mut u64) -> u64 {
 }
 
 pub(super) fn ask(key: KeyHash, rule: Rule, cost: u64) -> Ask {
-    let cost = Cost::new(cost).expect("a cost in its bounds");
+    let cost = Cost::new(cost).expect("a valid cost");
     Ask { key, rule, cost }
 }
 
-/// A store whose clock began at that instant of Unix time.
+/// An ask for one unit.
+pub(super) fn one(key: KeyHash, rule: Rule) -> Ask {
+    ask(key, rule, 1)
+}
+
+/// A store whose monotonic clock started at the given Unix time.
 fn store_since(unix_origin: Nanos) -> Store {
     Store::new(&StoreConfig {
         unix_origin,
@@ -89,7 +92,7 @@ fn store_since(unix_origin: Nanos) -> Store {
     })
 }
 
-/// A number by which every algorithm admits so many at once, and in so many milliseconds.
+/// Every algorithm, configured to admit `limit` at once and `limit` per window.
 pub(super) fn every_algorithm(limit: u64, milliseconds: u64) -> Vec<Algorithm> {
     let window = window(milliseconds);
     let sliding = |slices, oldest| {
@@ -122,6 +125,19 @@ pub(super) fn every_algorithm(limit: u64, milliseconds: u64) -> Vec<Algorithm> {
     ]
 }
 
+/// Refunds a charge of unknown age from its slice.
+pub(super) const fn refund_at(slice: u64) -> Change {
+    let age = Nanos::MAX;
+    Change::GiveBack { slice, age }
+}
+
+pub(super) const fn is_bucket(algorithm: &Algorithm) -> bool {
+    matches!(
+        algorithm,
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
+    )
+}
+
 fn minutes(minutes: u64) -> Nanos {
     Nanos::new(minutes * 60 * SECOND)
 }
@@ -137,15 +153,18 @@ fn decide_all(store: &Store, asks: &[Ask], mode: Mode) -> Vec<Verdict> {
 }
 
 pub(super) fn used(store: &Store, ask: &Ask) -> u64 {
-    store
-        .read(NOW, ask.key, &ask.rule)
-        .map_or(0, |verdict| verdict.used)
+    used_at(store, NOW, ask)
+}
+
+pub(super) fn used_at(store: &Store, now: Nanos, ask: &Ask) -> u64 {
+    let read = store.read(now, ask.key, &ask.rule);
+    read.map_or(0, |verdict| verdict.used)
 }
 
 #[test]
 fn a_key_is_counted_until_its_limit() {
     let store = store(16 * MEBIBYTE);
-    let ask = ask(key(1), soft(3), 1);
+    let ask = ask(key(1), per_minute(3), 1);
     for left in [2, 1, 0] {
         let verdict = store.decide(NOW, &ask, Mode::Consume);
         assert_eq!((verdict.outcome, verdict.remaining), (Outcome::Allow, left));
@@ -156,27 +175,19 @@ fn a_key_is_counted_until_its_limit() {
 }
 
 #[test]
-fn what_is_not_charged_makes_no_counter() {
+fn only_a_charge_creates_a_counter() {
     let store = store(16 * MEBIBYTE);
-    store.decide(NOW, &ask(key(1), soft(3), 1), Mode::Peek);
-    store.decide(NOW, &ask(key(1), soft(3), 4), Mode::Consume);
-    store.decide(NOW, &ask(key(1), soft(0), 1), Mode::Consume);
-    store.decide(NOW, &ask(key(1), soft(3), 0), Mode::Consume);
-    for change in [
-        Change::GiveBack {
-            slice: 0,
-            age: Nanos::MAX,
-        },
-        Change::Refund,
-        Change::Failure,
-        Change::Reset,
-    ] {
-        store.amend(NOW, &ask(key(1), soft(3), 1), change);
+    store.decide(NOW, &ask(key(1), per_minute(3), 1), Mode::Peek);
+    store.decide(NOW, &ask(key(1), per_minute(3), 4), Mode::Consume);
+    store.decide(NOW, &ask(key(1), per_minute(0), 1), Mode::Consume);
+    store.decide(NOW, &ask(key(1), per_minute(3), 0), Mode::Consume);
+    for change in [refund_at(0), Change::Refund, Change::Failure, Change::Reset] {
+        store.amend(NOW, &ask(key(1), per_minute(3), 1), change);
     }
-    store.amend(NOW, &ask(key(1), soft(3), 0), Change::Charge);
-    store.seed(NOW, key(1), &soft(3), 0);
+    store.amend(NOW, &ask(key(1), per_minute(3), 0), Change::Charge);
+    store.seed(NOW, key(1), &per_minute(3), 0);
     assert_eq!(store.stats().keys, 0);
-    assert_eq!(store.read(NOW, key(1), &soft(3)), None);
+    assert_eq!(store.read(NOW, key(1), &per_minute(3)), None);
 }
 
 #[test]
@@ -186,8 +197,8 @@ fn a_refusal_by_one_limit_charges_none() {
         (key_in_shard(7, 1), key_in_shard(3, 2)),
         (key_in_shard(7, 3), key_in_shard(7, 4)),
     ] {
-        let wide = ask(first, soft(10), 1);
-        let narrow = ask(second, soft(1), 1);
+        let wide = ask(first, per_minute(10), 1);
+        let narrow = ask(second, per_minute(1), 1);
         let both = [wide, narrow];
         let verdicts = decide_all(&store, &both, Mode::Consume);
         assert!(verdicts.iter().all(Verdict::is_allowed));
@@ -201,16 +212,16 @@ fn a_refusal_by_one_limit_charges_none() {
         );
         assert_eq!(refuses.outcome, Outcome::Refuse(Reason::LimitExceeded));
         assert_eq!((used(&store, &wide), used(&store, &narrow)), (1, 1));
-        let fresh = [ask(key(90), soft(5), 1), narrow];
+        let fresh = [ask(key(90), per_minute(5), 1), narrow];
         decide_all(&store, &fresh, Mode::Consume);
-        assert_eq!(store.read(NOW, key(90), &soft(5)), None);
+        assert_eq!(store.read(NOW, key(90), &per_minute(5)), None);
     }
 }
 
 #[test]
-fn asks_of_one_key_count_on_top_of_each_other() {
+fn costs_for_the_same_counter_add_up() {
     let store = store(16 * MEBIBYTE);
-    let three = ask(key(1), soft(5), 3);
+    let three = ask(key(1), per_minute(5), 3);
     let verdicts = decide_all(&store, &[three, three], Mode::Consume);
     assert!(verdicts[0].is_allowed());
     assert_eq!(
@@ -218,76 +229,55 @@ fn asks_of_one_key_count_on_top_of_each_other() {
         Outcome::Refuse(Reason::CostExceedsLimit)
     );
     assert_eq!(used(&store, &three), 0);
-    let two = ask(key(1), soft(5), 2);
+    let two = ask(key(1), per_minute(5), 2);
     let verdicts = decide_all(&store, &[two, two], Mode::Peek);
     assert!(verdicts.iter().all(Verdict::is_allowed));
     assert_eq!(used(&store, &two), 0);
     let verdicts = decide_all(&store, &[two, two], Mode::Consume);
     assert_eq!((verdicts[0].used, verdicts[1].used), (2, 4));
-    let verdicts = decide_all(&store, &[ask(key(1), soft(5), 1), two], Mode::Consume);
+    let verdicts = decide_all(&store, &[ask(key(1), per_minute(5), 1), two], Mode::Consume);
     assert!(verdicts[0].is_allowed());
-    let wait = verdicts[1].retry_after.expect("waiting helps");
+    let wait = verdicts[1].retry_after.expect("a retry can succeed");
     let later = NOW.saturating_add(wait);
     let fits = |now| {
         store
-            .decide(now, &ask(key(1), soft(5), 3), Mode::Peek)
+            .decide(now, &ask(key(1), per_minute(5), 3), Mode::Peek)
             .is_allowed()
     };
     assert!(fits(later) && !fits(later.saturating_sub(Nanos::new(1))));
 }
 
 #[test]
-fn no_ask_has_no_verdict_and_one_is_as_alone() {
+fn decide_all_accepts_zero_asks_or_one() {
     let store = store(16 * MEBIBYTE);
     assert_eq!(decide_all(&store, &[], Mode::Consume), []);
-    let alone = ask(key(1), soft(5), 2);
+    let alone = ask(key(1), per_minute(5), 2);
     let verdicts = decide_all(&store, &[alone], Mode::Consume);
     assert_eq!(verdicts.len(), 1);
     assert_eq!(used(&store, &alone), 2);
 }
 
 #[test]
-fn units_go_back_to_the_slice_that_they_came_from() {
+fn a_refund_applies_only_to_the_charged_slice() {
     let store = store(16 * MEBIBYTE);
-    let ask = ask(key(1), soft(5), 5);
+    let ask = ask(key(1), per_minute(5), 5);
     let slice = store.decide(NOW, &ask, Mode::Consume).charged_slice;
     let two = Ask {
-        cost: Cost::new(2).expect("a cost in its bounds"),
+        cost: Cost::new(2).expect("a valid cost"),
         ..ask
     };
-    store.amend(
-        NOW,
-        &two,
-        Change::GiveBack {
-            slice: slice + 1,
-            age: Nanos::MAX,
-        },
-    );
+    store.amend(NOW, &two, refund_at(slice + 1));
     assert_eq!(used(&store, &ask), 5);
-    store.amend(
-        NOW,
-        &two,
-        Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
-    );
+    store.amend(NOW, &two, refund_at(slice));
     assert_eq!(used(&store, &ask), 3);
-    store.amend(
-        NOW,
-        &ask,
-        Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
-    );
+    store.amend(NOW, &ask, refund_at(slice));
     assert_eq!(used(&store, &ask), 0);
 }
 
 #[test]
 fn a_seed_sets_an_unknown_key_only() {
     let store = store(16 * MEBIBYTE);
-    let ask = ask(key(1), soft(5), 1);
+    let ask = ask(key(1), per_minute(5), 1);
     store.seed(NOW, ask.key, &ask.rule, 4);
     assert_eq!(used(&store, &ask), 4);
     store.seed(NOW, ask.key, &ask.rule, 1);
@@ -299,7 +289,7 @@ fn a_seed_sets_an_unknown_key_only() {
 #[test]
 fn another_window_of_a_key_is_another_counter() {
     let store = store(16 * MEBIBYTE);
-    let minute = ask(key(1), soft(5), 5);
+    let minute = ask(key(1), per_minute(5), 5);
     let hour = ask(key(1), rule(5, 3600, 10, OldestSlice::Weighted), 5);
     let coarse = ask(key(1), rule(5, 60, 1, OldestSlice::Weighted), 5);
     for ask in [minute, hour, coarse] {
@@ -312,14 +302,14 @@ fn another_window_of_a_key_is_another_counter() {
 }
 
 #[test]
-fn a_sweep_drops_what_is_empty_and_goes_round() {
+fn sweeps_drop_empty_counters_and_wrap_around() {
     let store = store(16 * MEBIBYTE);
     let keys = 3000;
     for number in 0..keys {
-        store.decide(NOW, &ask(key(number), soft(5), 1), Mode::Consume);
+        store.decide(NOW, &ask(key(number), per_minute(5), 1), Mode::Consume);
     }
-    let held = ask(key(keys), rule(5, 3600, 10, OldestSlice::Weighted), 5);
-    store.decide(NOW, &held, Mode::Consume);
+    let live = ask(key(keys), rule(5, 3600, 10, OldestSlice::Weighted), 5);
+    store.decide(NOW, &live, Mode::Consume);
     assert_eq!(store.sweep(NOW, SHARD_COUNT), 0);
     let before = store.stats().bytes;
     let later = NOW.saturating_add(Nanos::new(67 * SECOND));
@@ -333,7 +323,7 @@ fn a_sweep_drops_what_is_empty_and_goes_round() {
         stats.bytes
     );
     assert_eq!(store.sweep(later, usize::MAX), 0);
-    assert!(!store.decide(later, &held, Mode::Consume).is_allowed());
+    assert!(!store.decide(later, &live, Mode::Consume).is_allowed());
 }
 
 #[test]
@@ -341,16 +331,82 @@ fn clearing_forgets_everything() {
     let store = store(16 * MEBIBYTE);
     let empty = store.stats();
     for number in 0..3000 {
-        store.decide(NOW, &ask(key(number), soft(5), 1), Mode::Consume);
+        store.decide(NOW, &ask(key(number), per_minute(5), 1), Mode::Consume);
     }
     store.clear();
     assert_eq!(store.stats(), empty);
 }
 
 #[test]
-fn a_shard_is_the_top_of_the_slot() {
+fn the_shard_is_the_top_ten_bits_of_the_slot() {
     for shard in [0, 1, 511, 1023] {
         let in_shard = key_in_shard(shard, 9);
         assert_eq!(super::shard_of(in_shard) as u64, shard);
+    }
+}
+
+/// Runs `work` on eight threads and sums the results. Aborts if they take more than a minute.
+fn on_eight_threads(work: impl Fn(u64) -> u64 + Sync) -> u64 {
+    let (sender, receiver) = mpsc::channel();
+    thread::scope(|scope| {
+        for thread in 0..8 {
+            let (sender, work) = (sender.clone(), &work);
+            scope.spawn(move || {
+                let result = work(thread);
+                sender.send(result).expect("the receiver is alive");
+            });
+        }
+        let next = || match receiver.recv_timeout(Duration::from_secs(60)) {
+            Ok(result) => result,
+            // A scope waits for its threads: only an abort ends a deadlock.
+            Err(_) => std::process::abort(),
+        };
+        (0..8).map(|_| next()).sum()
+    })
+}
+
+/// P1: no lost update.
+#[test]
+fn concurrent_checks_of_one_key_admit_exactly_its_limit() {
+    let store = store(16 * MEBIBYTE);
+    let one = ask(key(1), per_minute(50_000), 1);
+    let admitted = on_eight_threads(|_| {
+        let admitted = |_: &u32| store.decide(NOW, &one, Mode::Consume).is_allowed();
+        (0..10_000).filter(admitted).count() as u64
+    });
+    assert_eq!(admitted, 50_000);
+    assert_eq!(used(&store, &one), 50_000);
+}
+
+fn consume_all(store: &Store, asks: &[Ask]) -> bool {
+    let mut verdicts: Vec<Verdict> = Vec::new();
+    store.decide_all(NOW, asks, Mode::Consume, &mut verdicts);
+    verdicts.iter().all(Verdict::is_allowed)
+}
+
+/// `INV-LOCK-ORDER`, and atomicity: every key is charged exactly for the admitted checks.
+#[test]
+fn overlapping_checks_neither_deadlock_nor_lose_charges() {
+    let store = store(16 * MEBIBYTE);
+    let limits: Vec<Ask> = (0..6)
+        .map(|number| ask(key(number), per_minute(20_000), 1))
+        .collect();
+    let narrow = ask(key(99), per_minute(9000), 1);
+    let admitted = on_eight_threads(|thread| {
+        let mut state = thread;
+        let mut admitted = 0;
+        for _ in 0..3000 {
+            let mut asks = limits.clone();
+            asks.push(narrow);
+            for at in (1..asks.len()).rev() {
+                asks.swap(at, split_mix(&mut state) as usize % (at + 1));
+            }
+            admitted += u64::from(consume_all(&store, &asks));
+        }
+        admitted
+    });
+    assert_eq!(admitted, 9000, "the narrow limit decides");
+    for limit in &limits {
+        assert_eq!(used(&store, limit), 9000);
     }
 }

@@ -1,14 +1,17 @@
-//! Keeps fixed windows sound when the wall clock is set back.
+//! Keeps fixed windows correct when the wall clock is set back.
 //!
 //! After a step into the previous window, keys stay in the later one, so neither is granted twice.
 //! After a longer step, waiting for the clock to catch up could lock keys out for days, so their
 //! counts move into the current window instead, and back again if the step is undone.
 
 use super::{
-    cell::{self, Role, Wrote},
-    shard::Shard,
+    cell::{self, Role, Written},
+    replication::outbox::Urgency,
+    table::Table,
 };
 use crate::{
+    counter::Moment,
+    key::KeyHash,
     rule::{Algorithm, Rule},
     units::Nanos,
 };
@@ -18,9 +21,9 @@ use crate::{
 pub(super) struct Corrections {
     /// The earliest time at which the shard may have counted.
     counting_since: Nanos,
-    /// The time just before the latest step back.
+    /// The time just before the latest step back, or zero if there was none.
     rewound_from: Nanos,
-    /// The time just after it.
+    /// The time just after that step.
     rewound_to: Nanos,
 }
 
@@ -30,51 +33,53 @@ impl Corrections {
         rewound_from: Nanos::ZERO,
         rewound_to: Nanos::ZERO,
     };
-}
 
-impl Shard {
-    pub(super) fn set_unix_origin(&mut self, now: Nanos, origin: Nanos) {
-        let before = std::mem::replace(&mut self.unix_origin, origin);
-        let corrections = &mut self.corrections;
-        if let Some(first) = self.first_total {
-            let first = before.saturating_add(first);
-            corrections.counting_since = corrections.counting_since.min(first);
+    /// Records that the clock's origin has changed from `old_origin` to `at.unix_origin`.
+    pub(super) fn record(&mut self, at: Moment, old_origin: Nanos, first_total_at: Option<Nanos>) {
+        if let Some(first) = first_total_at {
+            self.counting_since = self.counting_since.min(old_origin.saturating_add(first));
         }
-        // Its victims were ranked by when their windows end.
-        self.standoff = None;
-        if origin < before {
-            corrections.rewound_from = before.saturating_add(now);
-            corrections.rewound_to = origin.saturating_add(now);
-        }
-        if corrections.rewound_from > Nanos::ZERO {
-            self.carry_counts(now, before.saturating_add(now));
+        if at.unix_origin < old_origin {
+            self.rewound_from = old_origin.saturating_add(at.now);
+            self.rewound_to = at.unix_origin.saturating_add(at.now);
         }
     }
 
-    /// The window in which a new counter must start, if not the current one: that one has already
-    /// ended once, so the key's count in it may have been dropped.
-    pub(super) fn window_after_rewind(&self, now: Nanos, rule: &Rule) -> Option<(Nanos, Nanos)> {
+    /// The start and end of the window in which a new counter must begin, if not the current one.
+    ///
+    /// After a step into the previous window, the current window has already ended once, so the
+    /// key's count in it may have been dropped.
+    pub(super) fn window_after_rewind(&self, at: Moment, rule: &Rule) -> Option<(Nanos, Nanos)> {
         let Algorithm::FixedWindow(rule) = &rule.algorithm else {
             return None;
         };
-        let (unix, corrections) = (self.unix_origin.saturating_add(now), &self.corrections);
-        if unix >= corrections.rewound_from {
+        if at.unix_origin.saturating_add(at.now) >= self.rewound_from {
             return None;
         }
-        let (_, end) = rule.window_at(corrections.rewound_to);
-        let later = rule.window_at(corrections.rewound_from);
-        (later.0 == end && corrections.counting_since < end).then_some(later)
+        let (_, end) = rule.window_at(self.rewound_to);
+        let later = rule.window_at(self.rewound_from);
+        (later.0 == end && self.counting_since < end).then_some(later)
     }
 
-    /// Moves counts into the current window after a step from the Unix time `before`: those of windows
-    /// beyond the next one, and all live ones if the clock has returned to the window that it was set back from.
-    fn carry_counts(&mut self, now: Nanos, before: Nanos) {
-        let rewound_from = self.corrections.rewound_from;
-        let unix = self.unix_origin.saturating_add(now);
-        let handles: Vec<_> = self.cells().map(|(handle, _)| handle).collect();
-        let mut written = Vec::new();
+    /// Moves counts into the current window after a correction, and returns the keys to replicate.
+    ///
+    /// A count moves if its window now lies beyond the next one. It also moves if the correction
+    /// ended its window by returning the clock to the window that it had been set back from.
+    pub(super) fn carry_counts(
+        &self,
+        table: &mut Table,
+        at: Moment,
+        old_origin: Nanos,
+    ) -> Vec<(KeyHash, Urgency)> {
+        let mut changed = Vec::new();
+        if self.rewound_from == Nanos::ZERO {
+            return changed;
+        }
+        let before = old_origin.saturating_add(at.now);
+        let unix = at.unix_origin.saturating_add(at.now);
+        let handles: Vec<_> = table.cells().map(|(handle, _)| handle).collect();
         for handle in handles {
-            let Some(cell) = self.cell_mut(handle) else {
+            let Some(cell) = table.cell_mut(handle) else {
                 continue;
             };
             let Some(rule) = cell::rule_of(cell) else {
@@ -84,7 +89,7 @@ impl Shard {
                 continue;
             };
             let current = fixed.window_at(unix);
-            let has_returned = (current.0..current.1).contains(&rewound_from);
+            let has_returned = (current.0..current.1).contains(&self.rewound_from);
             let was_cut_short = |end| before < end && end <= current.0;
             match cell::counter_words(cell) {
                 [start, end, _]
@@ -97,12 +102,11 @@ impl Shard {
             }
             // A new version replaces the standby's copy.
             if cell::role(cell) == Role::Total {
-                let change = cell::change(cell, &rule, |_| ((), Wrote::Amended(1)));
-                written.extend(cell::key_of(cell).zip(change));
+                let written = cell::write(cell, &rule, |_| ((), Written::Adjustment(1)));
+                let urgency = written.map(|((), urgency)| urgency);
+                changed.extend(cell::key_of(cell).zip(urgency));
             }
         }
-        for (key, ((), urge)) in written {
-            self.note_urge(now, key, urge);
-        }
+        changed
     }
 }

@@ -1,34 +1,62 @@
-//! What tells a cell from the others of its key: its part, the algorithm, the window, the slices.
+//! Identifies a counter: its key, its [`Part`], and the algorithm, window and slice count.
 //!
-//! Knows nothing of tables or of what is counted. Invariant: it never changes; only the numbers follow the rule
-//! seen last.
+//! These determine a cell's layout, so changing one of them starts a new counter. The limit is not
+//! part of the identity, so a changed limit applies to the existing counts.
 
 use super::{
-    COUNTER_MASK, FAILURES_FLAG, FULL_FLAG, KIND_MASK, KIND_SHIFT, Role, SLICES_MASK,
-    SLIDING_WINDOW, role,
+    FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, Role, SLICES_MASK,
+    SLIDING_WINDOW_KIND, key_of, role,
 };
 use crate::{
     algorithm::bucket,
     calendar::{CalendarUnit, Zone},
+    key::KeyHash,
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
+    store::replication::outbox,
     units::{Nanos, Window},
 };
 
-/// Which counter of a key and a rule.
+/// One counter in a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) struct CounterId {
+    pub(in crate::store) key: KeyHash,
+    pub(in crate::store) identity: Identity,
+}
+
+impl CounterId {
+    #[inline]
+    pub(in crate::store) fn new(key: KeyHash, rule: &Rule, part: Part) -> Self {
+        let identity = Identity::of(&rule.algorithm, part);
+        Self { key, identity }
+    }
+
+    #[inline]
+    pub(in crate::store) const fn ban(key: KeyHash) -> Self {
+        let identity = Identity::BAN;
+        Self { key, identity }
+    }
+
+    pub(in crate::store) fn of_cell(cell: &[u64]) -> Option<Self> {
+        let (key, identity) = (key_of(cell)?, Identity::of_cell(cell)?);
+        Some(Self { key, identity })
+    }
+}
+
+/// The three counters that a key can have under one rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum Part {
-    /// What checks have charged.
+    /// The units that checks have charged.
     Charges,
-    /// What was reported as failed.
+    /// The failures that callers have reported.
     Failures,
-    /// The ban, by which all checks are refused.
+    /// The ban, during which all checks are refused.
     Ban,
 }
 
-/// What tells a cell from the others of its key.
+/// Distinguishes the counters of one key, in the encoding of the cell header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct Identity {
     pub(super) window: u64,
@@ -36,18 +64,16 @@ pub(in crate::store) struct Identity {
 }
 
 impl Identity {
-    /// That of a cell's counter.
     pub(in crate::store) fn of_cell(cell: &[u64]) -> Option<Self> {
         let [_, _, meta, window, ..] = cell else {
             return None;
         };
         Some(Self {
             window: *window,
-            meta: meta & COUNTER_MASK,
+            meta: meta & IDENTITY_MASK,
         })
     }
 
-    /// Which part of a rule's state it is.
     pub(in crate::store) const fn part(self) -> Part {
         match Kind::of(self.meta) {
             Some(Kind::Ban) => Part::Ban,
@@ -56,7 +82,6 @@ impl Identity {
         }
     }
 
-    /// Whether it is a level that drains, of which each series tells whose charges are in it.
     pub(in crate::store) const fn is_bucket(self) -> bool {
         matches!(
             Kind::of(self.meta),
@@ -64,20 +89,19 @@ impl Identity {
         )
     }
 
-    /// Whether it is replicated while it is counted.
+    /// Whether changes are sent to followers, rather than only in a handoff.
     pub(in crate::store) const fn is_replicated(self) -> bool {
-        super::is_replicated(self.window)
+        outbox::is_replicated(self.window)
     }
 
-    /// That of a key's ban, which no rule shares with another.
+    /// A key has one ban, whatever the algorithm and window of its rule.
     pub(in crate::store) const BAN: Self = Self {
         window: 0,
         meta: Kind::Ban.bits(),
     };
 
-    /// That of a part of a rule's state.
     pub(in crate::store) fn of(algorithm: &Algorithm, part: Part) -> Self {
-        let role = match part {
+        let part_flag = match part {
             Part::Charges => 0,
             Part::Failures => FAILURES_FLAG,
             Part::Ban => return Self::BAN,
@@ -92,12 +116,12 @@ impl Identity {
         };
         Self {
             window: window_word(algorithm),
-            meta: u64::from(slices) | kind.bits() | role,
+            meta: u64::from(slices) | kind.bits() | part_flag,
         }
     }
 }
 
-/// What a cell is.
+/// The kind field of the `meta` word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     SlidingWindow,
@@ -112,7 +136,7 @@ enum Kind {
 impl Kind {
     const fn bits(self) -> u64 {
         let number: u64 = match self {
-            Self::SlidingWindow => SLIDING_WINDOW,
+            Self::SlidingWindow => SLIDING_WINDOW_KIND,
             Self::SlidingLog => 1,
             Self::FixedWindow => 2,
             Self::TokenBucket => 3,
@@ -125,7 +149,7 @@ impl Kind {
 
     const fn of(meta: u64) -> Option<Self> {
         match (meta >> KIND_SHIFT) & KIND_MASK {
-            SLIDING_WINDOW => Some(Self::SlidingWindow),
+            SLIDING_WINDOW_KIND => Some(Self::SlidingWindow),
             1 => Some(Self::SlidingLog),
             2 => Some(Self::FixedWindow),
             3 => Some(Self::TokenBucket),
@@ -137,7 +161,8 @@ impl Kind {
     }
 }
 
-/// The word of a window: its nanoseconds, or below the shortest window a unit of the calendar and a zone.
+/// Encodes a window as its length in nanoseconds. A calendar window is encoded as its unit and zone
+/// instead, which gives a value below the shortest length.
 fn window_word(algorithm: &Algorithm) -> u64 {
     if let Algorithm::FixedWindow(rule) = algorithm
         && let Alignment::Calendar(unit, zone) = rule.alignment
@@ -149,6 +174,7 @@ fn window_word(algorithm: &Algorithm) -> u64 {
     algorithm.window().span().as_nanos()
 }
 
+/// The inverse of [`window_word`] for a fixed window.
 fn alignment_of(word: u64) -> Option<Alignment> {
     if let Some(window) = Window::new(Nanos::new(word)) {
         return Some(Alignment::Epoch(window));
@@ -158,14 +184,14 @@ fn alignment_of(word: u64) -> Option<Alignment> {
     Some(Alignment::Calendar(*CalendarUnit::ALL.get(unit)?, zone))
 }
 
-/// The rule of a cell with the numbers that it or its writer saw last; `None` for a ban.
+/// Reconstructs the rule that last charged a cell. Returns `None` for a ban.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, seen, _, _, words @ ..] = cell else {
         return None;
     };
     let words = match role(cell) {
         Role::Total => words,
-        Role::Foreign | Role::Void => words.get(1..).unwrap_or_default(),
+        Role::Foreign | Role::Tombstone => words.get(1..).unwrap_or_default(),
     };
     let limit = *seen;
     let span = Window::new(Nanos::new(*window));
@@ -174,7 +200,7 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
             limit,
             window: span?,
             slices: u8::try_from(meta & SLICES_MASK).ok()?,
-            oldest: if meta & FULL_FLAG == 0 {
+            oldest: if meta & FULL_SLICE_FLAG == 0 {
                 OldestSlice::Weighted
             } else {
                 OldestSlice::Full

@@ -1,140 +1,150 @@
-//! How a cell stands: what memory it is worth (P7).
-//!
-//! Knows nothing of tables, budgets or locks.
+//! How much of its limit a cell has used, which determines its place in the eviction order (P7).
 
-use crate::store::cell::{Role, held, is_marked, kept, role, rule_of, unsent, void_end};
 use crate::{
     algorithm::admission::Usage as _,
     counter::{CounterRef, CounterUsage, Moment, merge},
     rule::{Algorithm, Rule},
     series::SeriesRef,
-    store::ban,
+    store::{
+        ban,
+        cell::{self, CounterId, Role},
+        table::Table,
+    },
     units::Nanos,
 };
 
-/// How a cell stands at an instant, by the rule that it saw last.
+/// A cell's usage at one instant, under the rule that last charged it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Standing {
-    /// Nothing is used: it is as good as gone.
+pub(in crate::store) enum CellUsage {
+    /// Removing the cell changes no decision.
     Empty,
-    /// Less than the limit is used.
-    Below {
+    BelowLimit {
         used: u64,
         limit: u64,
+        /// The time of the last charge.
         latest: Nanos,
     },
-    /// The limit is used up, for so long.
+    /// The limit is exhausted, and one unit becomes free after this time.
     AtLimit { recovers_after: Nanos },
 }
 
-/// How a total stands.
-pub(in crate::store) fn standing(cell: &[u64], at: Moment) -> Standing {
-    let Some(held) = held(cell) else {
-        return Standing::Empty;
-    };
-    let Some(rule) = rule_of(cell) else {
-        return ban::standing(held.words, at.now);
-    };
-    let (limit, latest) = (rule.capacity(), held.latest);
-    let reading = CounterUsage::at(&rule, held, at);
-    let used = reading.used();
-    if used == 0 && !(is_awaited(cell) && at.now < end_of(&rule, at, held)) {
-        return Standing::Empty;
+impl CellUsage {
+    /// The usage of any cell. Returns `None` for a live foreign series that is part of a total,
+    /// because it is evicted only with that total.
+    pub(in crate::store) fn of(table: &Table, cell: &[u64], at: Moment) -> Option<Self> {
+        match cell::role(cell) {
+            Role::Total => Some(Self::of_total(cell, at)),
+            Role::Tombstone if cell::expiry(cell) <= at.now => Some(Self::Empty),
+            Role::Tombstone => Some(Self::lowest(Nanos::ZERO)),
+            Role::Foreign => {
+                let usage = Self::of_foreign(cell, at);
+                let id = CounterId::of_cell(cell)?;
+                (usage == Self::Empty || table.total(id).is_none()).then_some(usage)
+            }
+        }
     }
-    of_reading(&reading, limit, latest)
-}
 
-/// How another writer's series or a void stands by itself.
-pub(in crate::store) fn standing_of_foreign(cell: &[u64], at: Moment) -> Standing {
-    if role(cell) == Role::Void {
-        return standing_of_void(cell, at);
+    pub(in crate::store) fn of_total(cell: &[u64], at: Moment) -> Self {
+        let Some(state) = cell::read(cell) else {
+            return Self::Empty;
+        };
+        let Some(rule) = cell::rule_of(cell) else {
+            return Self::of_ban(state.words, at.now);
+        };
+        let counted = CounterUsage::at(&rule, state, at);
+        // A total of zero may hold refunds that cancel foreign series, or that the followers have
+        // not received yet. It must then stay until the refunded charges would have expired.
+        let is_needed = || {
+            (cell::includes_foreign(cell) || cell::is_unsent(cell))
+                && at.now
+                    < merge::expires_at(&rule, at, SeriesRef::from_total(state.latest, state.words))
+        };
+        if counted.used() == 0 && !is_needed() {
+            return Self::Empty;
+        }
+        Self::of_counted(&counted, rule.capacity(), state.latest)
     }
-    let Some(kept) = kept(cell) else {
-        return Standing::Empty;
-    };
-    let there = Nanos::new(at.now.as_nanos().wrapping_sub(kept.offset));
-    let Some(rule) = rule_of(cell) else {
-        return ban::standing(kept.words, there);
-    };
-    if merge::expires_at(&rule, at, kept) <= at.now {
-        return Standing::Empty;
+
+    /// The usage of a foreign series, ignoring the other series of its counter.
+    pub(in crate::store) fn of_foreign(cell: &[u64], at: Moment) -> Self {
+        let Some(series) = cell::foreign_series(cell) else {
+            return Self::Empty;
+        };
+        let writer_now = Nanos::new(at.now.as_nanos().wrapping_sub(series.offset));
+        let Some(rule) = cell::rule_of(cell) else {
+            return Self::of_ban(series.words, writer_now);
+        };
+        if merge::expires_at(&rule, at, series) <= at.now {
+            return Self::Empty;
+        }
+        let local_latest = Nanos::new(series.latest.as_nanos().wrapping_add(series.offset));
+        if has_negative_count(&rule, series) {
+            return Self::lowest(local_latest);
+        }
+        // A fixed window stores Unix times, so it is read on the local clock. The others store
+        // times of the writer's clock.
+        let (latest, now) = match &rule.algorithm {
+            Algorithm::FixedWindow(_) => (local_latest, at.now),
+            Algorithm::SlidingWindow(_)
+            | Algorithm::SlidingLog(_)
+            | Algorithm::TokenBucket(_)
+            | Algorithm::LeakyBucket(_)
+            | Algorithm::Concurrency(_) => (series.latest, writer_now),
+        };
+        let state = CounterRef {
+            seen: rule.recorded_capacity(),
+            latest,
+            words: series.words,
+        };
+        let counted = CounterUsage::at(&rule, state, Moment { now, ..at });
+        Self::of_counted(&counted, rule.capacity(), local_latest)
     }
-    let latest = Nanos::new(kept.latest.as_nanos().wrapping_add(kept.offset));
-    // What was given back of others' charges is below nothing: worth as little.
-    if is_negative(&rule, kept) {
-        return Standing::Below {
+
+    /// An active ban is at its limit. Afterwards its escalation level counts as usage.
+    pub(in crate::store) fn of_ban(words: &[u64], now: Nanos) -> Self {
+        let recovers_after = ban::remaining(words, now);
+        if recovers_after > Nanos::ZERO {
+            return Self::AtLimit { recovers_after };
+        }
+        match ban::level(words, now) {
+            0 => Self::Empty,
+            used => Self::BelowLimit {
+                used,
+                limit: ban::MAX_LEVEL.saturating_add(1),
+                latest: ban::end(words),
+            },
+        }
+    }
+
+    fn of_counted(counted: &CounterUsage<'_>, limit: u64, latest: Nanos) -> Self {
+        let used = counted.used();
+        if used < limit {
+            return Self::BelowLimit {
+                used,
+                limit,
+                latest,
+            };
+        }
+        Self::AtLimit {
+            recovers_after: counted.wait_until_within(limit.saturating_sub(1)),
+        }
+    }
+
+    /// For a cell that must not expire yet, but is evicted before any that has a count.
+    const fn lowest(latest: Nanos) -> Self {
+        Self::BelowLimit {
             used: 0,
             limit: 1,
             latest,
-        };
-    }
-    let held = CounterRef {
-        seen: rule.recorded_capacity(),
-        latest: kept.latest,
-        words: kept.words,
-    };
-    match &rule.algorithm {
-        // Its words are of Unix time.
-        Algorithm::FixedWindow(_) => {
-            let held = CounterRef { latest, ..held };
-            of_reading(&CounterUsage::at(&rule, held, at), rule.capacity(), latest)
-        }
-        Algorithm::SlidingWindow(_)
-        | Algorithm::SlidingLog(_)
-        | Algorithm::TokenBucket(_)
-        | Algorithm::LeakyBucket(_)
-        | Algorithm::Concurrency(_) => {
-            let at = Moment { now: there, ..at };
-            of_reading(&CounterUsage::at(&rule, held, at), rule.capacity(), latest)
         }
     }
 }
 
-fn standing_of_void(cell: &[u64], at: Moment) -> Standing {
-    let end = void_end(cell);
-    if end <= at.now {
-        return Standing::Empty;
-    }
-    // It is the first to go for others.
-    Standing::Below {
-        used: 0,
-        limit: 1,
-        latest: Nanos::ZERO,
-    }
-}
-
-fn of_reading(reading: &CounterUsage<'_>, limit: u64, latest: Nanos) -> Standing {
-    let used = reading.used();
-    if used < limit {
-        return Standing::Below {
-            used,
-            limit,
-            latest,
-        };
-    }
-    Standing::AtLimit {
-        recovers_after: reading.wait_until_within(limit.saturating_sub(1)),
-    }
-}
-
-/// Whether a total of nothing is not as good as none: others' series stand against it, or it has yet to tell
-/// that all was given back.
-fn is_awaited(cell: &[u64]) -> bool {
-    is_marked(cell) || unsent(cell) > 0
-}
-
-/// When nothing counts any more that a total has held.
-fn end_of(rule: &Rule, at: Moment, held: CounterRef<'_>) -> Nanos {
-    let CounterRef { latest, words, .. } = held;
-    let kept = SeriesRef::from_total(latest, words);
-    merge::expires_at(rule, at, kept)
-}
-
-/// Whether a count is below zero.
-fn is_negative(rule: &Rule, kept: SeriesRef<'_>) -> bool {
+/// Whether the series has refunded another writer's charge, which leaves a count below zero.
+fn has_negative_count(rule: &Rule, series: SeriesRef<'_>) -> bool {
     let counts: &[u64] = match &rule.algorithm {
-        Algorithm::SlidingWindow(_) => kept.words,
-        Algorithm::FixedWindow(_) => kept.words.get(2..).unwrap_or_default(),
+        Algorithm::SlidingWindow(_) => series.words,
+        Algorithm::FixedWindow(_) => series.words.get(2..).unwrap_or_default(),
         Algorithm::SlidingLog(_)
         | Algorithm::Concurrency(_)
         | Algorithm::TokenBucket(_)

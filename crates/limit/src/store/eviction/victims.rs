@@ -1,135 +1,121 @@
-//! What a scan learnt of a shard in which every key is at its limit.
+//! A cache of the next eviction victims, for a shard in which every counter is at its limit.
 //!
-//! Without it, a flood of keys that are at their limit at once would cost a scan for each insert. It
-//! holds the keys that recover first, and those written since, which may be below their limit: so the
-//! next victims are known without another scan. Keys, not handles, since cells move. Knows nothing of
-//! tables.
+//! Such counters are evicted one at a time, so without the cache a flood of exhausted keys would
+//! cost a scan for each insert. The cache has two bounded lists: a *queue* of the keys that recover
+//! first, and the *dirty* keys, which were written after the scan and may be below their limit.
+//! It stores keys rather than handles, because cells move.
 //!
-//! Invariant (`INV-STANDOFF`): every cell of the shard that is not a suspect is at its limit until at
-//! least `horizon`, or until the instant that `waiting` has for it.
+//! `INV-STANDOFF`: every cell whose key is not dirty stays at its limit until its time in the queue
+//! or, if it is not queued, at least until the *horizon*, the latest time in the queue.
 
 use crate::{key::KeyHash, units::Nanos};
 
-/// The least that each list holds.
-const MIN_LENGTH: usize = 4;
+const MIN_CAPACITY: usize = 4;
 
-/// The victims known in advance. Two lists of a fixed length.
 #[derive(Debug)]
-pub(in crate::store) struct Standoff {
-    /// Written since the scan. One key may stand more than once.
-    suspects: Vec<KeyHash>,
-    /// At their limit until that instant, the first to recover last.
-    waiting: Vec<(Nanos, KeyHash)>,
-    length: usize,
+pub(in crate::store) struct VictimCache {
+    /// May contain duplicates.
+    dirty: Vec<KeyHash>,
+    /// Recovery times and keys in descending order: the horizon first, the next victim last.
+    queue: Vec<(Nanos, KeyHash)>,
+    /// The bound on each list.
+    capacity: usize,
 }
 
-impl Standoff {
-    /// Remembers the first to recover of all cells, as many as `length`.
-    pub(in crate::store) fn new(mut all: Vec<(Nanos, KeyHash)>, length: usize) -> Self {
-        let length = length.max(MIN_LENGTH);
-        if length < all.len() {
-            all.select_nth_unstable(length);
-            all.truncate(length);
+/// The current state of a dirty key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyState {
+    Removed,
+    BelowLimit,
+    AtLimit { recovers_at: Nanos },
+}
+
+impl VictimCache {
+    /// Queues the `capacity` entries of a scan that recover first.
+    pub(super) fn new(mut at_limit: Vec<(Nanos, KeyHash)>, capacity: usize) -> Self {
+        let capacity = capacity.max(MIN_CAPACITY);
+        if capacity < at_limit.len() {
+            at_limit.select_nth_unstable(capacity);
+            at_limit.truncate(capacity);
         }
-        all.sort_unstable_by(|a, b| b.cmp(a));
-        let mut waiting = Vec::with_capacity(length);
-        waiting.extend(all);
+        at_limit.sort_unstable_by(|a, b| b.cmp(a));
+        let mut queue = Vec::with_capacity(capacity);
+        queue.extend(at_limit);
         Self {
-            suspects: Vec::with_capacity(length),
-            waiting,
-            length,
+            dirty: Vec::with_capacity(capacity),
+            queue,
+            capacity,
         }
     }
 
-    /// Bytes allocated, itself included.
+    /// The bytes allocated, including this struct.
     pub(in crate::store) const fn bytes(&self) -> usize {
-        let suspects = self
-            .suspects
-            .capacity()
-            .saturating_mul(size_of::<KeyHash>());
-        let waiting = self.waiting.capacity();
-        let waiting = waiting.saturating_mul(size_of::<(Nanos, KeyHash)>());
-        suspects
-            .saturating_add(waiting)
+        let dirty = self.dirty.capacity().saturating_mul(size_of::<KeyHash>());
+        let queue = self.queue.capacity();
+        let queue = queue.saturating_mul(size_of::<(Nanos, KeyHash)>());
+        dirty
+            .saturating_add(queue)
             .saturating_add(size_of::<Self>())
     }
 
-    /// Whether time has overtaken it: a cell at its limit has recovered, or none is known any more.
-    pub(in crate::store) fn is_over(&self, now: Nanos) -> bool {
-        self.waiting
+    /// Whether a new scan is needed, because the queue is empty or one of its keys has recovered.
+    pub(super) fn is_stale(&self, now: Nanos) -> bool {
+        self.queue
             .last()
             .is_none_or(|(recovers_at, _)| *recovers_at <= now)
     }
 
-    /// Notes a cell that was written.
-    pub(in crate::store) fn suspect(&mut self, key: KeyHash) {
-        if self.suspects.last() != Some(&key) {
-            self.suspects.push(key);
+    pub(super) fn mark_dirty(&mut self, key: KeyHash) {
+        if self.dirty.last() != Some(&key) {
+            self.dirty.push(key);
         }
     }
 
-    /// Whether there is no room for one more suspect.
-    pub(in crate::store) const fn is_full(&self) -> bool {
-        self.suspects.len() >= self.length
+    pub(super) const fn is_dirty_list_full(&self) -> bool {
+        self.dirty.len() >= self.capacity
     }
 
-    /// Keeps the suspects that are below their limit. `recovery` says until when a key is at its
-    /// limit, `None` that it is not, and nothing of a key that is gone.
-    pub(in crate::store) fn settle(&mut self, mut recovery: impl FnMut(KeyHash) -> Suspect) {
-        self.suspects.sort_unstable();
-        self.suspects.dedup();
-        let mut suspects = std::mem::take(&mut self.suspects);
-        suspects.retain(|key| match recovery(*key) {
-            Suspect::Gone => false,
-            Suspect::Below => true,
-            Suspect::AtLimit { recovers_at } => {
-                self.wait(recovers_at, *key);
+    pub(super) fn dirty(&self) -> impl Iterator<Item = KeyHash> {
+        self.dirty.iter().copied()
+    }
+
+    /// Re-examines the dirty keys. Those below their limit stay dirty, and those at their limit
+    /// move to the queue.
+    pub(super) fn refresh(&mut self, mut state_of: impl FnMut(KeyHash) -> KeyState) {
+        self.dirty.sort_unstable();
+        self.dirty.dedup();
+        let mut dirty = std::mem::take(&mut self.dirty);
+        dirty.retain(|key| match state_of(*key) {
+            KeyState::Removed => false,
+            KeyState::BelowLimit => true,
+            KeyState::AtLimit { recovers_at } => {
+                self.enqueue(recovers_at, *key);
                 false
             }
         });
-        self.suspects = suspects;
+        self.dirty = dirty;
     }
 
-    /// The suspects.
-    pub(in crate::store) fn suspects(&self) -> impl Iterator<Item = KeyHash> {
-        self.suspects.iter().copied()
+    /// Takes the entry that recovers first.
+    pub(super) fn pop(&mut self) -> Option<(Nanos, KeyHash)> {
+        self.queue.pop()
     }
 
-    /// Takes the key that recovers first.
-    pub(in crate::store) fn pop(&mut self) -> Option<(Nanos, KeyHash)> {
-        self.waiting.pop()
-    }
-
-    /// Puts a key in its place if it recovers before the horizon: the last of a full list.
-    fn wait(&mut self, recovers_at: Nanos, key: KeyHash) {
+    fn enqueue(&mut self, recovers_at: Nanos, key: KeyHash) {
         let entry = (recovers_at, key);
-        // Of what was left out nothing is known but that it recovers after all that are in.
-        if self.waiting.first().is_none_or(|horizon| *horizon <= entry) {
+        // Beyond the horizon the order is unknown: keys that are not queued may recover sooner.
+        if self.queue.first().is_none_or(|horizon| *horizon <= entry) {
             return;
         }
-        let at = self.waiting.partition_point(|other| *other > entry);
-        if self.waiting.len() < self.length {
-            self.waiting.insert(at, entry);
-        } else if let Some(kept) = self.waiting.get_mut(..at) {
-            // The horizon goes, the others move up.
-            kept.rotate_left(1);
-            if let Some(place) = kept.last_mut() {
+        let at = self.queue.partition_point(|other| *other > entry);
+        if self.queue.len() < self.capacity {
+            self.queue.insert(at, entry);
+        } else if let Some(later) = self.queue.get_mut(..at) {
+            // The queue is full, so the entry at the horizon makes way.
+            later.rotate_left(1);
+            if let Some(place) = later.last_mut() {
                 *place = entry;
             }
         }
     }
-}
-
-/// What has become of a suspect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Suspect {
-    /// It is no longer there.
-    Gone,
-    /// It is below its limit.
-    Below,
-    /// It is at its limit until then.
-    AtLimit {
-        /// The instant.
-        recovers_at: Nanos,
-    },
 }

@@ -1,155 +1,181 @@
-//! Many series of one counter: the two oldest become one, if nobody has written them for an hour or there are too many.
+//! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
 //!
-//! Nobody writes that one. Its number is made of theirs, and so is what it says: two stores that both decide, as after
-//! a cut, fold the same two into the same one, and it counts once when they hear of each other. Had each taken them into
-//! its own series, both would tell of them.
+//! Every restart adds a writer, so a long-lived counter accumulates series. From the eighth series
+//! on, the owner compacts two that have been idle for an hour. At the maximum it compacts two
+//! regardless of their age. Both inputs get a tombstone.
 //!
-//! Knows nothing of links. Invariants: nothing is counted that neither said; who only keeps copies folds nothing.
+//! The result is immutable, and its writer id and contents depend only on the inputs. If two owners
+//! compact the same pair during a partition, they produce the same series, which counts once when
+//! the partition heals. Adding the pair to each owner's own series would count it twice.
+//!
+//! Invariants: compaction adds no count that was not in its inputs. Replicas never compact.
 
-use super::merge::void_end;
+use super::tombstone;
 use crate::{
+    algorithm::bucket,
     counter::{Moment, merge},
-    key::KeyHash,
-    series::{SEED, SeriesWords, Writers},
+    series::{LAST_VERSION, SEED, SeriesWords, Writers},
     store::{
         ban,
-        cell::{self, Foreign, Identity, Role, Standing},
-        replication::total::{FEW_SERIES, MAX_COPIED, MAX_SERIES},
+        cell::{self, CounterId, Role, SeriesHeader, Snapshot, Tombstone},
+        eviction::usage::CellUsage,
         shard::Shard,
+        table::Table,
     },
     units::Nanos,
 };
 
-/// A series that nobody has written for so long is settled: its writer counts on no more, and all that hold it know the
-/// same of it.
-const SETTLED_AFTER: Nanos = Nanos::from_millis(3_600_000);
+/// The number of series, including the local one, at which an owner starts to compact idle ones.
+/// It is also the maximum for a bucket, each of whose series has an entry for every other writer.
+pub(super) const COMPACT_THRESHOLD: usize = 8;
+/// The most series that an owner keeps for the other algorithms.
+pub(super) const MAX_OWNER_SERIES: usize = 24;
+/// The most series that a replica keeps: the owner's, plus some that the owner has just compacted
+/// and whose tombstones have not arrived.
+pub(super) const MAX_REPLICA_SERIES: usize = 32;
+const _: () = assert!(
+    COMPACT_THRESHOLD <= bucket::merge::MAX_OTHER_WRITERS,
+    "a bucket's series has room for an entry for every writer that its owner keeps"
+);
 
-/// A series of another writer, in the order in which they are folded.
+/// After this time without a charge, a series is assumed to be final and equal on all stores.
+const IDLE_AFTER: Nanos = Nanos::from_millis(3_600_000);
+
+/// Makes room for one more series in a counter. Returns false if that is impossible.
+pub(super) fn make_room_for_series(shard: &mut Shard, at: Moment, id: CounterId) -> bool {
+    let is_owner = shard.is_open(id.key);
+    let (threshold, max) = match (is_owner, id.identity.is_bucket()) {
+        (true, true) => (COMPACT_THRESHOLD, COMPACT_THRESHOLD),
+        (true, false) => (COMPACT_THRESHOLD, MAX_OWNER_SERIES),
+        (false, _) => (MAX_REPLICA_SERIES, MAX_REPLICA_SERIES),
+    };
+    let count = series_count(&shard.table, id);
+    if count < threshold {
+        return true;
+    }
+    let (mut candidates, expired) = classify(&shard.table, at, id);
+    if !expired.is_empty() {
+        for writer in expired {
+            shard.table.remove_writer(id, writer);
+        }
+        return true;
+    }
+    if !is_owner {
+        return false;
+    }
+    candidates.sort_unstable();
+    match *candidates.as_slice() {
+        // Concurrent owners may know different recent series, and would choose different pairs.
+        [_, second, ..] if second.is_recent && count < max => true,
+        [first, second, ..] => compact(shard, at, id, [first.writer, second.writer]),
+        _ => count < max,
+    }
+}
+
+/// The number of a counter's series. The total counts as one, because a receiver of this counter
+/// needs room for the local series too.
+fn series_count(table: &Table, id: CounterId) -> usize {
+    let mut count = 0_usize;
+    table.visit_counter(id, |_, cell| {
+        count = count.saturating_add(usize::from(cell::role(cell) != Role::Tombstone));
+    });
+    count
+}
+
+/// A foreign series that can be compacted. The smallest in the derived order go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Found {
+struct Candidate {
     is_recent: bool,
-    /// Whether its writer may count on: what it says after it was folded counts beside it.
+    /// The writer may still be charging. A newer version would override the tombstone and count in
+    /// addition to the compacted series.
     may_grow: bool,
     latest: Nanos,
     writer: u64,
 }
 
-impl Shard {
-    /// Makes a place for one more series of a counter; false if there is none.
-    pub(in crate::store) fn make_place(&mut self, at: Moment, name: (KeyHash, Identity)) -> bool {
-        let decides = self.is_open(name.0);
-        let (few, most) = match (decides, name.1.is_bucket()) {
-            (true, true) => (FEW_SERIES, FEW_SERIES),
-            (true, false) => (FEW_SERIES, MAX_SERIES),
-            (false, _) => (MAX_COPIED, MAX_COPIED),
+/// Splits a counter's foreign series into candidates and the writers of those that have expired.
+fn classify(table: &Table, at: Moment, id: CounterId) -> (Vec<Candidate>, Vec<u64>) {
+    let (mut candidates, mut expired) = (Vec::new(), Vec::new());
+    table.visit_counter(id, |_, cell| {
+        let Some(series) = cell::foreign_series(cell) else {
+            return;
         };
-        // The own series is one of them: what this store tells of a counter must find its place in another.
-        let own = usize::from(self.find(name.0, name.1).is_some());
-        let held = self.count_series(name).saturating_add(own);
-        if held < few {
-            return true;
+        if CellUsage::of_foreign(cell, at) == CellUsage::Empty {
+            expired.push(series.writer);
+        } else if series.writer != SEED {
+            let latest = series.local_latest(at.now);
+            let is_recent = latest.saturating_add(IDLE_AFTER) > at.now;
+            candidates.push(Candidate {
+                is_recent,
+                may_grow: is_recent && cell::version(cell) < LAST_VERSION,
+                latest,
+                writer: series.writer,
+            });
         }
-        let (mut series, over) = self.series_of(at, name);
-        for writer in &over {
-            self.remove_series(name, *writer);
-        }
-        if !over.is_empty() || !decides {
-            return !over.is_empty();
-        }
-        series.sort_unstable();
-        match *series.as_slice() {
-            // Where two decide, each may know of recent ones that the other does not.
-            [_, other, ..] if other.is_recent && held < most => true,
-            [one, other, ..] => self.fold(at, name, [one.writer, other.writer]),
-            _ => held < most,
-        }
-    }
+    });
+    (candidates, expired)
+}
 
-    fn count_series(&self, name: (KeyHash, Identity)) -> usize {
-        let mut series = 0_usize;
-        self.each_cell_of_counter(name, |_, cell| {
-            series = series.saturating_add(usize::from(cell::role(cell) == Role::Foreign));
-        });
-        series
-    }
-
-    /// The series of others that can be folded, and the writers of those that are over.
-    fn series_of(&self, at: Moment, name: (KeyHash, Identity)) -> (Vec<Found>, Vec<u64>) {
-        let (mut series, mut over) = (Vec::new(), Vec::new());
-        self.each_cell_of_counter(name, |_, cell| {
-            let Some(kept) = cell::kept(cell).filter(|_| cell::role(cell) == Role::Foreign) else {
-                return;
-            };
-            if cell::standing_of_foreign(cell, at) == Standing::Empty {
-                over.push(kept.writer);
-            } else if kept.writer != SEED {
-                let latest = kept.local_latest(at.now);
-                let is_recent = latest.saturating_add(SETTLED_AFTER) > at.now;
-                series.push(Found {
-                    is_recent,
-                    may_grow: is_recent && cell::version(cell) < cell::MOST_VERSION,
-                    latest,
-                    writer: kept.writer,
-                });
-            }
-        });
-        (series, over)
-    }
-
-    /// Puts one series in the place of two; false if one of them is not there.
-    fn fold(&mut self, at: Moment, name: (KeyHash, Identity), both: [u64; 2]) -> bool {
-        let [Some(one), Some(other)] = both.map(|writer| self.known(name, writer)) else {
-            return false;
+/// Replaces the series of two writers with their sum, which takes the rule of the second. The
+/// total does not change. Returns false if either series is missing.
+fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool {
+    let [Some(first), Some(second)] = pair.map(|writer| shard.table.writer_cell(id, writer)) else {
+        return false;
+    };
+    let (rule, seen) = (cell::rule_of(second), cell::seen(second));
+    let inputs = [first, second].map(Snapshot::of);
+    let [Some(first), Some(second)] = inputs.each_ref().map(Snapshot::series) else {
+        return false;
+    };
+    let writer = compacted_writer(pair);
+    let (latest, words) = if let Some(rule) = &rule {
+        let deleted = shard.table.deleted_writers(id);
+        let writers = Writers {
+            own: writer,
+            tombstoned: &deleted,
+            was_tombstoned: &deleted,
         };
-        let (Some(first), Some(second)) = (one.kept(), other.kept()) else {
-            return false;
-        };
-        let newest = self.handle_of(name, other.writer);
-        let newest = newest.and_then(|handle| self.cell(handle));
-        let (rule, seen) = newest.map_or((None, 0), |cell| (cell::rule_of(cell), cell::seen(cell)));
-        let writer = folded(both);
-        let (latest, words) = if let Some(rule) = &rule {
-            let void = self.void_of(name);
-            let writers = Writers {
-                own: writer,
-                tombstoned: &void,
-                was_tombstoned: &void,
-            };
-            merge::compact(rule, at, [first, second], writers)
-        } else {
-            let mut words = SeriesWords::from_elem(0, ban::WORDS);
-            for kept in [first, second] {
-                ban::mix(&mut words, at.now, kept.words, kept.offset);
-            }
-            (
-                first.local_latest(at.now).max(second.local_latest(at.now)),
-                words,
-            )
-        };
-        for known in [&one, &other] {
-            let end = void_end(at, rule.as_ref(), known.kept());
-            self.insert_void(at, name, (known.writer, known.version), (seen, end));
+        merge::compact(rule, at, [first, second], writers)
+    } else {
+        // Only a ban has no rule.
+        let mut words = SeriesWords::from_elem(0, ban::WORDS);
+        for series in [first, second] {
+            ban::merge(&mut words, at.now, series.words, series.offset);
         }
-        let foreign = Foreign {
-            writer,
-            version: cell::MOST_VERSION,
+        let latest = first.local_latest(at.now).max(second.local_latest(at.now));
+        (latest, words)
+    };
+    for input in &inputs {
+        let tombstone = Tombstone {
+            writer: input.writer,
+            version: input.version,
             seen,
-            is_full: rule.is_some_and(|rule| cell::is_full(&rule.algorithm)),
+            expiry: tombstone::expiry(at, rule.as_ref(), input.series()),
         };
-        self.insert_foreign(at.now, name, &foreign, (latest, 0), &words);
-        self.tally.folded = self.tally.folded.saturating_add(1);
-        true
+        tombstone::insert(shard, at.now, id, &tombstone);
     }
+    let header = SeriesHeader {
+        writer,
+        version: LAST_VERSION,
+        seen,
+        has_full_oldest_slice: rule.is_some_and(|it| cell::has_full_oldest_slice(&it.algorithm)),
+        latest,
+        offset: 0,
+    };
+    shard.insert_series(at.now, id, &header, &words);
+    shard.compactions = shard.compactions.saturating_add(1);
+    true
 }
 
-/// The number of what two series are folded into, the same in any order: their numbers mixed as `SplitMix64` does
-/// (Steele, Lea, Flood: Fast Splittable Pseudorandom Number Generators, 2014).
-fn folded([one, other]: [u64; 2]) -> u64 {
-    let mixed = mix(one.min(other)).wrapping_add(one.max(other));
-    mix(mixed).min(SEED.saturating_sub(1))
+/// The writer id of a compacted series: a hash of its inputs' ids, independent of their order and
+/// never [`SEED`].
+fn compacted_writer([first, second]: [u64; 2]) -> u64 {
+    let combined = split_mix(first.min(second)).wrapping_add(first.max(second));
+    split_mix(combined).min(SEED.saturating_sub(1))
 }
 
-const fn mix(number: u64) -> u64 {
+/// `SplitMix64` (Steele, Lea, Flood: Fast Splittable Pseudorandom Number Generators, 2014).
+const fn split_mix(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

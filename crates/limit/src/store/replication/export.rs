@@ -1,302 +1,230 @@
-//! What goes to other stores: the series of counters, and when they are sent.
+//! Turns the cells of a counter into the series that are sent to other stores.
 //!
-//! Knows nothing of links. Invariants: what is told of a counter sums up to its total; a counter is sent whole:
-//! first its own series, then the others, the voids last, so that nothing is counted less while they arrive: two series
-//! that were folded into one are void.
+//! The local series is not stored. It is computed here, as the total minus the foreign series, so
+//! the exported series always add up to the total.
+//!
+//! Invariant: a counter is exported in the order local series, foreign series, tombstones. A
+//! receiver thus gets a compacted series before the tombstones of its inputs, and never
+//! under-counts in between.
 
 use smallvec::SmallVec;
 
-use crate::store::{
-    SLOTS_PER_SHARD,
-    cell::{self, Identity, Part, Role},
-    handle::Handle,
-    replication::outbox::Look,
-    replication::total::FEW_SERIES,
-    shard::Shard,
-};
+use super::outbox::Work;
 use crate::{
     counter::merge,
     key::KeyHash,
     series::{Body, Counter, SEED, Series, SeriesRef, SeriesWords, Writer, Writers},
+    store::{
+        arena::Handle,
+        cell::{self, CounterId, Identity, Part, Role},
+        shard::{Shard, slot_bit},
+        table::{INLINE_CELLS, Table},
+    },
     units::Nanos,
 };
 
-/// Counters that one scan of a shard sends at least before it is put off.
-const LEAST_SCANNED: usize = 256;
+/// A scan of a shard is expensive, so it may export this many counters even if the caller asked
+/// for fewer.
+const MIN_SCAN_BATCH: usize = 256;
 
-/// Which counters are meant.
+/// Which counters to export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Which {
-    /// All of them.
+pub(super) enum Counters {
     All,
-    /// Those of which something was not sent.
+    /// Those with unsent changes.
     Unsent,
-    /// Those of which something was not sent that is replicated while it is counted.
+    /// Those with unsent changes and a window that is long enough to be replicated.
     Due,
-    /// Those that are to be sent at once.
+    /// Those that must be sent at once.
     Urgent,
 }
 
-/// Which series of a counter are meant.
+/// Which series of a counter to export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Whose {
-    /// Those of all writers.
-    Everyones,
-    /// What this store has counted itself.
-    Own,
+pub(super) enum Scope {
+    AllWriters,
+    LocalWriter,
 }
 
-impl Shard {
-    /// Whether the slot of a key is open.
-    #[inline]
-    pub(in crate::store) fn is_open(&self, key: KeyHash) -> bool {
-        self.open & slot_bit(key) != 0
-    }
-
-    /// The series of the counters of some slots. What was due to be sent still is.
-    pub(in crate::store) fn export(
-        &self,
-        now: Nanos,
-        slots: u64,
-        (which, whose): (Which, Whose),
-        out: &mut Vec<Series>,
-    ) {
-        let names = self.names_in(slots, which, usize::MAX);
-        for name in names {
-            self.export_one(now, name.0, &self.handles_of(name), whose, out);
+/// Exports the counters of the slots in `mask`, without marking them as sent.
+pub(super) fn slots(
+    shard: &Shard,
+    now: Nanos,
+    mask: u64,
+    (counters, scope): (Counters, Scope),
+    out: &mut Vec<Series>,
+) {
+    for id in scan(&shard.table, mask, counters, usize::MAX) {
+        let handles = shard.table.handles_of(id);
+        out.extend(local_series(shard, now, id.key, &handles));
+        if scope == Scope::AllWriters {
+            export_foreign(shard, now, id.key, &handles, out);
         }
     }
+}
 
-    /// Sends what is due, of about `most` counters; returns how many.
-    pub(in crate::store) fn send_due(
-        &mut self,
-        now: Nanos,
-        most: usize,
-        out: &mut Vec<Series>,
-    ) -> usize {
-        let mut sent = 0_usize;
-        while sent < most
-            && let Some(look) = self.outbox.pop(now)
+/// Exports about `most` due counters and marks them as sent. Returns their number.
+pub(super) fn take_due(shard: &mut Shard, now: Nanos, most: usize, out: &mut Vec<Series>) -> usize {
+    let mut sent = 0_usize;
+    while sent < most
+        && let Some(work) = shard.outbox.pop(now)
+    {
+        let batch = most.saturating_sub(sent).max(MIN_SCAN_BATCH);
+        let ids = match work {
+            Work::Key { hash } => due_with_hash(&shard.table, hash),
+            Work::ScanUrgent => scan(&shard.table, u64::MAX, Counters::Urgent, batch).into(),
+            Work::ScanDue => scan(&shard.table, u64::MAX, Counters::Due, batch).into(),
+        };
+        sent = sent.saturating_add(ids.len());
+        for id in &ids {
+            let handles = shard.table.handles_of(*id);
+            out.extend(local_series(shard, now, id.key, &handles));
+            export_foreign(shard, now, id.key, &handles, out);
+            for &handle in &handles {
+                if let Some(cell) = shard.table.cell_mut(handle) {
+                    cell::mark_sent(cell);
+                }
+            }
+        }
+        if ids.len() >= batch {
+            shard.outbox.requeue(work);
+        }
+    }
+    shard.outbox.signal_remaining();
+    sent
+}
+
+/// The due counters of the keys whose low half is `hash`.
+fn due_with_hash(table: &Table, hash: u64) -> SmallVec<[CounterId; 1]> {
+    let mut ids = SmallVec::new();
+    table.visit_hash(hash, |cell| {
+        if is_selected(cell, Counters::Due)
+            && let Some(id) = CounterId::of_cell(cell)
+            && !ids.contains(&id)
         {
-            let left = most.saturating_sub(sent).max(LEAST_SCANNED);
-            let names = match look {
-                Look::Named(low) => self.due_of_low(low),
-                Look::Urgent => self.names_in(u64::MAX, Which::Urgent, left).into(),
-                Look::All => self.names_in(u64::MAX, Which::Due, left).into(),
-            };
-            sent = sent.saturating_add(names.len());
-            for name in &names {
-                let handles = self.handles_of(*name);
-                self.export_one(now, name.0, &handles, Whose::Everyones, out);
-                self.set_sent(&handles);
-            }
-            if names.len() >= left {
-                self.outbox.put_back(look);
-            }
+            ids.push(id);
         }
-        self.outbox.signal();
-        sent
-    }
-
-    /// Forgets all cells of some slots; what is counted there from now on is of another writer.
-    pub(in crate::store) fn forget(&mut self, slots: u64) -> usize {
-        let (mut handles, mut held) = (Vec::new(), 0);
-        for (handle, cell) in self.cells() {
-            let bit = cell::key_of(cell).map_or(0, slot_bit);
-            if slots & bit != 0 {
-                handles.push(handle);
-                held |= bit;
-            }
-        }
-        let forgotten = handles.len();
-        self.remove_cells(handles);
-        // Of the others nothing that counts was ever sent.
-        self.raise_epochs(held);
-        if forgotten > 0 {
-            self.trim();
-        }
-        forgotten
-    }
-
-    fn due_of_low(&self, low: u64) -> SmallVec<[(KeyHash, Identity); 1]> {
-        let mut names = SmallVec::new();
-        self.each_cell_of_low(low, |_, cell| {
-            if is_wanted(cell, Which::Due)
-                && let Some(name) = name_of(cell)
-                && !names.contains(&name)
-            {
-                names.push(name);
-            }
-        });
-        names
-    }
-
-    /// The counters of some slots that are wanted, each once, at most about `most`.
-    fn names_in(&self, slots: u64, which: Which, most: usize) -> Vec<(KeyHash, Identity)> {
-        let wanted = self
-            .cells()
-            .filter(|(_, cell)| is_in(cell, slots) && is_wanted(cell, which));
-        let names = wanted.filter_map(|(_, cell)| name_of(cell));
-        let mut names: Vec<_> = names.take(most).collect();
-        names.sort_unstable();
-        names.dedup();
-        names
-    }
-
-    fn export_one(
-        &self,
-        now: Nanos,
-        key: KeyHash,
-        handles: &[Handle],
-        whose: Whose,
-        out: &mut Vec<Series>,
-    ) {
-        self.tell_own(now, key, handles, out);
-        if whose == Whose::Everyones {
-            self.tell_others(now, key, handles, out);
-        }
-    }
-
-    /// All series of a counter are sent.
-    fn set_sent(&mut self, handles: &[Handle]) {
-        for &handle in handles {
-            if let Some(cell) = self.cell_mut(handle) {
-                match cell::role(cell) {
-                    Role::Total => cell::set_sent(cell),
-                    Role::Foreign | Role::Void => cell::unmark(cell),
-                }
-            }
-        }
-    }
-
-    fn tell_own(&self, now: Nanos, key: KeyHash, handles: &[Handle], out: &mut Vec<Series>) {
-        let cells = || handles.iter().filter_map(|handle| self.cell(*handle));
-        let Some(total) = cells().find(|cell| cell::role(cell) == Role::Total) else {
-            return;
-        };
-        let (Some(held), Some(counter)) = (cell::held(total), counter_of(total)) else {
-            return;
-        };
-        let at = self.moment(now);
-        let words = match cell::rule_of(total) {
-            Some(rule) => {
-                let foreign: SmallVec<[SeriesRef<'_>; FEW_SERIES]> = cells()
-                    .filter(|cell| cell::role(cell) == Role::Foreign)
-                    .filter_map(cell::kept)
-                    .collect();
-                let is_void = |cell: &&[u64]| cell::role(cell) == Role::Void;
-                let void = cells().filter(is_void).map(cell::writer);
-                let void: SmallVec<[u64; 2]> = void.collect();
-                let own = self.writer_of(key);
-                let writers = Writers {
-                    own,
-                    tombstoned: &void,
-                    was_tombstoned: &void,
-                };
-                merge::local_series(&rule, held, at, &foreign, writers)
-            }
-            // Bans are never mixed.
-            None => SeriesWords::from_slice(held.words),
-        };
-        out.push(Series {
-            key,
-            counter,
-            writer: Writer::new(self.writer_of(key)),
-            version: cell::version(total),
-            clock: now.as_nanos(),
-            body: Body::Counts {
-                seen: held.seen,
-                latest: held.latest,
-                words,
-            },
-        });
-    }
-
-    fn tell_others(&self, now: Nanos, key: KeyHash, handles: &[Handle], out: &mut Vec<Series>) {
-        let cells = || handles.iter().filter_map(|handle| self.cell(*handle));
-        let has_total = cells().any(|cell| cell::role(cell) == Role::Total);
-        let own = self.writer_of(key);
-        for wanted in [Role::Foreign, Role::Void] {
-            for cell in cells().filter(|cell| cell::role(cell) == wanted) {
-                let writer = cell::writer(cell);
-                if writer == SEED || (writer == own && has_total) {
-                    continue;
-                }
-                let Some(counter) = counter_of(cell) else {
-                    continue;
-                };
-                let (clock, body) = match cell::kept(cell).filter(|_| wanted == Role::Foreign) {
-                    Some(kept) => (
-                        now.as_nanos().wrapping_sub(kept.offset),
-                        Body::Counts {
-                            seen: cell::seen(cell),
-                            latest: kept.latest,
-                            words: told_words(cell, kept.words),
-                        },
-                    ),
-                    None => (now.as_nanos(), Body::Void),
-                };
-                out.push(Series {
-                    key,
-                    counter,
-                    writer: Writer::new(writer),
-                    version: cell::version(cell),
-                    clock,
-                    body,
-                });
-            }
-        }
-    }
+    });
+    ids
 }
 
-/// The words of a series without those that its cell has to spare.
-fn told_words(cell: &[u64], words: &[u64]) -> SeriesWords {
-    let in_use = cell::rule_of(cell).map_or(words.len(), |rule| merge::words_in_use(&rule, words));
-    SeriesWords::from_slice(words.get(..in_use).unwrap_or(words))
+/// The distinct counters of the first `most` selected cells in the slots of `mask`.
+fn scan(table: &Table, mask: u64, counters: Counters, most: usize) -> Vec<CounterId> {
+    let in_slots = |cell: &[u64]| cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
+    let selected = table
+        .cells()
+        .filter(|(_, cell)| in_slots(cell) && is_selected(cell, counters));
+    let ids = selected.filter_map(|(_, cell)| CounterId::of_cell(cell));
+    let mut ids: Vec<_> = ids.take(most).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
 }
 
-fn counter_of(cell: &[u64]) -> Option<Counter> {
-    let part = Identity::of_cell(cell)?.part();
-    if part == Part::Ban {
-        return Some(Counter::Ban);
-    }
-    let algorithm = cell::rule_of(cell)?.algorithm;
-    Some(match part {
-        Part::Failures => Counter::Failures(algorithm),
-        Part::Charges | Part::Ban => Counter::Charges(algorithm),
-    })
-}
-
-fn name_of(cell: &[u64]) -> Option<(KeyHash, Identity)> {
-    Some((cell::key_of(cell)?, Identity::of_cell(cell)?))
-}
-
-fn is_wanted(cell: &[u64], which: Which) -> bool {
-    let is_unsent = match cell::role(cell) {
-        Role::Total => cell::unsent(cell) > 0,
-        Role::Foreign | Role::Void => cell::is_marked(cell),
-    };
-    match which {
-        Which::All => true,
-        Which::Unsent => is_unsent,
-        Which::Due => is_unsent && is_replicated(cell),
-        Which::Urgent => match cell::role(cell) {
+fn is_selected(cell: &[u64], counters: Counters) -> bool {
+    let is_due =
+        || cell::is_unsent(cell) && Identity::of_cell(cell).is_some_and(Identity::is_replicated);
+    match counters {
+        Counters::All => true,
+        Counters::Unsent => cell::is_unsent(cell),
+        Counters::Due => is_due(),
+        Counters::Urgent => match cell::role(cell) {
             Role::Total => cell::is_urgent(cell),
-            Role::Void => is_unsent && is_replicated(cell),
+            Role::Tombstone => is_due(),
             Role::Foreign => false,
         },
     }
 }
 
-fn is_replicated(cell: &[u64]) -> bool {
-    Identity::of_cell(cell).is_some_and(Identity::is_replicated)
+/// This store's series of the counter whose cells are `handles`, or `None` if it has no total.
+fn local_series(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) -> Option<Series> {
+    let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
+    let total = cells().find(|cell| cell::role(cell) == Role::Total)?;
+    let (state, counter) = (cell::read(total)?, counter_of(total)?);
+    let local = shard.local_writer(key);
+    let words = match cell::rule_of(total) {
+        Some(rule) => {
+            let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
+                cells().filter_map(cell::foreign_series).collect();
+            let tombstones = cells().filter(|cell| cell::role(cell) == Role::Tombstone);
+            let deleted: SmallVec<[u64; 2]> = tombstones.map(cell::writer).collect();
+            let writers = Writers {
+                own: local,
+                tombstoned: &deleted,
+                was_tombstoned: &deleted,
+            };
+            merge::local_series(&rule, state, shard.moment(now), &foreign, writers)
+        }
+        // Foreign series are never added to the total of a ban, so there is nothing to subtract.
+        None => SeriesWords::from_slice(state.words),
+    };
+    Some(Series {
+        key,
+        counter,
+        writer: Writer::new(local),
+        version: cell::version(total),
+        clock: now.as_nanos(),
+        body: Body::Counts {
+            seen: state.seen,
+            latest: state.latest,
+            words,
+        },
+    })
 }
 
-fn is_in(cell: &[u64], slots: u64) -> bool {
-    cell::key_of(cell).is_some_and(|key| slots & slot_bit(key) != 0)
+/// Exports the foreign series and then the tombstones among `handles`.
+fn export_foreign(
+    shard: &Shard,
+    now: Nanos,
+    key: KeyHash,
+    handles: &[Handle],
+    out: &mut Vec<Series>,
+) {
+    let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
+    let has_total = cells().any(|cell| cell::role(cell) == Role::Total);
+    let local = shard.local_writer(key);
+    for role in [Role::Foreign, Role::Tombstone] {
+        for cell in cells().filter(|cell| cell::role(cell) == role) {
+            let writer = cell::writer(cell);
+            // A seed is another store's count, and a total supersedes the local writer's tombstone.
+            if writer == SEED || (writer == local && has_total) {
+                continue;
+            }
+            let Some(counter) = counter_of(cell) else {
+                continue;
+            };
+            let (clock, body) = match cell::foreign_series(cell) {
+                Some(series) => (
+                    now.as_nanos().wrapping_sub(series.offset),
+                    Body::Counts {
+                        seen: cell::seen(cell),
+                        latest: series.latest,
+                        words: without_padding(cell, series.words),
+                    },
+                ),
+                None => (now.as_nanos(), Body::Void),
+            };
+            out.push(Series {
+                key,
+                counter,
+                writer: Writer::new(writer),
+                version: cell::version(cell),
+                clock,
+                body,
+            });
+        }
+    }
 }
 
-fn slot_bit(key: KeyHash) -> u64 {
-    let at = key.slot().index() % SLOTS_PER_SHARD;
-    1_u64.unbounded_shl(u32::try_from(at).unwrap_or(0))
+fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {
+    let in_use = cell::rule_of(cell).map_or(words.len(), |rule| merge::words_in_use(&rule, words));
+    SeriesWords::from_slice(words.get(..in_use).unwrap_or(words))
+}
+
+fn counter_of(cell: &[u64]) -> Option<Counter> {
+    Some(match Identity::of_cell(cell)?.part() {
+        Part::Charges => Counter::Charges(cell::rule_of(cell)?.algorithm),
+        Part::Failures => Counter::Failures(cell::rule_of(cell)?.algorithm),
+        Part::Ban => Counter::Ban,
+    })
 }

@@ -1,290 +1,301 @@
-//! What comes from other stores: a series is kept if it is newer than what is held of its writer, and put into
-//! the total in place of that.
+//! Merges a series or a tombstone that another store has sent.
 //!
-//! Knows nothing of links. Invariants: any order and any repetition give the same state; whatever a series says,
-//! nothing panics; at most [`MAX_SERIES`] or [`MAX_COPIED`] cells of a counter are series, [`MAX_VOIDS`] voids.
-
-mod incoming;
+//! The shard keeps the highest version from each writer. A newer series replaces the stored one,
+//! and the counter's total, if it has one, changes by the difference between the two. An owner also
+//! passes the series on to its followers.
+//!
+//! Invariants: merging is idempotent and commutative, so duplicated or reordered updates give the
+//! same state. A peer's data is validated and cannot cause a panic. `compact` and `tombstone` bound
+//! the number of cells in a counter.
 
 use smallvec::SmallVec;
 
-use self::incoming::Incoming;
-use crate::store::{
-    ban,
-    cell::{self, Identity, Part, Role, Urge},
-    decide::is_of_entries,
-    handle::Handle,
-    replication::total::ring_words,
-    shard::Shard,
-};
+use super::{compact, outbox::Urgency, tombstone};
 use crate::{
     counter::{Moment, merge},
-    key::KeyHash,
-    rule::Rule,
-    series::{Merged, SEED, Series, SeriesRef, SeriesWords, Writers},
+    rule::{Algorithm, MAX_SLICES, Rule},
+    series::{Body, Counter, LAST_VERSION, Merged, SEED, Series, SeriesRef, Writers, clock_offset},
+    store::{
+        ban,
+        cell::{self, CounterId, Identity, Part, Role, SeriesHeader, Snapshot, Tombstone},
+        shard::Shard,
+        table::Table,
+    },
     units::Nanos,
 };
 
-/// What is held of the writer of a series.
-pub(super) struct Known {
-    role: Role,
-    pub(super) writer: u64,
-    pub(super) version: u64,
-    latest: Nanos,
-    offset: u64,
-    words: SeriesWords,
+/// Stores a received series if it is newer than the stored one of the same writer.
+pub(super) fn merge(shard: &mut Shard, now: Nanos, series: &Series) -> Merged {
+    let Some(incoming) = Incoming::validate(now, series) else {
+        return refuse(shard);
+    };
+    let (at, id, writer) = (shard.moment(now), incoming.id, incoming.header.writer);
+    if writer == shard.local_writer(id.key) {
+        return merge_local_writer(shard, at, &incoming);
+    }
+    let stored = shard.table.writer_cell(id, writer).map(Snapshot::of);
+    let stored = stored.as_ref();
+    if stored.is_some_and(|stored| !incoming.is_newer_than(stored)) {
+        return Merged::Known;
+    }
+    let old = stored.and_then(Snapshot::series);
+    let adds_series = !incoming.is_tombstone() && old.is_none();
+    if adds_series && !compact::make_room_for_series(shard, at, id) {
+        return refuse(shard);
+    }
+    update_total(shard, at, &incoming, old);
+    if let Some(words) = incoming.words {
+        store_series(shard, now, &incoming, words);
+    } else {
+        let tombstone = incoming.tombstone(at, incoming.header.version, old);
+        tombstone::insert(shard, now, id, &tombstone);
+    }
+    shard.note_write(now, id.key);
+    Merged::Taken
 }
 
-impl Known {
-    fn of(cell: &[u64]) -> Self {
-        let role = cell::role(cell);
-        let kept = cell::kept(cell).filter(|_| role == Role::Foreign);
-        Self {
-            role,
-            writer: cell::writer(cell),
-            version: cell::version(cell),
-            latest: kept.map_or(Nanos::ZERO, |kept| kept.latest),
-            offset: kept.map_or(0, |kept| kept.offset),
-            words: kept.map_or_else(SeriesWords::new, |kept| SeriesWords::from_slice(kept.words)),
-        }
-    }
-
-    pub(super) fn kept(&self) -> Option<SeriesRef<'_>> {
-        (self.role == Role::Foreign).then_some(SeriesRef {
-            writer: self.writer,
-            latest: self.latest,
-            offset: self.offset,
-            words: &self.words,
-        })
-    }
+const fn refuse(shard: &mut Shard) -> Merged {
+    shard.refused_series = shard.refused_series.saturating_add(1);
+    Merged::Refused
 }
 
-impl Shard {
-    /// Takes a series over, if it is newer than what is held of its writer.
-    pub(in crate::store) fn merge(&mut self, now: Nanos, series: &Series) -> Merged {
-        let Some(incoming) = Incoming::of(now, series) else {
-            return self.refuse();
-        };
-        if incoming.foreign.writer == self.writer_of(series.key) {
-            return self.merge_own(now, &incoming);
-        }
-        let known = self.known(incoming.name, incoming.foreign.writer);
-        // A void is of a series as it stood at its version, so it comes after that.
-        let rank = |version, is_void: bool| (version, is_void);
-        let is_known = known.as_ref().is_some_and(|known| {
-            let held = rank(known.version, known.role == Role::Void);
-            rank(incoming.foreign.version, incoming.words.is_none()) <= held
-        });
-        if is_known {
-            return Merged::Known;
-        }
-        let at = self.moment(now);
-        let is_new = known.as_ref().is_none_or(|known| known.role == Role::Void);
-        if incoming.words.is_some() && is_new && !self.make_place(at, incoming.name) {
-            return self.refuse();
-        }
-        self.mix_in(at, &incoming, known.as_ref().and_then(Known::kept));
-        self.keep(at, &incoming, known.as_ref());
-        self.note_write(now, series.key);
-        Merged::Taken
+/// Handles an update to this store's own series.
+///
+/// A copy of the series is ignored, because the total is at least as new. A tombstone means that
+/// another store has reset or compacted the series. It deletes the total unless the total has been
+/// written since.
+fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) -> Merged {
+    if !incoming.is_tombstone() {
+        return Merged::Own;
     }
-
-    fn refuse(&mut self) -> Merged {
-        self.tally.refused = self.tally.refused.saturating_add(1);
-        Merged::Refused
-    }
-
-    /// Another has declared what this store counted as void: it is, unless there is more of it by now.
-    fn merge_own(&mut self, now: Nanos, incoming: &Incoming<'_>) -> Merged {
-        if incoming.words.is_some() {
-            return Merged::Own;
-        }
-        let (key, identity) = incoming.name;
-        let version = self.find(key, identity).map(cell::version);
-        if version.is_none_or(|version| version > incoming.foreign.version) {
-            return Merged::Own;
-        }
-        let version = version.unwrap_or(0);
-        let at = self.moment(now);
-        self.remove_one(key, identity);
-        let own = (incoming.foreign.writer, version);
-        let end = void_end(at, incoming.rule.as_ref(), None);
-        self.insert_void(at, incoming.name, own, (incoming.foreign.seen, end));
-        self.note_write(now, key);
-        Merged::Taken
-    }
-
-    /// Puts what is new of a series into the total, if there is one, in place of what was held.
-    fn mix_in(&mut self, at: Moment, incoming: &Incoming<'_>, old: Option<SeriesRef<'_>>) {
-        let (key, identity) = incoming.name;
-        // Bans are never mixed: each says until when it holds.
-        if identity.part() == Part::Ban {
-            return;
-        }
-        let new = incoming.kept();
-        let Some(total) = self.find(key, identity) else {
-            return;
-        };
-        let Some(rule) = cell::rule_of(total) else {
-            return;
-        };
-        let others = self.others_of(incoming.name, incoming.foreign.writer);
-        let others: SmallVec<[SeriesRef<'_>; 2]> = others.iter().filter_map(Known::kept).collect();
-        if is_of_entries(&rule) {
-            let words = words_for_mix(total, &rule, at, &others, (old, new));
-            self.lengthen_to(at, incoming.name, words);
-        }
-        let own = self.writer_of(key);
-        let mut void = self.void_of(incoming.name);
-        // Those count again: there is a total, and what is there of the incoming one's writer goes.
-        void.retain(|writer| *writer != own);
-        let was_void = void.clone();
-        void.retain(|writer| *writer != incoming.foreign.writer);
-        if new.is_none() {
-            void.push(incoming.foreign.writer);
-        }
-        let writers = Writers {
-            own,
-            tombstoned: &void,
-            was_tombstoned: &was_void,
-        };
-        let Some(total) = self.find_mut(key, identity) else {
-            return;
-        };
-        let has_its_numbers = cell::mix(total, |held| {
-            merge::replace(&rule, held, at, &others, (old, new), writers)
-        });
-        if has_its_numbers {
-            cell::set_seen(total, incoming.foreign.seen);
-        }
-        cell::mark(total);
-    }
-
-    /// Keeps a series or a void in place of what was held of its writer.
-    fn keep(&mut self, at: Moment, incoming: &Incoming<'_>, known: Option<&Known>) {
-        let (name, foreign) = (incoming.name, incoming.foreign);
-        let is_open = self.is_open(name.0);
-        let Some(words) = incoming.words else {
-            let end = void_end(at, incoming.rule.as_ref(), known.and_then(Known::kept));
-            let of = (foreign.writer, foreign.version);
-            self.insert_void(at, name, of, (foreign.seen, end));
-            return;
-        };
-        let latest = (incoming.latest, incoming.offset);
-        let own_words = incoming.own_words(words);
-        let in_place = self.handle_of(name, foreign.writer).filter(|handle| {
-            let length = cell::length(own_words.saturating_add(1));
-            let cell = self.cell(*handle).unwrap_or_default();
-            cell::role(cell) == Role::Foreign && cell.len() == length
-        });
-        let fill = |cell: &mut [u64]| {
-            cell::start_foreign(cell, name, &foreign, latest);
-            let own = cell.get_mut(cell::HEADER_WORDS.saturating_add(1)..);
-            if let Some(own) = own.and_then(|own| own.get_mut(..words.len())) {
-                own.copy_from_slice(words);
-            }
-            if is_open {
-                cell::mark(cell);
-            }
-        };
-        let was_marked = self.is_any_marked(name);
-        if let Some(cell) = in_place.and_then(|handle| self.cell_mut(handle)) {
-            fill(cell);
-        } else {
-            self.remove_series(name, foreign.writer);
-            self.insert_other(at.now, name.0, own_words.saturating_add(1), fill);
-        }
-        if is_open && !was_marked {
-            self.note_passed_on(at.now, name, Urge::Due);
-        }
-    }
-
-    pub(super) fn known(&self, name: (KeyHash, Identity), writer: u64) -> Option<Known> {
-        let cell = self.cell(self.handle_of(name, writer)?)?;
-        Some(Known::of(cell))
-    }
-
-    /// The series of all other writers of a counter.
-    fn others_of(&self, name: (KeyHash, Identity), writer: u64) -> SmallVec<[Known; 1]> {
-        let mut others = SmallVec::new();
-        self.each_cell_of_counter(name, |_, cell| {
-            if cell::role(cell) == Role::Foreign && cell::writer(cell) != writer {
-                others.push(Known::of(cell));
-            }
-        });
-        others
-    }
-
-    /// Where the series or the void of a writer lies.
-    pub(in crate::store) fn handle_of(
-        &self,
-        name: (KeyHash, Identity),
-        writer: u64,
-    ) -> Option<Handle> {
-        let mut found = None;
-        self.each_cell_of_counter(name, |handle, cell| {
-            if cell::role(cell) != Role::Total && cell::writer(cell) == writer {
-                found = Some(handle);
-            }
-        });
-        found
-    }
-
-    /// Removes what is held of a writer's series.
-    pub(in crate::store) fn remove_series(&mut self, name: (KeyHash, Identity), writer: u64) {
-        if let Some(handle) = self.handle_of(name, writer) {
-            self.remove_cell(handle);
-        }
-    }
+    let version = shard.table.total(incoming.id).map(cell::version);
+    let Some(version) = version.filter(|version| *version <= incoming.header.version) else {
+        return Merged::Own;
+    };
+    shard.table.remove_total(incoming.id);
+    // The stored tombstone takes the total's version. The peer's may be higher, and would then
+    // delete this store's future writes too.
+    let tombstone = incoming.tombstone(at, version, None);
+    tombstone::insert(shard, at.now, incoming.id, &tombstone);
+    shard.note_write(at.now, incoming.id.key);
+    Merged::Taken
 }
 
-/// Of entries nothing is told of other writers.
-const NOBODY: Writers<'_> = Writers {
-    own: SEED,
-    tombstoned: &[],
-    was_tombstoned: &[],
-};
+/// Replaces the writer's contribution to the total, `old`, with the incoming one. Does nothing if
+/// the counter has no total.
+fn update_total(
+    shard: &mut Shard,
+    at: Moment,
+    incoming: &Incoming<'_>,
+    old: Option<SeriesRef<'_>>,
+) {
+    let (id, writer) = (incoming.id, incoming.header.writer);
+    // The series of a ban stay separate; `ban::of_key` combines them when the ban is read.
+    if id.identity.part() == Part::Ban {
+        return;
+    }
+    let Some(total) = shard.table.total(id) else {
+        return;
+    };
+    let Some(rule) = cell::rule_of(total) else {
+        return;
+    };
+    let new = incoming.series();
+    let others = series_except(&shard.table, id, writer);
+    let others: SmallVec<[SeriesRef<'_>; 2]> = others.iter().filter_map(Snapshot::series).collect();
+    if cell::uses_ring(&rule) {
+        let words = ring_words_needed(total, &rule, at, &others, (old, new));
+        shard.grow_ring(at.now, id, words);
+    }
 
-/// Words of a ring that holds what a total will be with a series in place of an older one: what is missing from
-/// a series by what was taken back here has an entry too.
-fn words_for_mix(
+    // The local writer is live despite any tombstone, because its total is newer.
+    let local = shard.local_writer(id.key);
+    let mut deleted_before = shard.table.deleted_writers(id);
+    deleted_before.retain(|deleted| *deleted != local);
+    let mut deleted_after = deleted_before.clone();
+    deleted_after.retain(|deleted| *deleted != writer);
+    if incoming.is_tombstone() {
+        deleted_after.push(writer);
+    }
+    let writers = Writers {
+        own: local,
+        tombstoned: &deleted_after,
+        was_tombstoned: &deleted_before,
+    };
+
+    let Some(total) = shard.table.total_mut(id) else {
+        return;
+    };
+    // A bucket adopts the rate and capacity of a series that was charged more recently.
+    let adopted_parameters = cell::write_unversioned(total, |state| {
+        merge::replace(&rule, state, at, &others, (old, new), writers)
+    });
+    if adopted_parameters {
+        cell::set_seen(total, incoming.header.seen);
+    }
+    cell::set_includes_foreign(total);
+}
+
+/// Copies of a counter's foreign series, except that of `writer`.
+fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[Snapshot; 1]> {
+    let mut others = SmallVec::new();
+    table.visit_counter(id, |_, cell| {
+        if cell::role(cell) == Role::Foreign && cell::writer(cell) != writer {
+            others.push(Snapshot::of(cell));
+        }
+    });
+    others
+}
+
+/// The words that a total's ring needs once `new` has replaced `old`.
+fn ring_words_needed(
     total: &[u64],
     rule: &Rule,
     at: Moment,
     others: &[SeriesRef<'_>],
     (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) -> usize {
-    let Some(held) = cell::held(total) else {
+    /// Only buckets use the writer ids.
+    const UNUSED: Writers<'_> = Writers {
+        own: SEED,
+        tombstoned: &[],
+        was_tombstoned: &[],
+    };
+    let Some(state) = cell::read(total) else {
         return 0;
     };
     let mut series: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(old).collect();
     let all: SmallVec<[SeriesRef<'_>; 4]> = series.iter().copied().chain(new).collect();
-    let most = merge::words_needed(rule, Some(held.words), &all);
-    if most <= held.words.len() {
-        return most;
+    let upper_bound = merge::words_needed(rule, Some(state.words), &all);
+    if upper_bound <= state.words.len() {
+        return upper_bound;
     }
-    let own = merge::local_series(rule, held, at, &series, NOBODY);
+    // That bound counts foreign entries twice, so compute the local series before growing. It also
+    // has an entry for each foreign charge that this store has refunded.
+    let local = merge::local_series(rule, state, at, &series, UNUSED);
     series.truncate(others.len());
     series.extend(new);
-    ring_words(merge::words_needed(rule, Some(&own), &series))
+    cell::round_up_ring(merge::words_needed(rule, Some(&local), &series))
 }
 
-/// When a void may be forgotten: no copy of what it is of counts any more by then.
-pub(in crate::store) fn void_end(
-    at: Moment,
-    rule: Option<&Rule>,
-    kept: Option<SeriesRef<'_>>,
-) -> Nanos {
-    let Some(rule) = rule else {
-        let end = at.now.saturating_add(VOID_OF_BAN);
-        return kept.map_or(end, |kept| end.max(ban::ends_at(kept.words, kept.offset)));
+/// Stores a series in place of its writer's previous series or tombstone.
+fn store_series(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
+    let (id, header) = (incoming.id, &incoming.header);
+    let length = cell::foreign_length(match &incoming.rule {
+        Some(rule) if cell::uses_ring(rule) => cell::round_up_ring(words.len()),
+        _ => words.len(),
+    });
+    let is_owner = shard.is_open(id.key);
+    let init = |cell: &mut [u64]| {
+        cell::init_foreign(cell, id, header, words);
+        if is_owner {
+            cell::mark_unsent(cell);
+        }
     };
-    let window = rule.window().span();
-    // A slice is at most a window.
-    let longest = window.saturating_add(window).max(rule.algorithm.refill());
-    let end = at.now.saturating_add(longest);
-    kept.map_or(end, |kept| end.max(merge::expires_at(rule, at, kept)))
+    let was_queued = shard.table.has_unsent_foreign(id);
+    let stored = shard.table.writer_handle(id, header.writer);
+    match stored.and_then(|handle| shard.table.cell_mut(handle)) {
+        Some(cell) if cell::role(cell) == Role::Foreign && cell.len() == length => init(cell),
+        _ => {
+            shard.table.remove_writer(id, header.writer);
+            shard.insert_cell(now, id.key, length, init);
+        }
+    }
+    if is_owner && !was_queued {
+        shard.schedule_if_replicated(now, id, Urgency::Due);
+    }
 }
 
-/// How long it is known that a ban was lifted.
-const VOID_OF_BAN: Nanos = Nanos::from_millis(3_600_000);
+/// A received series or tombstone that has passed validation.
+struct Incoming<'a> {
+    id: CounterId,
+    /// `None` for a ban.
+    rule: Option<Rule>,
+    header: SeriesHeader,
+    /// `None` for a tombstone.
+    words: Option<&'a [u64]>,
+}
+
+impl<'a> Incoming<'a> {
+    /// Returns `None` if the slice count, words, writer or version are invalid.
+    fn validate(now: Nanos, series: &'a Series) -> Option<Self> {
+        let (part, algorithm) = match series.counter {
+            Counter::Charges(algorithm) => (Part::Charges, Some(algorithm)),
+            Counter::Failures(algorithm) => (Part::Failures, Some(algorithm)),
+            Counter::Ban => (Part::Ban, None),
+        };
+        if let Some(Algorithm::SlidingWindow(window)) = algorithm
+            && !(1..=MAX_SLICES).contains(&window.slices)
+        {
+            return None;
+        }
+        let (seen, latest, words) = match &series.body {
+            Body::Counts {
+                seen,
+                latest,
+                words,
+            } => (*seen, *latest, Some(words.as_slice())),
+            Body::Void => (0, Nanos::ZERO, None),
+        };
+        let rule = algorithm.map(|algorithm| Rule {
+            ceiling: seen,
+            ..Rule::new(algorithm)
+        });
+        let are_valid = |words: &[u64]| {
+            words.len() <= cell::MAX_RING_WORDS
+                && match &rule {
+                    Some(rule) => merge::is_valid(rule, words),
+                    None => ban::is_valid(words),
+                }
+        };
+        let writer = series.writer.number();
+        if writer == SEED || series.version > LAST_VERSION || !words.is_none_or(are_valid) {
+            return None;
+        }
+        Some(Self {
+            id: CounterId {
+                key: series.key,
+                identity: algorithm.map_or(Identity::BAN, |it| Identity::of(&it, part)),
+            },
+            rule,
+            header: SeriesHeader {
+                writer,
+                version: series.version,
+                seen,
+                has_full_oldest_slice: algorithm.as_ref().is_some_and(cell::has_full_oldest_slice),
+                latest,
+                offset: clock_offset(now, series.clock, latest),
+            },
+            words,
+        })
+    }
+
+    const fn is_tombstone(&self) -> bool {
+        self.words.is_none()
+    }
+
+    /// At equal versions a tombstone wins, because it deletes the series as of that version.
+    fn is_newer_than(&self, stored: &Snapshot) -> bool {
+        (self.header.version, self.is_tombstone())
+            > (stored.version, stored.role == Role::Tombstone)
+    }
+
+    fn series(&self) -> Option<SeriesRef<'a>> {
+        Some(SeriesRef {
+            writer: self.header.writer,
+            latest: self.header.latest,
+            offset: self.header.offset,
+            words: self.words?,
+        })
+    }
+
+    /// The tombstone to store. `deleted` is the series that it replaces, if known.
+    fn tombstone(&self, at: Moment, version: u64, deleted: Option<SeriesRef<'_>>) -> Tombstone {
+        Tombstone {
+            writer: self.header.writer,
+            version,
+            seen: self.header.seen,
+            expiry: tombstone::expiry(at, self.rule.as_ref(), deleted),
+        }
+    }
+}

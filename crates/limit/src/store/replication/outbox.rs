@@ -1,58 +1,120 @@
-//! What of a shard is to be sent: the counters that were written, and those that are sent at once.
-//! When the oldest write is due, all are sent, so that one visit to the shard serves many counters.
+//! Decides when a changed counter is replicated, and queues it until then.
 //!
-//! Names keys by their low half; a cell says itself how much of it is unsent, so that a name too many costs a
-//! look and a forgotten one nothing but a scan. Knows nothing of cells or locks. Invariant: each list is at most
-//! one in [`LIST_SHARE`] of the cells; above that the shard is scanned instead, which then costs no more.
+//! A write makes a counter *due* within [`SEND_AFTER`], or *urgent* once its unsent units reach
+//! 1/32 of its limit. When a shard's oldest write is due, all its changed counters are sent, so one
+//! visit to the shard serves many. [`Signals`] lets the sender find such shards without locking them.
+//!
+//! The queues are only hints, since each cell records whether it is unsent. A duplicate entry costs
+//! one lookup, and an entry that does not fit causes a scan of the shard.
+//!
+//! Invariant: a queue has at most one entry for every [`CELLS_PER_ENTRY`] cells, or
+//! [`MIN_QUEUE_LIMIT`] entries in a small shard. Beyond that, a scan is no more expensive.
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use crate::store::{SEND_AFTER, SHARD_COUNT, cell::Urge};
-use crate::units::Nanos;
+use crate::{
+    store::SHARD_COUNT,
+    units::{Nanos, Window},
+};
 
+/// The longest time from a charge until it is due to be sent.
+pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
+/// Counters with a shorter window are not replicated, because they would expire before a replica
+/// is useful. They are still handed off.
+pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
+
+/// A counter is urgent when its unsent units reach its limit divided by this.
+const URGENT_DIVISOR: u64 = 32;
 /// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
 const DEADLINE_STEP_NANOS: u64 = 25_000_000;
-/// A list names at most one in so many cells.
-const LIST_SHARE: usize = 8;
-/// The least that a list has room for.
-const MIN_LIST: usize = 32;
-/// A list grows by one in so many of its entries.
-const GROWTH_SHARE: usize = 4;
-/// Shards in a word of signals.
-const BITS: usize = 64;
-const WORDS: usize = SHARD_COUNT / BITS;
+const CELLS_PER_ENTRY: usize = 8;
+const MIN_QUEUE_LIMIT: usize = 32;
+/// A full queue grows by its length divided by this.
+const GROWTH_DIVISOR: usize = 4;
+const SHARDS_PER_WORD: usize = 64;
+const BITSET_WORDS: usize = SHARD_COUNT / SHARDS_PER_WORD;
 
-/// The lists of a shard.
+/// Which queue a counter must join after a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) enum Urgency {
+    /// Neither: it is already queued, or it is not replicated.
+    None,
+    Due,
+    Urgent,
+}
+
+impl Urgency {
+    /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only
+    /// the first write and the one that crosses the threshold need to queue the counter.
+    #[inline]
+    pub(in crate::store) fn after_write(window: u64, limit: u64, before: u64, after: u64) -> Self {
+        let threshold = urgent_threshold(limit);
+        if before > 0 && (before >= threshold || after < threshold) {
+            return Self::None;
+        }
+        if !is_replicated(window) {
+            return Self::None;
+        }
+        if after >= threshold {
+            Self::Urgent
+        } else {
+            Self::Due
+        }
+    }
+}
+
+#[inline]
+pub(in crate::store) const fn urgent_threshold(limit: u64) -> u64 {
+    let units = limit / URGENT_DIVISOR;
+    if units == 0 { 1 } else { units }
+}
+
+/// Whether a cell with this window word is replicated. Values below the shortest window encode
+/// bans and calendar windows, which always are.
+#[inline]
+pub(in crate::store) const fn is_replicated(window: u64) -> bool {
+    window < Window::MIN.as_nanos() || window >= MIN_REPLICATED_WINDOW.as_nanos()
+}
+
+/// One shard's queues of changed keys. An entry is the low half of a key, its hash in the table.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Outbox {
     due: Vec<u64>,
     /// When the oldest write must be sent.
     due_at: Nanos,
     urgent: Vec<u64>,
-    /// Whether counters are due that the list had no room for.
-    is_due_overfull: bool,
-    /// Whether counters are urgent that the list had no room for.
-    is_urgent_overfull: bool,
-    /// Of the store: `None` of a shard alone.
+    /// A key did not fit into `due`, so the shard must be scanned.
+    due_overflowed: bool,
+    /// The same for `urgent`.
+    urgent_overflowed: bool,
+    /// The store's signals and this shard's number. `None` for a shard without a store.
     signals: Option<(Arc<Signals>, usize)>,
 }
 
-/// What is to be looked at next.
+/// What limits the growth of a queue.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::store) struct QueueBounds {
+    /// The number of cells in the shard.
+    pub(in crate::store) cells: usize,
+    /// The unused part of the shard's budget.
+    pub(in crate::store) spare_bytes: usize,
+}
+
+/// What the sender should export next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Look {
-    /// The counters of that low half of a key.
-    Named(u64),
-    /// All that is urgent.
-    Urgent,
-    /// All that is unsent.
-    All,
+pub(super) enum Work {
+    /// The due counters of one key.
+    Key { hash: u64 },
+    /// All urgent counters of the shard.
+    ScanUrgent,
+    /// All due counters of the shard.
+    ScanDue,
 }
 
 impl Outbox {
-    /// That of the shard of that number.
     pub(in crate::store) fn new(signals: Arc<Signals>, shard: usize) -> Self {
         Self {
             signals: Some((signals, shard)),
@@ -60,39 +122,30 @@ impl Outbox {
         }
     }
 
-    /// Bytes allocated.
+    /// The number of entries in both queues.
+    pub(in crate::store) fn len(&self) -> usize {
+        self.due.len().saturating_add(self.urgent.len())
+    }
+
+    /// The bytes allocated.
     pub(in crate::store) fn bytes(&self) -> usize {
         let due = self.due.capacity().saturating_mul(size_of::<u64>());
         let urgent = self.urgent.capacity().saturating_mul(size_of::<u64>());
         due.saturating_add(urgent)
     }
 
-    /// Whether the list for that urge takes one more without growing.
-    pub(in crate::store) fn has_room(&self, urge: Urge) -> bool {
-        let list = if urge == Urge::Urgent {
+    /// Whether the queue for `urgency` takes one more entry without growing.
+    pub(in crate::store) fn has_room(&self, urgency: Urgency) -> bool {
+        let queue = if urgency == Urgency::Urgent {
             &self.urgent
         } else {
             &self.due
         };
-        list.len() < list.capacity()
+        queue.len() < queue.capacity()
     }
 
-    const fn has_due(&self) -> bool {
-        !self.due.is_empty() || self.is_due_overfull
-    }
-
-    /// Counters named.
-    pub(in crate::store) fn len(&self) -> usize {
-        self.due.len().saturating_add(self.urgent.len())
-    }
-
-    /// Notes a counter that is sent after a while; `cells` and `affordable` bound the list.
-    pub(in crate::store) fn push_due(
-        &mut self,
-        now: Nanos,
-        low: u64,
-        (cells, affordable): (usize, usize),
-    ) {
+    /// Queues a key to be sent by the shard's deadline, which the first such key sets.
+    pub(in crate::store) fn push_due(&mut self, now: Nanos, hash: u64, bounds: QueueBounds) {
         if !self.has_due() {
             let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
             self.due_at = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
@@ -100,120 +153,121 @@ impl Outbox {
                 signals.raise_due(*shard, self.due_at);
             }
         }
-        self.is_due_overfull |= !try_push(&mut self.due, low, cells, affordable);
+        self.due_overflowed |= !try_push(&mut self.due, hash, bounds);
     }
 
-    /// Notes a counter that is sent at once.
-    pub(in crate::store) fn push_urgent(&mut self, low: u64, (cells, affordable): (usize, usize)) {
-        let before = self.urgent.len();
-        self.is_urgent_overfull |= !try_push(&mut self.urgent, low, cells, affordable);
-        if before == 0
-            && let Some((signals, shard)) = &self.signals
-        {
+    /// Queues a key to be sent at once.
+    pub(in crate::store) fn push_urgent(&mut self, hash: u64, bounds: QueueBounds) {
+        let was_empty = self.urgent.is_empty();
+        self.urgent_overflowed |= !try_push(&mut self.urgent, hash, bounds);
+        if was_empty && let Some((signals, shard)) = &self.signals {
             signals.raise_urgent(*shard);
         }
     }
 
-    /// Takes the next to look at: the urgent first, then what is old enough.
-    pub(in crate::store) fn pop(&mut self, now: Nanos) -> Option<Look> {
-        if self.is_urgent_overfull {
-            self.is_urgent_overfull = false;
+    /// Takes the next piece of work: urgent keys first, then due ones if the deadline has passed.
+    pub(super) fn pop(&mut self, now: Nanos) -> Option<Work> {
+        if std::mem::take(&mut self.urgent_overflowed) {
             self.urgent.clear();
-            return Some(Look::Urgent);
+            return Some(Work::ScanUrgent);
         }
-        if let Some(low) = self.urgent.pop() {
-            return Some(Look::Named(low));
+        if let Some(hash) = self.urgent.pop() {
+            return Some(Work::Key { hash });
         }
         if now < self.due_at {
             return None;
         }
-        if std::mem::take(&mut self.is_due_overfull) {
+        if std::mem::take(&mut self.due_overflowed) {
             self.due.clear();
-            return Some(Look::All);
+            return Some(Work::ScanDue);
         }
-        self.due.pop().map(Look::Named)
+        self.due.pop().map(|hash| Work::Key { hash })
     }
 
-    /// Puts back what could not be looked at to the end.
-    pub(in crate::store) const fn put_back(&mut self, look: Look) {
-        match look {
-            Look::Named(_) => {}
-            Look::Urgent => self.is_urgent_overfull = true,
-            Look::All => self.is_due_overfull = true,
+    /// Puts back a scan that stopped at the batch limit.
+    pub(super) const fn requeue(&mut self, work: Work) {
+        match work {
+            Work::Key { .. } => {}
+            Work::ScanUrgent => self.urgent_overflowed = true,
+            Work::ScanDue => self.due_overflowed = true,
         }
     }
 
-    /// Tells the store what is left. Whether something is.
-    pub(in crate::store) fn signal(&self) -> bool {
-        let is_urgent = !self.urgent.is_empty() || self.is_urgent_overfull;
-        let is_due = self.has_due();
-        if let Some((signals, shard)) = &self.signals {
-            if is_urgent {
-                signals.raise_urgent(*shard);
-            }
-            if is_due {
-                signals.due.raise(*shard);
-            }
+    /// Raises the shard's signals again for the work that remains after a visit.
+    pub(super) fn signal_remaining(&self) {
+        let Some((signals, shard)) = &self.signals else {
+            return;
+        };
+        if !self.urgent.is_empty() || self.urgent_overflowed {
+            signals.raise_urgent(*shard);
         }
-        is_urgent || is_due
+        if self.has_due() {
+            signals.due.set(*shard);
+        }
     }
 
-    /// Forgets all names and gives the memory back.
+    /// Empties both queues and frees their memory.
     pub(in crate::store) fn clear(&mut self) {
         self.due = Vec::new();
         self.urgent = Vec::new();
-        self.is_due_overfull = false;
-        self.is_urgent_overfull = false;
+        self.due_overflowed = false;
+        self.urgent_overflowed = false;
     }
 
-    /// Gives back memory that no name uses.
+    /// Frees unused capacity.
     pub(in crate::store) fn trim(&mut self) {
         self.due.shrink_to_fit();
         self.urgent.shrink_to_fit();
     }
+
+    const fn has_due(&self) -> bool {
+        !self.due.is_empty() || self.due_overflowed
+    }
 }
 
-/// Appends to a list unless that would exceed its share of the cells or `affordable` more bytes.
-fn try_push(list: &mut Vec<u64>, low: u64, cells: usize, affordable: usize) -> bool {
-    let is_full = list.len() == list.capacity();
-    let more = if is_full {
-        (list.len() / GROWTH_SHARE).max(2)
+/// Appends to a queue unless that would exceed its bounds. Returns whether it did.
+fn try_push(queue: &mut Vec<u64>, hash: u64, bounds: QueueBounds) -> bool {
+    let is_full = queue.len() == queue.capacity();
+    let growth = if is_full {
+        (queue.len() / GROWTH_DIVISOR).max(2)
     } else {
         0
     };
-    let fits = list.len() < (cells / LIST_SHARE).max(MIN_LIST)
-        && more.saturating_mul(size_of::<u64>()) <= affordable;
+    let fits = queue.len() < (bounds.cells / CELLS_PER_ENTRY).max(MIN_QUEUE_LIMIT)
+        && growth.saturating_mul(size_of::<u64>()) <= bounds.spare_bytes;
     if fits {
-        list.reserve_exact(more);
-        list.push(low);
+        queue.reserve_exact(growth);
+        queue.push(hash);
     }
     fits
 }
 
-/// Which shards have something to send: one look for all of them.
+/// Which shards of a store have something to send, readable without their locks.
 #[derive(Debug)]
 pub(in crate::store) struct Signals {
-    /// Each shard's deadline, to be read without its lock.
+    /// Each shard's deadline.
     due_at: [AtomicU64; SHARD_COUNT],
-    urgent: Bits,
-    due: Bits,
-    is_urgent: AtomicBool,
+    urgent: ShardSet,
+    due: ShardSet,
+    /// Whether any shard may be urgent.
+    any_urgent: AtomicBool,
 }
 
 impl Default for Signals {
     fn default() -> Self {
         Self {
             due_at: [const { AtomicU64::new(0) }; SHARD_COUNT],
-            urgent: Bits::default(),
-            due: Bits::default(),
-            is_urgent: AtomicBool::new(false),
+            urgent: ShardSet::default(),
+            due: ShardSet::default(),
+            any_urgent: AtomicBool::new(false),
         }
     }
 }
 
 impl Signals {
-    /// Takes a shard's signals if it has something to send now.
-    pub(in crate::store) fn take(&self, now: Nanos, shard: usize) -> bool {
+    /// If a shard is urgent or past its deadline, clears its signals and returns true. The caller
+    /// must then visit the shard.
+    pub(super) fn take_if_ready(&self, now: Nanos, shard: usize) -> bool {
         let is_due = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
         let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(is_due);
         if is_ready {
@@ -223,31 +277,30 @@ impl Signals {
     }
 
     /// The earliest deadline of the pending shards.
-    pub(in crate::store) fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let deadlines = self.pending(0).filter_map(|shard| self.due_at.get(shard));
         deadlines
             .map(|at| Nanos::new(at.load(Ordering::Relaxed)))
             .min()
     }
 
-    /// Whether a shard has something that is sent at once.
-    pub(in crate::store) fn has_urgent(&self) -> bool {
-        self.is_urgent.load(Ordering::Relaxed)
+    pub(super) fn has_urgent(&self) -> bool {
+        self.any_urgent.load(Ordering::Relaxed)
     }
 
-    /// Takes that: the shards that have it are to be taken after.
-    pub(in crate::store) fn take_urgent(&self) -> bool {
-        self.is_urgent.swap(false, Ordering::Relaxed)
+    /// Clears and returns the store-wide flag. The caller visits the shards afterwards, so that it
+    /// cannot miss a concurrent write.
+    pub(super) fn take_urgent(&self) -> bool {
+        self.any_urgent.swap(false, Ordering::Relaxed)
     }
 
-    /// Says that a shard may have something that is sent at once.
-    pub(in crate::store) fn set_urgent(&self) {
-        self.is_urgent.store(true, Ordering::Relaxed);
+    pub(super) fn set_urgent(&self) {
+        self.any_urgent.store(true, Ordering::Relaxed);
     }
 
     /// The shards that are due or urgent, starting at `first` and wrapping around.
-    pub(in crate::store) fn pending(&self, first: usize) -> impl Iterator<Item = usize> {
-        let mut words = [0; WORDS];
+    pub(super) fn pending(&self, first: usize) -> impl Iterator<Item = usize> {
+        let mut words = [0; BITSET_WORDS];
         for (word, (due, urgent)) in words.iter_mut().zip(self.due.0.iter().zip(&self.urgent.0)) {
             *word = due.load(Ordering::Relaxed) | urgent.load(Ordering::Relaxed);
         }
@@ -259,7 +312,7 @@ impl Signals {
             let word = words.get_mut(at)?;
             let bit = usize::try_from(word.trailing_zeros()).ok()?;
             *word &= word.wrapping_sub(1);
-            at.checked_mul(BITS)?.checked_add(bit)
+            at.checked_mul(SHARDS_PER_WORD)?.checked_add(bit)
         });
         let before = shards.clone().take_while(move |shard| *shard < first);
         shards.skip_while(move |shard| *shard < first).chain(before)
@@ -269,34 +322,38 @@ impl Signals {
         if let Some(due_at) = self.due_at.get(shard) {
             due_at.store(at.as_nanos(), Ordering::Relaxed);
         }
-        self.due.raise(shard);
+        self.due.set(shard);
     }
 
     fn raise_urgent(&self, shard: usize) {
-        self.urgent.raise(shard);
+        self.urgent.set(shard);
         self.set_urgent();
     }
 }
 
-/// One bit for each shard. It is set under the shard's lock and taken before it, so that none is missed.
+/// An atomic bit for each shard. A writer sets the bit while it holds the shard's lock, and the
+/// sender clears it before taking that lock, so no write is missed.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Bits([AtomicU64; WORDS]);
+struct ShardSet([AtomicU64; BITSET_WORDS]);
 
-impl Bits {
-    pub(in crate::store) fn raise(&self, shard: usize) {
-        let bit = 1_u64.unbounded_shl(u32::try_from(shard % BITS).unwrap_or(0));
-        if let Some(word) = self.0.get(shard / BITS) {
-            word.fetch_or(bit, Ordering::Relaxed);
+impl ShardSet {
+    fn set(&self, shard: usize) {
+        if let Some(word) = self.0.get(shard / SHARDS_PER_WORD) {
+            word.fetch_or(Self::bit(shard), Ordering::Relaxed);
         }
     }
 
-    /// Takes the bit of a shard.
-    pub(in crate::store) fn take(&self, shard: usize) -> bool {
-        let bit = 1_u64.unbounded_shl(u32::try_from(shard % BITS).unwrap_or(0));
-        let Some(word) = self.0.get(shard / BITS) else {
+    /// Clears a shard's bit, and returns whether it was set.
+    fn take(&self, shard: usize) -> bool {
+        let bit = Self::bit(shard);
+        let Some(word) = self.0.get(shard / SHARDS_PER_WORD) else {
             return false;
         };
         word.load(Ordering::Relaxed) & bit != 0
             && word.fetch_and(!bit, Ordering::Relaxed) & bit != 0
+    }
+
+    fn bit(shard: usize) -> u64 {
+        1_u64.unbounded_shl(u32::try_from(shard % SHARDS_PER_WORD).unwrap_or(0))
     }
 }

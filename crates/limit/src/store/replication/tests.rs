@@ -1,30 +1,31 @@
-//! Series between stores: what is counted in one place is counted in the other, once.
+//! Replication and handoff between stores: every charge arrives, and counts once.
 
-mod bounds;
-mod changed_rules;
 mod compaction;
 mod convergence;
 mod malformed;
-mod moves;
 mod refunds;
 mod sending;
-mod threads;
 mod tombstones;
 
-use crate::store::tests::{
-    MEBIBYTE, NOW, ask, every_algorithm, key, key_in_shard, later, rule, soft, used,
-};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
 use crate::{
     key::{KeyHash, SlotId},
-    rule::{OldestSlice, Rule},
+    rule::{Algorithm, Ban, OldestSlice, Rule},
     series::{Merged, Series, Writer},
     slot_set::SlotSet,
-    store::{Ask, Change, Store, StoreConfig},
+    store::{
+        Ask, Change, SHARD_COUNT, Store, StoreConfig,
+        tests::{
+            MEBIBYTE, NOW, SECOND, ask, every_algorithm, is_bucket, key, key_in_shard, later,
+            per_minute, refund_at, rule, used, used_at, window,
+        },
+    },
     units::Nanos,
     verdict::Mode,
 };
 
-/// A store of that writer; those after it are its own too.
+/// A store whose writer ids and permit numbers overlap with those of no other `writer`.
 fn store_of(writer: u64) -> Store {
     Store::new(&StoreConfig {
         writer: writer << 32,
@@ -57,15 +58,8 @@ fn merge_all(store: &Store, now: Nanos, series: &[Series]) -> Vec<Merged> {
         .collect()
 }
 
-/// What stands at an instant.
-fn used_at(store: &Store, now: Nanos, ask: &Ask) -> u64 {
-    store
-        .read(now, ask.key, &ask.rule)
-        .map_or(0, |verdict| verdict.used)
-}
-
 #[test]
-fn a_copy_counts_what_its_writer_counted() {
+fn a_replica_reports_the_counts_of_the_writer() {
     for algorithm in every_algorithm(20, 60_000) {
         let (owner, standby) = (store_of(1), store_of(2));
         let ask = ask(key(1), algorithm.into(), 1);
@@ -80,7 +74,11 @@ fn a_copy_counts_what_its_writer_counted() {
         assert_eq!(merge_all(&owner, NOW, &series), [Merged::Own]);
         assert_eq!(used(&standby, &ask), 7, "{algorithm:?}");
         let stats = standby.stats();
-        assert_eq!((stats.keys, stats.foreign), (0, 1), "a look makes no total");
+        assert_eq!(
+            (stats.keys, stats.foreign),
+            (0, 1),
+            "a read creates no total"
+        );
         let verdict = standby.decide(NOW, &ask, Mode::Consume);
         assert_eq!(
             (verdict.is_allowed(), verdict.used),
@@ -92,7 +90,7 @@ fn a_copy_counts_what_its_writer_counted() {
 }
 
 #[test]
-fn what_another_counts_later_takes_the_place_of_what_it_counted() {
+fn a_newer_series_replaces_the_older_one() {
     for algorithm in every_algorithm(20, 60_000) {
         let (owner, standby) = (store_of(1), store_of(2));
         let ask = ask(key(1), algorithm.into(), 1);
@@ -103,7 +101,7 @@ fn what_another_counts_later_takes_the_place_of_what_it_counted() {
             standby.decide(NOW, &ask, Mode::Consume);
             assert_eq!(used(&standby, &ask), 2 * round, "{algorithm:?}");
         }
-        // The owner knows nothing of the standby's until it is told.
+        // The owner has not received the standby's series yet.
         assert_eq!(used(&owner, &ask), 4);
         let mut own = Vec::new();
         standby.export_own(NOW, &slots, &mut own);
@@ -111,7 +109,7 @@ fn what_another_counts_later_takes_the_place_of_what_it_counted() {
         assert_eq!(own[0].writer, Writer::new(2 << 32));
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask), 8, "{algorithm:?}");
-        // All series of the one are all series of the other.
+        // An export includes the foreign series.
         let third = store_of(3);
         merge_all(&third, NOW, &exported(&owner, NOW, &slots));
         assert_eq!(used(&third, &ask), 8, "{algorithm:?}");
@@ -119,34 +117,37 @@ fn what_another_counts_later_takes_the_place_of_what_it_counted() {
 }
 
 #[test]
-fn a_seed_is_no_part_of_what_is_counted_here() {
-    let (share, owner) = (store_of(1), store_of(2));
-    let ask = ask(key(1), soft(20), 1);
+fn a_seed_is_not_exported() {
+    let (fallback, owner) = (store_of(1), store_of(2));
+    let ask = ask(key(1), per_minute(20), 1);
     let slots = slot_of(&ask);
-    share.seed(NOW, ask.key, &ask.rule, 12);
+    fallback.seed(NOW, ask.key, &ask.rule, 12);
     for _ in 0..3 {
-        share.decide(NOW, &ask, Mode::Consume);
+        fallback.decide(NOW, &ask, Mode::Consume);
     }
-    assert_eq!(used(&share, &ask), 15);
+    assert_eq!(used(&fallback, &ask), 15);
     let mut own = Vec::new();
-    share.withdraw(NOW, &slots, &mut own);
+    fallback.withdraw(NOW, &slots, &mut own);
     assert_eq!(merge_all(&owner, NOW, &own), [Merged::Taken]);
     assert_eq!(used(&owner, &ask), 3);
-    assert_eq!(used(&share, &ask), 0);
-    share.seed(NOW, ask.key, &ask.rule, 12);
-    share.decide(NOW, &ask, Mode::Consume);
-    let all = exported(&share, NOW, &slots);
-    assert_eq!(all.len(), 1, "a seed is sent to nobody");
-    assert_ne!(all[0].writer, own[0].writer, "never a series from nothing");
+    assert_eq!(used(&fallback, &ask), 0);
+    fallback.seed(NOW, ask.key, &ask.rule, 12);
+    fallback.decide(NOW, &ask, Mode::Consume);
+    let all = exported(&fallback, NOW, &slots);
+    assert_eq!(all.len(), 1, "the seed is not exported");
+    assert_ne!(
+        all[0].writer, own[0].writer,
+        "a series never restarts at zero"
+    );
     merge_all(&owner, NOW, &all);
     assert_eq!(used(&owner, &ask), 4);
 }
 
 #[test]
-fn a_ban_holds_wherever_it_is_known() {
+fn bans_their_escalation_and_resets_are_replicated() {
     let (owner, standby) = (store_of(1), store_of(2));
-    let mut rule = soft(3);
-    rule.ban = Some(crate::rule::Ban {
+    let mut rule = per_minute(3);
+    rule.ban = Some(Ban {
         length: Nanos::from_millis(60_000),
         escalation: 2000,
         longest: Nanos::from_millis(600_000),
@@ -164,7 +165,7 @@ fn a_ban_holds_wherever_it_is_known() {
     merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
     let refused = owner.decide(NOW, &ask, Mode::Consume);
     assert_eq!(refused.retry_after, Some(Nanos::from_millis(60_000)));
-    // The next ban is longer, whoever counts it.
+    // The next ban escalates, although another store began the first.
     let after = later(61);
     for _ in 0..3 {
         owner.amend(after, &ask, Change::Failure);
@@ -176,4 +177,224 @@ fn a_ban_holds_wherever_it_is_known() {
     assert!(owner.decide(after, &ask, Mode::Consume).is_allowed());
     merge_all(&standby, after, &exported(&owner, after, &slots));
     assert!(standby.decide(after, &ask, Mode::Consume).is_allowed());
+}
+
+// Opening, closing and forgetting slots.
+
+#[test]
+fn nothing_is_decided_or_changed_in_a_closed_slot() {
+    let store = store_of(1);
+    let here = ask(key_in_shard(3, 1), per_minute(20), 1);
+    let elsewhere = ask(key_in_shard(4, 2), per_minute(20), 1);
+    assert!(store.try_decide(NOW, &here, Mode::Consume).is_some());
+    store.close(&slot_of(&here));
+    let before = exported(&store, NOW, &SlotSet::all());
+    assert_eq!(store.try_decide(NOW, &here, Mode::Consume), None);
+    for change in [Change::Charge, Change::Refund, Change::Reset] {
+        assert!(!store.try_amend(NOW, &here, change));
+    }
+    let mut verdicts = Vec::new();
+    let both = [elsewhere, here];
+    assert!(!store.try_decide_all(NOW, &both, Mode::Consume, &mut verdicts));
+    assert!(verdicts.is_empty());
+    assert_eq!(exported(&store, NOW, &SlotSet::all()), before);
+    store.open(&slot_of(&here));
+    assert!(store.try_decide_all(NOW, &both, Mode::Consume, &mut verdicts));
+    assert_eq!(verdicts.len(), 2);
+    assert!(store.try_amend(NOW, &here, Change::Charge));
+    assert_eq!((used(&store, &here), used(&store, &elsewhere)), (3, 1));
+}
+
+#[test]
+fn sealing_exports_all_counters_or_only_the_unsent_ones() {
+    for all in [false, true] {
+        let store = store_of(1);
+        let sent = ask(key_in_shard(3, 1), per_minute(20), 1);
+        let unsent = Ask {
+            key: KeyHash::from_halves(sent.key.high(), 77),
+            ..sent
+        };
+        store.decide(NOW, &sent, Mode::Consume);
+        assert_eq!(due(&store, NOW).len(), 1);
+        store.decide(NOW, &unsent, Mode::Consume);
+        let (slots, mut sealed) = (slot_of(&sent), Vec::new());
+        let none = store.seal(NOW, &slots, all, &mut sealed);
+        assert!(none.is_empty() && sealed.is_empty(), "it is open");
+        store.close(&slots);
+        assert_eq!(store.seal(NOW, &slots, all, &mut sealed), slots);
+        let keys: Vec<_> = sealed.iter().map(|series| series.key).collect();
+        if all {
+            assert!(keys.contains(&sent.key) && keys.len() == 2);
+        } else {
+            assert_eq!(keys, [unsent.key]);
+        }
+        assert_eq!(store.try_decide(NOW, &sent, Mode::Consume), None);
+        let due = due(&store, later(1));
+        let keys: Vec<_> = due.iter().map(|series| series.key).collect();
+        assert_eq!(keys, [unsent.key], "other followers still need it");
+    }
+}
+
+#[test]
+fn a_forgotten_slot_gets_a_new_writer() {
+    let (store, replica) = (store_of(1), store_of(2));
+    let one = ask(key(1), per_minute(20), 1);
+    let other = ask(key(2), per_minute(20), 1);
+    let slots = slot_of(&one);
+    for ask in [one, one, other] {
+        store.decide(NOW, &ask, Mode::Consume);
+    }
+    let first = exported(&store, NOW, &slots);
+    merge_all(&replica, NOW, &first);
+    assert_eq!(store.forget(&slots), 1);
+    assert_eq!((used(&store, &one), used(&store, &other)), (0, 1));
+    store.decide(NOW, &one, Mode::Consume);
+    let second = exported(&store, NOW, &slots);
+    assert_ne!(first[0].writer, second[0].writer);
+    merge_all(&replica, NOW, &second);
+    assert_eq!(used(&replica, &one), 3);
+    // The forgotten counts return as a foreign series and count once.
+    let all = exported(&replica, NOW, &slots);
+    for _ in 0..2 {
+        merge_all(&store, NOW, &all);
+        assert_eq!(used(&store, &one), 3);
+    }
+}
+
+/// After expiry or eviction, a counter restarts above every version that was sent.
+#[test]
+fn a_recreated_counter_has_a_higher_version() {
+    let (store, replica) = (store_of(1), store_of(2));
+    let one = ask(key(1), per_minute(20), 1);
+    let slots = slot_of(&one);
+    // More writes than microseconds.
+    for _ in 0..20 {
+        store.decide(Nanos::new(1000), &one, Mode::Consume);
+        store.amend(Nanos::new(1000), &one, Change::Refund);
+    }
+    let first = exported(&store, Nanos::new(1000), &slots);
+    merge_all(&replica, Nanos::new(1000), &first);
+    assert!(store.remove(one.key));
+    store.decide(Nanos::new(2000), &one, Mode::Consume);
+    let second = exported(&store, Nanos::new(2000), &slots);
+    assert!(second[0].version > first[0].version);
+    assert_eq!(
+        merge_all(&replica, Nanos::new(2000), &second),
+        [Merged::Taken]
+    );
+    store.clear();
+    store.decide(Nanos::new(2000), &one, Mode::Consume);
+    let third = exported(&store, Nanos::new(2000), &slots);
+    assert_ne!(third[0].writer, second[0].writer);
+}
+
+/// A clock that reads years does not exhaust the 48 bits: versions still rise with each write and
+/// when a counter is recreated.
+#[test]
+fn versions_rise_whatever_the_clock_reads() {
+    let years = Nanos::from_millis(11 * 365 * 24 * 3_600_000);
+    let at = |millis| years.saturating_add(Nanos::from_millis(millis));
+    for algorithm in every_algorithm(100, 60_000) {
+        let (store, replica, before) = (store_of(1), store_of(2), store_of(3));
+        let one = ask(key(1), algorithm.into(), 1);
+        let slots = slot_of(&one);
+        before.decide(at(0), &one, Mode::Consume);
+        merge_all(&store, at(1), &exported(&before, at(1), &slots));
+        // This refused check creates a total with an empty local series.
+        store.decide(at(2), &ask(key(1), algorithm.into(), 1_000), Mode::Consume);
+        merge_all(&replica, at(3), &exported(&store, at(3), &slots));
+        for charge in 1..4 {
+            store.decide(at(3 + charge), &one, Mode::Consume);
+            merge_all(
+                &replica,
+                at(3 + charge),
+                &exported(&store, at(3 + charge), &slots),
+            );
+            assert_eq!(used_at(&replica, at(7), &one), 1 + charge, "{algorithm:?}");
+        }
+        let sent = exported(&store, at(8), &slots);
+        let own = |series: &[Series]| series.iter().map(|it| it.version).max();
+        store.remove(one.key);
+        store.decide(at(9), &one, Mode::Consume);
+        let again = exported(&store, at(9), &slots);
+        assert!(own(&again) > own(&sent), "{algorithm:?}");
+    }
+}
+
+#[test]
+fn withdrawn_counts_are_removed_and_count_once_at_the_owner() {
+    let (fallback, owner) = (store_of(1), store_of(2));
+    let asks: Vec<_> = (0..50)
+        .map(|number| ask(key(number), per_minute(20), 1))
+        .collect();
+    let mut out = Vec::new();
+    for round in 1..=3 {
+        for ask in &asks {
+            fallback.decide(NOW, ask, Mode::Consume);
+        }
+        out.clear();
+        fallback.withdraw(NOW, &SlotSet::all(), &mut out);
+        assert_eq!((out.len(), fallback.stats().keys), (50, 0));
+        merge_all(&owner, NOW, &out);
+        merge_all(&owner, NOW, &out);
+        for ask in &asks {
+            assert_eq!((used(&fallback, ask), used(&owner, ask)), (0, round));
+        }
+    }
+    let none: SlotSet = [SlotId::new(9)].into_iter().collect();
+    out.clear();
+    owner.withdraw(NOW, &none, &mut out);
+    assert!(out.is_empty());
+}
+
+const DECIDERS: usize = 2;
+const ROUNDS: u64 = 40;
+
+/// Every admitted unit is exported, either before the seal or by it.
+#[test]
+fn sealing_during_concurrent_checks_loses_no_charge() {
+    for round in 0..ROUNDS {
+        let (store, replica) = (store_of(1), store_of(2));
+        let first = ask(key_in_shard(5, 1), per_minute(1_000_000), 1);
+        let second = Ask {
+            key: KeyHash::from_halves(first.key.high(), 2),
+            ..first
+        };
+        let admitted = [AtomicU64::new(0), AtomicU64::new(0)];
+        let is_open = AtomicBool::new(true);
+        let decide = || {
+            let mut verdicts = Vec::new();
+            while is_open.load(Ordering::Relaxed) {
+                if store.try_decide(NOW, &first, Mode::Consume).is_some() {
+                    admitted[0].fetch_add(1, Ordering::Relaxed);
+                }
+                verdicts.clear();
+                if store.try_decide_all(NOW, &[first, second], Mode::Consume, &mut verdicts) {
+                    admitted[0].fetch_add(1, Ordering::Relaxed);
+                    admitted[1].fetch_add(1, Ordering::Relaxed);
+                }
+                if store.try_amend(NOW, &second, Change::Charge) {
+                    admitted[1].fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..DECIDERS {
+                scope.spawn(decide);
+            }
+            let mut sent = Vec::new();
+            while admitted[0].load(Ordering::Relaxed) < 20 * round {
+                store.take_due(NOW, 10, &mut sent);
+                std::thread::yield_now();
+            }
+            store.close(&slot_of(&first));
+            let sealed = store.seal(NOW, &slot_of(&first), false, &mut sent);
+            assert_eq!(sealed, slot_of(&first));
+            is_open.store(false, Ordering::Relaxed);
+            merge_all(&replica, NOW, &sent);
+        });
+        for (ask, admitted) in [first, second].iter().zip(&admitted) {
+            assert_eq!(used(&replica, ask), admitted.load(Ordering::Relaxed));
+        }
+    }
 }

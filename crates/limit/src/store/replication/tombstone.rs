@@ -1,165 +1,141 @@
-//! Voids: that nothing counts any more of what a writer has counted, up to a version.
+//! Tombstones: a writer's series is deleted up to a version.
 //!
-//! A reset and a ban that begins leave one for each series, so that none of them comes back with a late copy.
-//! Knows nothing of links. Invariant: at most [`MAX_VOIDS`] for each counter; the one that is over first goes
-//! for another, and with all counters of a shard at their limit none is kept. Then a late copy may count again:
-//! towards refusing.
+//! A reset, the start of a ban and compaction leave a tombstone for each series that they delete,
+//! so that a delayed copy cannot bring it back. A later version of the series replaces the tombstone.
+//!
+//! Invariant: a counter has at most [`MAX_TOMBSTONES`]; the one that expires first makes way for a
+//! new one. A tombstone is also dropped if storing it would evict a counter at its limit. In both
+//! cases a delayed copy may count again, which errs towards refusing.
 
 use smallvec::SmallVec;
 
-use crate::store::{
-    cell::{self, Identity, Role, Urge},
-    replication::merge::void_end,
-    shard::Shard,
-};
+use super::outbox::Urgency;
 use crate::{
-    counter::Moment,
+    counter::{Moment, merge},
     key::KeyHash,
-    series::{SEED, SeriesRef},
+    rule::Rule,
+    series::{LAST_VERSION, SEED, SeriesRef},
+    store::{
+        ban,
+        cell::{self, CounterId, Role, Tombstone},
+        shard::Shard,
+        table::Table,
+    },
     units::Nanos,
 };
 
-/// Voids of a counter that are held at most.
-pub(in crate::store) const MAX_VOIDS: usize = 32;
+pub(super) const MAX_TOMBSTONES: usize = 32;
+/// The minimum lifetime of the tombstone of a ban, which has no window to derive one from.
+const BAN_TOMBSTONE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
-/// A series that is to be void.
-struct Ended {
-    writer: u64,
-    version: u64,
-    seen: u64,
-    end: Nanos,
+/// Deletes all counters of a key.
+pub(in crate::store) fn delete_key(shard: &mut Shard, at: Moment, key: KeyHash) {
+    let mut ids: SmallVec<[CounterId; 4]> = SmallVec::new();
+    shard.table.visit_key(key, |_, cell| {
+        ids.extend(CounterId::of_cell(cell).filter(|id| !ids.contains(id)));
+    });
+    for id in ids {
+        delete_counter(shard, at, id);
+    }
 }
 
-impl Shard {
-    /// Makes a void of all that is counted for a key.
-    pub(in crate::store) fn void_key(&mut self, at: Moment, key: KeyHash) {
-        let mut counters: SmallVec<[Identity; 4]> = SmallVec::new();
-        self.each_cell_of(key, |_, cell| {
-            counters.extend(Identity::of_cell(cell).filter(|known| !counters.contains(known)));
-        });
-        for identity in counters {
-            self.void_counter(at, (key, identity));
-        }
-    }
-
-    /// Makes a void of each series of a counter.
-    pub(in crate::store) fn void_counter(&mut self, at: Moment, name: (KeyHash, Identity)) {
-        let own = self.writer_of(name.0);
-        let mut ended: SmallVec<[Ended; 4]> = SmallVec::new();
-        self.each_cell_of_counter(name, |_, cell| {
-            let rule = cell::rule_of(cell);
-            let (writer, version, kept) = match cell::role(cell) {
-                // Above what was sent of it.
-                Role::Total => {
-                    let version = cell::version(cell).saturating_add(1);
-                    let held = cell::held(cell);
-                    let kept = held.map(|held| SeriesRef::from_total(held.latest, held.words));
-                    (own, version, kept)
-                }
-                Role::Foreign => (cell::writer(cell), cell::version(cell), cell::kept(cell)),
-                Role::Void => return,
-            };
-            ended.push(Ended {
-                writer,
-                version: version.min(cell::MOST_VERSION),
-                seen: rule.map_or(0, |rule| rule.recorded_capacity()),
-                end: void_end(at, rule.as_ref(), kept),
-            });
-        });
-        for Ended {
+/// Replaces each series of a counter with a tombstone, and queues the counter to be sent at once.
+pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: CounterId) {
+    let local = shard.local_writer(id.key);
+    let mut tombstones: SmallVec<[Tombstone; 4]> = SmallVec::new();
+    shard.table.visit_counter(id, |_, cell| {
+        let (writer, version, series) = match cell::role(cell) {
+            // The deletion is a local write, so it gets a version above any that was sent.
+            Role::Total => (
+                local,
+                cell::version(cell).saturating_add(1),
+                cell::read(cell).map(|state| SeriesRef::from_total(state.latest, state.words)),
+            ),
+            Role::Foreign => (
+                cell::writer(cell),
+                cell::version(cell),
+                cell::foreign_series(cell),
+            ),
+            Role::Tombstone => return,
+        };
+        let rule = cell::rule_of(cell);
+        tombstones.push(Tombstone {
             writer,
-            version,
-            seen,
-            end,
-        } in ended
-        {
-            if writer == own {
-                self.remove_one(name.0, name.1);
-                self.note_version(version);
-            } else {
-                self.remove_series(name, writer);
-            }
-            if writer != SEED {
-                self.insert_void(at, name, (writer, version), (seen, end));
-                self.note_passed_on(at.now, name, Urge::Urgent);
-            }
-        }
-    }
-
-    /// Keeps a void in place of what was held of its writer, to be sent if the slot is open.
-    pub(in crate::store) fn insert_void(
-        &mut self,
-        at: Moment,
-        name: (KeyHash, Identity),
-        (writer, version): (u64, u64),
-        (seen, end): (u64, Nanos),
-    ) {
-        let was_marked = self.is_any_marked(name);
-        self.remove_series(name, writer);
-        self.make_place_for_void(name);
-        // No limit is forgotten for it.
-        if !self.make_spare_room(at.now, cell::length(0)) {
-            return;
-        }
-        let is_open = self.is_open(name.0);
-        self.insert_other(at.now, name.0, 0, |cell| {
-            cell::start_void(cell, name, (writer, version), (seen, end));
-            if is_open {
-                cell::mark(cell);
-            }
+            version: version.min(LAST_VERSION),
+            seen: rule.map_or(0, |rule| rule.recorded_capacity()),
+            expiry: expiry(at, rule.as_ref(), series),
         });
-        if is_open && !was_marked {
-            self.note_passed_on(at.now, name, Urge::Due);
+    });
+    for tombstone in &tombstones {
+        if tombstone.writer == local {
+            shard.table.remove_total(id);
+            // The next total must start above the tombstone.
+            shard.table.retire_version(tombstone.version);
+        } else {
+            shard.table.remove_writer(id, tombstone.writer);
+        }
+        // A seed is never sent, so no copy of it can return.
+        if tombstone.writer != SEED {
+            insert(shard, at.now, id, tombstone);
+            shard.schedule_if_replicated(at.now, id, Urgency::Urgent);
         }
     }
+}
 
-    /// Writers of a counter of which nothing counts any more.
-    pub(in crate::store) fn void_of(&self, name: (KeyHash, Identity)) -> SmallVec<[u64; 2]> {
-        let mut writers = SmallVec::new();
-        self.each_cell_of_counter(name, |_, cell| {
-            if cell::role(cell) == Role::Void {
-                writers.push(cell::writer(cell));
+/// Stores a tombstone in place of its writer's previous series or tombstone. An owner passes it on
+/// to its followers.
+pub(super) fn insert(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
+    let was_queued = shard.table.has_unsent_foreign(id);
+    shard.table.remove_writer(id, tombstone.writer);
+    drop_earliest_if_full(&mut shard.table, id);
+    let length = cell::length(0);
+    if !shard.try_make_room(now, length) {
+        return;
+    }
+    let is_owner = shard.is_open(id.key);
+    shard.insert_cell(now, id.key, length, |cell| {
+        cell::init_tombstone(cell, id, tombstone);
+        if is_owner {
+            cell::mark_unsent(cell);
+        }
+    });
+    if is_owner && !was_queued {
+        shard.schedule_if_replicated(now, id, Urgency::Due);
+    }
+}
+
+fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
+    let (mut count, mut earliest) = (0_usize, None);
+    table.visit_counter(id, |handle, cell| {
+        if cell::role(cell) == Role::Tombstone {
+            count = count.saturating_add(1);
+            let expiry = cell::expiry(cell);
+            if earliest.is_none_or(|(other, _)| expiry < other) {
+                earliest = Some((expiry, handle));
             }
-        });
-        writers
-    }
-
-    fn make_place_for_void(&mut self, name: (KeyHash, Identity)) {
-        let (mut voids, mut first) = (0_usize, None);
-        self.each_cell_of_counter(name, |handle, cell| {
-            if cell::role(cell) == Role::Void {
-                voids = voids.saturating_add(1);
-                let end = cell::void_end(cell);
-                if first.is_none_or(|(known, _)| end < known) {
-                    first = Some((end, handle));
-                }
-            }
-        });
-        if voids >= MAX_VOIDS
-            && let Some((_, handle)) = first
-        {
-            self.remove_cell(handle);
         }
+    });
+    if count >= MAX_TOMBSTONES
+        && let Some((_, handle)) = earliest
+    {
+        table.remove(handle);
     }
+}
 
-    /// Whether a cell of a counter that is no total is to be sent.
-    pub(in crate::store) fn is_any_marked(&self, name: (KeyHash, Identity)) -> bool {
-        let mut is_marked = false;
-        self.each_cell_of_counter(name, |_, cell| {
-            is_marked |= cell::role(cell) != Role::Total && cell::is_marked(cell);
+/// When a tombstone may be dropped, because every copy of the deleted series has expired. `rule` is
+/// `None` for a ban, and `deleted` is `None` if this store does not have the series.
+pub(super) fn expiry(at: Moment, rule: Option<&Rule>, deleted: Option<SeriesRef<'_>>) -> Nanos {
+    let Some(rule) = rule else {
+        let earliest = at.now.saturating_add(BAN_TOMBSTONE_LIFETIME);
+        return deleted.map_or(earliest, |series| {
+            earliest.max(ban::forgotten_at(series.words, series.offset))
         });
-        is_marked
-    }
-
-    /// Notes that a counter is to be sent for what others counted.
-    pub(in crate::store) fn note_passed_on(
-        &mut self,
-        now: Nanos,
-        name: (KeyHash, Identity),
-        urge: Urge,
-    ) {
-        if name.1.is_replicated() {
-            self.note_urge(now, name.0, urge);
-        }
-    }
+    };
+    // A count lasts a window plus a slice, which is at most two windows, or until a bucket refills.
+    let window = rule.window().span();
+    let lifetime = window.saturating_add(window).max(rule.algorithm.refill());
+    let earliest = at.now.saturating_add(lifetime);
+    deleted.map_or(earliest, |series| {
+        earliest.max(merge::expires_at(rule, at, series))
+    })
 }

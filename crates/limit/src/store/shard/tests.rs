@@ -1,245 +1,206 @@
-//! One shard under pressure: its table, its bytes, and who goes first (P7).
+//! How the rings of sliding logs and permits grow within the budget, and what happens if they cannot.
 
-mod kinds;
-mod rings;
-
-use std::collections::HashMap;
-
-use proptest::prelude::*;
-
-use super::{Handle, Shard, cell, cell_of};
+use super::Shard;
 use crate::{
     key::KeyHash,
-    rule::{OldestSlice, Rule},
+    rule::{Algorithm, Concurrency, OldestSlice, Rule, SlidingLog},
     store::{
-        Ask,
-        cell::Standing,
-        tests::{NOW, SECOND, key_in_shard, rule},
+        Change,
+        cell::{self, CounterId, Part},
+        tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
     },
-    units::{Cost, Nanos},
+    units::Nanos,
     verdict::Mode,
 };
 
-const BUDGET: usize = 12 * 1024;
-
-fn one(key: KeyHash, rule: Rule) -> Ask {
-    let cost = Cost::ONE;
-    Ask { key, rule, cost }
+fn log(limit: u64) -> Rule {
+    let window = window(60_000);
+    Rule::new(Algorithm::SlidingLog(SlidingLog { limit, window }))
 }
 
-/// One of three shapes; the limit follows the number, so that some keys are at it at once.
-fn shape(number: u64) -> Rule {
-    let slices = match number % 7 {
-        0 => 60,
-        1 | 2 => 1,
-        _ => 10,
-    };
-    rule(
-        1 + number % 5,
-        10 + number % 11,
-        slices,
-        OldestSlice::Weighted,
-    )
+fn permits(limit: u64) -> Rule {
+    let ttl = window(60_000);
+    Rule::new(Algorithm::Concurrency(Concurrency { limit, ttl }))
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Charge {
-    number: u64,
-    step_ms: u64,
+/// The number of entries that a key's ring can hold.
+fn room(shard: &Shard, key: KeyHash, rule: &Rule) -> usize {
+    let id = CounterId::new(key, rule, Part::Charges);
+    let cell = shard.table.total(id).expect("it was charged");
+    (cell::read(cell).expect("a counter").words.len() - 2) / 3
 }
 
-fn charge() -> impl Strategy<Value = Charge> {
-    let step = prop_oneof![8 => 0_u64..3, 1 => 0_u64..4000];
-    (0_u64..4000, step).prop_map(|(number, step_ms)| Charge { number, step_ms })
+fn after(nanos: u64) -> Nanos {
+    NOW.saturating_add(Nanos::new(nanos))
 }
 
-fn standings(shard: &Shard, now: Nanos) -> HashMap<KeyHash, Standing> {
-    let key_of = |cell: &[u64]| KeyHash::from_halves(cell[0], cell[1]);
-    let cells = shard.cells();
-    cells
-        .filter_map(|(_, cell)| Some((key_of(cell), shard.standing_of(cell, shard.moment(now))?)))
-        .collect()
-}
-
-/// Every cell has one handle, every handle a cell, and the bytes are those of a recount.
-fn check(shard: &Shard) {
-    let in_arenas: usize = shard.arenas.iter().map(|arena| arena.len()).sum();
-    assert_eq!(shard.len(), in_arenas);
-    for (handle, cell) in shard.cells() {
-        let found = shard
-            .index
-            .find(cell::low_of(cell), |known| known == handle);
-        assert_eq!(found, Some(handle), "every cell has a handle");
-    }
-    let reach = |handle: Handle| cell_of(&shard.arenas, handle).is_some();
-    assert!(shard.index.iter().all(reach));
-    for arena in &shard.arenas {
-        arena.check();
-    }
-}
-
-/// Checks who went between two states: those before an insert and those after it.
-fn check_order(
-    before: &HashMap<KeyHash, Standing>,
-    after: &HashMap<KeyHash, Standing>,
-) -> Result<(), TestCaseError> {
-    let gone = |kind: fn(&Standing) -> bool| {
-        let lost = before
-            .iter()
-            .filter(|(key, standing)| kind(standing) && !after.contains_key(*key));
-        lost.map(|(_, standing)| *standing).collect::<Vec<_>>()
-    };
-    let kept = |kind: fn(&Standing) -> bool| {
-        let stayed = before
-            .iter()
-            .filter(|(key, standing)| kind(standing) && after.contains_key(*key));
-        stayed.map(|(_, standing)| *standing).collect::<Vec<_>>()
-    };
-    let empty = |standing: &Standing| matches!(standing, Standing::Empty);
-    let below = |standing: &Standing| matches!(standing, Standing::Below { .. });
-    let full = |standing: &Standing| matches!(standing, Standing::AtLimit { .. });
-    if !gone(below).is_empty() {
-        prop_assert!(kept(empty).is_empty(), "the empty go first");
-    }
-    for lost in gone(below) {
-        for stayed in kept(below) {
-            prop_assert!(
-                share(lost) <= share(stayed),
-                "{lost:?} went, {stayed:?} stayed"
-            );
+#[test]
+fn a_full_ring_doubles_only_for_an_admitted_check() {
+    for rule in [log(100), permits(100)] {
+        let mut shard = Shard::new(1024 * 1024, Nanos::ZERO);
+        let key = key_in_shard(0, 1);
+        let mut rooms = Vec::new();
+        for number in 1..=100 {
+            let ask = one(key, rule);
+            let verdict = shard.decide(after(number), &ask, Mode::Consume, number);
+            assert_eq!((verdict.is_allowed(), verdict.used), (true, number));
+            rooms.push(room(&shard, key, &rule));
+            shard.table.assert_invariants();
         }
+        let first_with = |wanted| rooms.iter().position(|room| *room == wanted);
+        let steps = [3, 6, 12, 24, 48, 96, 192].map(first_with);
+        let expected = [0, 3, 6, 12, 24, 48, 96].map(Some);
+        assert_eq!(steps, expected, "{rooms:?}");
     }
-    if !gone(full).is_empty() {
-        prop_assert!(kept(below).is_empty() && kept(empty).is_empty());
-        prop_assert!(gone(full).len() <= 8, "as few as needed");
-    }
-    for lost in gone(full) {
-        for stayed in kept(full) {
-            prop_assert!(recovery(lost) <= recovery(stayed));
+    for rule in [log(3), permits(6)] {
+        let mut shard = Shard::new(1024 * 1024, Nanos::ZERO);
+        let key = key_in_shard(0, 1);
+        for number in 1..=100 {
+            shard.decide(after(number), &one(key, rule), Mode::Consume, number);
+            shard.decide(after(number), &one(key, rule), Mode::Peek, number);
         }
-    }
-    Ok(())
-}
-
-/// Share in a common denominator of the limits 1 to 5, then age.
-fn share(standing: Standing) -> (u64, Nanos) {
-    match standing {
-        Standing::Below {
-            used,
-            limit,
-            latest,
-        } => (used * 60 / limit, latest),
-        Standing::Empty | Standing::AtLimit { .. } => panic!("not below its limit"),
-    }
-}
-
-fn recovery(standing: Standing) -> Nanos {
-    match standing {
-        Standing::AtLimit { recovers_after } => recovers_after,
-        Standing::Empty | Standing::Below { .. } => panic!("not at its limit"),
-    }
-}
-
-/// Charges keys one after the other and checks after each who went, and that all holds together.
-fn run(charges: Vec<Charge>, shape: fn(u64) -> Rule) -> Result<(), TestCaseError> {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
-    let mut now = NOW;
-    for Charge { number, step_ms } in charges {
-        now = now.saturating_add(Nanos::from_millis(step_ms));
-        let key = key_in_shard(0, number);
-        let ask = one(key, shape(number));
-        let before = standings(&shard, now);
-        shard.decide(now, &ask, Mode::Consume, 0);
-        check(&shard);
-        prop_assert!(shard.bytes() <= BUDGET);
-        let after = standings(&shard, now);
-        prop_assert!(after.contains_key(&key), "its own insert spares it");
-        let came = after
-            .keys()
-            .filter(|known| !before.contains_key(*known))
-            .count();
-        prop_assert!(came <= 1);
-        check_order(&before, &after)?;
-    }
-    Ok(())
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(60))]
-
-    #[test]
-    fn the_least_needed_goes_first_and_the_budget_holds(
-        charges in prop::collection::vec(charge(), 1..600),
-    ) {
-        run(charges, shape)?;
-    }
-
-    /// The same with nearly all keys at their limit: the victims are known in advance.
-    #[test]
-    fn the_first_to_recover_goes_first(
-        charges in prop::collection::vec(charge(), 1..600),
-    ) {
-        run(charges, |number| {
-            let limit = if number % 16 == 0 { 3 } else { 1 };
-            rule(limit, 10 + number * 7 % 31, 10, OldestSlice::Weighted)
-        })?;
+        let limit = usize::try_from(rule.capacity()).expect("small");
+        assert_eq!(room(&shard, key, &rule), limit, "a refusal needs no room");
     }
 }
 
 #[test]
-fn nothing_in_use_goes_while_enough_is_empty() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
-    let mut full = 0;
-    for number in 0..1000 {
-        let seconds = if number % 2 == 0 { 10 } else { 3600 };
-        let rule = rule(20, seconds, 10, OldestSlice::Full);
-        let key = key_in_shard(0, number);
-        let later = NOW.saturating_add(Nanos::new(60 * SECOND));
-        if shard.bytes_with_one_more(18) > BUDGET {
-            shard.decide(later, &one(key, rule), Mode::Consume, 0);
-            break;
-        }
-        shard.decide(NOW, &one(key, rule), Mode::Consume, 0);
-        full += 1;
-    }
-    assert_eq!(shard.losses.evicted, 0);
-    assert_eq!(shard.losses.expired, u64::div_ceil(full, 2));
-}
-
-#[test]
-fn a_raised_limit_ends_the_standoff_of_its_key() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
-    let mut charge = |number: u64, limit: u64| {
-        let now = NOW.saturating_add(Nanos::new(number));
-        let rule = rule(limit, 3600, 10, OldestSlice::Full);
-        let ask = one(key_in_shard(0, number), rule);
-        shard.decide(now, &ask, Mode::Consume, 0);
-        (shard.losses.evicted, shard.losses.evicted_at_limit)
-    };
-    let last = (0..).find(|number| charge(*number, 1).1 > 0);
-    let raised = last.expect("memory is bounded");
-    let (_, lost) = charge(raised, 5);
-    // Two of its five are used: it goes before those at their limit.
-    assert_eq!(charge(raised + 1, 1), (1, lost));
-    assert_eq!(charge(raised + 2, 1), (1, lost + 1));
-}
-
-#[test]
-fn many_of_one_kind_make_room_for_another() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
-    for (first, slices) in [(0, 1), (10_000, 60), (20_000, 10), (30_000, 1)] {
-        for number in first..first + 500 {
-            let rule = rule(20, 60, slices, OldestSlice::Full);
-            let now = NOW.saturating_add(Nanos::new(number * SECOND / 1_000_000));
-            let key = key_in_shard(0, number);
-            shard.decide(now, &one(key, rule), Mode::Consume, 0);
-            check(&shard);
+fn a_ring_that_cannot_grow_loses_no_count() {
+    for rule in [log(10_000), permits(10_000)] {
+        let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+        let key = key_in_shard(0, 1);
+        for number in 1..=5000 {
+            let now = after(number * 1_000_000);
+            let verdict = shard.decide(now, &one(key, rule), Mode::Consume, number);
+            assert_eq!((verdict.is_allowed(), verdict.used), (true, number));
             assert!(shard.bytes() <= BUDGET);
         }
-        let (enough, words) = (shard.len(), usize::from(slices) + 8);
-        assert!(
-            enough * words * 8 > BUDGET / 3,
-            "{enough} cells of {words} words"
-        );
+        shard.table.assert_invariants();
+        let room = room(&shard, key, &rule);
+        assert_eq!(room, 384, "the next would have 768");
+        // Merged entries expire with the newest of them, which is one of the most recent charges.
+        let read = |now| {
+            shard
+                .read(now, key, &rule)
+                .map_or(0, |verdict| verdict.used)
+        };
+        let room = room as u64;
+        let end_of = |number: u64| after(number * 1_000_000 + 60_000_000_000);
+        assert_eq!(read(end_of(5000 - room)), 5000);
+        assert_eq!(read(end_of(5001 - room)), room - 1);
+        assert_eq!(read(end_of(5000)), 0);
     }
+}
+
+#[test]
+fn the_longest_ring_fits_the_largest_limit() {
+    let mut shard = Shard::new(256 * 1024, Nanos::ZERO);
+    let (key, rule) = (key_in_shard(0, 1), log(10_000));
+    for number in 1..=10_000 {
+        shard.decide(after(number), &one(key, rule), Mode::Consume, 0);
+    }
+    assert_eq!(room(&shard, key, &rule), 10_000);
+    assert!(
+        shard.bytes() <= 256 * 1024,
+        "fits a shard of a default store"
+    );
+    let refused = shard.decide(after(10_001), &one(key, rule), Mode::Consume, 0);
+    assert_eq!((refused.is_allowed(), refused.used), (false, 10_000));
+    // The ring cannot grow for a debt, so its two oldest entries are merged.
+    shard.adjust(after(10_002), &one(key, rule), Change::Charge, 0);
+    let window = 60_000_000_000;
+    let used = |now| {
+        shard
+            .read(now, key, &rule)
+            .map_or(0, |verdict| verdict.used)
+    };
+    assert_eq!(used(after(10_002)), 10_001);
+    assert_eq!(
+        (used(after(1 + window)), used(after(2 + window))),
+        (10_001, 9999)
+    );
+}
+
+#[test]
+fn released_permits_make_room_for_others() {
+    let mut shard = Shard::new(1024 * 1024, Nanos::ZERO);
+    let (key, rule) = (key_in_shard(0, 1), permits(5));
+    let ask = one(key, rule);
+    for number in 1..=10_000 {
+        let verdict = shard.decide(after(number), &ask, Mode::Consume, number);
+        assert!(verdict.is_allowed());
+        if let Some(slice) = number.checked_sub(4).filter(|slice| *slice > 0) {
+            shard.adjust(after(number), &ask, refund_at(slice), 0);
+        }
+    }
+    assert_eq!(room(&shard, key, &rule), 6);
+}
+
+/// `INV-BUDGET`: the list of arenas, which never shrinks, leaves less room for a ring.
+#[test]
+fn a_ring_in_a_shard_of_many_lengths_keeps_the_budget() {
+    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    for slices in 1..=60 {
+        let key = key_in_shard(0, u64::from(slices));
+        let ask = one(key, rule(20, 3600, slices, OldestSlice::Weighted));
+        shard.decide(NOW, &ask, Mode::Consume, 0);
+        assert!(shard.bytes() <= BUDGET);
+    }
+    let (key, log) = (key_in_shard(0, 99), log(10_000));
+    for number in 1..=2000 {
+        let verdict = shard.decide(after(number), &one(key, log), Mode::Consume, 0);
+        assert_eq!(verdict.used, number, "no count is lost");
+        assert!(shard.bytes() <= BUDGET, "{} bytes", shard.bytes());
+    }
+    shard.table.assert_invariants();
+}
+
+/// P7: a growing ring ranks victims at the current time, not at the time of its last charge.
+#[test]
+fn a_growing_ring_evicts_expired_counters_first() {
+    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let (growing, log) = (key_in_shard(0, 1), log(10_000));
+    for number in 0..3 {
+        shard.decide(after(number), &one(growing, log), Mode::Consume, 0);
+    }
+    let mut number = 2;
+    while shard.has_room(27) {
+        // Every second counter is empty after ten seconds. Until then it ranks above the others.
+        let (limit, seconds) = if number % 2 == 0 { (2, 5) } else { (20, 3600) };
+        let rule = rule(limit, seconds, 10, OldestSlice::Full);
+        let ask = one(key_in_shard(0, number), rule);
+        shard.decide(after(number), &ask, Mode::Consume, 0);
+        number += 1;
+    }
+    let later = after(10_000_000_000);
+    shard.decide(later, &one(growing, log), Mode::Consume, 0);
+    assert!(shard.dropped.expired > 0);
+    assert_eq!(shard.dropped.evicted, 0);
+}
+
+/// P7: a growing ring evicts no counter at its limit, and loses none of its own counts.
+#[test]
+fn two_long_logs_in_a_shard_lift_no_limit() {
+    let mut shard = Shard::new(256 * 1024, Nanos::ZERO);
+    let log = Rule::new(Algorithm::SlidingLog(SlidingLog {
+        limit: 10_000,
+        window: window(3_600_000),
+    }));
+    let (a, b) = (one(key_in_shard(0, 1), log), one(key_in_shard(0, 2), log));
+    let other = one(key_in_shard(0, 3), rule(1, 3600, 10, OldestSlice::Weighted));
+    assert!(shard.decide(NOW, &other, Mode::Consume, 0).is_allowed());
+    let mut admitted = [0_u64; 2];
+    for (first, which) in [(0, 0), (20_000, 1), (40_000, 0), (60_000, 1)] {
+        for number in 1..=15_000 {
+            let ask = [&a, &b][which];
+            let verdict = shard.decide(after(first + number), ask, Mode::Consume, 0);
+            admitted[which] += u64::from(verdict.is_allowed());
+        }
+        assert!(shard.bytes() <= 256 * 1024);
+    }
+    assert_eq!(admitted, [10_000; 2]);
+    let again = shard.decide(after(80_000), &other, Mode::Consume, 0);
+    assert!(!again.is_allowed());
+    assert_eq!(shard.dropped.evicted_at_limit, 0);
+    shard.table.assert_invariants();
 }

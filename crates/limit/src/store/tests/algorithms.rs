@@ -1,24 +1,19 @@
-//! What each algorithm promises, in figures, on the store.
+//! Worked examples of each algorithm, including calendar windows.
 
-use super::{
-    MEBIBYTE, NOW, SECOND, ask, decide_all, every_algorithm, key, later, rule, store, store_since,
-    used, window,
-};
+use jiff::Timestamp;
+
+use super::*;
 use crate::{
-    rule::{
-        Algorithm, Alignment, Ban, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
-        TokenBucket,
-    },
-    store::{Ask, Change, Store},
-    units::{Cost, MAX_UNITS, Nanos},
-    verdict::{Mode, Outcome, Reason, Verdict},
+    calendar::{CalendarUnit, Zone},
+    rule::Ban,
+    units::MAX_UNITS,
 };
 
 fn consume(store: &Store, now: Nanos, ask: &Ask) -> Verdict {
     store.decide(now, ask, Mode::Consume)
 }
 
-/// How many of so many are admitted at that instant.
+/// How many of `tries` checks are admitted at `now`.
 fn admitted(store: &Store, now: Nanos, ask: &Ask, tries: usize) -> usize {
     let admit = |_: &usize| consume(store, now, ask).is_allowed();
     (0..tries).filter(admit).count()
@@ -55,7 +50,7 @@ fn a_token_bucket_admits_its_burst_and_then_its_rate() {
                 .iter()
                 .filter(|half| within.contains(*half))
                 .count();
-            // In `length` instants half a second apart lies `length - 1` times half a second.
+            // `length` instants half a second apart span `length - 1` half seconds.
             let most = 12 + (length - 1) / 2;
             assert!(count as u64 <= most, "{count} of {length} from {from}");
         }
@@ -71,7 +66,7 @@ fn a_token_bucket_admits_its_burst_and_then_its_rate() {
 }
 
 #[test]
-fn a_leaky_bucket_lets_out_evenly() {
+fn a_leaky_bucket_spaces_requests_evenly() {
     let store = store(16 * MEBIBYTE);
     let bucket = Algorithm::LeakyBucket(LeakyBucket {
         limit: 10,
@@ -88,7 +83,7 @@ fn a_leaky_bucket_lets_out_evenly() {
     assert_eq!(refused.outcome, Outcome::Refuse(Reason::QueueFull));
     assert_eq!(refused.retry_after, Some(Nanos::from_millis(100)));
     assert_eq!(refused.delay, Nanos::ZERO);
-    // Whatever comes when: what is let out is at least 100 ms apart.
+    // Whatever the arrival times, departures are at least 100 ms apart.
     let mut last_out = NOW.saturating_add(Nanos::from_millis(400));
     for step in [130, 10, 90, 400, 7, 7, 7, 300, 1000, 1, 1, 1] {
         let now = last_out.saturating_sub(Nanos::from_millis(300));
@@ -108,9 +103,9 @@ fn a_leaky_bucket_lets_out_evenly() {
     }
 }
 
-/// A fixed window admits twice its limit around an edge, the exact ones do not.
+/// A fixed window admits twice its limit around a boundary; the exact algorithms do not.
 #[test]
-fn around_the_edge_of_a_minute() {
+fn only_a_fixed_window_admits_twice_its_limit_around_a_boundary() {
     const ELEVEN: u64 = 1_767_265_200;
     let store = store_since(Nanos::new((ELEVEN - 1000) * SECOND));
     let at = |minute: u64, second: u64| Nanos::new((1000 + minute * 60 + second) * SECOND);
@@ -148,9 +143,9 @@ fn a_cost_that_does_not_fit_leaves_room_for_one_that_does() {
     }
 }
 
-/// P4: what one limit refuses costs nothing on the other.
+/// P4: a check that one limit refuses is not charged to the other.
 #[test]
-fn a_full_tenant_costs_its_user_nothing() {
+fn an_exhausted_tenant_limit_does_not_charge_the_user_limit() {
     for algorithm in every_algorithm(4, 3_600_000) {
         let store = store(16 * MEBIBYTE);
         let one = |number| ask(key(number), algorithm.into(), 1);
@@ -170,7 +165,7 @@ fn a_full_tenant_costs_its_user_nothing() {
 }
 
 #[test]
-fn a_changed_limit_counts_what_was_used() {
+fn a_changed_limit_applies_to_existing_usage() {
     const DAY: u64 = 86_400_000;
     let (before, after) = (every_algorithm(1000, DAY), every_algorithm(10_000, DAY));
     for (before, after) in before.into_iter().zip(after) {
@@ -198,7 +193,7 @@ fn a_changed_limit_counts_what_was_used() {
     }
 }
 
-/// Lowered below what is used: nothing remains, and a bucket waits for its new capacity alone.
+/// With a limit below the usage nothing remains. A bucket is clamped to its new capacity.
 #[test]
 fn a_limit_lowered_below_its_use_admits_nothing_until_it_fits() {
     let (before, after) = (every_algorithm(100, 100_000), every_algorithm(10, 100_000));
@@ -217,7 +212,7 @@ fn a_limit_lowered_below_its_use_admits_nothing_until_it_fits() {
             | Algorithm::Concurrency(_) => 90,
         };
         assert_eq!(lowered.used, used, "{after:?}");
-        let wait = lowered.retry_after.expect("waiting helps");
+        let wait = lowered.retry_after.expect("a retry can succeed");
         let then = NOW.saturating_add(wait);
         let just_before = then.saturating_sub(Nanos::new(1));
         assert!(!store.decide(just_before, &one, Mode::Peek).is_allowed());
@@ -226,7 +221,7 @@ fn a_limit_lowered_below_its_use_admits_nothing_until_it_fits() {
 }
 
 #[test]
-fn what_can_never_fit_is_told_so() {
+fn a_cost_that_can_never_fit_has_no_retry_time() {
     let store = store(16 * MEBIBYTE);
     for (limit, cost, reason) in [
         (10, 11, Reason::CostExceedsLimit),
@@ -246,7 +241,7 @@ fn what_can_never_fit_is_told_so() {
 }
 
 #[test]
-fn a_permit_is_released_once_and_ends_by_itself() {
+fn a_permit_is_released_once_or_expires() {
     let store = store(16 * MEBIBYTE);
     let permits = every_algorithm(2, 30_000)
         .pop()
@@ -259,20 +254,14 @@ fn a_permit_is_released_once_and_ends_by_itself() {
     assert_eq!(refused.retry_after, Some(Nanos::new(28 * SECOND)));
     let release = |now, verdict: &Verdict| {
         let slice = verdict.charged_slice;
-        store.amend(
-            now,
-            &one,
-            Change::GiveBack {
-                slice,
-                age: Nanos::MAX,
-            },
-        );
+        store.amend(now, &one, refund_at(slice));
     };
-    // Released twice it is one slot.
+    // A second release frees nothing more.
     release(later(3), &first);
     release(later(3), &first);
     assert_eq!(admitted(&store, later(3), &one, 5), 1);
-    // The holder of the second died: after the ttl its slot is free again, and its release does nothing.
+    // The second permit is never released. It expires after the TTL, and a late release does
+    // nothing.
     assert_eq!(admitted(&store, later(31), &one, 5), 1);
     release(later(31), &second);
     release(later(31), &second);
@@ -280,11 +269,6 @@ fn a_permit_is_released_once_and_ends_by_itself() {
     assert_eq!(used_at(&store, later(31), &one), 2);
     assert_eq!(used_at(&store, later(33), &one), 1);
     assert_eq!(used_at(&store, later(61), &one), 0);
-}
-
-fn used_at(store: &Store, now: Nanos, ask: &Ask) -> u64 {
-    let read = store.read(now, ask.key, &ask.rule);
-    read.map_or(0, |verdict| verdict.used)
 }
 
 #[test]
@@ -297,29 +281,16 @@ fn permits_of_one_acquire_are_released_together_or_in_part() {
     let slice = consume(&store, NOW, &of(4)).charged_slice;
     store.amend(NOW, &of(2), Change::Refund);
     assert_eq!(used(&store, &of(1)), 4, "a permit is not refunded");
-    store.amend(
-        NOW,
-        &of(1),
-        Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
-    );
+    store.amend(NOW, &of(1), refund_at(slice));
     assert_eq!(used(&store, &of(1)), 3);
-    store.amend(
-        NOW,
-        &of(9),
-        Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
-    );
+    store.amend(NOW, &of(9), refund_at(slice));
     assert_eq!(used(&store, &of(1)), 0);
 }
 
-/// A check charges before it is known how it ends, so that a thousand at once are no thousand tries.
+/// An attempt is charged before its result is known, so a thousand concurrent attempts cannot
+/// exceed the limit.
 #[test]
-fn a_limit_on_failures_admits_no_more_than_it_has() {
+fn a_failure_limit_also_bounds_attempts_in_flight() {
     for algorithm in every_algorithm(5, 600_000) {
         let store = store(16 * MEBIBYTE);
         let hour = Nanos::new(3600 * SECOND);
@@ -336,4 +307,90 @@ fn a_limit_on_failures_admits_no_more_than_it_has() {
         assert_eq!(admitted(&store, NOW, &one, 1000), 5, "{algorithm:?}");
         assert_eq!(one.cost, Cost::ONE);
     }
+}
+
+fn unix(time: &str) -> Nanos {
+    let at: Timestamp = time.parse().expect("a time with its offset");
+    Nanos::new(u64::try_from(at.as_nanosecond()).expect("after the epoch"))
+}
+
+/// Exhausts a calendar window at `at`, and asserts that checks are refused until exactly `end`.
+fn assert_window_end(unit: CalendarUnit, zone: &str, (at, end): (&str, &str)) {
+    let (at, end) = (unix(at), unix(end));
+    let origin = at.saturating_sub(Nanos::new(500 * SECOND + 17));
+    let store = store_since(origin);
+    let zone = Zone::named(zone).expect("a known zone");
+    let rule = Algorithm::FixedWindow(FixedWindow {
+        limit: 3,
+        alignment: Alignment::Calendar(unit, zone),
+    });
+    let all = ask(key(1), rule.into(), 3);
+    let now = at.saturating_sub(origin);
+    assert!(store.decide(now, &all, Mode::Consume).is_allowed());
+    let refused = store.decide(now, &all, Mode::Consume);
+    let wait = end.saturating_sub(at);
+    let name = unit.name();
+    assert_eq!(refused.retry_after, Some(wait), "{name} of {zone:?}");
+    assert_eq!((refused.more_after, refused.reset_after), (wait, wait));
+    let then = now.saturating_add(wait);
+    let just_before = then.saturating_sub(Nanos::new(1));
+    assert!(!store.decide(just_before, &all, Mode::Consume).is_allowed());
+    assert!(store.decide(then, &all, Mode::Consume).is_allowed());
+    assert!(!store.decide(then, &all, Mode::Consume).is_allowed());
+}
+
+#[test]
+fn a_month_ends_with_its_last_day() {
+    for (at, end) in [
+        ("2026-01-31T12:00:00Z", "2026-02-01T00:00:00Z"),
+        ("2026-02-28T23:59:59Z", "2026-03-01T00:00:00Z"),
+        ("2028-02-28T00:00:00Z", "2028-03-01T00:00:00Z"),
+        ("2026-12-01T00:00:00Z", "2027-01-01T00:00:00Z"),
+    ] {
+        assert_window_end(CalendarUnit::Month, "UTC", (at, end));
+    }
+    let berlin = "Europe/Berlin";
+    let in_march = ("2026-03-01T00:00:00+01:00", "2026-04-01T00:00:00+02:00");
+    assert_window_end(CalendarUnit::Month, berlin, in_march);
+    let in_october = ("2026-10-31T23:00:00+01:00", "2026-11-01T00:00:00+01:00");
+    assert_window_end(CalendarUnit::Month, berlin, in_october);
+}
+
+#[test]
+fn a_day_with_a_daylight_saving_change_has_23_or_25_hours() {
+    for (at, end) in [
+        ("2026-03-29T00:00:00+01:00", "2026-03-30T00:00:00+02:00"),
+        ("2026-03-29T01:59:59+01:00", "2026-03-30T00:00:00+02:00"),
+        ("2026-10-25T00:00:00+02:00", "2026-10-26T00:00:00+01:00"),
+        ("2026-10-25T02:30:00+01:00", "2026-10-26T00:00:00+01:00"),
+    ] {
+        assert_window_end(CalendarUnit::Day, "Europe/Berlin", (at, end));
+    }
+    let spring =
+        unix("2026-03-30T00:00:00+02:00").saturating_sub(unix("2026-03-29T00:00:00+01:00"));
+    assert_eq!(spring, Nanos::new(23 * 3600 * SECOND));
+}
+
+#[test]
+fn hours_keep_their_length_around_a_daylight_saving_change() {
+    for (at, end) in [
+        ("2026-03-29T01:30:00+01:00", "2026-03-29T03:00:00+02:00"),
+        ("2026-10-25T02:30:00+02:00", "2026-10-25T02:00:00+01:00"),
+        ("2026-10-25T02:30:00+01:00", "2026-10-25T03:00:00+01:00"),
+    ] {
+        assert_window_end(CalendarUnit::Hour, "Europe/Berlin", (at, end));
+    }
+}
+
+#[test]
+fn an_iso_week_spans_new_year() {
+    for (at, end) in [
+        ("2026-12-31T12:00:00Z", "2027-01-04T00:00:00Z"),
+        ("2027-01-01T00:00:00Z", "2027-01-04T00:00:00Z"),
+        ("2024-12-30T00:00:00Z", "2025-01-06T00:00:00Z"),
+    ] {
+        assert_window_end(CalendarUnit::Week, "UTC", (at, end));
+    }
+    let new_year = ("2026-12-31T23:59:59+01:00", "2027-01-01T00:00:00+01:00");
+    assert_window_end(CalendarUnit::Year, "Europe/Berlin", new_year);
 }

@@ -1,14 +1,9 @@
-//! Bans: what reported failures lead to.
+//! Bans: how reported failures start, escalate and end them.
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{MEBIBYTE, NOW, SECOND, ask, every_algorithm, key, minutes, store, window};
-use crate::{
-    rule::{Algorithm, Ban, OldestSlice, Rule, SlidingLog, SlidingWindow},
-    store::{Ask, Change, Store},
-    units::{Cost, Nanos},
-    verdict::{Mode, Outcome, Reason, Verdict},
-};
+use super::*;
+use crate::rule::Ban;
 
 /// Five failures in ten minutes.
 fn five_in_ten_minutes(ban: Ban) -> Rule {
@@ -20,8 +15,8 @@ fn five_in_ten_minutes(ban: Ban) -> Rule {
     }
 }
 
-/// An hour, twice as long each time, at most five.
-fn growing() -> Ban {
+/// One hour, doubling each time, up to five hours.
+fn escalating() -> Ban {
     Ban {
         length: minutes(60),
         escalation: 2000,
@@ -40,18 +35,18 @@ fn fail(store: &Store, now: Nanos, ask: &Ask) -> Verdict {
 /// Five failures at once.
 fn get_banned(store: &Store, now: Nanos, ask: &Ask) {
     for _ in 0..5 {
-        assert_eq!(ban_left(store, now, ask), None);
+        assert_eq!(ban_remaining(store, now, ask), None);
         assert!(fail(store, now, ask).is_allowed());
     }
 }
 
-fn ban_left(store: &Store, now: Nanos, ask: &Ask) -> Option<Nanos> {
+fn ban_remaining(store: &Store, now: Nanos, ask: &Ask) -> Option<Nanos> {
     let peek = store.decide(now, ask, Mode::Peek);
     let read = store.read(now, ask.key, &ask.rule);
     if peek.outcome != Outcome::Refuse(Reason::Banned) {
         return None;
     }
-    let read = read.expect("a ban is something to read");
+    let read = read.expect("a ban can be read");
     assert_eq!(read.outcome, peek.outcome);
     assert_eq!((peek.used, peek.remaining), (5, 0));
     let left = peek.retry_after.expect("a ban ends");
@@ -60,13 +55,13 @@ fn ban_left(store: &Store, now: Nanos, ask: &Ask) -> Option<Nanos> {
 }
 
 #[test]
-fn a_ban_comes_with_the_last_failure_and_lasts_as_long_as_it_says() {
+fn the_last_allowed_failure_starts_a_ban_of_the_configured_length() {
     for algorithm in every_algorithm(5, 600_000) {
         if matches!(algorithm, Algorithm::Concurrency(_)) {
             continue;
         }
         let store = store(16 * MEBIBYTE);
-        let ban = Some(growing());
+        let ban = Some(escalating());
         let rule = Rule {
             ban,
             ..Rule::new(algorithm)
@@ -74,28 +69,31 @@ fn a_ban_comes_with_the_last_failure_and_lasts_as_long_as_it_says() {
         let one = ask(key(1), rule, 1);
         for _ in 0..4 {
             fail(&store, NOW, &one);
-            assert_eq!(ban_left(&store, NOW, &one), None, "{algorithm:?}");
+            assert_eq!(ban_remaining(&store, NOW, &one), None, "{algorithm:?}");
         }
         fail(&store, NOW, &one);
         assert_eq!(
-            ban_left(&store, NOW, &one),
+            ban_remaining(&store, NOW, &one),
             Some(minutes(60)),
             "{algorithm:?}"
         );
         let end = NOW.saturating_add(minutes(60));
         let just_before = end.saturating_sub(Nanos::new(1));
-        assert_eq!(ban_left(&store, just_before, &one), Some(Nanos::new(1)));
-        // It has cleared the failures: four more lead to nothing.
+        assert_eq!(
+            ban_remaining(&store, just_before, &one),
+            Some(Nanos::new(1))
+        );
+        // The ban cleared the failures, so four more do not start another.
         for _ in 0..4 {
             assert!(fail(&store, end, &one).is_allowed(), "{algorithm:?}");
         }
-        assert_eq!(ban_left(&store, end, &one), None);
+        assert_eq!(ban_remaining(&store, end, &one), None);
     }
 }
 
-/// After a ban that is shorter than the window nothing of before counts.
+/// Even after a ban that is shorter than the window, earlier failures no longer count.
 #[test]
-fn a_ban_clears_what_led_to_it() {
+fn a_ban_clears_the_failures_that_caused_it() {
     let brief = Ban {
         length: minutes(1),
         escalation: 1000,
@@ -106,56 +104,49 @@ fn a_ban_clears_what_led_to_it() {
     for number in 0..3 {
         let now = NOW.saturating_add(minutes(number));
         get_banned(&store, now, &one);
-        assert_eq!(ban_left(&store, now, &one), Some(minutes(1)));
+        assert_eq!(ban_remaining(&store, now, &one), Some(minutes(1)));
     }
 }
 
 #[test]
 fn bans_grow_up_to_the_longest_and_are_forgotten_with_time() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(growing()), 1);
+    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
     let mut now = NOW;
     for hours in [1, 2, 4, 5, 5] {
         get_banned(&store, now, &one);
-        assert_eq!(ban_left(&store, now, &one), Some(minutes(hours * 60)));
+        assert_eq!(ban_remaining(&store, now, &one), Some(minutes(hours * 60)));
         now = now.saturating_add(minutes(hours * 60));
     }
-    // Five bans; the level falls by one with each five hours, to two.
+    // After five bans the level is 5. It falls by one every five hours, to 2.
     now = now.saturating_add(minutes(3 * 300));
     get_banned(&store, now, &one);
-    assert_eq!(ban_left(&store, now, &one), Some(minutes(240)));
+    assert_eq!(ban_remaining(&store, now, &one), Some(minutes(240)));
     now = now.saturating_add(minutes(240 + 50 * 300));
     get_banned(&store, now, &one);
-    assert_eq!(ban_left(&store, now, &one), Some(minutes(60)));
+    assert_eq!(ban_remaining(&store, now, &one), Some(minutes(60)));
 }
 
 #[test]
-fn a_banned_key_is_what_it_is_whatever_is_reported() {
+fn only_a_reset_changes_an_active_ban() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(growing()), 1);
+    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
     let first = fail(&store, NOW, &one);
     for _ in 0..4 {
         fail(&store, NOW, &one);
     }
     let later = NOW.saturating_add(minutes(30));
     let slice = first.charged_slice;
-    store.amend(
-        later,
-        &one,
-        Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
-    );
+    store.amend(later, &one, refund_at(slice));
     store.amend(later, &one, Change::Refund);
     for _ in 0..20 {
         store.amend(later, &one, Change::Failure);
     }
     let left = Some(minutes(30));
     assert_eq!(
-        ban_left(&store, later, &one),
+        ban_remaining(&store, later, &one),
         left,
-        "neither lifted nor longer"
+        "neither lifted nor extended"
     );
     let end = NOW.saturating_add(minutes(60));
     for _ in 0..4 {
@@ -164,70 +155,67 @@ fn a_banned_key_is_what_it_is_whatever_is_reported() {
             "the twenty were ignored"
         );
     }
-    assert_eq!(ban_left(&store, end, &one), None);
+    assert_eq!(ban_remaining(&store, end, &one), None);
     fail(&store, end, &one);
-    assert_eq!(ban_left(&store, end, &one), Some(minutes(120)));
+    assert_eq!(ban_remaining(&store, end, &one), Some(minutes(120)));
     store.amend(end, &one, Change::Reset);
-    assert_eq!(ban_left(&store, end, &one), None, "a reset lifts it");
+    assert_eq!(ban_remaining(&store, end, &one), None, "a reset lifts it");
     assert_eq!(store.read(end, one.key, &one.rule), None);
     get_banned(&store, end, &one);
     let first_again = Some(minutes(60));
-    assert_eq!(ban_left(&store, end, &one), first_again, "and its level");
+    assert_eq!(
+        ban_remaining(&store, end, &one),
+        first_again,
+        "a reset also clears the level"
+    );
 }
 
 #[test]
-fn successes_in_between_lift_nothing() {
+fn successes_do_not_clear_failures() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(growing()), 1);
+    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
     for number in 0..4 {
         fail(&store, NOW, &one);
         let now = NOW.saturating_add(Nanos::new(number * SECOND));
         let slice = store.decide(now, &one, Mode::Consume).charged_slice;
-        store.amend(
-            now,
-            &one,
-            Change::GiveBack {
-                slice,
-                age: Nanos::MAX,
-            },
-        );
+        store.amend(now, &one, refund_at(slice));
     }
     let now = NOW.saturating_add(minutes(9));
     fail(&store, now, &one);
-    assert_eq!(ban_left(&store, now, &one), Some(minutes(60)));
+    assert_eq!(ban_remaining(&store, now, &one), Some(minutes(60)));
 }
 
-/// P5: what waiting for the end of the ban cannot cure is told so.
+/// P5: the retry time covers causes that outlast the ban.
 #[test]
-fn a_ban_tells_the_wait_for_what_outlasts_it() {
+fn the_retry_time_can_exceed_the_ban() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), five_in_ten_minutes(growing()), 1);
+    let one = ask(key(1), five_in_ten_minutes(escalating()), 1);
     get_banned(&store, NOW, &one);
     let six = Ask {
         cost: Cost::new(6).expect("small"),
         ..one
     };
     assert_eq!(store.decide(NOW, &six, Mode::Consume).retry_after, None);
-    // A debt that is settled during the ban lies in a window that ends after it.
+    // A debt that is charged late in the ban expires after the ban does.
     let settled = NOW.saturating_add(minutes(55));
     store.amend(settled, &six, Change::Charge);
     let refused = store.decide(settled, &one, Mode::Consume);
     assert_eq!(refused.outcome, Outcome::Refuse(Reason::Banned));
-    let wait = refused.retry_after.expect("waiting helps");
+    let wait = refused.retry_after.expect("a retry can succeed");
     assert_eq!((wait, refused.reset_after), (minutes(10), minutes(10)));
     let then = settled.saturating_add(wait);
     assert!(store.decide(then, &one, Mode::Consume).is_allowed());
 }
 
 #[test]
-fn without_a_ban_failures_do_nothing_but_stay_charged() {
+fn without_a_ban_failed_attempts_only_stay_charged() {
     let store = store(16 * MEBIBYTE);
     let one = Ask {
         rule: Rule {
             ban: None,
-            ..five_in_ten_minutes(growing())
+            ..five_in_ten_minutes(escalating())
         },
-        ..ask(key(1), five_in_ten_minutes(growing()), 1)
+        ..ask(key(1), five_in_ten_minutes(escalating()), 1)
     };
     get_banned(&store, NOW, &one);
     let refused = store.decide(NOW, &one, Mode::Consume);
@@ -273,7 +261,7 @@ fn logins() -> Vec<Login> {
     logins
 }
 
-/// How many failures each banned address had when it was banned first.
+/// The number of failures that each banned address had at its first ban.
 fn banned_at(logins: &[Login], rule: Rule) -> BTreeMap<String, u32> {
     let store = store(16 * MEBIBYTE);
     let mut numbers = HashMap::new();
@@ -300,10 +288,7 @@ fn banned_at(logins: &[Login], rule: Rule) -> BTreeMap<String, u32> {
         let change = if *failed {
             Change::Failure
         } else {
-            Change::GiveBack {
-                slice,
-                age: Nanos::MAX,
-            }
+            refund_at(slice)
         };
         store.amend(*at, &one, change);
         let peek = store.decide(*at, &one, Mode::Peek);
@@ -314,7 +299,7 @@ fn banned_at(logins: &[Login], rule: Rule) -> BTreeMap<String, u32> {
     banned
 }
 
-/// The default algorithm and the exact one agree on who is banned.
+/// The default algorithm and the exact one ban the same addresses.
 #[test]
 fn generated_logins_ban_only_the_guessers() {
     let logins = logins();

@@ -1,21 +1,123 @@
-//! P5 and P9 on every algorithm: what fits is admitted, and a refusal says to the nanosecond when.
+//! Compares every algorithm with its definition: a cost that fits is admitted (P9), and a refusal
+//! reports the exact wait (P5).
 
 use std::cell::Cell;
 
 use proptest::{prelude::*, test_runner::TestRunner};
 
-use super::{
-    MEBIBYTE, NOW, key,
-    slow::{Slow, small_algorithm},
-    store,
-};
+use super::*;
 use crate::{
-    key::KeyHash,
-    rule::{Algorithm, Ban, Rule},
-    store::{Ask, Change, Store},
-    units::{Cost, Nanos},
-    verdict::{Mode, Outcome, Reason, Verdict},
+    calendar::{CalendarUnit, Zone, epoch_window_at, window_at},
+    rule::Ban,
 };
+
+/// A reference implementation that recomputes the usage from a list of all charges.
+#[derive(Clone, Debug, Default)]
+struct Reference {
+    charges: Vec<(u64, u64)>,
+}
+
+impl Reference {
+    fn charge(&mut self, now: Nanos, units: u64) {
+        self.charges.push((now.as_nanos(), units));
+    }
+
+    /// The units used, rounded up. `now` must not precede the last charge.
+    fn used(&self, algorithm: &Algorithm, now: Nanos, unix_origin: Nanos) -> u128 {
+        let instant = now.as_nanos();
+        match algorithm {
+            Algorithm::SlidingWindow(rule) => self.sliding_window(rule, instant),
+            Algorithm::SlidingLog(rule) => self.since(instant, rule.window.span()),
+            Algorithm::Concurrency(rule) => self.since(instant, rule.ttl.span()),
+            Algorithm::FixedWindow(rule) => {
+                let start = |instant: u64| {
+                    let unix = unix_origin.saturating_add(Nanos::new(instant));
+                    match rule.alignment {
+                        Alignment::Epoch(window) => epoch_window_at(window, unix).0,
+                        Alignment::Calendar(unit, zone) => window_at(unit, zone, unix).0,
+                    }
+                };
+                self.sum(|then| start(then) == start(instant))
+            }
+            Algorithm::TokenBucket(rule) => self.bucket(rule.limit, rule.window.span(), instant),
+            Algorithm::LeakyBucket(rule) => self.bucket(rule.limit, rule.window.span(), instant),
+        }
+    }
+
+    fn sum(&self, counts: impl Fn(u64) -> bool) -> u128 {
+        let counted = self.charges.iter().filter(|(then, _)| counts(*then));
+        counted.map(|(_, units)| u128::from(*units)).sum()
+    }
+
+    fn since(&self, now: u64, span: Nanos) -> u128 {
+        self.sum(|then| now - then < span.as_nanos())
+    }
+
+    fn sliding_window(&self, rule: &SlidingWindow, now: u64) -> u128 {
+        let slices = u64::from(rule.slices);
+        let width = rule.window.span().as_nanos().div_ceil(slices);
+        let age = |then: u64| now / width - then / width;
+        let oldest = self.sum(|then| age(then) == slices);
+        let part = match rule.oldest {
+            OldestSlice::Full => oldest,
+            OldestSlice::Weighted => {
+                let width = u128::from(width);
+                (oldest * (width - u128::from(now) % width)).div_ceil(width)
+            }
+        };
+        self.sum(|then| age(then) < slices) + part
+    }
+
+    /// The level is scaled by the window's nanoseconds, so each nanosecond drains `limit`.
+    fn bucket(&self, limit: u64, window: Nanos, now: u64) -> u128 {
+        let window = u128::from(window.as_nanos());
+        let (mut level, mut at) = (0_u128, 0_u64);
+        for (then, units) in self.charges.iter().copied().chain([(now, 0)]) {
+            level = level.saturating_sub(u128::from(limit) * u128::from(then - at));
+            level += u128::from(units) * window;
+            at = then;
+        }
+        level.div_ceil(window)
+    }
+}
+
+/// Any algorithm, with a small limit and a window of about a second.
+pub(super) fn small_algorithm() -> impl Strategy<Value = Algorithm> {
+    let numbers = (1_u64..25, 900_u64..1100, 1_u8..=60, 0_u64..30);
+    (0_u8..8, numbers).prop_map(|(kind, (limit, milliseconds, slices, more))| {
+        let window = window(milliseconds);
+        let sliding = |slices, oldest| {
+            Algorithm::SlidingWindow(SlidingWindow {
+                limit,
+                window,
+                slices,
+                oldest,
+            })
+        };
+        let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
+        match kind {
+            0 => sliding(slices, OldestSlice::Weighted),
+            1 => sliding(slices.max(2), OldestSlice::Full),
+            2 => Algorithm::SlidingLog(SlidingLog { limit, window }),
+            3 => fixed(Alignment::Epoch(window)),
+            4 => {
+                let unit = CalendarUnit::ALL[usize::from(slices) % 2];
+                fixed(Alignment::Calendar(unit, Zone::utc()))
+            }
+            5 => Algorithm::TokenBucket(TokenBucket {
+                limit,
+                window,
+                burst: 1 + more,
+            }),
+            6 => Algorithm::LeakyBucket(LeakyBucket {
+                limit,
+                window,
+                queue: more,
+            }),
+            _ => Algorithm::Concurrency(Concurrency { limit, ttl: window }),
+        }
+    })
+}
 
 /// A step of the clock and a cost.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +145,7 @@ fn arrivals() -> impl Strategy<Value = Vec<Arrival>> {
     prop::collection::vec(arrival, 1..60)
 }
 
-/// An algorithm on any terms.
+/// Any small algorithm, with or without a set-aside share and a ban.
 fn rules() -> impl Strategy<Value = Rule> {
     let terms = (any::<prop::sample::Index>(), any::<bool>(), any::<bool>());
     (small_algorithm(), terms).prop_map(|(algorithm, (share, sets_aside, bans))| {
@@ -53,21 +155,21 @@ fn rules() -> impl Strategy<Value = Rule> {
             escalation: 1500,
             longest: Nanos::from_millis(3000),
         };
-        let is_of_permits = matches!(algorithm, Algorithm::Concurrency(_));
+        let is_concurrency = matches!(algorithm, Algorithm::Concurrency(_));
         Rule {
             set_aside: if sets_aside {
                 share.index(capacity) as u64
             } else {
                 0
             },
-            ban: (bans && !is_of_permits).then_some(ban),
+            ban: (bans && !is_concurrency).then_some(ban),
             ..Rule::new(algorithm)
         }
     })
 }
 
-/// Runs a case for each of so many values, each with a key of its own in one store.
-fn each<T: std::fmt::Debug>(
+/// Runs each generated case under its own key in a shared store.
+fn for_each_case<T: std::fmt::Debug>(
     cases: u32,
     strategy: &impl Strategy<Value = T>,
     run: impl Fn(&Store, KeyHash, T) -> Result<(), TestCaseError>,
@@ -91,7 +193,7 @@ fn each<T: std::fmt::Debug>(
     assert_eq!(store.stats().evicted + store.stats().evicted_at_limit, 0);
 }
 
-/// The refused client waits as it was told and asks again.
+/// Asserts that a retry is admitted after exactly the reported wait, and no earlier.
 fn check_wait(
     store: &Store,
     now: Nanos,
@@ -109,15 +211,15 @@ fn check_wait(
     };
     prop_assert!(admits(wait), "after {wait:?}");
     prop_assert!(!admits(wait.saturating_sub(Nanos::new(1))));
-    let told = Nanos::from_millis(wait.ceil_millis());
-    prop_assert!(admits(told), "as it is told");
-    prop_assert!(!admits(told.saturating_sub(Nanos::from_millis(1))));
+    let rounded = Nanos::from_millis(wait.ceil_millis());
+    prop_assert!(admits(rounded), "after the wait in whole milliseconds");
+    prop_assert!(!admits(rounded.saturating_sub(Nanos::from_millis(1))));
     Ok(())
 }
 
 #[test]
-fn whoever_waits_as_told_is_admitted_and_not_a_millisecond_before() {
-    each(
+fn a_retry_is_admitted_exactly_after_the_reported_wait() {
+    for_each_case(
         10_000,
         &(rules(), arrivals()),
         |store, key, (rule, arrivals)| {
@@ -137,7 +239,7 @@ fn whoever_waits_as_told_is_admitted_and_not_a_millisecond_before() {
                 check_wait(store, now, &ask, &verdict)?;
                 last = Some((ask, verdict));
             }
-            // Not only by a peek.
+            // The same holds for a check that consumes.
             if let Some((ask, _)) = last {
                 let again = store.decide(now, &ask, Mode::Consume);
                 if let (false, Some(wait)) = (again.is_allowed(), again.retry_after) {
@@ -150,19 +252,19 @@ fn whoever_waits_as_told_is_admitted_and_not_a_millisecond_before() {
     );
 }
 
-/// P9, and the numbers of every answer, against the definition of each algorithm.
+/// P9: every field of a verdict matches the reference implementation.
 #[test]
-fn verdicts_are_those_of_the_definition() {
-    each(
+fn verdicts_match_the_reference() {
+    for_each_case(
         10_000,
         &(rules(), arrivals()),
         |store, key, (rule, arrivals)| {
             let rule = Rule { ban: None, ..rule };
-            let mut slow = Slow::default();
+            let mut reference = Reference::default();
             let mut now = NOW;
             for Arrival { step, cost, .. } in arrivals {
                 now = now.saturating_add(step);
-                let before = slow.used(&rule.algorithm, now, Nanos::ZERO);
+                let before = reference.used(&rule.algorithm, now, Nanos::ZERO);
                 let fits = before + u128::from(cost) <= u128::from(rule.open_capacity());
                 let ask = Ask {
                     key,
@@ -174,16 +276,16 @@ fn verdicts_are_those_of_the_definition() {
                 let verdict = store.decide(now, &ask, Mode::Consume);
                 prop_assert_eq!(verdict.is_allowed(), fits);
                 if fits {
-                    slow.charge(now, cost);
+                    reference.charge(now, cost);
                 }
-                let used = slow.used(&rule.algorithm, now, Nanos::ZERO);
+                let used = reference.used(&rule.algorithm, now, Nanos::ZERO);
                 prop_assert_eq!(u128::from(verdict.used), used);
                 prop_assert_eq!(
                     verdict.remaining,
                     rule.open_capacity().saturating_sub(verdict.used)
                 );
                 prop_assert_eq!(verdict.outcome, expected(&rule, cost, fits));
-                check_numbers(&slow, &rule, now, &verdict)?;
+                check_wait_times(&reference, &rule, now, &verdict)?;
             }
             Ok(())
         },
@@ -205,15 +307,15 @@ fn expected(rule: &Rule, cost: u64, fits: bool) -> Outcome {
     })
 }
 
-fn check_numbers(
-    slow: &Slow,
+fn check_wait_times(
+    reference: &Reference,
     rule: &Rule,
     now: Nanos,
     verdict: &Verdict,
 ) -> Result<(), TestCaseError> {
     let used = |after: Nanos| {
         let then = now.saturating_add(after);
-        slow.used(&rule.algorithm, then, Nanos::ZERO)
+        reference.used(&rule.algorithm, then, Nanos::ZERO)
     };
     let (more, reset) = (verdict.more_after, verdict.reset_after);
     prop_assert_eq!(used(reset), 0);

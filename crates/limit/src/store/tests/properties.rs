@@ -1,19 +1,19 @@
-//! Whatever a rule, a clock and a cost may be, nothing overflows and the numbers keep their bounds.
+//! Property tests: extreme rules, clocks and costs cause no overflow, and any sequence of calls
+//! gives the same results as a plain map of counters.
 
-use std::cell::Cell;
+use std::{cell::Cell, collections::HashMap};
 
 use proptest::{prelude::*, test_runner::TestRunner};
 
-use super::{MEBIBYTE, key, store};
+use super::*;
 use crate::{
-    calendar::{CalendarUnit, Zone},
-    rule::{
-        Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
-        MAX_ESCALATION, MAX_LOG_LIMIT, OldestSlice, Rule, SlidingLog, SlidingWindow, TokenBucket,
+    algorithm::{
+        admission::{Admission, Usage as _},
+        sliding_window::{self, WindowUsage},
     },
-    store::{Ask, Change, Store},
-    units::{Cost, MAX_UNITS, Nanos, Window},
-    verdict::{Mode, Outcome, Reason},
+    calendar::{CalendarUnit, Zone},
+    rule::{Ban, Enforcement, MAX_ESCALATION, MAX_LOG_LIMIT},
+    units::MAX_UNITS,
 };
 
 fn units() -> impl Strategy<Value = u64> {
@@ -28,7 +28,7 @@ fn windows() -> impl Strategy<Value = Window> {
         Just(longest),
         Just(10_000_000_000)
     ];
-    span.prop_map(|span| Window::new(Nanos::new(span)).expect("a window in its bounds"))
+    span.prop_map(|span| Window::new(Nanos::new(span)).expect("a valid window"))
 }
 
 pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
@@ -43,11 +43,14 @@ pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
             })
         };
         let fixed = |alignment| Algorithm::FixedWindow(FixedWindow { limit, alignment });
-        let few = limit.min(MAX_LOG_LIMIT);
+        let log_limit = limit.min(MAX_LOG_LIMIT);
         match kind {
             0 => sliding(slices, OldestSlice::Weighted),
             1 => sliding(slices.max(2), OldestSlice::Full),
-            2 => Algorithm::SlidingLog(SlidingLog { limit: few, window }),
+            2 => Algorithm::SlidingLog(SlidingLog {
+                limit: log_limit,
+                window,
+            }),
             3 => fixed(Alignment::Epoch(window)),
             4 => {
                 let unit = CalendarUnit::ALL[usize::from(slices) % CalendarUnit::ALL.len()];
@@ -58,7 +61,7 @@ pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
                     "Asia/Kathmandu",
                 ];
                 let zone = Zone::named(zones[usize::from(slices) % zones.len()]);
-                fixed(Alignment::Calendar(unit, zone.expect("a zone of the data")))
+                fixed(Alignment::Calendar(unit, zone.expect("a known zone")))
             }
             5 => Algorithm::TokenBucket(TokenBucket {
                 limit,
@@ -71,7 +74,7 @@ pub(in crate::store) fn algorithms() -> impl Strategy<Value = Algorithm> {
                 queue: other.min(MAX_UNITS - 1),
             }),
             _ => Algorithm::Concurrency(Concurrency {
-                limit: few,
+                limit: log_limit,
                 ttl: window,
             }),
         }
@@ -111,7 +114,7 @@ fn rules() -> impl Strategy<Value = Rule> {
 struct Step {
     now: u64,
     cost: u64,
-    what: u8,
+    operation: u8,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -122,7 +125,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(u64::MAX),
     ];
     let step = (now, units(), 0_u8..12);
-    let step = step.prop_map(|(now, cost, what)| Step { now, cost, what });
+    let step = step.prop_map(|(now, cost, operation)| Step {
+        now,
+        cost,
+        operation,
+    });
     prop::collection::vec(step, 1..7)
 }
 
@@ -137,7 +144,7 @@ fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
         },
         Mode::Peek,
     );
-    let mode = if step.what == 0 {
+    let mode = if step.operation == 0 {
         Mode::Peek
     } else {
         Mode::Consume
@@ -153,7 +160,7 @@ fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
     prop_assert_eq!(
         verdict.retry_after.is_none(),
         never,
-        "waiting helps unless it never fits"
+        "there is a retry time unless the cost can never fit"
     );
     if verdict.is_allowed() && mode == Mode::Consume {
         prop_assert_eq!(verdict.used, before.used + step.cost);
@@ -161,15 +168,9 @@ fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
         prop_assert_eq!(verdict.used, before.used, "P4");
     }
     let slice = verdict.charged_slice;
-    let change = match step.what {
-        2 => Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
-        3 => Change::GiveBack {
-            slice: step.cost,
-            age: Nanos::MAX,
-        },
+    let change = match step.operation {
+        2 => refund_at(slice),
+        3 => refund_at(step.cost),
         4 => Change::Refund,
         5 => Change::Charge,
         6 | 7 => Change::Failure,
@@ -184,7 +185,7 @@ fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
 }
 
 #[test]
-fn any_rule_any_clock_and_any_cost_keep_the_bounds() {
+fn arbitrary_rules_clocks_and_costs_keep_the_bounds() {
     let store = store(64 * MEBIBYTE);
     let number = Cell::new(0_u64);
     let config = ProptestConfig {
@@ -199,7 +200,7 @@ fn any_rule_any_clock_and_any_cost_keep_the_bounds() {
             let cost = Cost::new(step.cost).expect("at most the largest");
             run(&store, &Ask { key, rule, cost }, step)?;
             if let Some(limit) = limit_later {
-                rule = changed(rule, limit);
+                rule = with_limit(rule, limit);
             }
         }
         store.remove(key);
@@ -210,18 +211,199 @@ fn any_rule_any_clock_and_any_cost_keep_the_bounds() {
     }
 }
 
-/// The rule with another number.
-fn changed(mut rule: Rule, number: u64) -> Rule {
-    let few = number.min(MAX_LOG_LIMIT);
+/// The same rule with another limit.
+fn with_limit(mut rule: Rule, number: u64) -> Rule {
+    let log_limit = number.min(MAX_LOG_LIMIT);
     match &mut rule.algorithm {
         Algorithm::SlidingWindow(rule) => rule.limit = number,
-        Algorithm::SlidingLog(rule) => rule.limit = few,
+        Algorithm::SlidingLog(rule) => rule.limit = log_limit,
         Algorithm::FixedWindow(rule) => rule.limit = number,
         Algorithm::TokenBucket(rule) => (rule.limit, rule.burst) = (number, number),
         Algorithm::LeakyBucket(rule) => rule.limit = number,
-        Algorithm::Concurrency(rule) => rule.limit = few,
+        Algorithm::Concurrency(rule) => rule.limit = log_limit,
     }
     rule.set_aside = rule.set_aside.min(rule.capacity());
     rule.ceiling = rule.ceiling.max(rule.capacity());
     rule
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Decide {
+        key: u64,
+        cost: u64,
+        mode: Mode,
+    },
+    DecideAll {
+        keys: [u64; 3],
+        cost: u64,
+    },
+    GiveBack {
+        key: u64,
+        slices_ago: u64,
+        cost: u64,
+    },
+    Seed {
+        key: u64,
+        used: u64,
+    },
+    Remove {
+        key: u64,
+    },
+    Sweep,
+    Wait {
+        milliseconds: u64,
+    },
+}
+
+fn call() -> impl Strategy<Value = Call> {
+    let key = 0_u64..150;
+    let mode = prop_oneof![4 => Just(Mode::Consume), 1 => Just(Mode::Peek)];
+    prop_oneof![
+        20 => (key.clone(), 0_u64..8, mode)
+            .prop_map(|(key, cost, mode)| Call::Decide { key, cost, mode }),
+        4 => ([key.clone(), key.clone(), key.clone()], 1_u64..8)
+            .prop_map(|(keys, cost)| Call::DecideAll { keys, cost }),
+        2 => (key.clone(), 0_u64..4, 1_u64..8)
+            .prop_map(|(key, slices_ago, cost)| Call::GiveBack { key, slices_ago, cost }),
+        1 => (key.clone(), 0_u64..12).prop_map(|(key, used)| Call::Seed { key, used }),
+        3 => key.prop_map(|key| Call::Remove { key }),
+        1 => Just(Call::Sweep),
+        2 => (0_u64..20_000).prop_map(|milliseconds| Call::Wait { milliseconds }),
+    ]
+}
+
+/// Three kinds of counter in two shards.
+fn ask_of(number: u64, cost: u64) -> Ask {
+    let rule = match number % 3 {
+        0 => rule(9, 60, 1, OldestSlice::Weighted),
+        1 => rule(12, 30, 10, OldestSlice::Full),
+        _ => rule(7, 10, 60, OldestSlice::Weighted),
+    };
+    ask(key_in_shard(number % 2, number), rule, cost)
+}
+
+fn sliding(rule: &Rule) -> &SlidingWindow {
+    let Algorithm::SlidingWindow(rule) = &rule.algorithm else {
+        panic!("{rule:?} is no sliding window");
+    };
+    rule
+}
+
+/// A map with one counter for each key. It never drops one, since an empty counter behaves like a
+/// missing one.
+#[derive(Default)]
+struct Model {
+    counters: HashMap<u64, (Vec<u64>, Nanos)>,
+}
+
+impl Model {
+    fn counter(&mut self, number: u64, rule: &SlidingWindow) -> &mut (Vec<u64>, Nanos) {
+        let fresh = || (vec![0; usize::from(rule.slices) + 1], Nanos::ZERO);
+        self.counters.entry(number).or_insert_with(fresh)
+    }
+
+    fn used(&mut self, now: Nanos, number: u64, rule: &SlidingWindow) -> u64 {
+        let (words, latest) = self.counter(number, rule);
+        WindowUsage::at(rule, words, *latest, now).used()
+    }
+
+    fn decide(&mut self, now: Nanos, number: u64, cost: u64, mode: Mode) -> Verdict {
+        let ask = ask_of(number, cost);
+        let (words, latest) = self.counter(number, sliding(&ask.rule));
+        let rule = (sliding(&ask.rule), &Admission::of(&ask.rule));
+        sliding_window::decide(rule, words, latest, now, (ask.cost, mode))
+    }
+}
+
+/// Clears `charged_slice` if nothing was charged, because it is then meaningless.
+fn normalized(verdict: Verdict, cost: u64, mode: Mode) -> Verdict {
+    let is_charged = verdict.is_allowed() && mode == Mode::Consume && cost > 0;
+    Verdict {
+        charged_slice: if is_charged { verdict.charged_slice } else { 0 },
+        ..verdict
+    }
+}
+
+fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
+    match call {
+        Call::Decide { key, cost, mode } => {
+            let verdict = store.decide(*now, &ask_of(key, cost), mode);
+            let expected = model.decide(*now, key, cost, mode);
+            assert_eq!(
+                normalized(verdict, cost, mode),
+                normalized(expected, cost, mode)
+            );
+        }
+        Call::DecideAll { keys, cost } => {
+            let asks = keys.map(|key| ask_of(key, cost));
+            let mut verdicts = Vec::new();
+            store.decide_all(*now, &asks, Mode::Consume, &mut verdicts);
+            let saved = model.counters.clone();
+            let expected = keys.map(|key| model.decide(*now, key, cost, Mode::Consume));
+            let all = expected.iter().all(Verdict::is_allowed);
+            assert_eq!(verdicts.iter().all(Verdict::is_allowed), all);
+            if all {
+                assert_eq!(verdicts, expected);
+            } else {
+                model.counters = saved;
+            }
+        }
+        Call::GiveBack {
+            key,
+            slices_ago,
+            cost,
+        } => {
+            let ask = ask_of(key, cost);
+            let slice = model.decide(*now, key, 1, Mode::Peek).charged_slice - slices_ago;
+            store.amend(*now, &ask, refund_at(slice));
+            let (words, latest) = model.counter(key, sliding(&ask.rule));
+            sliding_window::refund_at(sliding(&ask.rule), words, *latest, *now, (slice, ask.cost));
+        }
+        Call::Seed { key, used } => {
+            let ask = ask_of(key, 1);
+            if store.read(*now, ask.key, &ask.rule).is_none() {
+                store.remove(ask.key);
+                store.seed(*now, ask.key, &ask.rule, used);
+                let (words, latest) = model.counter(key, sliding(&ask.rule));
+                sliding_window::charge(sliding(&ask.rule), words, latest, *now, used);
+            }
+        }
+        Call::Remove { key } => {
+            let known = model.used(*now, key, sliding(&ask_of(key, 1).rule)) > 0;
+            let removed = store.remove(ask_of(key, 1).key);
+            assert!(removed || !known);
+            model.counters.remove(&key);
+        }
+        Call::Sweep => {
+            store.sweep(*now, SHARD_COUNT);
+        }
+        Call::Wait { milliseconds } => {
+            *now = now.saturating_add(Nanos::from_millis(milliseconds));
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn the_store_behaves_like_a_plain_map(
+        calls in prop::collection::vec(call(), 1..1200),
+    ) {
+        let store = store(256 * MEBIBYTE);
+        let mut model = Model::default();
+        let mut now = NOW;
+        for call in calls {
+            apply(&store, &mut model, &mut now, call);
+        }
+        for number in 0..150 {
+            let ask = ask_of(number, 1);
+            let used = model.used(now, number, sliding(&ask.rule));
+            let read = store.read(now, ask.key, &ask.rule);
+            prop_assert_eq!(read.map_or(0, |verdict| verdict.used), used);
+        }
+        let stats = store.stats();
+        prop_assert_eq!(stats.evicted + stats.evicted_at_limit, 0);
+    }
 }

@@ -1,15 +1,14 @@
-//! Shares set aside, and limits in shadow.
+//! Set-aside shares, shadow limits, and tiers that share a bucket.
 
-use super::{MEBIBYTE, NOW, ask, decide_all, every_algorithm, key, soft, store, used};
+use super::*;
 use crate::{
-    rule::{Enforcement, Rule},
-    store::{Ask, Change},
-    verdict::{Mode, Outcome, Reason, Verdict},
+    rule::{Ban, Enforcement},
+    store::{eviction::usage::CellUsage, shard::Shard},
 };
 
-/// A fifth of ten is kept for some: the others see eight.
+/// Two of ten units are set aside, so other callers can use eight.
 #[test]
-fn others_are_refused_what_is_set_aside_and_the_named_have_all() {
+fn only_the_named_callers_can_use_the_set_aside_share() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
         let named = Rule::new(algorithm);
@@ -22,7 +21,7 @@ fn others_are_refused_what_is_set_aside_and_the_named_have_all() {
         assert_eq!((first.outcome, first.remaining), (Outcome::Allow, 3));
         let second = store.decide(NOW, &of(named, 2), Mode::Consume);
         assert_eq!((second.outcome, second.remaining), (Outcome::Allow, 3));
-        // The whole use counts: seven of the eight that the others may fill.
+        // All usage counts against the others' share: seven of eight.
         let two = store.decide(NOW, &of(others, 2), Mode::Consume);
         assert_eq!(
             two.outcome,
@@ -46,7 +45,7 @@ fn others_are_refused_what_is_set_aside_and_the_named_have_all() {
         );
         let none = store.decide(NOW, &of(named, 1), Mode::Consume);
         assert!(!none.is_allowed() && none.outcome != Outcome::Refuse(Reason::SetAside));
-        // More than the others may ever fill: waiting does not help.
+        // This cost exceeds the others' share, so waiting cannot help.
         let never = store.decide(NOW, &of(others, 9), Mode::Consume);
         assert_eq!(never.outcome, Outcome::Refuse(Reason::SetAside));
         assert_eq!(never.retry_after, None);
@@ -64,11 +63,11 @@ fn in_shadow(rule: Rule) -> Rule {
 }
 
 #[test]
-fn a_shadow_refusal_blocks_nobody_and_consumes_nothing() {
+fn a_shadow_refusal_neither_blocks_the_check_nor_is_charged() {
     for algorithm in every_algorithm(2, 60_000) {
         let store = store(16 * MEBIBYTE);
         let shadow = ask(key(1), in_shadow(Rule::new(algorithm)), 1);
-        let enforced = ask(key(2), soft(10), 1);
+        let enforced = ask(key(2), per_minute(10), 1);
         for both in [[shadow, enforced], [enforced, shadow]]
             .iter()
             .cycle()
@@ -84,7 +83,7 @@ fn a_shadow_refusal_blocks_nobody_and_consumes_nothing() {
         }
         assert_eq!((used(&store, &shadow), used(&store, &enforced)), (2, 5));
         let alone = store.decide(NOW, &shadow, Mode::Consume);
-        assert!(!alone.is_allowed(), "it says what it would say");
+        assert!(!alone.is_allowed(), "the verdict shows the refusal");
         assert_eq!(used(&store, &shadow), 2);
     }
 }
@@ -94,7 +93,7 @@ fn an_enforced_refusal_charges_no_shadow_limit() {
     for algorithm in every_algorithm(5, 60_000) {
         let store = store(16 * MEBIBYTE);
         let shadow = ask(key(1), in_shadow(Rule::new(algorithm)), 1);
-        let enforced = ask(key(2), soft(1), 1);
+        let enforced = ask(key(2), per_minute(1), 1);
         for expected in [true, false, false] {
             let verdicts = decide_all(&store, &[shadow, enforced], Mode::Consume);
             assert!(verdicts[0].is_allowed());
@@ -105,20 +104,20 @@ fn an_enforced_refusal_charges_no_shadow_limit() {
 }
 
 #[test]
-fn a_shadow_ban_bans_nobody() {
+fn a_shadow_ban_does_not_block_the_check() {
     let store = store(16 * MEBIBYTE);
-    let hour = super::minutes(60);
-    let ban = crate::rule::Ban {
+    let hour = minutes(60);
+    let ban = Ban {
         length: hour,
         escalation: 1000,
         longest: hour,
     };
     let failures = Rule {
         ban: Some(ban),
-        ..in_shadow(soft(1))
+        ..in_shadow(per_minute(1))
     };
     let shadow = ask(key(1), failures, 1);
-    let enforced = ask(key(2), soft(10), 1);
+    let enforced = ask(key(2), per_minute(10), 1);
     let both: [Ask; 2] = [shadow, enforced];
     decide_all(&store, &both, Mode::Consume);
     store.amend(NOW, &shadow, Change::Failure);
@@ -132,8 +131,8 @@ fn a_shadow_ban_bans_nobody() {
 #[test]
 fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
     let store = store(16 * MEBIBYTE);
-    let hour = super::minutes(60);
-    let ban = crate::rule::Ban {
+    let hour = minutes(60);
+    let ban = Ban {
         length: hour,
         escalation: 1000,
         longest: hour,
@@ -142,11 +141,11 @@ fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
         key(1),
         Rule {
             ban: Some(ban),
-            ..soft(1)
+            ..per_minute(1)
         },
         1,
     );
-    let other = ask(key(2), soft(10), 1);
+    let other = ask(key(2), per_minute(10), 1);
     store.amend(NOW, &banned, Change::Failure);
     for mode in [Mode::Consume, Mode::Peek] {
         let verdicts = decide_all(&store, &[other, banned], mode);
@@ -154,4 +153,138 @@ fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
         assert_eq!(verdicts[1].outcome, Outcome::Refuse(Reason::Banned));
     }
     assert_eq!(used(&store, &other), 0);
+}
+
+// Each tier is decided by its own limit, and none changes what the others have counted.
+
+/// Both kinds of bucket, for a tier with a rate and burst of `limit` a minute. The largest tier has
+/// `ceiling`.
+fn tiers(limit: u64, ceiling: u64) -> [Rule; 2] {
+    let window = window(60_000);
+    [
+        Algorithm::TokenBucket(TokenBucket {
+            limit,
+            window,
+            burst: limit,
+        }),
+        Algorithm::LeakyBucket(LeakyBucket {
+            limit,
+            window,
+            queue: limit - 1,
+        }),
+    ]
+    .map(|algorithm| Rule {
+        ceiling,
+        ..Rule::new(algorithm)
+    })
+}
+
+fn peek_used(store: &Store, rule: Rule) -> u64 {
+    store.decide(NOW, &ask(key(1), rule, 1), Mode::Peek).used
+}
+
+#[test]
+fn a_smaller_tier_never_frees_what_a_larger_one_used() {
+    for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
+        let store = store(16 * MEBIBYTE);
+        let mut admitted = 0;
+        for second in 0..10 {
+            let now = later(second);
+            let seen = store.decide(now, &ask(key(1), free, 1), Mode::Consume);
+            if second > 0 {
+                assert!(!seen.is_allowed());
+                assert!(
+                    seen.used > 5000,
+                    "the smaller tier sees all usage: {}",
+                    seen.used
+                );
+                assert_eq!(seen.remaining, 0);
+            }
+            while store
+                .decide(now, &ask(key(1), pro, 100), Mode::Consume)
+                .is_allowed()
+            {
+                admitted += 100;
+            }
+        }
+        assert!(admitted <= 6000 + 100 * 10, "{admitted}");
+    }
+}
+
+/// Neither a charge nor a refund under a smaller tier's rule clamps the bucket.
+#[test]
+fn a_smaller_tier_does_not_clamp_the_bucket() {
+    for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
+        let store = store(16 * MEBIBYTE);
+        store.decide(NOW, &ask(key(1), free, 50), Mode::Consume);
+        store.decide(NOW, &ask(key(1), pro, 5000), Mode::Consume);
+        store.amend(NOW, &ask(key(1), free, 7), Change::Charge);
+        assert_eq!(peek_used(&store, pro), 5057);
+        store.amend(NOW, &ask(key(1), free, 50), Change::Refund);
+        assert_eq!(
+            (peek_used(&store, pro), peek_used(&store, free)),
+            (5007, 5007)
+        );
+    }
+}
+
+#[test]
+fn an_adjustment_under_an_old_rule_changes_neither_capacity_nor_rate() {
+    for (old, new) in tiers(60, 60).into_iter().zip(tiers(6000, 6000)) {
+        let store = store(16 * MEBIBYTE);
+        let slice = store
+            .decide(NOW, &ask(key(1), old, 1), Mode::Consume)
+            .charged_slice;
+        assert!(
+            store
+                .decide(NOW, &ask(key(1), new, 5999), Mode::Consume)
+                .is_allowed()
+        );
+        store.amend(NOW, &ask(key(1), old, 1), refund_at(slice));
+        assert_eq!(peek_used(&store, new), 5999);
+        store.amend(NOW, &ask(key(1), old, 2), Change::Charge);
+        store.amend(NOW, &ask(key(1), old, 1), Change::Refund);
+        assert_eq!(peek_used(&store, new), 6000);
+        // The bucket still drains at the new rate.
+        store.amend(later(1), &ask(key(1), old, 1), Change::Refund);
+        let peek = store.decide(later(2), &ask(key(1), new, 1), Mode::Peek);
+        assert_eq!(peek.used, 5799);
+    }
+}
+
+/// Lowering a policy's limit lowers all its tiers, and so the most that the bucket can hold.
+#[test]
+fn a_lowered_ceiling_clamps() {
+    for (old, new) in tiers(6000, 6000).into_iter().zip(tiers(60, 60)) {
+        let store = store(16 * MEBIBYTE);
+        store.decide(NOW, &ask(key(1), old, 6000), Mode::Consume);
+        assert_eq!(peek_used(&store, new), 60);
+        assert!(
+            store
+                .decide(later(1), &ask(key(1), new, 1), Mode::Consume)
+                .is_allowed()
+        );
+        assert!(
+            store
+                .decide(later(1), &ask(key(1), old, 5940), Mode::Peek)
+                .is_allowed()
+        );
+    }
+}
+
+/// P7: for eviction, an exhausted tier is at its limit even if a larger tier has room.
+#[test]
+fn an_exhausted_smaller_tier_is_at_its_limit() {
+    for free in tiers(60, 6000) {
+        let mut shard = Shard::new(64 * 1024, Nanos::ZERO);
+        shard.decide(NOW, &ask(key(1), free, 60), Mode::Consume, 0);
+        let at = shard.moment(NOW);
+        let usages: Vec<_> = shard
+            .table
+            .cells()
+            .map(|(_, cell)| CellUsage::of_total(cell, at))
+            .collect();
+        let recovers_after = Nanos::new(SECOND);
+        assert_eq!(usages, [CellUsage::AtLimit { recovers_after }]);
+    }
 }

@@ -1,6 +1,6 @@
 //! Fixed windows when the wall clock is corrected.
 
-use super::{SECOND, ask, key, soft, store_since, window};
+use super::{SECOND, ask, key, per_minute, store_since, window};
 use crate::{
     Algorithm, Alignment, CalendarUnit, FixedWindow, Mode, Nanos, Rule, SHARD_COUNT, SlotSet,
     Store, StoreConfig, Zone,
@@ -49,10 +49,10 @@ fn a_step_within_the_window_moves_its_end_and_keeps_the_count() {
 fn a_suspend_ends_fixed_windows_only() {
     hourly(|store, rule| {
         charge(store, 600, rule, 10);
-        charge(store, 600, soft(10), 4);
+        charge(store, 600, per_minute(10), 4);
         store.set_unix_origin(seconds(600), seconds(ORIGIN + 8 * HOUR));
         assert_eq!(charge(store, 600, rule, 1), (1, 3000));
-        assert_eq!(charge(store, 600, soft(10), 1).0, 5);
+        assert_eq!(charge(store, 600, per_minute(10), 1).0, 5);
     });
 }
 
@@ -74,7 +74,7 @@ fn a_step_back_across_a_boundary_grants_neither_window_again() {
 #[test]
 fn a_window_that_was_never_served_is_available_after_a_step_back() {
     hourly(|store, rule| {
-        charge(store, 10, soft(10), 1);
+        charge(store, 10, per_minute(10), 1);
         store.set_unix_origin(seconds(10), seconds(ORIGIN - 30));
         assert_eq!(charge(store, 10, rule, 1), (1, 20));
     });

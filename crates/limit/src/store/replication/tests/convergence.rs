@@ -1,16 +1,15 @@
-//! Any calls on any stores, and any messages in any order, late and repeated: in the end all say the same.
+//! After any operations on several stores, with messages delayed, duplicated and reordered, all
+//! stores report the same usage.
 
 use proptest::{prelude::*, sample::Index};
 
 use super::*;
-use crate::rule::{
-    Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, SlidingLog, TokenBucket,
-};
+use crate::rule::{Alignment, Concurrency, FixedWindow, LeakyBucket, SlidingLog, TokenBucket};
 
 const STORES: u64 = 3;
 const KEYS: u64 = 2;
-/// Each makes one writer more, of which a counter has room for eight.
-const MOST_FORGOTTEN: usize = 4;
+/// Each `Forget` adds a writer, and compaction starts at eight.
+const MAX_FORGETS: usize = 4;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -34,7 +33,7 @@ enum Step {
         charge: Index,
         cost: u64,
     },
-    /// Who charged it gives it back, once.
+    /// The store that made a charge refunds it, once.
     Undo {
         charge: Index,
     },
@@ -44,7 +43,7 @@ enum Step {
     },
     Send {
         store: u64,
-        how: How,
+        mode: SendMode,
     },
     Deliver {
         store: u64,
@@ -56,7 +55,7 @@ enum Step {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum How {
+enum SendMode {
     Due,
     Export,
     Own,
@@ -66,11 +65,11 @@ enum How {
 fn step() -> impl Strategy<Value = Step> {
     let store = 0..STORES;
     let of = || (store.clone(), 0..KEYS, 1_u64..4);
-    let how = prop_oneof![
-        3 => Just(How::Due),
-        2 => Just(How::Export),
-        1 => Just(How::Own),
-        1 => Just(How::Seal),
+    let mode = prop_oneof![
+        3 => Just(SendMode::Due),
+        2 => Just(SendMode::Export),
+        1 => Just(SendMode::Own),
+        1 => Just(SendMode::Seal),
     ];
     prop_oneof![
         8 => of().prop_map(|(store, key, cost)| Step::Decide { store, key, cost }),
@@ -79,7 +78,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (store.clone(), any::<Index>(), 1_u64..4)
             .prop_map(|(store, charge, cost)| Step::GiveBack { store, charge, cost }),
         1 => (store.clone(), 0..KEYS).prop_map(|(store, key)| Step::Reset { store, key }),
-        6 => (store.clone(), how).prop_map(|(store, how)| Step::Send { store, how }),
+        6 => (store.clone(), mode).prop_map(|(store, mode)| Step::Send { store, mode }),
         10 => (store.clone(), any::<Index>())
             .prop_map(|(store, message)| Step::Deliver { store, message }),
         1 => store.prop_map(|store| Step::Forget { store }),
@@ -88,7 +87,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// No time passes, so nothing drains.
 fn buckets() -> Vec<Rule> {
-    let (limit, window) = (1000, crate::store::tests::window(60_000));
+    let (limit, window) = (1000, window(60_000));
     let token = TokenBucket {
         limit,
         window,
@@ -105,12 +104,12 @@ fn buckets() -> Vec<Rule> {
     ]
 }
 
-/// Of all algorithms that add up.
+/// The algorithms whose series can simply be added.
 fn rules() -> Vec<Rule> {
-    let (limit, window) = (40, crate::store::tests::window(60_000));
+    let (limit, window) = (40, window(60_000));
     let alignment = Alignment::Epoch(window);
     vec![
-        soft(limit),
+        per_minute(limit),
         rule(limit, 60, 1, OldestSlice::Weighted),
         rule(limit, 60, 10, OldestSlice::Full),
         Algorithm::SlidingLog(SlidingLog { limit, window }).into(),
@@ -132,7 +131,7 @@ struct World {
     stores: Vec<Store>,
     messages: Vec<Vec<Series>>,
     charges: Vec<Charged>,
-    /// What the calls have changed, by what each store saw: for each key.
+    /// For each key, the sum of the changes that each store observed in its own calls.
     sums: Vec<i64>,
     forgotten: usize,
 }
@@ -161,8 +160,8 @@ impl World {
         used(self.store(store), &self.ask(key, 1)).cast_signed()
     }
 
-    /// Does it, and adds to the sum what has changed.
-    fn counting<T>(
+    /// Runs a call and adds the change in usage to `sums`.
+    fn observe<T>(
         &mut self,
         store: u64,
         key: u64,
@@ -179,7 +178,7 @@ impl World {
         match step {
             Step::Decide { store, key, cost } => {
                 let decide = |store: &Store, ask: &Ask| store.decide(NOW, ask, Mode::Consume);
-                let verdict = self.counting(*store, *key, decide, *cost);
+                let verdict = self.observe(*store, *key, decide, *cost);
                 if verdict.is_allowed() {
                     self.charges.push(Charged {
                         store: *store,
@@ -198,21 +197,13 @@ impl World {
             } => {
                 if !self.charges.is_empty() {
                     let Charged { key, slice, .. } = *charge.get(&self.charges);
-                    self.amend(
-                        *store,
-                        key,
-                        *cost,
-                        Change::GiveBack {
-                            slice,
-                            age: Nanos::MAX,
-                        },
-                    );
+                    self.amend(*store, key, *cost, refund_at(slice));
                 }
             }
             Step::Undo { charge } => self.undo(*charge),
             Step::Reset { store, key } => self.amend(*store, *key, 1, Change::Reset),
-            Step::Send { store, how } => {
-                let message = self.message(*store, *how);
+            Step::Send { store, mode } => {
+                let message = self.message(*store, *mode);
                 self.messages.push(message);
             }
             Step::Deliver { store, message } => {
@@ -222,11 +213,11 @@ impl World {
                 }
             }
             Step::Forget { store } => {
-                if self.forgotten < MOST_FORGOTTEN {
+                if self.forgotten < MAX_FORGETS {
                     self.forgotten += 1;
-                    // Nothing is forgotten that was not told.
-                    let told = self.message(*store, How::Export);
-                    self.messages.push(told);
+                    // Export first, so that no count is lost.
+                    let sent = self.message(*store, SendMode::Export);
+                    self.messages.push(sent);
                     self.store(*store).forget(&SlotSet::all());
                 }
             }
@@ -249,17 +240,17 @@ impl World {
     }
 
     fn amend(&mut self, store: u64, key: u64, cost: u64, change: Change) {
-        self.counting(store, key, |store, ask| store.amend(NOW, ask, change), cost);
+        self.observe(store, key, |store, ask| store.amend(NOW, ask, change), cost);
     }
 
-    fn message(&self, store: u64, how: How) -> Vec<Series> {
+    fn message(&self, store: u64, mode: SendMode) -> Vec<Series> {
         let (store, all) = (self.store(store), SlotSet::all());
         let mut out = Vec::new();
-        match how {
-            How::Due => out = due(store, NOW),
-            How::Export => store.export(NOW, &all, &mut out),
-            How::Own => store.export_own(NOW, &all, &mut out),
-            How::Seal => {
+        match mode {
+            SendMode::Due => out = due(store, NOW),
+            SendMode::Export => store.export(NOW, &all, &mut out),
+            SendMode::Own => store.export_own(NOW, &all, &mut out),
+            SendMode::Seal => {
                 store.close(&all);
                 store.seal(NOW, &all, false, &mut out);
                 store.open(&all);
@@ -268,8 +259,8 @@ impl World {
         out
     }
 
-    /// All that was ever sent arrives everywhere, in an order that differs from store to store, and then
-    /// all that each has.
+    /// Delivers every message to every store, in a different order for each, and then exchanges
+    /// full exports.
     fn deliver_all(&self) {
         for store in 0..STORES {
             let mut messages = self.messages.clone();
@@ -284,7 +275,7 @@ impl World {
         }
         for _ in 0..3 {
             for from in 0..STORES {
-                let message = self.message(from, How::Export);
+                let message = self.message(from, SendMode::Export);
                 for to in 0..STORES {
                     merge_all(self.store(to), NOW, &message);
                 }
@@ -319,13 +310,13 @@ fn check(rule: Rule, steps: &[Step]) -> Result<(), TestCaseError> {
             );
         }
         // Nothing is counted twice.
-        let whole = steps.iter().all(|step| {
+        let has_no_refund = steps.iter().all(|step| {
             !matches!(
                 step,
                 Step::Refund { .. } | Step::GiveBack { .. } | Step::Undo { .. }
             )
         });
-        if !has_reset && whole {
+        if !has_reset && has_no_refund {
             prop_assert_eq!(used[0], world.sums[key as usize]);
         }
     }
@@ -336,7 +327,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn all_stores_say_the_same_in_the_end(
+    fn all_stores_converge(
         which in any::<Index>(),
         steps in prop::collection::vec(step(), 1..60),
     ) {
@@ -344,7 +335,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_only_charged_is_counted_once_everywhere(
+    fn without_refunds_every_charge_counts_once_everywhere(
         which in any::<Index>(),
         steps in prop::collection::vec(step(), 1..60),
     ) {
@@ -357,10 +348,10 @@ proptest! {
         check(*which.get(&rules), &steps)?;
     }
 
-    /// Of a bucket each may hold another part of what several gave back at once, but none less than is left: as
-    /// long as nobody gives back what another has given back.
+    /// Stores may disagree about concurrent refunds of a bucket. But none under-counts, provided
+    /// that no charge is refunded twice.
     #[test]
-    fn of_a_bucket_no_store_says_less_than_is_left(
+    fn no_store_under_counts_a_bucket(
         which in any::<Index>(),
         steps in prop::collection::vec(step(), 1..60),
     ) {

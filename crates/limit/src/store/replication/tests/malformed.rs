@@ -1,15 +1,15 @@
-//! Series that no store has written: nothing panics, and every bound holds.
+//! Arbitrary and forged series cause no panic and break no bound.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::tests::properties::algorithms;
 use crate::{
-    SHARD_COUNT,
     algorithm::bucket::merge::MAX_OTHER_WRITERS,
-    rule::{Algorithm, Ban, Rule},
     series::{Body, Counter},
-    store::{replication::tombstone::MAX_VOIDS, replication::total::MAX_COPIED},
+    store::{
+        replication::{compact::MAX_REPLICA_SERIES, tombstone::MAX_TOMBSTONES},
+        tests::properties::algorithms,
+    },
 };
 
 fn words() -> impl Strategy<Value = u64> {
@@ -32,8 +32,8 @@ struct Forged {
     seen: u64,
     latest: u64,
     words: Vec<u64>,
-    /// Cut or filled to as many words as its counter has.
-    fits: bool,
+    /// Whether to resize `words` to the length that the counter expects.
+    resize: bool,
 }
 
 fn forged() -> impl Strategy<Value = Forged> {
@@ -45,7 +45,7 @@ fn forged() -> impl Strategy<Value = Forged> {
         (words(), words(), counts, any::<bool>()),
     )
         .prop_map(
-            |((part, writer, version, clock), (seen, latest, words, fits))| Forged {
+            |((part, writer, version, clock), (seen, latest, words, resize))| Forged {
                 part,
                 writer,
                 version,
@@ -53,28 +53,21 @@ fn forged() -> impl Strategy<Value = Forged> {
                 seen,
                 latest,
                 words,
-                fits,
+                resize,
             },
         )
-}
-
-pub(super) fn is_bucket(algorithm: &Algorithm) -> bool {
-    matches!(
-        algorithm,
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
-    )
 }
 
 fn series(ask: &Ask, forged: &Forged) -> Series {
     let algorithm = ask.rule.algorithm;
     let mut words = forged.words.clone();
-    if forged.fits {
+    if forged.resize {
         let length = match forged.part {
             3 => 3,
             _ if is_bucket(&algorithm) => {
-                // It tells of others too, of more than it may at times.
-                let told = forged.writer % (MAX_OTHER_WRITERS as u64 + 2);
-                crate::counter::word_count(&algorithm) + 3 * told as usize
+                // Add entries for other writers, sometimes more than are allowed.
+                let others = forged.writer % (MAX_OTHER_WRITERS as u64 + 2);
+                crate::counter::word_count(&algorithm) + 3 * others as usize
             }
             _ => crate::counter::word_count(&algorithm),
         };
@@ -102,17 +95,14 @@ fn series(ask: &Ask, forged: &Forged) -> Series {
     }
 }
 
-fn act(store: &Store, now: Nanos, ask: &Ask, what: u8) {
-    let change = match what {
+fn act(store: &Store, now: Nanos, ask: &Ask, operation: u8) {
+    let change = match operation {
         0 | 1 => {
             store.decide(now, ask, Mode::Consume);
             return;
         }
         2 => Change::Refund,
-        3 => Change::GiveBack {
-            age: Nanos::MAX,
-            slice: now.as_nanos(),
-        },
+        3 => refund_at(now.as_nanos()),
         4 => Change::Failure,
         5 => Change::Charge,
         6 => Change::Reset,
@@ -124,9 +114,9 @@ fn act(store: &Store, now: Nanos, ask: &Ask, what: u8) {
             let mut out = Vec::new();
             store.take_due(now, 100, &mut out);
             store.export(now, &slot_of(ask), &mut out);
-            let copy = store_of(7);
-            merge_all(&copy, now, &out);
-            copy.decide(now, ask, Mode::Consume);
+            let replica = store_of(7);
+            merge_all(&replica, now, &out);
+            replica.decide(now, ask, Mode::Consume);
             return;
         }
     };
@@ -137,7 +127,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn whatever_comes_nothing_panics_and_bounds_hold(
+    fn arbitrary_series_cause_no_panic_and_keep_the_bounds(
         algorithm in algorithms(),
         steps in prop::collection::vec((forged(), 0_u8..10, words(), 1_u64..4), 1..40),
     ) {
@@ -150,18 +140,18 @@ proptest! {
             }),
             ..Rule::new(algorithm)
         };
-        for (forged, what, now, cost) in steps {
+        for (forged, operation, now, cost) in steps {
             let ask = ask(key(1), rule, cost);
             let now = Nanos::new(now);
             store.merge(now, &series(&ask, &forged));
-            act(&store, now, &ask, what);
+            act(&store, now, &ask, operation);
             let verdict = store.decide(now, &ask, Mode::Peek);
             prop_assert!(verdict.remaining <= rule.capacity());
             let stats = store.stats();
             prop_assert!(stats.bytes <= stats.max_bytes);
             // Charges, failures and the ban.
-            prop_assert!(stats.foreign <= MAX_COPIED as u64, "{stats:?}");
-            prop_assert!(stats.voids <= 3 * MAX_VOIDS as u64, "{stats:?}");
+            prop_assert!(stats.foreign <= MAX_REPLICA_SERIES as u64, "{stats:?}");
+            prop_assert!(stats.voids <= 3 * MAX_TOMBSTONES as u64, "{stats:?}");
         }
         store.forget(&SlotSet::all());
         let stats = store.stats();
@@ -169,24 +159,27 @@ proptest! {
     }
 }
 
-/// A forged void must not make a store count below what it has told.
+/// A tombstone with a forged version must not delete the store's future charges.
 #[test]
-fn no_void_ends_more_than_was_told_or_what_comes_after() {
+fn a_tombstone_deletes_neither_newer_nor_future_charges() {
     let store = store_of(1);
-    let ask = ask(key(1), soft(20), 1);
+    let ask = ask(key(1), per_minute(20), 1);
     store.decide(NOW, &ask, Mode::Consume);
-    let told = exported(&store, NOW, &slot_of(&ask));
-    let void = |version| Series {
+    let sent = exported(&store, NOW, &slot_of(&ask));
+    let tombstone = |version| Series {
         version,
         body: Body::Void,
-        ..told[0].clone()
+        ..sent[0].clone()
     };
-    assert_eq!(store.merge(NOW, &void(told[0].version - 1)), Merged::Own);
+    assert_eq!(
+        store.merge(NOW, &tombstone(sent[0].version - 1)),
+        Merged::Own
+    );
     assert_eq!(used(&store, &ask), 1);
-    assert_eq!(store.merge(NOW, &void((1 << 48) - 1)), Merged::Taken);
+    assert_eq!(store.merge(NOW, &tombstone((1 << 48) - 1)), Merged::Taken);
     store.decide(NOW, &ask, Mode::Consume);
-    let copy = store_of(2);
-    merge_all(&copy, NOW, &told);
-    merge_all(&copy, NOW, &exported(&store, NOW, &slot_of(&ask)));
-    assert_eq!(used(&copy, &ask), 1);
+    let replica = store_of(2);
+    merge_all(&replica, NOW, &sent);
+    merge_all(&replica, NOW, &exported(&store, NOW, &slot_of(&ask)));
+    assert_eq!(used(&replica, &ask), 1);
 }

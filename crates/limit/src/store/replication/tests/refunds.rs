@@ -1,56 +1,57 @@
-//! What is given back at one store of what another has charged, and told back and forth.
+//! Refunds of charges that another store made, and buckets whose rule or history changed before a
+//! change of owner.
 
 use super::*;
-use crate::rule::Algorithm;
+use crate::rule::TokenBucket;
 
 /// Milliseconds after the start.
 fn after(millis: u64) -> Nanos {
     NOW.saturating_add(Nanos::from_millis(millis))
 }
 
-/// The way between two stores takes another time each time, so the instants of entries are never told alike.
+/// The transit time varies, so the same log entry arrives with a different timestamp each time.
 #[test]
-fn what_was_given_back_elsewhere_stays_given_back() {
+fn a_refund_by_another_store_survives_repeated_merges() {
     for algorithm in every_algorithm(100, 600_000) {
         // Permits are released by their numbers.
         if matches!(algorithm, Algorithm::Concurrency(_)) {
             continue;
         }
-        let (charging, owning) = (store_of(1), store_of(2));
+        let (charger, owner) = (store_of(1), store_of(2));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         let slots = slot_of(&ask(1));
         for number in 0..3 {
-            charging.decide(after(1_000 * number), &ask(1), Mode::Consume);
+            charger.decide(after(1_000 * number), &ask(1), Mode::Consume);
         }
         let mut now = 4_000;
-        let mut tell = |from: &Store, to: &Store, way: u64| {
+        let mut replicate = |from: &Store, to: &Store, transit: u64| {
             let series = exported(from, after(now), &slots);
-            merge_all(to, after(now + way), &series);
+            merge_all(to, after(now + transit), &series);
             now += 100;
             after(now)
         };
-        let at = tell(&charging, &owning, 2);
-        owning.amend(at, &ask(2), Change::Refund);
+        let at = replicate(&charger, &owner, 2);
+        owner.amend(at, &ask(2), Change::Refund);
         let mut expected = 1;
         for round in 0..6 {
-            let at = tell(&owning, &charging, 3 + round);
-            charging.decide(at, &ask(1), Mode::Consume);
+            let at = replicate(&owner, &charger, 3 + round);
+            charger.decide(at, &ask(1), Mode::Consume);
             expected += 1;
-            let at = tell(&charging, &owning, 1 + 2 * round);
-            assert_eq!(used_at(&owning, at, &ask(1)), expected, "{algorithm:?}");
-            assert_eq!(used_at(&charging, at, &ask(1)), expected, "{algorithm:?}");
+            let at = replicate(&charger, &owner, 1 + 2 * round);
+            assert_eq!(used_at(&owner, at, &ask(1)), expected, "{algorithm:?}");
+            assert_eq!(used_at(&charger, at, &ask(1)), expected, "{algorithm:?}");
         }
     }
 }
 
 fn buckets() -> Vec<Algorithm> {
     let all = every_algorithm(100, 600_000);
-    all.into_iter().filter(malformed::is_bucket).collect()
+    all.into_iter().filter(is_bucket).collect()
 }
 
-/// An owner is lost, the next gives back, and the first comes back: as another writer, with the series of both.
+/// The owner fails and its successor refunds. A later owner receives the series of both.
 #[test]
-fn what_the_next_owner_gave_back_of_a_bucket_stays_given_back() {
+fn a_bucket_refund_by_the_next_owner_survives_any_delivery_order() {
     for algorithm in buckets() {
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         let slots = slot_of(&ask(1));
@@ -63,17 +64,22 @@ fn what_the_next_owner_gave_back_of_a_bucket_stays_given_back() {
         assert_eq!(used(&second, &ask(1)), 5);
         let late = exported(&second, NOW, &slots);
         assert_eq!(late.len(), 2);
-        let told = [&early[0], &late[0], &late[1]];
-        // Each way to take three of them four times: each order, and repetitions.
-        for way in 0..81_usize {
-            let order = [way % 3, way / 3 % 3, way / 9 % 3, way / 27];
+        let sent = [&early[0], &late[0], &late[1]];
+        // All sequences of four deliveries of the three series, including duplicates.
+        for sequence in 0..81_usize {
+            let order = [
+                sequence % 3,
+                sequence / 3 % 3,
+                sequence / 9 % 3,
+                sequence / 27,
+            ];
             for decides_before in [false, true] {
                 let third = store_of(3);
                 if decides_before {
                     third.decide(NOW, &ask(1), Mode::Consume);
                 }
                 for at in order.into_iter().chain([1, 2]) {
-                    third.merge(NOW, told[at]);
+                    third.merge(NOW, sent[at]);
                 }
                 let expected = if decides_before { 6 } else { 5 };
                 assert_eq!(used(&third, &ask(1)), expected, "{algorithm:?} {order:?}");
@@ -86,41 +92,32 @@ fn what_the_next_owner_gave_back_of_a_bucket_stays_given_back() {
     }
 }
 
-/// It hears of the first owner's charges twice: in the series of the second, and in that one's own.
+/// The standby receives the first owner's charges twice: in that owner's series, and in the level
+/// of the second.
 #[test]
-fn who_stood_in_can_give_back_what_it_charged_when_it_has_heard_of_all() {
+fn a_standby_can_refund_its_own_charge_after_merging_all_series() {
     for algorithm in buckets() {
-        let (first, second, standing_in) = (store_of(1), store_of(2), store_of(3));
+        let (first, second, standby) = (store_of(1), store_of(2), store_of(3));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         let slots = slot_of(&ask(1));
         first.decide(NOW, &ask(10), Mode::Consume);
         merge_all(&second, NOW, &exported(&first, NOW, &slots));
         second.decide(NOW, &ask(2), Mode::Consume);
-        let charged = standing_in.decide(NOW, &ask(4), Mode::Consume);
-        merge_all(&standing_in, NOW, &exported(&second, NOW, &slots));
-        assert_eq!(used(&standing_in, &ask(1)), 16);
+        let charged = standby.decide(NOW, &ask(4), Mode::Consume);
+        merge_all(&standby, NOW, &exported(&second, NOW, &slots));
+        assert_eq!(used(&standby, &ask(1)), 16);
         let slice = charged.charged_slice;
-        standing_in.amend(
-            NOW,
-            &ask(4),
-            Change::GiveBack {
-                slice,
-                age: Nanos::MAX,
-            },
-        );
-        assert_eq!(used(&standing_in, &ask(1)), 12, "{algorithm:?}");
-        merge_all(&second, NOW, &exported(&standing_in, NOW, &slots));
+        standby.amend(NOW, &ask(4), refund_at(slice));
+        assert_eq!(used(&standby, &ask(1)), 12, "{algorithm:?}");
+        merge_all(&second, NOW, &exported(&standby, NOW, &slots));
         assert_eq!(used(&second, &ask(1)), 12, "{algorithm:?}");
     }
 }
 
-/// Ten units a second flow out: of 5 charged one is left after 400 ms, and nothing after 500 ms.
+/// Ten units drain per second, so of 5 units one is left after 400 ms and none after 500 ms.
 #[test]
-fn what_has_flowed_out_of_a_bucket_does_not_go_back_elsewhere() {
-    for algorithm in every_algorithm(10, 1_000)
-        .into_iter()
-        .filter(malformed::is_bucket)
-    {
+fn another_store_does_not_refund_what_has_drained() {
+    for algorithm in every_algorithm(10, 1_000).into_iter().filter(is_bucket) {
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         for millis in [0, 100, 400, 500, 900] {
             let (store, now) = (store_of(1), after(millis));
@@ -133,49 +130,181 @@ fn what_has_flowed_out_of_a_bucket_does_not_go_back_elsewhere() {
     }
 }
 
-/// A store that answers in an owner's stead starts from what that said last, and tells what it counted itself.
+/// A fallback counter starts from the owner's last reported usage, and exports only its own
+/// charges.
 #[test]
-fn what_a_bucket_started_from_is_not_counted_again() {
+fn the_seed_of_a_bucket_is_not_counted_again() {
     for algorithm in buckets() {
-        let (share, owner) = (store_of(1), store_of(2));
+        let (fallback, owner) = (store_of(1), store_of(2));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         owner.decide(NOW, &ask(12), Mode::Consume);
-        share.seed(NOW, ask(1).key, &ask(1).rule, 12);
-        share.decide(NOW, &ask(3), Mode::Consume);
-        assert_eq!(used(&share, &ask(1)), 15);
+        fallback.seed(NOW, ask(1).key, &ask(1).rule, 12);
+        fallback.decide(NOW, &ask(3), Mode::Consume);
+        assert_eq!(used(&fallback, &ask(1)), 15);
         let mut own = Vec::new();
-        share.withdraw(NOW, &slot_of(&ask(1)), &mut own);
+        fallback.withdraw(NOW, &slot_of(&ask(1)), &mut own);
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask(1)), 15, "{algorithm:?}");
     }
 }
 
-/// What it gave back of that was never there for the owner, and what it started from drains first.
+/// The owner never sees a charge that the fallback refunded, and the seed drains first.
 #[test]
-fn of_what_was_charged_in_an_owners_stead_that_is_told_which_is_left() {
-    for algorithm in every_algorithm(10, 1_000)
-        .into_iter()
-        .filter(malformed::is_bucket)
-    {
-        let (share, owner) = (store_of(1), store_of(2));
+fn a_fallback_bucket_exports_only_its_remaining_charges() {
+    for algorithm in every_algorithm(10, 1_000).into_iter().filter(is_bucket) {
+        let (fallback, owner) = (store_of(1), store_of(2));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         owner.decide(NOW, &ask(6), Mode::Consume);
-        share.seed(NOW, ask(1).key, &ask(1).rule, 6);
-        share.decide(NOW, &ask(2), Mode::Consume);
-        let charged = share.decide(NOW, &ask(2), Mode::Consume);
+        fallback.seed(NOW, ask(1).key, &ask(1).rule, 6);
+        fallback.decide(NOW, &ask(2), Mode::Consume);
+        let charged = fallback.decide(NOW, &ask(2), Mode::Consume);
         let slice = charged.charged_slice;
-        share.amend(
-            NOW,
-            &ask(2),
-            Change::GiveBack {
-                slice,
-                age: Nanos::MAX,
-            },
-        );
+        fallback.amend(NOW, &ask(2), refund_at(slice));
         let mut own = Vec::new();
-        share.withdraw(after(500), &slot_of(&ask(1)), &mut own);
+        fallback.withdraw(after(500), &slot_of(&ask(1)), &mut own);
         merge_all(&owner, after(500), &own);
-        // Of 8 that stood five have flowed out.
+        // Five of the eight units have drained.
         assert_eq!(used_at(&owner, after(500), &ask(1)), 3, "{algorithm:?}");
+    }
+}
+
+// Changed limits and resets.
+
+/// A token bucket with a rate of `limit` a minute.
+fn token(limit: u64, burst: u64) -> Rule {
+    let window = window(60_000);
+    Algorithm::TokenBucket(TokenBucket {
+        limit,
+        window,
+        burst,
+    })
+    .into()
+}
+
+/// Checks one unit `times` times, and returns how many were admitted.
+fn admitted(store: &Store, now: Nanos, rule: Rule, times: u64) -> u64 {
+    let ask = ask(key(1), rule, 1);
+    let verdicts = (0..times).map(|_| store.decide(now, &ask, Mode::Consume));
+    verdicts
+        .filter(|verdict| verdict.is_allowed())
+        .map(|_| 1)
+        .sum()
+}
+
+fn peek(store: &Store, now: Nanos, rule: Rule) -> u64 {
+    store.decide(now, &ask(key(1), rule, 1), Mode::Peek).used
+}
+
+fn replicate(from: &Store, to: &Store, now: Nanos) {
+    let slots = slot_of(&ask(key(1), token(1, 1), 1));
+    merge_all(to, now, &exported(from, now, &slots));
+}
+
+#[test]
+fn a_lower_limit_holds_at_the_former_owner_and_at_a_third() {
+    let (old, new) = (token(6000, 100), token(60, 100));
+    let [first, second, third, fourth] = [1, 2, 3, 4].map(store_of);
+    admitted(&first, NOW, old, 1);
+    replicate(&first, &second, NOW);
+    assert_eq!(admitted(&second, later(1), new, 200), 100);
+    replicate(&second, &first, later(1));
+    // The first store passes on the new limit although it has never decided under it.
+    replicate(&first, &fourth, later(1));
+    assert_eq!(peek(&fourth, later(3), new), 98);
+    assert_eq!(admitted(&second, later(3), new, 1), 1);
+    replicate(&second, &first, later(3));
+    replicate(&second, &third, later(3));
+    for store in [&second, &first, &third] {
+        assert_eq!(peek(store, later(3), new), 99);
+    }
+}
+
+#[test]
+fn a_lower_burst_holds_at_the_next_owner() {
+    let (old, new) = (token(1000, 1000), token(10, 10));
+    let (first, second) = (store_of(1), store_of(2));
+    assert_eq!(admitted(&first, NOW, old, 1000), 1000);
+    replicate(&first, &second, NOW);
+    for store in [&first, &second] {
+        let refused = store.decide(NOW, &ask(key(1), new, 1), Mode::Consume);
+        assert_eq!(refused.used, 10);
+        assert_eq!(refused.retry_after.map(Nanos::ceil_seconds), Some(6));
+    }
+}
+
+#[test]
+fn charges_after_a_reset_count_for_every_writer() {
+    let rule = token(60, 40);
+    let [first, second, third] = [1, 2, 3].map(store_of);
+    admitted(&second, NOW, rule, 1);
+    second.amend(NOW, &ask(key(1), rule, 1), Change::Reset);
+    replicate(&second, &first, NOW);
+    admitted(&first, NOW, rule, 1);
+    replicate(&first, &second, NOW);
+    admitted(&second, NOW, rule, 38);
+    replicate(&second, &third, NOW);
+    admitted(&third, NOW, rule, 1);
+    replicate(&third, &first, NOW);
+    for store in [&third, &first] {
+        assert_eq!(peek(store, NOW, rule), 40);
+    }
+}
+
+#[test]
+fn a_refund_from_before_a_reset_does_not_remove_later_charges() {
+    let rule = token(60, 40);
+    let (store, other) = (store_of(1), store_of(2));
+    let at = |micros: u64| NOW.saturating_add(Nanos::new(1000 * micros));
+    let old = store.decide(NOW, &ask(key(1), rule, 10), Mode::Consume);
+    store.amend(at(1), &ask(key(1), rule, 1), Change::Reset);
+    // Foreign charges arrive before this store charges again.
+    admitted(&other, at(2), rule, 1);
+    replicate(&other, &store, at(2));
+    store.decide(at(3), &ask(key(1), rule, 100), Mode::Consume);
+    admitted(&other, at(4), rule, 1);
+    replicate(&other, &store, at(4));
+    store.decide(at(5), &ask(key(1), rule, 20), Mode::Consume);
+    let refund = Change::GiveBack {
+        slice: old.charged_slice,
+        age: Nanos::new(6000),
+    };
+    store.amend(at(6), &ask(key(1), rule, 10), refund);
+    assert_eq!(peek(&store, at(6), rule), 22);
+}
+
+/// One failure every two seconds, under a limit of one a second.
+#[test]
+fn failures_count_against_the_current_limit() {
+    let minute = Nanos::from_millis(60_000);
+    let ban = Ban {
+        length: minute,
+        escalation: 1000,
+        longest: minute,
+    };
+    let with_ban = |limit| Rule {
+        ban: Some(ban),
+        ..token(limit, 10)
+    };
+    let store = store_of(1);
+    store.amend(NOW, &ask(key(1), with_ban(1), 1), Change::Failure);
+    let ask = ask(key(1), with_ban(60), 1);
+    for failure in 1..100 {
+        store.amend(later(2 * failure), &ask, Change::Failure);
+        let verdict = store.decide(later(2 * failure), &ask, Mode::Peek);
+        assert!(verdict.is_allowed(), "banned at failure {failure}");
+    }
+}
+
+#[test]
+fn a_fallback_exports_its_charges_whatever_limit_it_was_seeded_under() {
+    let (slow, fast) = (token(60, 100), token(6000, 100));
+    for (old, new) in [(slow, fast), (fast, slow), (slow, slow)] {
+        let (fallback, owner) = (store_of(1), store_of(2));
+        fallback.seed(NOW, key(1), &old, 40);
+        assert_eq!(admitted(&fallback, later(1), new, 30), 30);
+        let mut own = Vec::new();
+        fallback.withdraw(later(1), &slot_of(&ask(key(1), new, 1)), &mut own);
+        merge_all(&owner, later(1), &own);
+        assert_eq!(peek(&owner, later(1), new), 30);
     }
 }

@@ -1,7 +1,7 @@
-//! When a counter is sent.
+//! When a changed counter is sent.
 
 use super::*;
-use crate::store::{SEND_AFTER, SHARD_COUNT};
+use crate::store::SEND_AFTER;
 
 fn just_before(instant: Nanos) -> Nanos {
     instant.saturating_sub(Nanos::new(1))
@@ -12,7 +12,7 @@ fn changes_within_one_step_are_sent_together_and_in_time() {
     let store = store_of(1);
     let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
     for millis in [1, 24, 25] {
-        let ask = ask(key_in_shard(millis, 1), soft(320), 1);
+        let ask = ask(key_in_shard(millis, 1), per_minute(320), 1);
         store.decide(at(millis), &ask, Mode::Consume);
     }
     for (deadline, series) in [(250, 2), (275, 1)] {
@@ -23,9 +23,9 @@ fn changes_within_one_step_are_sent_together_and_in_time() {
 }
 
 #[test]
-fn a_small_part_of_a_limit_waits_and_a_large_one_does_not() {
+fn a_counter_is_urgent_once_a_large_part_of_its_limit_is_unsent() {
     let store = store_of(1);
-    let wide = ask(key(1), soft(320), 1);
+    let wide = ask(key(1), per_minute(320), 1);
     store.decide(NOW, &wide, Mode::Consume);
     assert!(!store.has_urgent());
     let then = NOW.saturating_add(SEND_AFTER);
@@ -44,19 +44,12 @@ fn a_small_part_of_a_limit_waits_and_a_large_one_does_not() {
     assert!(store.has_urgent());
     assert_eq!(due(&store, then).len(), 1);
     assert!(!store.has_urgent());
-    // Of a small limit each charge is a large part; what is given back is sent as well.
-    let narrow = ask(key(2), soft(10), 1);
+    // With a small limit every charge is urgent, and so is every refund.
+    let narrow = ask(key(2), per_minute(10), 1);
     let slice = store.decide(then, &narrow, Mode::Consume).charged_slice;
     assert!(store.has_urgent());
     assert_eq!(due(&store, then).len(), 1);
-    store.amend(
-        then,
-        &narrow,
-        Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
-    );
+    store.amend(then, &narrow, refund_at(slice));
     assert!(store.has_urgent());
     let standby = store_of(2);
     merge_all(&standby, then, &due(&store, then));
@@ -64,9 +57,9 @@ fn a_small_part_of_a_limit_waits_and_a_large_one_does_not() {
 }
 
 #[test]
-fn what_writes_nothing_is_not_sent() {
+fn peeks_and_refusals_are_not_sent() {
     let store = store_of(1);
-    let one = ask(key(1), soft(1), 1);
+    let one = ask(key(1), per_minute(1), 1);
     store.decide(NOW, &one, Mode::Peek);
     assert!(store.decide(NOW, &one, Mode::Consume).is_allowed());
     assert_eq!(due(&store, NOW).len(), 1);
@@ -76,7 +69,7 @@ fn what_writes_nothing_is_not_sent() {
 }
 
 #[test]
-fn a_short_window_is_told_when_its_slot_goes_but_not_before() {
+fn a_short_window_is_sent_only_in_a_handoff() {
     let store = store_of(1);
     let short = ask(key(1), rule(10, 1, 10, OldestSlice::Weighted), 1);
     let long = ask(key(1), rule(10, 2, 10, OldestSlice::Weighted), 1);
@@ -94,29 +87,29 @@ fn a_short_window_is_told_when_its_slot_goes_but_not_before() {
 }
 
 #[test]
-fn what_a_deciding_store_takes_over_it_passes_on() {
+fn an_owner_passes_on_the_series_that_it_merges() {
     let (owner, standby, other) = (store_of(1), store_of(2), store_of(3));
-    let ask = ask(key(1), soft(20), 1);
+    let ask = ask(key(1), per_minute(20), 1);
     standby.decide(NOW, &ask, Mode::Consume);
     let series = due(&standby, NOW);
     merge_all(&owner, NOW, &series);
     merge_all(&other, NOW, &due(&owner, NOW.saturating_add(SEND_AFTER)));
     assert_eq!(used(&other, &ask), 1);
-    // One that does not decide keeps it for itself.
-    let copy = store_of(4);
-    copy.close(&slot_of(&ask));
-    merge_all(&copy, NOW, &series);
-    assert!(due(&copy, later(1)).is_empty());
+    // A replica does not pass it on.
+    let replica = store_of(4);
+    replica.close(&slot_of(&ask));
+    merge_all(&replica, NOW, &series);
+    assert!(due(&replica, later(1)).is_empty());
 }
 
-/// Far more than a list has room for, in one shard and in all.
+/// Far more keys than a queue holds, first in one shard and then in all.
 #[test]
-fn more_than_the_lists_have_room_for_is_sent_all_the_same() {
+fn keys_that_overflow_the_queues_are_still_sent() {
     for shards in [1, SHARD_COUNT as u64] {
         for limit in [10, 1000] {
-            let (store, copy) = (store_of(1), store_of(2));
+            let (store, replica) = (store_of(1), store_of(2));
             let keys = 5000;
-            let ask_of = |number| ask(key_in_shard(number % shards, number), soft(limit), 1);
+            let ask_of = |number| ask(key_in_shard(number % shards, number), per_minute(limit), 1);
             for number in 0..keys {
                 store.decide(NOW, &ask_of(number), Mode::Consume);
             }
@@ -129,14 +122,14 @@ fn more_than_the_lists_have_room_for_is_sent_all_the_same() {
                     "about as many as asked for: {}",
                     out.len()
                 );
-                merge_all(&copy, later(1), &out);
+                merge_all(&replica, later(1), &out);
                 out.clear();
             }
-            merge_all(&copy, later(1), &out);
+            merge_all(&replica, later(1), &out);
             assert!(calls > 10, "{calls} calls, {shards} shards, limit {limit}");
             assert!(!store.has_urgent());
             for number in 0..keys {
-                assert_eq!(used(&copy, &ask_of(number)), 1, "key {number}");
+                assert_eq!(used(&replica, &ask_of(number)), 1, "key {number}");
             }
             assert!(due(&store, later(2)).is_empty(), "each was sent once");
             assert_eq!(store.stats().due, 0);

@@ -1,10 +1,9 @@
-//! Resets and bans: what they end does not come back with a late copy.
+//! A delayed copy cannot restore the counts that a reset or a ban has deleted.
 
 use super::*;
-use crate::rule::Ban;
 
 #[test]
-fn a_late_copy_of_what_was_reset_counts_nothing() {
+fn a_delayed_copy_does_not_undo_a_reset() {
     for algorithm in every_algorithm(20, 60_000) {
         let (owner, standby) = (store_of(1), store_of(2));
         let ask = ask(key(1), algorithm.into(), 1);
@@ -17,20 +16,20 @@ fn a_late_copy_of_what_was_reset_counts_nothing() {
         owner.amend(NOW, &ask, Change::Reset);
         assert_eq!(used(&owner, &ask), 0);
         assert_eq!((owner.stats().keys, owner.stats().voids), (0, 2));
-        assert!(owner.has_urgent(), "a reset is told at once");
-        let told = due(&owner, NOW);
-        assert_eq!(told.len(), 2);
+        assert!(owner.has_urgent(), "a reset is sent at once");
+        let sent = due(&owner, NOW);
+        assert_eq!(sent.len(), 2);
         for late in [&reported, &copied] {
             merge_all(&owner, NOW, late);
             assert_eq!(used(&owner, &ask), 0, "{algorithm:?}");
         }
-        // It ends what the standby has counted itself as well.
+        // The tombstones also delete the standby's own series.
         merge_all(&standby, NOW, &copied);
         assert_eq!(used(&standby, &ask), 2);
-        merge_all(&standby, NOW, &told);
+        merge_all(&standby, NOW, &sent);
         merge_all(&standby, NOW, &copied);
         assert_eq!(used(&standby, &ask), 0, "{algorithm:?}");
-        // What is counted afterwards counts.
+        // Later charges count normally.
         owner.decide(NOW, &ask, Mode::Consume);
         standby.decide(NOW, &ask, Mode::Consume);
         let third = store_of(3);
@@ -45,9 +44,9 @@ fn a_late_copy_of_what_was_reset_counts_nothing() {
     }
 }
 
-/// The void of a writer is of what it counted before: what it counts from then on is known to others too.
+/// A tombstone covers only earlier versions. Other stores also accept the writer's later charges.
 #[test]
-fn what_is_counted_after_a_reset_stays_when_others_tell_of_it() {
+fn charges_after_a_reset_survive_a_round_trip() {
     for algorithm in every_algorithm(20, 60_000) {
         let (owner, standby, third) = (store_of(1), store_of(2), store_of(3));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
@@ -60,14 +59,14 @@ fn what_is_counted_after_a_reset_stays_when_others_tell_of_it() {
             owner.decide(now, &ask(1), Mode::Consume);
         }
         merge_all(&standby, now, &exported(&owner, now, &slots));
-        // It has a total from now on, of which it has counted little.
+        // This gives the standby a total, of which little is its own.
         standby.decide(now, &ask(1), Mode::Consume);
-        let told = exported(&standby, now, &slots);
-        merge_all(&owner, now, &told);
+        let sent = exported(&standby, now, &slots);
+        merge_all(&owner, now, &sent);
         assert_eq!(used_at(&owner, now, &ask(1)), 11, "{algorithm:?}");
         for round in 0..2 {
             merge_all(&third, now, &reset);
-            merge_all(&third, now, &told);
+            merge_all(&third, now, &sent);
             merge_all(&third, now, &exported(&owner, now, &slots));
             assert_eq!(used_at(&third, now, &ask(1)), 11 + round, "{algorithm:?}");
             third.decide(now, &ask(1), Mode::Consume);
@@ -75,11 +74,12 @@ fn what_is_counted_after_a_reset_stays_when_others_tell_of_it() {
     }
 }
 
-/// Of what was counted after the copy that was reset nothing is lost: it cannot be told apart.
+/// A series that has grown beyond the deleted version survives whole, because its old and new
+/// charges cannot be separated.
 #[test]
-fn a_reset_ends_what_it_knew_of() {
+fn a_reset_deletes_only_the_versions_that_the_owner_has() {
     let (owner, standby) = (store_of(1), store_of(2));
-    let ask = ask(key(1), soft(20), 1);
+    let ask = ask(key(1), per_minute(20), 1);
     let slots = slot_of(&ask);
     standby.decide(NOW, &ask, Mode::Consume);
     merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
@@ -92,7 +92,7 @@ fn a_reset_ends_what_it_knew_of() {
 }
 
 #[test]
-fn a_ban_ends_the_charges_and_failures_that_led_to_it() {
+fn a_ban_deletes_the_charges_and_failures_that_caused_it() {
     let (owner, standby) = (store_of(1), store_of(2));
     let rule = Rule {
         ban: Some(Ban {
@@ -100,7 +100,7 @@ fn a_ban_ends_the_charges_and_failures_that_led_to_it() {
             escalation: 1000,
             longest: Nanos::from_millis(10_000),
         }),
-        ..soft(3)
+        ..per_minute(3)
     };
     let ask = ask(key(1), rule, 1);
     let slots = slot_of(&ask);
@@ -124,13 +124,13 @@ fn a_ban_ends_the_charges_and_failures_that_led_to_it() {
 }
 
 #[test]
-fn a_void_is_forgotten_when_no_copy_counts_any_more() {
+fn a_tombstone_expires_after_every_copy_of_its_series() {
     let store = store_of(1);
-    let ask = ask(key(1), soft(20), 1);
+    let ask = ask(key(1), per_minute(20), 1);
     store.decide(NOW, &ask, Mode::Consume);
     store.amend(NOW, &ask, Change::Reset);
-    assert_eq!(store.sweep(later(66), crate::SHARD_COUNT), 0);
+    assert_eq!(store.sweep(later(66), SHARD_COUNT), 0);
     assert_eq!(store.stats().voids, 1);
-    assert_eq!(store.sweep(later(121), crate::SHARD_COUNT), 1);
+    assert_eq!(store.sweep(later(121), SHARD_COUNT), 1);
     assert_eq!(store.stats().voids, 0);
 }

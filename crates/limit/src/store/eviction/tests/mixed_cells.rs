@@ -1,10 +1,10 @@
-//! Cells of all kinds in one shard: lengths, several cells of a key, and pressure among them.
+//! Eviction in a shard with every kind and length of cell, and several cells for one key.
 
 use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use super::{BUDGET, check, one, recovery};
+use super::{CellUsage, recovery};
 use crate::{
     key::KeyHash,
     rule::{
@@ -13,26 +13,26 @@ use crate::{
     },
     store::{
         Ask, Change,
-        cell::{self, Role, Standing},
+        cell::{self, Role},
         shard::Shard,
-        tests::{NOW, key_in_shard, rule, window},
+        tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
     },
     units::Nanos,
     verdict::{Mode, Outcome, Reason},
 };
 
-/// A key, and what tells its cells apart.
-type Name = (KeyHash, u64, u64);
+/// A key, and the `meta` and window words that distinguish its cells.
+type CellId = (KeyHash, u64, u64);
 
-fn standings(shard: &Shard, now: Nanos) -> HashMap<Name, Standing> {
+fn usages(shard: &Shard, now: Nanos) -> HashMap<CellId, CellUsage> {
     let at = shard.moment(now);
-    let named = shard.cells().filter_map(|(_, cell)| {
+    let usages = shard.table.cells().filter_map(|(_, cell)| {
         let key = KeyHash::from_halves(cell[0], cell[1]);
-        // The flag of the oldest slice, the mark and the number of writes are no part of the name.
-        let name = (key, cell[2] & 0x7eff, cell[3]);
-        Some((name, shard.standing_of(cell, at)?))
+        // Ignore the full-slice flag, the mark and the version.
+        let id = (key, cell[2] & 0x7eff, cell[3]);
+        Some((id, CellUsage::of(&shard.table, cell, at)?))
     });
-    named.collect()
+    usages.collect()
 }
 
 fn ban(milliseconds: u64) -> Ban {
@@ -77,53 +77,53 @@ fn rule_of(number: u64) -> Rule {
 struct Step {
     number: u64,
     step_ms: u64,
-    what: u8,
+    operation: u8,
 }
 
 fn steps(most: u64) -> impl Strategy<Value = Vec<Step>> {
     let step_ms = prop_oneof![8 => 0_u64..3, 1 => 0_u64..4000];
     let step = (0..most, step_ms, 0_u8..12);
-    let step = step.prop_map(|(number, step_ms, what)| Step {
+    let step = step.prop_map(|(number, step_ms, operation)| Step {
         number,
         step_ms,
-        what,
+        operation,
     });
     prop::collection::vec(step, 1..600)
 }
 
-fn act(shard: &mut Shard, now: Nanos, ask: &Ask, what: u8) {
-    let change = match what {
+fn act(shard: &mut Shard, now: Nanos, ask: &Ask, operation: u8) {
+    let change = match operation {
         0 => Change::Charge,
         1 => Change::Refund,
-        2 => Change::GiveBack {
-            slice: 1,
-            age: Nanos::MAX,
-        },
+        2 => refund_at(1),
         3..6 => Change::Failure,
         _ => {
             shard.decide(now, ask, Mode::Consume, 1);
             return;
         }
     };
-    shard.amend(now, ask, change, 1);
+    shard.adjust(now, ask, change, 1);
 }
 
-/// Who went is who goes first; the key that was written is spared the comparison, since its own cells
-/// come and go.
+/// Checks the eviction order. The written key is skipped, because the operation itself adds and
+/// removes its cells.
 fn check_order(
-    before: &HashMap<Name, Standing>,
-    after: &HashMap<Name, Standing>,
+    before: &HashMap<CellId, CellUsage>,
+    after: &HashMap<CellId, CellUsage>,
     written: KeyHash,
 ) -> Result<(), TestCaseError> {
     let others = before.iter().filter(|((key, _, _), _)| *key != written);
-    let (kept, gone): (Vec<_>, Vec<_>) = others.partition(|(name, _)| after.contains_key(*name));
-    let is_full = |standing: &Standing| matches!(standing, Standing::AtLimit { .. });
-    let is_empty = |standing: &Standing| *standing == Standing::Empty;
-    for (_, lost) in &gone {
+    let (kept, evicted): (Vec<_>, Vec<_>) = others.partition(|(id, _)| after.contains_key(*id));
+    let is_full = |usage: &CellUsage| matches!(usage, CellUsage::AtLimit { .. });
+    let is_empty = |usage: &CellUsage| *usage == CellUsage::Empty;
+    for (_, lost) in &evicted {
         for (_, stayed) in &kept {
-            prop_assert!(is_empty(lost) || !is_empty(stayed), "the empty go first");
+            prop_assert!(
+                is_empty(lost) || !is_empty(stayed),
+                "empty cells are evicted first"
+            );
             if is_full(lost) {
-                prop_assert!(is_full(stayed), "{lost:?} went, {stayed:?} stayed");
+                prop_assert!(is_full(stayed), "evicted {lost:?} but kept {stayed:?}");
                 prop_assert!(recovery(**lost) <= recovery(**stayed));
             }
         }
@@ -137,16 +137,16 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
     for Step {
         number,
         step_ms,
-        what,
+        operation,
     } in steps
     {
         now = now.saturating_add(Nanos::from_millis(step_ms));
         let ask = one(key_in_shard(0, number), rule_of(number));
-        let before = standings(&shard, now);
-        act(&mut shard, now, &ask, what);
-        check(&shard);
+        let before = usages(&shard, now);
+        act(&mut shard, now, &ask, operation);
+        shard.table.assert_invariants();
         prop_assert!(shard.bytes() <= BUDGET, "{} bytes", shard.bytes());
-        check_order(&before, &standings(&shard, now), ask.key)?;
+        check_order(&before, &usages(&shard, now), ask.key)?;
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ proptest! {
     }
 }
 
-/// The lengths of cells are few, whatever rules come: a handle names fewer than 64 arenas.
+/// Whatever the rules, there are fewer than the 64 cell lengths that a handle can address.
 #[test]
 fn every_kind_and_length_has_an_arena() {
     let mut shard = Shard::new(64 * 1024 * 1024, Nanos::ZERO);
@@ -182,7 +182,7 @@ fn every_kind_and_length_has_an_arena() {
         }
         if rule.ban.is_some() {
             for _ in 0..rule.capacity() {
-                shard.amend(NOW, &ask, Change::Failure, 0);
+                shard.adjust(NOW, &ask, Change::Failure, 0);
             }
             let banned = shard.decide(NOW, &ask, Mode::Peek, 0);
             assert_eq!(banned.outcome, Outcome::Refuse(Reason::Banned));
@@ -199,12 +199,12 @@ fn every_kind_and_length_has_an_arena() {
     charge(&mut shard, log.into(), 10_000);
     let permits = Algorithm::Concurrency(Concurrency { limit, ttl: window });
     charge(&mut shard, permits.into(), 10_000);
-    check(&shard);
-    let arenas = shard.arenas.len();
+    shard.table.assert_invariants();
+    let arenas = shard.table.arena_count();
     assert!((40..64).contains(&arenas), "{arenas} arenas");
 }
 
-/// All cells at their limit, three to a key: an eviction always finds one to go.
+/// Eviction finds a victim even if every cell of every key is at its limit.
 #[test]
 fn keys_with_all_their_cells_at_their_limit_make_room() {
     let mut shard = Shard::new(BUDGET, Nanos::ZERO);
@@ -215,27 +215,27 @@ fn keys_with_all_their_cells_at_their_limit_make_room() {
     for number in 0..400 {
         let now = NOW.saturating_add(Nanos::new(number));
         let ask = one(key_in_shard(0, number), failures);
-        // One more charge and failure than the ban clears.
+        // The ban clears the counts, so the charges come after it.
         for _ in 0..2 {
-            shard.amend(now, &ask, Change::Failure, 0);
+            shard.adjust(now, &ask, Change::Failure, 0);
         }
         for _ in 0..2 {
-            shard.amend(now, &ask, Change::Charge, 0);
+            shard.adjust(now, &ask, Change::Charge, 0);
         }
-        check(&shard);
+        shard.table.assert_invariants();
         assert!(shard.bytes() <= BUDGET);
     }
-    assert!(shard.losses.evicted_at_limit > 300);
-    assert_eq!(shard.losses.evicted, 0, "{:?}", shard.losses);
+    assert!(shard.dropped.evicted_at_limit > 300);
+    assert_eq!(shard.dropped.evicted, 0, "{:?}", shard.dropped);
 }
 
-/// Of a key with two cells at their limit the second is not forgotten when the first goes.
+/// When a key has two cells at their limit, evicting the first keeps the second in the ranking.
 #[test]
-fn the_second_cell_of_a_key_goes_when_its_turn_comes() {
+fn the_second_cell_of_a_key_is_evicted_in_its_turn() {
     let mut shard = Shard::new(BUDGET, Nanos::ZERO);
     let full = rule(1, 3600, 10, OldestSlice::Full);
     let mut number = 0;
-    let mut press = |shard: &mut Shard| {
+    let mut add_key = |shard: &mut Shard| {
         number += 1;
         let now = NOW.saturating_add(Nanos::new(number));
         let ask = one(key_in_shard(0, number), full);
@@ -248,10 +248,10 @@ fn the_second_cell_of_a_key_goes_when_its_turn_comes() {
             ..full
         };
         let ask = one(key_in_shard(0, banned), failures);
-        shard.amend(NOW, &ask, Change::Failure, 0);
+        shard.adjust(NOW, &ask, Change::Failure, 0);
     }
-    while shard.losses.evicted_at_limit == 0 {
-        press(&mut shard);
+    while shard.dropped.evicted_at_limit == 0 {
+        add_key(&mut shard);
     }
     // Banned for twenty seconds, and a debt for eleven.
     let failures = Rule {
@@ -259,28 +259,34 @@ fn the_second_cell_of_a_key_goes_when_its_turn_comes() {
         ..rule(1, 10, 10, OldestSlice::Full)
     };
     let ask = one(key_in_shard(0, u64::MAX), failures);
-    let now = press(&mut shard);
+    let now = add_key(&mut shard);
     for number in 10..16 {
-        assert!(shard.remove(key_in_shard(0, number)), "room for both");
+        assert!(
+            shard.table.remove_key(key_in_shard(0, number)),
+            "room for both"
+        );
     }
     for banned in 1000..1002 {
-        assert!(shard.remove(key_in_shard(0, banned)), "of both lengths");
+        assert!(
+            shard.table.remove_key(key_in_shard(0, banned)),
+            "room in both arenas"
+        );
     }
-    shard.amend(now, &ask, Change::Failure, 0);
-    shard.amend(now, &ask, Change::Charge, 0);
+    shard.adjust(now, &ask, Change::Failure, 0);
+    shard.adjust(now, &ask, Change::Charge, 0);
     let cells = |shard: &Shard| {
         let mut cells = 0;
-        shard.each_cell_of(ask.key, |_, cell| {
-            cells += usize::from(cell::role(cell) != Role::Void);
+        shard.table.visit_key(ask.key, |_, cell| {
+            cells += usize::from(cell::role(cell) != Role::Tombstone);
         });
         cells
     };
     assert_eq!(cells(&shard), 2);
-    let before = shard.losses.evicted_at_limit;
-    while shard.losses.evicted_at_limit == before {
-        press(&mut shard);
+    let before = shard.dropped.evicted_at_limit;
+    while shard.dropped.evicted_at_limit == before {
+        add_key(&mut shard);
     }
     assert_eq!(cells(&shard), 1, "the debt recovers first");
-    press(&mut shard);
+    add_key(&mut shard);
     assert_eq!(cells(&shard), 0, "then the ban, long before the others");
 }

@@ -1,0 +1,413 @@
+//! The cells of one shard: an [`Index`] from keys to handles, and the [`Arena`]s that hold the cells.
+//!
+//! All cells of a key have the same hash, so one probe sequence finds every counter, foreign series
+//! and tombstone of the key. The table counts its bytes, and the shard enforces the budget.
+//!
+//! Invariant: every cell has exactly one handle in the index, and every handle leads to a cell.
+
+use smallvec::SmallVec;
+
+use super::{
+    arena::{Arena, Handle},
+    cell::{self, CounterId, Role},
+    index::Index,
+};
+use crate::{key::KeyHash, series::SeriesRef};
+
+/// Lists of a counter's cells hold this many without allocating.
+pub(super) const INLINE_CELLS: usize = 8;
+
+/// A hash table of cells. The fields that a lookup reads come first.
+#[derive(Debug, Default)]
+#[repr(C)]
+pub(super) struct Table {
+    index: Index,
+    /// One arena for each cell length that was ever needed, even if it is empty now.
+    arenas: SmallVec<[Arena; 1]>,
+    foreign_count: usize,
+    tombstone_count: usize,
+    /// An upper bound on the versions that this store gave to totals that are gone.
+    retired_version: u64,
+}
+
+/// The result of looking up a counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lookup {
+    Total(Handle),
+    /// The counter has foreign series but no total, as on a replica.
+    ForeignOnly,
+    /// The counter has no cells, or only tombstones.
+    Missing,
+}
+
+impl Table {
+    /// The number of cells, in all roles.
+    pub(super) const fn len(&self) -> usize {
+        self.index.len()
+    }
+
+    pub(super) const fn total_count(&self) -> usize {
+        let others = self.foreign_count.saturating_add(self.tombstone_count);
+        self.len().saturating_sub(others)
+    }
+
+    pub(super) const fn foreign_count(&self) -> usize {
+        self.foreign_count
+    }
+
+    pub(super) const fn tombstone_count(&self) -> usize {
+        self.tombstone_count
+    }
+
+    /// A new total must start above this version, or replicas would ignore it as stale.
+    pub(super) const fn retired_version(&self) -> u64 {
+        self.retired_version
+    }
+
+    pub(super) fn retire_version(&mut self, version: u64) {
+        self.retired_version = self.retired_version.max(version);
+    }
+
+    // Lookups.
+
+    #[inline]
+    pub(super) fn cell(&self, handle: Handle) -> Option<&[u64]> {
+        cell_at(&self.arenas, handle)
+    }
+
+    #[inline]
+    pub(super) fn cell_mut(&mut self, handle: Handle) -> Option<&mut [u64]> {
+        let arena = self.arenas.get_mut(handle.arena())?;
+        arena.cell_mut(handle.index())
+    }
+
+    #[inline]
+    pub(super) fn total(&self, id: CounterId) -> Option<&[u64]> {
+        self.cell(self.total_handle(id)?)
+    }
+
+    #[inline]
+    pub(super) fn total_mut(&mut self, id: CounterId) -> Option<&mut [u64]> {
+        self.cell_mut(self.total_handle(id)?)
+    }
+
+    #[inline]
+    fn total_handle(&self, id: CounterId) -> Option<Handle> {
+        let arenas = &self.arenas;
+        self.index.find(id.key.low(), |handle| {
+            cell_at(arenas, handle).is_some_and(|cell| cell::is_total_of(cell, id))
+        })
+    }
+
+    /// Finds a counter's total and, in the same pass, whether it has foreign series.
+    #[inline]
+    pub(super) fn look_up(&self, id: CounterId) -> Lookup {
+        let arenas = &self.arenas;
+        let mut without_total = Lookup::Missing;
+        let total = self.index.find(id.key.low(), |handle| {
+            let Some(cell) = cell_at(arenas, handle) else {
+                return false;
+            };
+            if cell::is_total_of(cell, id) {
+                return true;
+            }
+            if cell::belongs_to(cell, id) && cell::role(cell) == Role::Foreign {
+                without_total = Lookup::ForeignOnly;
+            }
+            false
+        });
+        total.map_or(without_total, Lookup::Total)
+    }
+
+    /// Any one cell of a key.
+    pub(super) fn any_handle_of_key(&self, key: KeyHash) -> Option<Handle> {
+        self.index.find(key.low(), |handle| {
+            let cell = self.cell(handle);
+            cell.is_some_and(|cell| cell::has_key(cell, key))
+        })
+    }
+
+    /// The handles of all cells of a counter.
+    pub(super) fn handles_of(&self, id: CounterId) -> SmallVec<[Handle; INLINE_CELLS]> {
+        let mut handles = SmallVec::new();
+        self.visit_counter(id, |handle, _| handles.push(handle));
+        handles
+    }
+
+    /// The handle of a writer's foreign series or tombstone.
+    pub(super) fn writer_handle(&self, id: CounterId, writer: u64) -> Option<Handle> {
+        let mut found = None;
+        self.visit_counter(id, |handle, cell| {
+            if cell::role(cell) != Role::Total && cell::writer(cell) == writer {
+                found = Some(handle);
+            }
+        });
+        found
+    }
+
+    /// A writer's foreign series or tombstone.
+    pub(super) fn writer_cell(&self, id: CounterId, writer: u64) -> Option<&[u64]> {
+        self.cell(self.writer_handle(id, writer)?)
+    }
+
+    pub(super) fn foreign_series(&self, id: CounterId) -> SmallVec<[SeriesRef<'_>; INLINE_CELLS]> {
+        let handles = self.handles_of(id);
+        let cells = handles.iter().filter_map(|handle| self.cell(*handle));
+        cells.filter_map(cell::foreign_series).collect()
+    }
+
+    /// The writers that have a tombstone in a counter.
+    pub(super) fn deleted_writers(&self, id: CounterId) -> SmallVec<[u64; 2]> {
+        let mut writers = SmallVec::new();
+        self.visit_counter(id, |_, cell| {
+            if cell::role(cell) == Role::Tombstone {
+                writers.push(cell::writer(cell));
+            }
+        });
+        writers
+    }
+
+    /// Whether a foreign series or a tombstone of a counter is waiting to be passed on.
+    pub(super) fn has_unsent_foreign(&self, id: CounterId) -> bool {
+        let mut found = false;
+        self.visit_counter(id, |_, cell| {
+            found |= cell::role(cell) != Role::Total && cell::is_unsent(cell);
+        });
+        found
+    }
+
+    /// Visits all cells of a counter, in any role.
+    pub(super) fn visit_counter(&self, id: CounterId, mut visit: impl FnMut(Handle, &[u64])) {
+        self.visit_key(id.key, |handle, cell| {
+            if cell::belongs_to(cell, id) {
+                visit(handle, cell);
+            }
+        });
+    }
+
+    /// Visits all cells of all counters of a key.
+    pub(super) fn visit_key(&self, key: KeyHash, mut visit: impl FnMut(Handle, &[u64])) {
+        let arenas = &self.arenas;
+        self.index.find(key.low(), |handle| {
+            if let Some(cell) = cell_at(arenas, handle).filter(|cell| cell::has_key(cell, key)) {
+                visit(handle, cell);
+            }
+            false
+        });
+    }
+
+    /// Visits the cells of all keys whose low half is `hash`.
+    pub(super) fn visit_hash(&self, hash: u64, mut visit: impl FnMut(&[u64])) {
+        self.index.find(hash, |handle| {
+            if let Some(cell) = self.cell(handle).filter(|cell| cell::hash_of(cell) == hash) {
+                visit(cell);
+            }
+            false
+        });
+    }
+
+    /// All cells. Each arena is traversed backwards, so removing cells in this order never moves
+    /// one that is still to come.
+    pub(super) fn cells(&self) -> impl Iterator<Item = (Handle, &[u64])> {
+        self.arenas.iter().enumerate().flat_map(|(at, arena)| {
+            let indexes = (0..arena.len()).rev();
+            indexes.filter_map(move |index| Some((Handle::new(at, index), arena.cell(index)?)))
+        })
+    }
+
+    // Insertion and removal.
+
+    /// Adds a cell of `length` words, which `init` fills. The caller has made room for it; spare
+    /// capacity is allocated only while the table stays within `max_bytes`.
+    pub(super) fn insert(
+        &mut self,
+        key: KeyHash,
+        length: usize,
+        max_bytes: usize,
+        init: impl FnOnce(&mut [u64]),
+    ) -> &mut [u64] {
+        let at = self.arena_position(length).unwrap_or_else(|| {
+            self.arenas.push(Arena::new(length));
+            self.arenas.len().saturating_sub(1)
+        });
+        let bytes = self.bytes().saturating_add(self.index.bytes_for_one_more());
+        let Some(arena) = self.arenas.get_mut(at) else {
+            return &mut [];
+        };
+        let index = arena.push(max_bytes.saturating_sub(bytes));
+        if let Some(cell) = arena.cell_mut(index) {
+            init(cell);
+            match cell::role(cell) {
+                Role::Total => {}
+                Role::Foreign => self.foreign_count = self.foreign_count.saturating_add(1),
+                Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_add(1),
+            }
+        }
+        let arenas = &self.arenas;
+        let handle = Handle::new(at, index);
+        self.index
+            .insert(key.low(), handle, |other| hash_at(arenas, other));
+        self.cell_mut(handle).unwrap_or_default()
+    }
+
+    /// Removes a cell. The last cell of its arena moves into the gap and takes over `handle`.
+    pub(super) fn remove(&mut self, handle: Handle) {
+        let Some(cell) = self.cell(handle) else {
+            return;
+        };
+        let hash = cell::hash_of(cell);
+        match cell::role(cell) {
+            Role::Total => self.retire_version(cell::version(cell)),
+            Role::Foreign => self.foreign_count = self.foreign_count.saturating_sub(1),
+            Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_sub(1),
+        }
+        let arenas = &self.arenas;
+        self.index
+            .remove(hash, handle, |other| hash_at(arenas, other));
+        let Some(arena) = self.arenas.get_mut(handle.arena()) else {
+            return;
+        };
+        if let Some(last) = arena.swap_remove(handle.index()) {
+            let moved = Handle::new(handle.arena(), last);
+            let hash = arena.cell(handle.index()).map_or(0, cell::hash_of);
+            let was_indexed = self.index.replace(hash, moved, handle);
+            debug_assert!(was_indexed, "every cell has a handle");
+        }
+    }
+
+    /// Removes several cells. The highest handle goes first, because a removal only moves a cell
+    /// with a higher handle.
+    pub(super) fn remove_all(&mut self, mut handles: Vec<Handle>) {
+        handles.sort_unstable_by(|a, b| b.cmp(a));
+        for handle in handles {
+            self.remove(handle);
+        }
+    }
+
+    /// Removes all cells of a key. Returns whether it had any.
+    pub(super) fn remove_key(&mut self, key: KeyHash) -> bool {
+        let mut removed = false;
+        while let Some(handle) = self.any_handle_of_key(key) {
+            self.remove(handle);
+            removed = true;
+        }
+        removed
+    }
+
+    pub(super) fn remove_total(&mut self, id: CounterId) {
+        if let Some(handle) = self.total_handle(id) {
+            self.remove(handle);
+        }
+    }
+
+    /// Removes a writer's foreign series or tombstone.
+    pub(super) fn remove_writer(&mut self, id: CounterId, writer: u64) {
+        if let Some(handle) = self.writer_handle(id, writer) {
+            self.remove(handle);
+        }
+    }
+
+    /// Removes all foreign series of a counter.
+    pub(super) fn remove_foreign(&mut self, id: CounterId) {
+        while let Some(handle) = self.handles_of(id).into_iter().find(|handle| {
+            let cell = self.cell(*handle);
+            cell.is_some_and(|cell| cell::role(cell) == Role::Foreign)
+        }) {
+            self.remove(handle);
+        }
+    }
+
+    /// Removes all cells and frees their memory.
+    pub(super) fn clear(&mut self) {
+        *self = Self {
+            retired_version: self.retired_version,
+            ..Self::default()
+        };
+    }
+
+    // Memory.
+
+    /// Frees unused capacity.
+    pub(super) fn trim(&mut self) {
+        self.arenas.iter_mut().for_each(Arena::trim);
+        let arenas = &self.arenas;
+        self.index.trim(|handle| hash_at(arenas, handle));
+    }
+
+    /// The bytes allocated on the heap.
+    pub(super) fn bytes(&self) -> usize {
+        let cells = self.arenas.iter().map(Arena::bytes);
+        cells
+            .fold(self.arena_list_bytes(), usize::saturating_add)
+            .saturating_add(self.index.bytes())
+    }
+
+    /// The additional bytes that inserting a cell of `length` words needs.
+    pub(super) fn bytes_for_one_more(&self, length: usize) -> usize {
+        let arena = self.arena_position(length);
+        let cell = match arena.and_then(|at| self.arenas.get(at)) {
+            Some(arena) => arena.bytes_for_one_more(),
+            None => self.bytes_for_new_arena(length),
+        };
+        cell.saturating_add(self.index.bytes_for_one_more())
+    }
+
+    /// The bytes that the table would need if a cell of `length` words were its only one.
+    pub(super) fn bytes_if_alone(&self, length: usize) -> usize {
+        // The list of arenas never shrinks.
+        self.arena_list_bytes()
+            .saturating_add(self.bytes_for_new_arena(length))
+            .saturating_add(Index::default().bytes_for_one_more())
+    }
+
+    /// The bytes for the first cell of a new arena, and for doubling the list of arenas if it is
+    /// full.
+    fn bytes_for_new_arena(&self, length: usize) -> usize {
+        let cell = Arena::new(length).bytes_for_one_more();
+        if self.arenas.len() < self.arenas.capacity() {
+            return cell;
+        }
+        let doubled = self.arenas.capacity().saturating_mul(2);
+        let doubled = doubled.saturating_mul(size_of::<Arena>());
+        cell.saturating_add(doubled.saturating_sub(self.arena_list_bytes()))
+    }
+
+    fn arena_list_bytes(&self) -> usize {
+        if self.arenas.spilled() {
+            self.arenas.capacity().saturating_mul(size_of::<Arena>())
+        } else {
+            0
+        }
+    }
+
+    fn arena_position(&self, length: usize) -> Option<usize> {
+        let mut arenas = self.arenas.iter();
+        arenas.position(|arena| arena.cell_length() == length)
+    }
+
+    #[cfg(test)]
+    pub(super) fn arena_count(&self) -> usize {
+        self.arenas.len()
+    }
+
+    /// Asserts that cells and handles correspond, and that the byte counts match a recount.
+    #[cfg(test)]
+    pub(super) fn assert_invariants(&self) {
+        let in_arenas: usize = self.arenas.iter().map(Arena::len).sum();
+        assert_eq!(self.len(), in_arenas);
+        for (handle, cell) in self.cells() {
+            let found = self.index.find(cell::hash_of(cell), |it| it == handle);
+            assert_eq!(found, Some(handle), "every cell has a handle");
+        }
+        assert!(self.index.iter().all(|handle| self.cell(handle).is_some()));
+        self.arenas.iter().for_each(Arena::assert_invariants);
+    }
+}
+
+fn cell_at(arenas: &[Arena], handle: Handle) -> Option<&[u64]> {
+    arenas.get(handle.arena())?.cell(handle.index())
+}
+
+fn hash_at(arenas: &[Arena], handle: Handle) -> u64 {
+    cell_at(arenas, handle).map_or(0, cell::hash_of)
+}
