@@ -13,6 +13,7 @@ mod tests;
 use std::{sync::Arc, time::Duration};
 
 use tokio::{
+    io::{self, AsyncReadExt as _, AsyncWriteExt as _},
     sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{sleep, timeout},
 };
@@ -100,6 +101,30 @@ pub async fn serve<L: Listener>(
         start(connection, permit);
     }
     drain(&*front_end, &stage).await;
+}
+
+/// Closes a connection in stages (RFC 9112, 9.6): stops writing, then discards input until the client
+/// closes its side, `max_bytes` have been read or `deadline` completes.
+///
+/// Closing a socket with unread input resets the connection, which can destroy the last response.
+///
+/// # Errors
+/// If the write side cannot be shut down. A read error only ends the wait.
+pub(crate) async fn close_in_stages(
+    mut stream: impl ByteStream,
+    max_bytes: u64,
+    deadline: impl Future,
+) -> io::Result<()> {
+    let closing = async {
+        stream.shutdown().await?;
+        drop(io::copy(&mut stream.take(max_bytes), &mut io::sink()).await);
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        result = closing => result,
+        _ = deadline => Ok(()),
+    }
 }
 
 async fn accept<L: Listener>(listener: &mut L) -> (L::Stream, Origin) {

@@ -27,10 +27,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::graceful::GracefulConnection,
 };
-use tokio::{
-    io::{self, AsyncReadExt as _, AsyncWriteExt as _},
-    sync::watch,
-};
+use tokio::sync::watch;
 use tracing::debug;
 
 use self::{
@@ -41,7 +38,7 @@ use self::{
 };
 use super::{Http, request::MAX_DRAINED};
 use crate::{
-    front_end::{ByteStream, Origin, Stage},
+    front_end::{ByteStream, Origin, Stage, close_in_stages},
     limiter::Checker,
     operator::Operator,
 };
@@ -106,9 +103,11 @@ pub(super) async fn serve<C: Checker, O: Operator>(
                 .writev(false)
                 .half_close(true);
             let mut connection = builder.serve_connection(TokioIo::new(stream), service);
-            if let Some(ends) = drive(Pin::new(&mut connection), ends).await {
+            if let Some(mut ends) = drive(Pin::new(&mut connection), ends).await {
                 let stream = connection.into_parts().io.into_inner();
-                linger(stream, ends).await;
+                // The rest of a rejected request may still arrive. A proxy takes a reset for a dead
+                // node, and fails open.
+                drop(close_in_stages(stream, MAX_DRAINED as u64, ends.next()).await);
             }
         }
         Ok(Version::Http2) => {
@@ -165,20 +164,6 @@ where
         }
     }
     (!is_drained).then_some(ends)
-}
-
-/// Closes in stages (RFC 9112, 9.6), discarding the rest of a rejected request. Closing at once would
-/// reset the connection, which a proxy takes for a dead node and answers by failing open.
-async fn linger(mut stream: impl ByteStream, mut ends: Ends) {
-    let discard = async {
-        stream.shutdown().await?;
-        io::copy(&mut stream.take(MAX_DRAINED as u64), &mut io::sink()).await
-    };
-    tokio::select! {
-        biased;
-        _ = discard => {}
-        _ = ends.next() => {}
-    }
 }
 
 /// Why a connection ends though its client goes on.

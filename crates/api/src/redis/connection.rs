@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{reply::Replies, session::Session};
-use crate::front_end::{ByteStream, Pacer, Stage};
+use crate::front_end::{ByteStream, Pacer, Stage, close_in_stages};
 
 const READ_BYTES: usize = 16 << 10;
 /// Reading stops at this many bytes of unsent replies. It continues below that, because many clients write
@@ -23,7 +23,7 @@ const YIELD_BYTES: usize = 4 << 10;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may leave its replies unread.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(75);
-/// How long input is discarded before closing. Unread input causes a reset, which can destroy the last reply.
+/// How long input is discarded before closing.
 const LINGER: Duration = Duration::from_millis(250);
 
 pub(super) async fn serve(
@@ -77,9 +77,8 @@ pub(super) async fn serve(
             }
         }
     }
-    writer.shutdown().await?;
-    drop(timeout(LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await);
-    Ok(())
+    writer.flush().await?;
+    close_in_stages(reader.unsplit(writer), u64::MAX, sleep(LINGER)).await
 }
 
 /// Writes some of `bytes`. Cancel safe.
