@@ -32,6 +32,8 @@ use utoipa::{
     },
 };
 
+use crate::operator::json::{ClusterBody, TrafficBody};
+
 /// The name of the operators' token in the document.
 const TOKEN: &str = "token";
 
@@ -86,8 +88,8 @@ fn components() -> Components {
         schemas_of::<responses::Counter>(),
         schemas_of::<responses::Amended>(),
         schemas_of::<responses::ProxyRefusal>(),
-        schemas_of::<responses::Cluster>(),
-        schemas_of::<responses::Traffic>(),
+        schemas_of::<ClusterBody<'_>>(),
+        schemas_of::<TrafficBody<'_>>(),
         schemas_of::<responses::Problem>(),
         schemas_of::<envoy::EnvoyRequest>(),
         schemas_of::<envoy::EnvoyResponse>(),

@@ -3,6 +3,7 @@
 use utoipa::{ToSchema, openapi::HttpMethod};
 
 use super::{envoy::EnvoyRequest, requests, responses};
+use crate::operator::json::{ClusterBody, SwitchesBody, TrafficBody};
 
 /// A call.
 pub(super) struct Call {
@@ -190,7 +191,7 @@ fn switches() -> Vec<Call> {
     let switch = |path, does| Call {
         methods: PUT,
         problems: &[400, 401, 408, 413, 415],
-        ..post::<requests::Switch>(path, Answers::Json(name::<responses::Switches>()), does)
+        ..post::<requests::Switch>(path, Answers::Json(name::<SwitchesBody>()), does)
     };
     let kill = "Sets the kill switch: all nodes admit every check without counting it.";
     let shadow = "Sets the shadow switch: all nodes count checks but refuse none.";
@@ -219,7 +220,7 @@ fn watching() -> Vec<Call> {
             problems: &[401],
             ..get(
                 "/v1/cluster",
-                Answers::Json(name::<responses::Cluster>()),
+                Answers::Json(name::<ClusterBody<'_>>()),
                 "Returns cluster membership and placement.",
             )
         },
@@ -228,7 +229,7 @@ fn watching() -> Vec<Call> {
             problems: &[401],
             ..get(
                 "/v1/traffic",
-                Answers::Json(name::<responses::Traffic>()),
+                Answers::Json(name::<TrafficBody<'_>>()),
                 "Returns this node's traffic by limit, and its busiest keys.",
             )
         },

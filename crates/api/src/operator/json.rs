@@ -1,33 +1,51 @@
-//! The JSON bodies of operator responses.
+//! The JSON bodies of the operator endpoints.
+//!
+//! The OpenAPI schemas are derived from these types, so their doc comments appear in `/openapi.json`.
 
 use std::net::SocketAddr;
 
 use serde::Serialize;
 use tollgate_limit::NodeId;
+use tollgate_wire::identity::Phase;
+use utoipa::ToSchema;
 
 use super::{
-    ClusterView, ConnectivityView, KeyTraffic, LimitTraffic, PathView, PersistenceView,
+    ClusterView, ConnectivityView, KeyTraffic, LimitTraffic, MemberView, PersistenceView,
     ProtocolCount, Switches, TrafficView,
 };
 
-/// The body of `GET /v1/cluster`.
-#[derive(Serialize)]
+/// The most keys in each list of a traffic response.
+const MAX_KEYS: usize = 20;
+
+/// The cluster as one node sees it. Fingerprints and boot IDs are 16 hexadecimal digits.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Cluster)]
 pub(crate) struct ClusterBody<'a> {
+    /// The responding node.
     #[serde(rename = "self")]
     this: &'a str,
     placement: String,
     policies: String,
-    /// Why the newest policies are not in force; `null` if they are.
+    /// Why the last policy reload failed; `null` if it succeeded.
     policies_error: Option<&'a str>,
-    /// Why the newest certificates are not in force; `null` if they are.
+    /// Why the last certificate reload failed; `null` if it succeeded.
     certificates_error: Option<&'a str>,
+    /// Milliseconds until the active certificate expires; 0 after expiry.
     certificate_remaining_ms: u64,
+    /// Whether the node renews its own certificate from a cluster secret.
     certificate_renews: bool,
     switches: SwitchesBody,
-    motion: MotionBody,
+    motion: HandoffBody,
+    /// Whether the responding node has lost the majority of the last stable membership.
+    #[schema(required = false)]
     minority: bool,
+    /// The voters whose absence leaves this node or another member in a minority.
+    #[schema(required = false)]
     missing: Vec<&'a str>,
+    /// Null unless the node saves its counters.
     persistence: Option<PersistenceBody<'a>>,
+    /// Human-readable descriptions of problems, with their causes and cures.
+    #[schema(required = false)]
     warnings: Vec<String>,
     members: Vec<MemberBody<'a>>,
 }
@@ -39,23 +57,8 @@ impl<'a> ClusterBody<'a> {
         persistence: Option<&'a PersistenceView>,
         certificate_renews: bool,
     ) -> Self {
-        let path_to = |peer| connectivity.peers.get(peer).map(PathBody::from);
-        let members = view.members.iter().map(|member| MemberBody {
-            id: member.id.as_str(),
-            boot: hex(member.boot),
-            phase: member.phase.as_str(),
-            reachable: member.reachable,
-            peer: member.peer,
-            api: member.api,
-            weight: member.weight,
-            slots: member.slots,
-            placement: member.placement.map(hex),
-            policies: member.policies.map(hex),
-            replication_lag_ms: member.replication_lag_ms,
-            version: connectivity.versions.get(&member.id).map(String::as_str),
-            zone: connectivity.zones.get(&member.id).map(String::as_str),
-            path: path_to(&member.id).unwrap_or_default(),
-        });
+        let members = view.members.iter();
+        let members = members.map(|member| MemberBody::new(member, connectivity));
         Self {
             this: view.this.as_str(),
             placement: hex(view.placement),
@@ -65,7 +68,7 @@ impl<'a> ClusterBody<'a> {
             certificate_remaining_ms: view.certificate_remaining.as_nanos() / 1_000_000,
             certificate_renews,
             switches: view.switches.into(),
-            motion: MotionBody {
+            motion: HandoffBody {
                 slots_in: view.motion.incoming,
                 slots_out: view.motion.outgoing,
                 warm: view.motion.is_warm,
@@ -85,11 +88,51 @@ impl<'a> ClusterBody<'a> {
     }
 }
 
-#[derive(Serialize)]
+/// Which of the cluster's switches are on.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Switches)]
+pub(crate) struct SwitchesBody {
+    /// Everything is admitted and nothing counted.
+    kill: bool,
+    /// Nothing is denied.
+    shadow: bool,
+}
+
+impl From<Switches> for SwitchesBody {
+    fn from(switches: Switches) -> Self {
+        Self {
+            kill: switches.kill,
+            shadow: switches.shadow,
+        }
+    }
+}
+
+/// Rebalancing progress of the responding node.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Motion)]
+struct HandoffBody {
+    /// Incoming slots whose counts have not fully arrived.
+    #[schema(value_type = u32)]
+    slots_in: u64,
+    /// Slots that the node still serves and is handing off.
+    #[schema(value_type = u32)]
+    slots_out: u64,
+    /// `false` while the node is joining and still copying counts.
+    warm: bool,
+}
+
+/// The health of a node's persistence.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Persistence)]
 struct PersistenceBody<'a> {
+    /// Time since the last successful write. It grows while nothing changes.
+    #[schema(value_type = Option<u64>)]
     last_write_age_ms: Option<u128>,
+    /// Why changes are not being saved.
     error: Option<&'a str>,
+    /// Size of the state files in use.
     disk_bytes: u64,
+    /// Whether the cluster may still lack saved counters.
     incomplete: bool,
 }
 
@@ -104,63 +147,63 @@ impl<'a> PersistenceBody<'a> {
     }
 }
 
-/// How the switches stand.
-#[derive(Serialize)]
-pub(crate) struct SwitchesBody {
-    kill: bool,
-    shadow: bool,
-}
-
-impl From<Switches> for SwitchesBody {
-    fn from(switches: Switches) -> Self {
-        Self {
-            kill: switches.kill,
-            shadow: switches.shadow,
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct MotionBody {
-    slots_in: u64,
-    slots_out: u64,
-    warm: bool,
-}
-
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Member)]
 struct MemberBody<'a> {
     id: &'a str,
     boot: String,
-    phase: &'static str,
+    phase: PhaseBody,
+    /// Whether the responding node currently forwards checks to this member.
     reachable: bool,
+    #[schema(value_type = String)]
     peer: SocketAddr,
+    #[schema(value_type = String)]
     api: SocketAddr,
     weight: u8,
+    /// Its share of the 65 536 slots.
+    #[schema(value_type = u32)]
     slots: usize,
+    #[schema(required = true)]
     placement: Option<String>,
+    #[schema(required = true)]
     policies: Option<String>,
+    /// Age of the oldest change not yet replicated to this member; `null` if it holds no replica for the
+    /// responding node.
+    #[schema(required = true)]
     replication_lag_ms: Option<u64>,
+    /// The member's release; `null` until it has connected to the responding node.
     version: Option<&'a str>,
+    /// The member's `zone` setting.
     zone: Option<&'a str>,
-    #[serde(flatten)]
-    path: PathBody<'a>,
-}
-
-#[derive(Default, Serialize)]
-struct PathBody<'a> {
+    /// The recent minimum round-trip time; `null` for the responding node and until it is measured.
     round_trip_ms: Option<f64>,
+    /// The member that relays traffic to this one while the direct link is broken.
     relayed_by: Option<&'a str>,
     short_timeout: Option<ShortTimeoutBody>,
 }
 
-impl<'a> From<&'a PathView> for PathBody<'a> {
-    fn from(path: &'a PathView) -> Self {
+impl<'a> MemberBody<'a> {
+    fn new(member: &'a MemberView, connectivity: &'a ConnectivityView) -> Self {
+        let path = connectivity.peers.get(&member.id);
+        let round_trip = path.and_then(|path| path.round_trip);
+        let short_timeout = path.and_then(|path| path.short_timeout);
         Self {
-            round_trip_ms: path
-                .round_trip
-                .map(|time| (time.as_secs_f64() * 1e6).round() / 1e3),
-            relayed_by: path.relayed_by.as_ref().map(NodeId::as_str),
-            short_timeout: path.short_timeout.map(|short| ShortTimeoutBody {
+            id: member.id.as_str(),
+            boot: hex(member.boot),
+            phase: member.phase.into(),
+            reachable: member.reachable,
+            peer: member.peer,
+            api: member.api,
+            weight: member.weight,
+            slots: member.slots,
+            placement: member.placement.map(hex),
+            policies: member.policies.map(hex),
+            replication_lag_ms: member.replication_lag_ms,
+            version: connectivity.versions.get(&member.id).map(String::as_str),
+            zone: connectivity.zones.get(&member.id).map(String::as_str),
+            round_trip_ms: round_trip.map(|time| (time.as_secs_f64() * 1e6).round() / 1e3),
+            relayed_by: path.and_then(|path| path.relayed_by.as_ref().map(NodeId::as_str)),
+            short_timeout: short_timeout.map(|short| ShortTimeoutBody {
                 setting: short.setting,
                 current_ms: short.current_ms,
                 needed_ms: short.needed_ms,
@@ -169,34 +212,46 @@ impl<'a> From<&'a PathView> for PathBody<'a> {
     }
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = Phase)]
+enum PhaseBody {
+    Joining,
+    Active,
+    Leaving,
+}
+
+impl From<Phase> for PhaseBody {
+    fn from(phase: Phase) -> Self {
+        match phase {
+            Phase::Joining => Self::Joining,
+            Phase::Active => Self::Active,
+            Phase::Leaving => Self::Leaving,
+        }
+    }
+}
+
+/// A setting of the responding node that does not cover the round trip to a member.
+#[derive(Serialize, ToSchema)]
+#[schema(as = ShortTimeout)]
 struct ShortTimeoutBody {
+    /// Its name in `node.toml`.
     setting: &'static str,
     current_ms: u64,
+    /// A value that covers the round trip.
     needed_ms: u64,
 }
 
-fn hex(number: u64) -> String {
-    format!("{number:016x}")
-}
-
-/// The body of `GET /v1/keys`, but for the state.
-#[derive(Serialize)]
-pub(crate) struct CounterBody<'a> {
-    pub(crate) policy: &'a str,
-    pub(crate) owner: Option<&'a str>,
-    pub(crate) standby: Option<&'a str>,
-    /// Why one unit more would be refused; `null` if it would not.
-    pub(crate) reason: Option<&'a str>,
-}
-
-#[derive(Serialize)]
+/// Checks received by the responding node, including those that it forwarded.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Traffic)]
 pub(crate) struct TrafficBody<'a> {
+    /// The responding node.
     #[serde(rename = "self")]
     this: &'a str,
     limits: Vec<LimitBody<'a>>,
     protocols: Vec<ProtocolCount>,
-    /// How long the hottest keys were counted.
+    /// The period that `hottest` and `most_refused` cover.
     counted_ms: u64,
     hottest: Vec<KeyBody<'a>>,
     most_refused: Vec<KeyBody<'a>>,
@@ -207,34 +262,33 @@ impl<'a> TrafficBody<'a> {
         let mut refused: Vec<_> = view.keys.iter().filter(|key| key.refused > 0).collect();
         refused.sort_by_key(|key| std::cmp::Reverse(key.refused));
         let mut limits: Vec<_> = view.limits.iter().map(LimitBody::from).collect();
-        // Inline limits, which are of no policy, come last.
+        // Inline limits, which have no policy, come last.
         limits.sort_by_key(|limit| (limit.policy.is_empty(), limit.policy, limit.name));
         Self {
             this: view.this.as_str(),
             limits,
             protocols,
             counted_ms: view.counted.ceil_millis(),
-            hottest: view
-                .keys
-                .iter()
-                .take(MOST_KEYS)
-                .map(KeyBody::from)
-                .collect(),
+            hottest: view.keys.iter().take(MAX_KEYS).map(KeyBody::from).collect(),
             most_refused: refused
                 .into_iter()
-                .take(MOST_KEYS)
+                .take(MAX_KEYS)
                 .map(KeyBody::from)
                 .collect(),
         }
     }
 }
 
-#[derive(Serialize)]
+/// Totals for one limit since the node started.
+#[derive(Serialize, ToSchema)]
+#[schema(as = LimitTraffic)]
 struct LimitBody<'a> {
+    /// Empty for inline limits, which share one entry.
     policy: &'a str,
     name: &'a str,
     admitted: u64,
     refused: u64,
+    /// Admitted and refused checks that the fallback decided.
     by_fallback: u64,
 }
 
@@ -250,10 +304,13 @@ impl<'a> From<&'a LimitTraffic> for LimitBody<'a> {
     }
 }
 
-#[derive(Serialize)]
+/// Approximate counts for one key.
+#[derive(Serialize, ToSchema)]
+#[schema(as = KeyTraffic)]
 struct KeyBody<'a> {
     policy: &'a str,
     limit: &'a str,
+    /// The key attributes, as `name=value, ...`. Credentials are masked.
     key: &'a str,
     checks: u64,
     refused: u64,
@@ -271,8 +328,9 @@ impl<'a> From<&'a KeyTraffic> for KeyBody<'a> {
     }
 }
 
-/// Keys that are told.
-const MOST_KEYS: usize = 20;
+fn hex(number: u64) -> String {
+    format!("{number:016x}")
+}
 
 #[cfg(test)]
 mod tests {

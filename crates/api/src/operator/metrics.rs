@@ -3,7 +3,9 @@
 //! Invariant: the number of series depends on policies and members, never on keys: all inline limits
 //! are one [`LimitMetrics`].
 
+use serde::Serialize;
 use tollgate_limit::{DecidedBy, Nanos, NodeId, Reason, Tally};
+use utoipa::ToSchema;
 
 use super::Switches;
 
@@ -271,10 +273,13 @@ pub struct KeyTraffic {
     pub refused: u64,
 }
 
-/// The totals of one protocol.
-#[derive(Clone, Copy, Debug, serde::Serialize)]
+/// Totals for one protocol since the node started.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[schema(as = ProtocolTraffic)]
 pub(crate) struct ProtocolCount {
+    /// `http`, `http3`, `grpc` or `redis`.
     pub(crate) protocol: &'static str,
     pub(crate) calls: u64,
+    /// Calls that failed. A rate limit refusal is not an error.
     pub(crate) errors: u64,
 }

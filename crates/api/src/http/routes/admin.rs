@@ -9,6 +9,7 @@ use axum::{
 };
 use bytes::BytesMut;
 use http::{Request, StatusCode, Uri};
+use serde::Serialize;
 use tollgate_limit::{NodeId, Outcome};
 
 use super::envoy::DescriptorQuery;
@@ -28,7 +29,7 @@ use crate::{
     limiter::Checker,
     operator::{
         CounterQuery, CounterView, ForgetError, Operator,
-        json::{ClusterBody, CounterBody, TrafficBody},
+        json::{ClusterBody, TrafficBody},
     },
 };
 
@@ -198,4 +199,14 @@ fn counter_query(uri: &Uri) -> Result<CounterQuery, Fault> {
         limit: limit.ok_or_else(|| Fault::new("limit", "missing", "the name of a limit"))?,
         attributes,
     })
+}
+
+/// The body of `GET /v1/keys`, but for the state.
+#[derive(Serialize)]
+struct CounterBody<'a> {
+    policy: &'a str,
+    owner: Option<&'a str>,
+    standby: Option<&'a str>,
+    /// Why one unit more would be refused; `null` if it would not.
+    reason: Option<&'a str>,
 }
