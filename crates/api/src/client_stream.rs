@@ -1,9 +1,10 @@
-//! The client protocol over any byte stream: frames in, answers out, in any order.
+//! The binary client protocol over any byte stream. Responses may leave in any order.
 //!
-//! What has come in is one batch: one clock reading, everything that is decided at once straight into
-//! one buffer, one write. Knows nothing of the transport. Invariants: at most [`MAX_WAITING`] checks
-//! wait for a peer, about [`MAX_OUTPUT`] bytes wait to be written and one frame more than
-//! [`READ_LENGTH`] to be decided: a client that never reads is no longer read from.
+//! The frames that have arrived form one batch, which costs one clock reading and one write.
+//!
+//! Memory is bounded: at most [`MAX_WAITING`] requests wait for a peer, about [`MAX_OUTPUT`] bytes
+//! wait to be written, and [`READ_LENGTH`] bytes plus one frame wait to be decided. If a client
+//! stops reading, the node stops reading too.
 
 mod request;
 mod response;
@@ -24,23 +25,24 @@ use self::{
 };
 use crate::limiter::Limiter;
 
-/// The most checks of one stream that wait for a peer; then nothing more is decided or read.
+/// The most checks of one stream that may wait for a peer. At this bound, the node stops reading
+/// the stream.
 pub const MAX_WAITING: usize = 1024;
-/// Bytes of answers after which a batch is written before the next check is decided.
+/// A batch ends and is written once its responses reach this many bytes.
 const MAX_OUTPUT: usize = 1 << 17;
 /// The most bytes of one read.
 const READ_LENGTH: usize = 1 << 16;
 
-/// A stream that ended early. Every check that was taken before was answered, where the transport let it.
+/// A stream ended abnormally. Every earlier request got its response, if the transport allowed it.
 #[derive(Debug, Error)]
 pub enum StreamError {
     /// The transport failed.
     #[error("the client's stream failed")]
     Transport(#[from] io::Error),
-    /// What came is no frame; the client was told so. Its fault.
+    /// The client sent an invalid frame header, and was sent a fault.
     #[error("invalid frame header on the client stream")]
     Frame(#[from] FrameError),
-    /// It ended within a frame. The client's fault.
+    /// The client closed the stream in the middle of a frame.
     #[error("the client stream ended in the middle of a frame")]
     Truncated,
 }
@@ -55,10 +57,10 @@ pub enum ClientAccess {
     Adjust,
 }
 
-/// A request that waits for a peer, and the id of its frame.
-type Waiting = Pin<Box<dyn Future<Output = (u64, Response)> + Send>>;
+/// Yields the frame id and response of a request that waits for a peer.
+type PendingResponse = Pin<Box<dyn Future<Output = (u64, Response)> + Send>>;
 
-/// Answers the checks of one client stream until it ends.
+/// Serves the checks of one client stream until it ends.
 ///
 /// # Errors
 /// [`StreamError`] if it did not end between two frames.
@@ -82,28 +84,29 @@ pub async fn serve_stream_with<L: Limiter>(
 ) -> Result<(), StreamError> {
     let mut input = BytesMut::new();
     let mut output = Vec::new();
-    let mut waiting = FuturesUnordered::<Waiting>::new();
+    let mut pending = FuturesUnordered::<PendingResponse>::new();
     let mut end = None;
     loop {
-        let mut open = true;
-        while open && end.is_none() {
-            let batch = Batch::decide(&*limiter, access, &input, &mut output, &waiting);
-            input.advance(batch.taken);
+        let mut may_continue = true;
+        while may_continue && end.is_none() {
+            let batch = Batch::decide(&*limiter, access, &input, &mut output, &pending);
+            input.advance(batch.consumed);
             end = batch.error.map(|error| Err(StreamError::Frame(error)));
-            // A full buffer is the only reason to go on after a write; all else needs news.
-            open = output.len() >= MAX_OUTPUT;
+            // Only a batch that filled the output can continue now. Any other needs more input or a
+            // peer's response.
+            may_continue = output.len() >= MAX_OUTPUT;
             write(&mut writer, &mut output).await?;
         }
-        if end.is_some() && waiting.is_empty() {
+        if end.is_some() && pending.is_empty() {
             break;
         }
-        let reading = end.is_none() && waiting.len() < MAX_WAITING;
+        let reading = end.is_none() && pending.len() < MAX_WAITING;
         tokio::select! {
             biased;
-            Some((id, response)) = waiting.next(), if !waiting.is_empty() => {
+            Some((id, response)) = pending.next(), if !pending.is_empty() => {
                 response.write(&*limiter, id, &mut output);
                 while output.len() < MAX_OUTPUT
-                    && let Some(Some((id, response))) = waiting.next().now_or_never()
+                    && let Some(Some((id, response))) = pending.next().now_or_never()
                 {
                     response.write(&*limiter, id, &mut output);
                 }
@@ -111,8 +114,8 @@ pub async fn serve_stream_with<L: Limiter>(
             }
             read = read(&mut reader, &mut input), if reading => {
                 if read? == 0 {
-                    let whole = input.is_empty();
-                    end = Some(if whole { Ok(()) } else { Err(StreamError::Truncated) });
+                    let is_between_frames = input.is_empty();
+                    end = Some(if is_between_frames { Ok(()) } else { Err(StreamError::Truncated) });
                 }
             }
         }
@@ -137,52 +140,55 @@ async fn write(writer: &mut (impl AsyncWrite + Unpin), output: &mut Vec<u8>) -> 
     Ok(())
 }
 
-/// What became of the bytes at hand.
+/// The result of decoding and deciding the buffered input.
 struct Batch {
-    /// How many of them are done with.
-    taken: usize,
-    /// Set if what follows is no frame, after that was answered.
+    /// The number of input bytes that were processed.
+    consumed: usize,
+    /// Set if an invalid frame header follows. Its fault is already in the output.
     error: Option<FrameError>,
 }
 
 impl Batch {
-    /// Decides the frames of `input` until a bound is reached or no whole frame is left.
+    /// Starts the requests in `input` until a bound is reached or no complete frame is left.
     fn decide<L: Limiter>(
         limiter: &L,
         access: ClientAccess,
         input: &[u8],
         output: &mut Vec<u8>,
-        waiting: &FuturesUnordered<Waiting>,
+        pending: &FuturesUnordered<PendingResponse>,
     ) -> Self {
-        let mut taken: usize = 0;
+        let mut consumed: usize = 0;
         let mut now = None;
-        while output.len() < MAX_OUTPUT && waiting.len() < MAX_WAITING {
-            let rest = input.get(taken..).unwrap_or_default();
+        while output.len() < MAX_OUTPUT && pending.len() < MAX_WAITING {
+            let rest = input.get(consumed..).unwrap_or_default();
             match frame::split(rest, MAX_CLIENT_FRAME) {
                 Ok(Some((frame, length))) => {
                     let now = *now.get_or_insert_with(|| limiter.now());
                     match request::start(limiter, access, now, &frame) {
                         Ok(Started::Now(response)) => response.write(limiter, frame.id, output),
-                        Ok(Started::Later(response)) => waiting.push(response),
+                        Ok(Started::Later(response)) => pending.push(response),
                         Err(fault) => Response::Fault(fault).write(limiter, frame.id, output),
                     }
-                    taken = taken.saturating_add(length);
+                    consumed = consumed.saturating_add(length);
                 }
                 Ok(None) => break,
                 Err(error) => {
                     Response::Fault(fault_of_frame(error)).write(limiter, claimed_id(rest), output);
                     return Self {
-                        taken,
+                        consumed,
                         error: Some(error),
                     };
                 }
             }
         }
-        Self { taken, error: None }
+        Self {
+            consumed,
+            error: None,
+        }
     }
 }
 
-/// The id of a frame whose length is wrong, where its bytes are there; else 0.
+/// The id in a frame header with an invalid length, or 0 if the id has not arrived.
 fn claimed_id(bytes: &[u8]) -> u64 {
     let id = bytes.get(5..).and_then(|rest| rest.first_chunk());
     id.map_or(0, |id| u64::from_le_bytes(*id))

@@ -1,6 +1,4 @@
-//! Durations as people write them: `250ms`, `10s`, `1h30m`.
-//!
-//! Shared by JSON and TOML. Knows nothing of what a duration is for, or of its bounds there.
+//! Parses and formats durations such as `250ms`, `10s` and `1h30m`, for JSON and TOML.
 
 use thiserror::Error;
 use tollgate_limit::Nanos;
@@ -15,44 +13,46 @@ const UNITS: [(&str, u64); 6] = [
     ("ms", 1_000_000),
 ];
 
-/// A text that is not a duration. The writer's fault.
+/// An invalid duration.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum DurationError {
-    /// Not numbers with units.
+    /// The text is not a sequence of numbers with units.
     #[error(
         "a duration is a whole number and a unit, `ms`, `s`, `m`, `h`, `d` or `w`, or a sum such as `1h30m`"
     )]
     Malformed,
-    /// Above what 64 bits of nanoseconds hold, 584 years.
+    /// The duration does not fit in 64 bits of nanoseconds, about 584 years.
     #[error("a duration must be below 584 years")]
     TooLong,
 }
 
-/// Reads a duration: one or more terms of a whole number and a unit, each unit at most once and the
-/// longer first.
+/// Parses one or more terms, each a whole number and a unit. Units must be in descending order and
+/// appear at most once.
 ///
 /// # Errors
-/// [`DurationError`] says what is wrong.
+/// [`DurationError`] if the text is malformed or the duration too long.
 pub fn parse(text: &str) -> Result<Nanos, DurationError> {
     let mut rest = text;
-    let mut open: &[(&str, u64)] = &UNITS;
+    let mut allowed_units: &[(&str, u64)] = &UNITS;
     let mut sum: u64 = 0;
     while !rest.is_empty() {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         let (number, tail) = rest.split_at(digits);
         let letters = tail.bytes().take_while(u8::is_ascii_alphabetic).count();
         let (unit, tail) = tail.split_at(letters);
-        let place = open.iter().position(|(name, _)| *name == unit);
-        let (place, false) = (place.ok_or(DurationError::Malformed)?, digits == 0) else {
+        let index = allowed_units.iter().position(|(name, _)| *name == unit);
+        let (index, false) = (index.ok_or(DurationError::Malformed)?, digits == 0) else {
             return Err(DurationError::Malformed);
         };
-        let (_, nanos) = open.get(place).ok_or(DurationError::Malformed)?;
+        let (_, nanos) = allowed_units.get(index).ok_or(DurationError::Malformed)?;
         let number: u64 = number.parse().map_err(|_error| DurationError::TooLong)?;
         sum = number
             .checked_mul(*nanos)
             .and_then(|term| term.checked_add(sum))
             .ok_or(DurationError::TooLong)?;
-        open = open.get(place.saturating_add(1)..).unwrap_or_default();
+        allowed_units = allowed_units
+            .get(index.saturating_add(1)..)
+            .unwrap_or_default();
         rest = tail;
     }
     if text.is_empty() {
@@ -61,7 +61,7 @@ pub fn parse(text: &str) -> Result<Nanos, DurationError> {
     Ok(Nanos::new(sum))
 }
 
-/// Writes a duration so that [`parse`] reads it back; below a millisecond it is rounded up.
+/// Formats a duration in the syntax of [`parse`], rounded up to a millisecond.
 #[must_use]
 pub fn render(span: Nanos) -> String {
     let mut left = span.ceil_millis();
@@ -89,7 +89,7 @@ mod tests {
     use super::{DurationError, parse, render};
 
     #[test]
-    fn numbers_with_units_and_their_sums_are_durations() {
+    fn terms_and_their_sums_parse() {
         for (text, millis) in [
             ("250ms", 250),
             ("10s", 10_000),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn all_else_is_refused() {
+    fn malformed_and_overlong_durations_are_rejected() {
         for text in [
             "",
             "s",
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_rendered_reads_back(millis in 0_u64..18_446_744_073_709) {
+        fn rendered_durations_parse_back(millis in 0_u64..18_446_744_073_709) {
             let span = Nanos::from_millis(millis);
             prop_assert_eq!(parse(&render(span)), Ok(span));
         }
@@ -145,7 +145,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_is_a_trap(text in ".*") {
+        fn arbitrary_text_never_panics(text in ".*") {
             let parsed = parse(&text);
             prop_assert!(parsed.is_err() || text.is_ascii());
         }

@@ -48,7 +48,7 @@ pub(crate) fn spec(name: &str, limit: u64, window_ms: u64, key: &[&str]) -> Limi
     }
 }
 
-/// A limit of that algorithm, counted by `ip`.
+/// A limit with this algorithm, keyed by `ip`.
 pub(crate) fn spec_of(name: &str, limit: u64, algorithm: AlgorithmSpec) -> LimitSpec {
     LimitSpec {
         key: vec!["ip".to_owned()],
@@ -56,7 +56,7 @@ pub(crate) fn spec_of(name: &str, limit: u64, algorithm: AlgorithmSpec) -> Limit
     }
 }
 
-/// What a fresh limit of 100 says to a check of one unit.
+/// The verdict of an unused limit of 100 on a check of one unit.
 pub(crate) const ALLOWED: Verdict = Verdict {
     outcome: Outcome::Allow,
     used: 1,
@@ -68,7 +68,7 @@ pub(crate) const ALLOWED: Verdict = Verdict {
     charged_slice: 0,
 };
 
-/// What a used-up limit of 100 says.
+/// The verdict of an exhausted limit of 100.
 pub(crate) const REFUSED: Verdict = Verdict {
     outcome: Outcome::Refuse(Reason::LimitExceeded),
     used: 100,
@@ -84,23 +84,23 @@ pub(crate) struct FakeChecker {
     hash_key: HashKey,
     policies: Arc<Policies>,
     used: Mutex<HashMap<KeyHash, u64>>,
-    canned: Mutex<HashMap<String, (Verdict, DecidedBy)>>,
+    stubs: Mutex<HashMap<String, (Verdict, DecidedBy)>>,
     families: HeaderFamilies,
     number: AtomicU64,
-    /// Clock readings that were taken.
-    pub(crate) readings: AtomicU64,
+    /// The number of clock readings.
+    pub(crate) clock_readings: AtomicU64,
     /// How long each check takes by the clock, in nanoseconds.
     pub(crate) work: AtomicU64,
-    /// Checks of policy `later` that wait; each takes one permit of the gate.
+    /// Each check of the policy `later` waits for one permit, like a forwarded check for its peer.
     pub(crate) gate: Arc<Semaphore>,
-    /// Checks that were taken, of all policies.
-    pub(crate) taken: AtomicU64,
-    /// What was done with receipts.
-    pub(crate) acts: Mutex<Vec<(Receipt, Action)>>,
-    /// What was given back without one: the name of each limit, and the cost.
+    /// The number of checks started, across all policies.
+    pub(crate) started: AtomicU64,
+    /// The actions applied to receipts.
+    pub(crate) actions: Mutex<Vec<(Receipt, Action)>>,
+    /// Refunds without a receipt: the limit's name and the cost.
     pub(crate) refunds: Mutex<Vec<(String, u64)>>,
-    /// What all actions fail by.
-    pub(crate) fails: Mutex<Option<ActionError>>,
+    /// If set, every action fails with this error.
+    pub(crate) action_error: Mutex<Option<ActionError>>,
 }
 
 impl FakeChecker {
@@ -152,20 +152,20 @@ impl FakeChecker {
             hash_key,
             policies: Arc::new(policies),
             used: Mutex::default(),
-            canned: Mutex::default(),
+            stubs: Mutex::default(),
             families: HeaderFamilies::default(),
             number: AtomicU64::new(0),
-            readings: AtomicU64::new(0),
+            clock_readings: AtomicU64::new(0),
             work: AtomicU64::new(0),
             gate: Arc::new(Semaphore::new(0)),
-            taken: AtomicU64::new(0),
-            acts: Mutex::default(),
+            started: AtomicU64::new(0),
+            actions: Mutex::default(),
             refunds: Mutex::default(),
-            fails: Mutex::default(),
+            action_error: Mutex::default(),
         }
     }
 
-    /// With one more limit.
+    /// Adds a limit to a policy.
     pub(crate) fn and(mut self, policy: &str, spec: LimitSpec) -> Self {
         let limit = Limit::new(policy, spec, &self.hash_key).unwrap();
         let policies = Arc::get_mut(&mut self.policies).unwrap();
@@ -180,20 +180,20 @@ impl FakeChecker {
         }
     }
 
-    /// From now on the limit says this.
-    pub(crate) fn can(&self, limit: &str, verdict: Verdict, decided_by: DecidedBy) {
-        self.canned
+    /// Makes the limit return this verdict from now on.
+    pub(crate) fn stub(&self, limit: &str, verdict: Verdict, decided_by: DecidedBy) {
+        self.stubs
             .lock()
             .unwrap()
             .insert(limit.to_owned(), (verdict, decided_by));
     }
 
-    /// What the counters have taken in all.
+    /// The sum of all counters.
     pub(crate) fn used(&self) -> u64 {
         self.used.lock().unwrap().values().sum()
     }
 
-    /// What a limit says now.
+    /// Charges one unit to a limit and returns its decision.
     pub(crate) fn decided(&self, policy: &str, limit: &str) -> LimitDecision {
         let policy = self.policies.policy(policy).unwrap();
         let limit = policy.limit(limit).unwrap();
@@ -233,13 +233,13 @@ impl FakeChecker {
     }
 
     fn decide(&self, applied: &Applied, mode: Mode) -> LimitDecision {
-        let canned = self
-            .canned
+        let stubs = self
+            .stubs
             .lock()
             .unwrap()
             .get(applied.limit.name())
             .copied();
-        let (verdict, decided_by) = canned.unwrap_or_else(|| {
+        let (verdict, decided_by) = stubs.unwrap_or_else(|| {
             let mut used = self.used.lock().unwrap();
             let used = used.entry(applied.key).or_default();
             (
@@ -290,8 +290,8 @@ fn count(used: &mut u64, capacity: u64, cost: Cost, mode: Mode) -> Verdict {
 
 impl Checker for FakeChecker {
     fn now(&self) -> Nanos {
-        self.readings.fetch_add(1, Ordering::Relaxed);
-        let worked = self.work.load(Ordering::Relaxed) * self.taken.load(Ordering::Relaxed);
+        self.clock_readings.fetch_add(1, Ordering::Relaxed);
+        let worked = self.work.load(Ordering::Relaxed) * self.started.load(Ordering::Relaxed);
         Nanos::from_millis(10_000).saturating_add(Nanos::new(worked))
     }
 
@@ -301,7 +301,7 @@ impl Checker for FakeChecker {
 
     fn check(&self, _now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
         let applied = self.applied(question)?;
-        self.taken.fetch_add(1, Ordering::Relaxed);
+        self.started.fetch_add(1, Ordering::Relaxed);
         let limits = applied.iter().map(|one| self.decide(one, question.mode));
         let decision = Decision {
             id: CheckId {
@@ -332,22 +332,22 @@ impl Checker for FakeChecker {
     }
 
     fn act(&self, _now: Nanos, receipt: Receipt, action: Action) -> Acted {
-        let fails = *self.fails.lock().unwrap();
-        // What was charged to a local share is pending.
+        let action_error = *self.action_error.lock().unwrap();
+        // An adjustment of a fallback counter is reported as pending.
         let amended = receipt.items.iter().map(|item| {
-            let is_told = item.at == ChargedAt::Owner;
+            let is_at_owner = item.at == ChargedAt::Owner;
             AmendedLimit {
                 limit: item.limit.as_str().into(),
                 rule: item.charge.rule,
-                now: is_told.then_some(ALLOWED),
-                node: is_told.then(|| node("n2")),
+                now: is_at_owner.then_some(ALLOWED),
+                node: is_at_owner.then(|| node("n2")),
             }
         });
-        let acted = fails.map_or_else(|| Ok(amended.collect()), Err);
-        if acted.is_ok() {
-            self.acts.lock().unwrap().push((receipt, action));
+        let result = action_error.map_or_else(|| Ok(amended.collect()), Err);
+        if result.is_ok() {
+            self.actions.lock().unwrap().push((receipt, action));
         }
-        Box::pin(async move { acted })
+        Box::pin(async move { result })
     }
 
     fn refund(&self, _now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError> {

@@ -1,56 +1,54 @@
-//! What is wrong with a check, in words that both protocols say: the field, what is wrong, what is right.
-//!
-//! Knows nothing of statuses or frames.
+//! Validation errors, worded the same way for HTTP and the client protocol.
 
 use std::borrow::Cow;
 
 use tollgate_limit::{AttributeError, CheckError};
 
-/// What an attribute's value must be.
+/// Describes the valid values of an attribute.
 const ATTRIBUTE: &str = "text without control characters, at most 1024 bytes, each name once";
 const VALUE: &str = "a non-empty value";
-/// The valid costs.
+/// Describes the valid costs.
 pub(crate) const UNITS: &str = "a whole number from 0 to 9007199254740992";
 
-/// What gives out permits, and takes them back.
+/// Names the endpoints that acquire and release permits.
 pub(crate) const ACQUIRE: &str = "`POST /v1/acquire` and `POST /v1/release` for concurrency limits";
 
-/// A field that is wrong.
+/// An invalid field of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
-    /// The field, from the body's root: `limit.window`.
+    /// The field's path from the root of the body, such as `limit.window`.
     pub(crate) field: String,
-    /// What is wrong.
-    pub(crate) wrong: String,
-    /// What would be right.
-    pub(crate) right: Cow<'static, str>,
+    /// What is wrong with the field.
+    pub(crate) problem: String,
+    /// A description of the valid values.
+    pub(crate) expected: Cow<'static, str>,
 }
 
-/// What a faulty check fails by.
+/// Why a check was rejected. Selects the HTTP status or the protocol's fault kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Blame {
-    /// A field of it.
+pub(crate) enum Cause {
+    /// A field is invalid.
     Field,
-    /// It names a policy that is not configured.
+    /// The policy is not configured.
     UnknownPolicy,
-    /// Inline limits are switched off.
+    /// Inline limits are disabled.
     InlineOff,
 }
 
 impl Fault {
     pub(crate) fn new(
         field: impl Into<String>,
-        wrong: impl Into<String>,
-        right: impl Into<Cow<'static, str>>,
+        problem: impl Into<String>,
+        expected: impl Into<Cow<'static, str>>,
     ) -> Self {
         Self {
             field: field.into(),
-            wrong: wrong.into(),
-            right: right.into(),
+            problem: problem.into(),
+            expected: expected.into(),
         }
     }
 
-    /// The fault of an attribute below `parent`.
+    /// An invalid attribute in the object `parent`.
     pub(crate) fn attribute(parent: &str, error: &AttributeError) -> Self {
         let field = match error.attribute() {
             Some(name) => format!("{parent}.{name}"),
@@ -64,35 +62,35 @@ impl Fault {
         Self::new("peek", "true", "a refund without `peek`")
     }
 
-    /// What the checker found.
-    pub(crate) fn of_check(error: CheckError) -> (Blame, Self) {
-        let wrong = error.to_string();
+    /// Converts an error of the limiter.
+    pub(crate) fn of_check(error: CheckError) -> (Cause, Self) {
+        let problem = error.to_string();
         match error {
             CheckError::UnknownPolicy { .. } => {
-                let right = "the name of a configured policy";
-                (Blame::UnknownPolicy, Self::new("policy", wrong, right))
+                let expected = "the name of a configured policy";
+                (Cause::UnknownPolicy, Self::new("policy", problem, expected))
             }
             CheckError::InlineOff => {
-                let right = "a configured `policy` instead";
-                (Blame::InlineOff, Self::new("limit", wrong, right))
+                let expected = "a configured `policy` instead";
+                (Cause::InlineOff, Self::new("limit", problem, expected))
             }
-            CheckError::Attribute(error) => (Blame::Field, Self::attribute("attributes", &error)),
+            CheckError::Attribute(error) => (Cause::Field, Self::attribute("attributes", &error)),
             CheckError::Required { attribute, .. } => {
                 let field = format!("attributes.{attribute}");
-                (Blame::Field, Self::new(field, wrong, VALUE))
+                (Cause::Field, Self::new(field, problem, VALUE))
             }
             CheckError::NoCost { attribute, .. } => {
                 let field = format!("attributes.{attribute}");
-                (Blame::Field, Self::new(field, wrong, UNITS))
+                (Cause::Field, Self::new(field, problem, UNITS))
             }
-            CheckError::OnlyConcurrency => (Blame::Field, Self::new("policy", wrong, ACQUIRE)),
+            CheckError::OnlyConcurrency => (Cause::Field, Self::new("policy", problem, ACQUIRE)),
             CheckError::EmptyKey { attribute } => {
                 let field = format!("key.{attribute}");
-                (Blame::Field, Self::new(field, wrong, VALUE))
+                (Cause::Field, Self::new(field, problem, VALUE))
             }
             CheckError::Spec(error) => {
                 let field = format!("limit.{}", error.field);
-                (Blame::Field, Self::new(field, error.wrong, error.right))
+                (Cause::Field, Self::new(field, error.wrong, error.right))
             }
         }
     }

@@ -1,8 +1,8 @@
-//! What every protocol front end is built from. Nothing here depends on HTTP.
+//! The parts that all front ends share. Nothing here depends on HTTP.
 //!
-//! A [`Listener`] yields byte streams, each with its [`Origin`]. A [`FrontEnd`] speaks one protocol on such
-//! a stream and gets its decisions from a [`Limiter`]. [`serve`] connects the two, and does the accepting,
-//! connection limiting and draining for any pair of them.
+//! A [`Listener`] yields byte streams, each with its [`Origin`]. A [`FrontEnd`] speaks one protocol
+//! on such a stream and gets its decisions from a [`Limiter`]. [`serve`] connects the two: it
+//! accepts connections, limits their number and drains them at shutdown.
 
 mod listener;
 mod pacer;

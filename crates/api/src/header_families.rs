@@ -1,6 +1,6 @@
-//! Which families of rate limit headers an answer carries.
+//! The families of rate limit headers that a response can carry.
 //!
-//! Invariant: at most one revision of the IETF draft is in a set, since all of them use the same names.
+//! Invariant: a set holds at most one revision of the IETF draft, because the revisions share header names.
 
 use thiserror::Error;
 
@@ -18,16 +18,16 @@ pub enum Family {
 }
 
 impl Family {
-    /// All of them.
+    /// Every variant.
     pub const ALL: [Self; 4] = [Self::XRateLimit, Self::Draft6, Self::Draft7, Self::Draft10];
 
-    /// The family of this name, as policies name it.
+    /// Looks up a family by its name in a policy file.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|family| family.name() == name)
     }
 
-    /// Its name, as policies name it.
+    /// The family's name in a policy file.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -55,13 +55,13 @@ pub(crate) enum Draft {
     Twelve,
 }
 
-/// Two families that cannot be in one set. The writer's fault; the set was not changed.
+/// Two families that cannot be in one set. The set is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("{} and {} use the same header names", first.name(), second.name())]
 pub struct FamiliesCollide {
     /// The family that is in the set.
     pub first: Family,
-    /// The one that was to be added.
+    /// The family that could not be added.
     pub second: Family,
 }
 
@@ -78,13 +78,13 @@ pub enum FamilyNameError {
 }
 
 impl HeaderFamilies {
-    /// No rate limit headers at all. `Retry-After` is none of them: it is always sent.
+    /// The empty set. `Retry-After` belongs to no family and is still sent.
     pub const NONE: Self = Self {
         x_rate_limit: false,
         draft: None,
     };
 
-    /// How many sets there are.
+    /// The number of distinct sets.
     pub(crate) const SETS: usize = 2 * (Draft::ALL.len() + 1);
 
     /// All sets, each at its index.
@@ -95,7 +95,7 @@ impl HeaderFamilies {
         })
     }
 
-    /// The number of the set, below [`Self::SETS`].
+    /// A unique number for the set, below [`Self::SETS`].
     pub(crate) fn index(self) -> usize {
         let draft = self.draft.map_or(Draft::ALL.len(), |draft| draft as usize);
         2 * draft + usize::from(self.x_rate_limit)
@@ -119,10 +119,10 @@ impl HeaderFamilies {
         }
     }
 
-    /// The set with `family` in it too.
+    /// Adds a family.
     ///
     /// # Errors
-    /// [`FamiliesCollide`] if another revision of the draft is in it. Revision 12 is reported as
+    /// [`FamiliesCollide`] if the set has another revision of the draft. Revision 12 is reported as
     /// [`Family::Draft10`], which has the same header names.
     pub fn with(self, family: Family) -> Result<Self, FamiliesCollide> {
         let draft = match family {
@@ -203,7 +203,7 @@ mod tests {
         for first in Family::ALL {
             assert_eq!(Family::from_name(first.name()), Some(first));
             let set = HeaderFamilies::NONE.with(first).unwrap();
-            assert_eq!(set.with(first), Ok(set), "a family twice is once");
+            assert_eq!(set.with(first), Ok(set), "adding a family is idempotent");
             for second in Family::ALL {
                 assert_eq!(set.contains(second), first == second);
                 let both = set.with(second);

@@ -1,8 +1,9 @@
-//! The HTTP interface: which call a request is, and the answer to it.
+//! The HTTP API: dispatches each request to its handler and counts the response.
 //!
-//! `POST /v1/check` is matched first and answered by hand, then what proxies ask; all other calls go
-//! through a router. Knows nothing of sockets but in `server`. Invariants: every answer is counted once, and no input, however
-//! broken, makes one of 500 or above but for an undecided check (P8).
+//! `POST /v1/check` and forward-auth bypass the router for speed.
+//!
+//! Invariants: every response is counted once, and no input, however malformed, causes a 5xx status
+//! unless a check is undecided (P8).
 
 mod auth;
 mod config;
@@ -41,13 +42,13 @@ pub use self::{
 };
 use self::{
     endpoint::{Endpoint, RequestTally},
-    request::Posted,
-    response::{Whole, problem::Problem},
+    request::IncomingBody,
+    response::{ResponseBody, problem::Problem},
     routes::{
-        check::{self, Bounds},
+        check::{self, CheckContext},
         forward_auth, router,
     },
-    wait::Waiting,
+    wait::Waiters,
 };
 use crate::{
     envoy::RateLimitService,
@@ -57,12 +58,12 @@ use crate::{
     operator::Operator,
 };
 
-/// The most bytes of a request's body.
+/// The maximum size of a request body, in bytes.
 pub const MAX_BODY: usize = 1 << 20;
 /// The most checks of one `POST /v1/checks`.
 pub const MAX_CHECKS: usize = 1000;
 
-/// The HTTP interface of one node, shared by all its listeners.
+/// The HTTP API of one node, shared by all its listeners.
 pub struct Http<C, O> {
     shared: Arc<Shared<C, O>>,
     router: TowerToHyperService<Router>,
@@ -71,49 +72,50 @@ pub struct Http<C, O> {
     is_leaving: AtomicBool,
 }
 
-/// What the calls need.
+/// The state that all handlers share.
 struct Shared<C, O> {
     config: HttpConfig,
     checker: Arc<C>,
     operator: Arc<O>,
     tally: RequestTally,
     protocols: Arc<ProtocolTally>,
-    waiting: Waiting,
+    waiters: Waiters,
     scrapes: Scrapes,
     envoy: OnceLock<Arc<RateLimitService>>,
 }
 
-/// What a request asks for: a check, or anything else, whose answer is boxed to keep checks small.
-enum Asked<'h, B> {
-    Check(Posted<B>),
-    Other(Pin<Box<dyn Future<Output = Response<Whole>> + Send + 'h>>),
+/// How a request is handled. Everything except a check is boxed, to keep the future of a check small.
+enum Dispatch<'h, B> {
+    Check(IncomingBody<B>),
+    Other(Pin<Box<dyn Future<Output = Response<ResponseBody>> + Send + 'h>>),
 }
 
 impl<C: Checker, O: Operator> Http<C, O> {
-    /// The interface over these two.
+    /// Creates the API. `checker` decides checks, and `operator` serves the operator endpoints.
     pub fn new(config: HttpConfig, checker: Arc<C>, operator: Arc<O>) -> Self {
-        let most = config.max_connections.min(Semaphore::MAX_PERMITS);
+        let max_connections = config.max_connections.min(Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
             config,
             checker,
             operator,
             tally: RequestTally::default(),
             protocols: Arc::default(),
-            waiting: Waiting::default(),
+            waiters: Waiters::default(),
             scrapes: Scrapes::default(),
             envoy: OnceLock::new(),
         });
         Self {
             router: TowerToHyperService::new(router(&shared)),
             shared,
-            connections: Arc::new(Semaphore::new(most)),
+            connections: Arc::new(Semaphore::new(max_connections)),
             pacer: Pacer::new(),
             is_leaving: AtomicBool::new(false),
         }
     }
 
-    /// From now on each connection of HTTP/1 that is open ends with its next answer, which says so: its client may find
-    /// another node. Who connects later has found none, and stays until nobody can connect.
+    /// Makes each open HTTP/1 connection close with its next response, so that its client can move
+    /// to another node. A client that connects later has found no other node, and is served until
+    /// the listener closes.
     pub fn leave(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
@@ -132,52 +134,53 @@ impl<C: Checker, O: Operator> Http<C, O> {
         self.is_leaving.load(Ordering::Relaxed)
     }
 
-    /// Answers all whom `?wait=true` holds back, with what is left of the wait, and holds nobody back from now on.
+    /// Sends every response that `?wait=true` is delaying, with the remaining delay, and delays no more.
     pub fn end_waits(&self) {
-        self.shared.waiting.end();
+        self.shared.waiters.end();
     }
 
-    /// Answers one request, whatever it came by.
+    /// Handles one request from any transport.
     ///
-    /// Of a check only what is needed goes on into the future: it is moved about for each request.
+    /// The returned future is moved several times per request, so a check keeps only the parts of
+    /// the request that it needs.
     fn handle<B>(
         &self,
         origin: Origin,
         request: Request<B>,
-    ) -> impl Future<Output = Response<Whole>> + Send
+    ) -> impl Future<Output = Response<ResponseBody>> + Send
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        let call = Endpoint::of(request.uri().path());
+        let endpoint = Endpoint::of(request.uri().path());
         let version = request.version();
-        let asked = match (call, request.method()) {
-            (Endpoint::Check, &Method::POST) => Asked::Check(Posted::new(request)),
+        let dispatch = match (endpoint, request.method()) {
+            (Endpoint::Check, &Method::POST) => Dispatch::Check(IncomingBody::new(request)),
             (Endpoint::ForwardAuth, _) => {
                 let Shared {
                     checker, config, ..
                 } = &*self.shared;
-                Asked::Other(Box::pin(forward_auth::answer(
+                Dispatch::Other(Box::pin(forward_auth::handle(
                     &**checker,
                     config,
                     origin.peer,
                     request,
                 )))
             }
-            (_, _) => Asked::Other(Box::pin(self.route(origin, request))),
+            (_, _) => Dispatch::Other(Box::pin(self.route(origin, request))),
         };
         async move {
             let _in_progress = self.pacer.start().await;
-            let response = match asked {
-                Asked::Check(posted) => self.shared.check(posted).await,
-                Asked::Other(answer) => answer.await,
+            let response = match dispatch {
+                Dispatch::Check(incoming) => self.shared.check(incoming).await,
+                Dispatch::Other(handling) => handling.await,
             };
-            self.shared.count(call, version, response.status());
+            self.shared.count(endpoint, version, response.status());
             response
         }
     }
 
-    async fn route<B>(&self, origin: Origin, mut request: Request<B>) -> Response<Whole>
+    async fn route<B>(&self, origin: Origin, mut request: Request<B>) -> Response<ResponseBody>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -185,9 +188,9 @@ impl<C: Checker, O: Operator> Http<C, O> {
         request.extensions_mut().insert(origin);
         let routed = self.router.call(request).await;
         let (parts, body) = routed.unwrap_or_else(|never| match never {}).into_parts();
-        // All of them are whole in memory already.
+        // Every handler's body is already in memory.
         match body.collect().await {
-            Ok(body) => Response::from_parts(parts, Whole::new(body.to_bytes())),
+            Ok(body) => Response::from_parts(parts, ResponseBody::new(body.to_bytes())),
             Err(_) => Problem::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "failed to build the response",
@@ -198,26 +201,35 @@ impl<C: Checker, O: Operator> Http<C, O> {
 }
 
 impl<C: Checker, O> Shared<C, O> {
-    const fn bounds(&self) -> Bounds<'_> {
-        Bounds {
+    const fn check_context(&self) -> CheckContext<'_> {
+        CheckContext {
             config: &self.config,
-            waiting: &self.waiting,
+            waiters: &self.waiters,
         }
     }
 
-    fn count(&self, call: Endpoint, version: Version, status: StatusCode) {
+    fn count(&self, endpoint: Endpoint, version: Version, status: StatusCode) {
         let protocol = match version {
             Version::HTTP_3 => Protocol::Http3,
             _ => Protocol::Http,
         };
-        self.tally.count(call, status);
+        self.tally.count(endpoint, status);
         self.protocols
-            .count(protocol, 1, call.is_error(status).into());
+            .count(protocol, 1, endpoint.is_error(status).into());
     }
 
-    async fn check<B: Body<Data = Bytes>>(&self, posted: Posted<B>) -> Response<Whole> {
-        let answered = check::one(limit::Call::Check, &*self.checker, self.bounds(), posted).await;
-        answered.unwrap_or_else(Problem::into_response)
+    async fn check<B: Body<Data = Bytes>>(
+        &self,
+        incoming: IncomingBody<B>,
+    ) -> Response<ResponseBody> {
+        let result = check::decide(
+            limit::Call::Check,
+            &*self.checker,
+            self.check_context(),
+            incoming,
+        )
+        .await;
+        result.unwrap_or_else(Problem::into_response)
     }
 }
 

@@ -1,8 +1,9 @@
-//! The front ends: HTTP, and the binary client protocol. [`front_end`] has the parts for adding another.
+//! The front ends: HTTP, gRPC, Redis and the binary client protocol. [`front_end`] has the parts
+//! for adding another.
 //!
-//! A check is parsed, decided and rendered in one pass. This crate sees the node only through
-//! [`front_end::Limiter`], [`Checker`] and [`Operator`]. It is independent of placement, peers, QUIC or TLS,
-//! and takes the time from the limiter.
+//! A check is parsed, decided and rendered in one pass. This crate reaches the node only through
+//! the traits [`Checker`], [`front_end::Limiter`], [`front_end::DirectLimiter`] and [`Operator`].
+//! It is independent of placement, peers and QUIC, and takes the time from the limiter.
 
 mod client_stream;
 pub mod duration;

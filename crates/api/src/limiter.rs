@@ -1,6 +1,4 @@
-//! What decides, as the edges see it.
-//!
-//! Knows nothing of how a check is decided, or where.
+//! The traits through which front ends call the rate limiter. The node implements them.
 
 use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 
@@ -16,11 +14,11 @@ use crate::{
     operator::{CounterError, CounterView, Switches},
 };
 
-/// A check that was taken.
+/// The result of starting a check.
 pub enum Checked {
-    /// Decided already, which is the usual case.
+    /// Decided locally, which is the usual case.
     Now(Decision),
-    /// Decided when a peer has answered or the check's deadline has passed; never fails.
+    /// Completes when a peer responds or the check's deadline passes. Never fails.
     Later(Pin<Box<dyn Future<Output = Decision> + Send>>),
 }
 
@@ -33,46 +31,46 @@ impl fmt::Debug for Checked {
     }
 }
 
-/// What becomes of an action.
+/// The pending result of an adjustment: the new state of each affected limit.
 pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send>>;
 
 /// A [`Limiter`] that also has the HTTP settings of each policy.
 pub trait Checker: Send + Sync + 'static {
-    /// One reading of the node's monotonic clock. The edges take one for each batch and pass it back.
+    /// Reads the node's monotonic clock. Read it once per batch and pass the value to the other methods.
     fn now(&self) -> Nanos;
 
     /// Unix time at `now`, in whole seconds.
     fn wall_seconds(&self, now: Nanos) -> u64;
 
-    /// Takes a check.
+    /// Decides a check, immediately unless it must be forwarded.
     ///
     /// # Errors
-    /// [`CheckError`]: the caller's fault, nothing was counted.
+    /// [`CheckError`] if the check is invalid. Nothing was charged.
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError>;
 
-    /// Compiles a limit that came with a check.
+    /// Compiles an inline limit.
     ///
     /// # Errors
-    /// [`CheckError::InlineOff`] or [`CheckError::Spec`]: the caller's fault.
+    /// [`CheckError::Spec`] if it is invalid, or [`CheckError::InlineOff`] if inline limits are disabled.
     fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError>;
 
-    /// The key that the ids of checks are sealed with.
+    /// The key that seals receipts.
     fn receipt_key(&self) -> &HashKey;
 
-    /// Does something with what a check charged. Ends within the check deadline.
+    /// Settles, refunds, reports or releases an earlier charge, within the check deadline.
     fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted;
 
-    /// Gives back what such a check would cost, the oldest first, on every limit that it meets but those
-    /// on concurrency; bans stay. Ends within the check deadline.
+    /// Refunds a check's cost without a receipt, oldest counts first, within the check deadline.
+    /// Permits and bans are unaffected.
     ///
     /// # Errors
-    /// [`CheckError`]: the caller's fault, nothing was changed.
+    /// [`CheckError`] if the check is invalid. Nothing was changed.
     fn refund(&self, now: Nanos, question: &Question<'_>) -> Result<Acted, CheckError>;
 
-    /// The policies in force.
+    /// The active policies.
     fn policies(&self) -> Arc<Policies>;
 
-    /// The status that a proxy is answered with for a refused request of a policy, 400 to 599.
+    /// The status, 400 to 599, that a proxy gets when the policy refuses a request.
     fn deny_status(&self, policy: &str) -> StatusCode;
 
     /// The status, 400 to 599, that a proxy gets when no owner could decide and the fallback is `deny`.
@@ -80,7 +78,7 @@ pub trait Checker: Send + Sync + 'static {
         StatusCode::SERVICE_UNAVAILABLE
     }
 
-    /// The header families that answers of a policy carry; of the empty name, those of inline limits.
+    /// The header families of a policy's responses. The empty name selects those of inline limits.
     fn headers(&self, policy: &str) -> HeaderFamilies;
 }
 
@@ -120,7 +118,7 @@ pub trait Limiter: Send + Sync + 'static {
     fn policies(&self) -> Arc<Policies>;
 }
 
-// A supertrait would say the same, but would break existing implementations of `Checker`.
+// A supertrait would be simpler, but would break existing implementations of `Checker`.
 impl<C: Checker> Limiter for C {
     fn now(&self) -> Nanos {
         Checker::now(self)

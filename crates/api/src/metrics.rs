@@ -1,7 +1,7 @@
-//! Metrics in the OpenMetrics and Prometheus text formats.
+//! Renders metrics in the OpenMetrics and Prometheus text formats.
 //!
-//! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Labels come
-//! from policies, members and enums alone.
+//! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Label
+//! values come only from the configuration, member ids and enums.
 
 mod cluster;
 mod scrape;
@@ -24,9 +24,8 @@ use crate::{
     },
 };
 
-/// Name, help and number of one counter of a peer.
+/// A per-peer counter's name, help text and accessor.
 type PeerCounter = (&'static str, &'static str, fn(&PeerMetrics) -> u64);
-/// The counters of each peer.
 const PEER_COUNTERS: [PeerCounter; 4] = [
     (
         "tollgate_peer_forwarded",
@@ -50,33 +49,33 @@ const PEER_COUNTERS: [PeerCounter; 4] = [
     ),
 ];
 
-/// What became of changed policies, and what it means.
-const POLICIES: [&str; 3] = [
+/// The names of the policy file's reload metrics.
+const POLICY_RELOADS: [&str; 3] = [
     "tollgate_policies_reloads",
     "tollgate_policies_reload_failures",
     "tollgate_policies_rejected",
 ];
 
-const POLICIES_HELP: [&str; 3] = [
+const POLICY_RELOADS_HELP: [&str; 3] = [
     "Successful policy reloads",
     "Failed policy reloads",
     "1 if the last policy reload failed and the previous policies are still active",
 ];
 
-/// The same of certificates.
-const CERTIFICATES: [&str; 3] = [
+/// The names of the certificates' reload metrics.
+const CERTIFICATE_RELOADS: [&str; 3] = [
     "tollgate_certificates_reloads",
     "tollgate_certificates_reload_failures",
     "tollgate_certificates_rejected",
 ];
 
-const CERTIFICATES_HELP: [&str; 3] = [
+const CERTIFICATE_RELOADS_HELP: [&str; 3] = [
     "Successful certificate reloads",
     "Failed certificate reloads",
     "1 if the last certificate reload failed and the previous certificates are still active",
 ];
 
-/// Requests by call, status and count.
+/// The number of HTTP responses for each endpoint and status.
 type Requests = Vec<(&'static str, String, u64)>;
 
 /// Renders all metrics.
@@ -102,11 +101,11 @@ pub(crate) fn render(
         Format::OpenMetrics => text::encode(&mut out, &registry),
         Format::Prometheus => prometheus_text::encode(&mut out, &registry),
     };
-    debug_assert!(written.is_ok(), "a String takes all that is written");
+    debug_assert!(written.is_ok(), "writing to a String cannot fail");
     out
 }
 
-/// What one scrape tells.
+/// The values of one scrape.
 #[derive(Debug)]
 struct Scrape {
     node: MetricsSnapshot,
@@ -123,7 +122,7 @@ impl Collector for Scrape {
         self.encode_limits(&mut encoder)?;
         self.encode_store(&mut encoder)?;
         self.encode_cluster(&mut encoder)?;
-        self.encode_files(&mut encoder)?;
+        self.encode_reloads(&mut encoder)?;
         self.encode_owner(&mut encoder)?;
         cluster::encode_replication(&self.node, &mut encoder)?;
         self.encode_peers(&mut encoder)?;
@@ -223,14 +222,14 @@ impl Scrape {
         ] {
             Family::gauge(encoder, name, help)?.value(&[], value)?;
         }
-        let mut dropped = Family::counter(
+        let mut evictions = Family::counter(
             encoder,
             "tollgate_store_evictions",
             "Counters evicted, by kind: expired, or under memory pressure live and at_limit",
         )?;
-        dropped.value(&[("kind", "expired")], store.expired)?;
-        dropped.value(&[("kind", "live")], store.evicted_live)?;
-        dropped.value(&[("kind", "at_limit")], store.evicted_at_limit)
+        evictions.value(&[("kind", "expired")], store.expired)?;
+        evictions.value(&[("kind", "live")], store.evicted_live)?;
+        evictions.value(&[("kind", "at_limit")], store.evicted_at_limit)
     }
 
     fn encode_cluster(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
@@ -250,15 +249,20 @@ impl Scrape {
         on.value(&[("switch", "shadow")], switches.shadow.into())
     }
 
-    fn encode_files(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode_reloads(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         for (names, help, file) in [
-            (POLICIES, POLICIES_HELP, &self.node.policies),
-            (CERTIFICATES, CERTIFICATES_HELP, &self.node.certificates),
+            (POLICY_RELOADS, POLICY_RELOADS_HELP, &self.node.policies),
+            (
+                CERTIFICATE_RELOADS,
+                CERTIFICATE_RELOADS_HELP,
+                &self.node.certificates,
+            ),
         ] {
-            let ([reloads, failures, rejected], [taken, refused, older]) = (names, help);
-            Family::counter(encoder, reloads, taken)?.value(&[], file.reloads)?;
-            Family::counter(encoder, failures, refused)?.value(&[], file.failures)?;
-            Family::gauge(encoder, rejected, older)?.value(&[], file.is_rejected.into())?;
+            let ([reloads, failures, rejected], [reloads_help, failures_help, rejected_help]) =
+                (names, help);
+            Family::counter(encoder, reloads, reloads_help)?.value(&[], file.reloads)?;
+            Family::counter(encoder, failures, failures_help)?.value(&[], file.failures)?;
+            Family::gauge(encoder, rejected, rejected_help)?.value(&[], file.is_rejected.into())?;
         }
         let help = "1 if this node renews its own certificate from a cluster secret";
         Family::gauge(encoder, "tollgate_certificate_renews", help)?
@@ -266,7 +270,7 @@ impl Scrape {
         let name = "tollgate_certificate_remaining_seconds";
         let help = "Time until this node's certificate expires; negative after expiry";
         let remaining = self.node.certificate_remaining_seconds;
-        Family::gauge(encoder, name, help)?.fraction(&[], remaining)
+        Family::gauge(encoder, name, help)?.float(&[], remaining)
     }
 
     fn encode_owner(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
@@ -326,10 +330,10 @@ impl Scrape {
         let kind = MetricType::Histogram;
         let mut encoder = encoder.encode_descriptor(name, help, None, kind)?;
         let latency = &self.node.forward_latency;
-        let told: u64 = latency.buckets.iter().map(|(_, count)| count).sum();
+        let bucketed: u64 = latency.buckets.iter().map(|(_, count)| count).sum();
         let mut buckets = latency.buckets.clone();
-        buckets.push((f64::INFINITY, latency.count.saturating_sub(told)));
-        let count = latency.count.max(told);
+        buckets.push((f64::INFINITY, latency.count.saturating_sub(bucketed)));
+        let count = latency.count.max(bucketed);
         encoder.encode_histogram::<NoLabelSet>(latency.sum_seconds, count, &buckets, None)
     }
 }
@@ -338,7 +342,7 @@ fn labels_of(limit: &LimitMetrics) -> [(&str, &str); 2] {
     [("policy", &limit.policy), ("limit", &limit.limit)]
 }
 
-/// One metric with its HELP and TYPE, and a value for each set of labels.
+/// Writes one metric: its HELP and TYPE lines, then a sample for each set of labels.
 struct Family<'e> {
     encoder: prometheus_client::encoding::MetricEncoder<'e>,
     kind: Kind,
@@ -370,8 +374,8 @@ impl<'e> Family<'e> {
         Ok(Self { encoder, kind })
     }
 
-    /// A gauge that is no whole number.
-    fn fraction(&mut self, labels: &[(&str, &str)], value: f64) -> Result<(), fmt::Error> {
+    /// Writes a floating-point sample of a gauge.
+    fn float(&mut self, labels: &[(&str, &str)], value: f64) -> Result<(), fmt::Error> {
         self.encoder.encode_family(&labels)?.encode_gauge(&value)
     }
 

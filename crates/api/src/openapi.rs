@@ -1,12 +1,10 @@
-//! `GET /openapi.json`: all calls, for machines.
+//! Builds the OpenAPI document of the HTTP API.
 //!
-//! Made once from the types beside this file. They stand for bodies and answers that are read and written
-//! by hand for speed; the tests hold both to each other, so that the document never tells what is not so.
+//! The schemas of operator responses are derived from their serde bodies. Requests and decisions
+//! are parsed and written by hand for speed, so `requests`, `responses` and `envoy` declare types
+//! that only describe them. Tests check the document against the server in both directions.
 
-#![expect(
-    dead_code,
-    reason = "the types are there for their schemas: none is ever made"
-)]
+#![expect(dead_code, reason = "schema-only types are never constructed")]
 
 #[cfg(test)]
 pub(crate) mod conformance;
@@ -34,7 +32,7 @@ use utoipa::{
 
 use crate::operator::json::{ClusterBody, TrafficBody};
 
-/// The name of the operators' token in the document.
+/// The name of the bearer token's security scheme.
 const TOKEN: &str = "token";
 
 pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
@@ -62,10 +60,10 @@ fn document() -> Value {
 
 fn paths() -> Paths {
     let mut paths = Paths::new();
-    for call in endpoints::all() {
-        for (method, name) in call.methods {
-            let operation = operation::operation(&call, name);
-            paths.add_path_operation(call.path, vec![method.clone()], operation);
+    for endpoint in endpoints::all() {
+        for (method, name) in endpoint.methods {
+            let operation = operation::operation(&endpoint, name);
+            paths.add_path_operation(endpoint.path, vec![method.clone()], operation);
         }
     }
     paths
@@ -100,7 +98,7 @@ fn components() -> Components {
     components.build()
 }
 
-/// The schema of a type and of all that it is made of.
+/// The schema of `T` and of every type that it refers to.
 fn schemas_of<T: ToSchema>() -> Vec<(String, RefOr<Schema>)> {
     let mut schemas = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut schemas);

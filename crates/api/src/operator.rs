@@ -1,6 +1,5 @@
-//! What runs the cluster, as the operators' calls see it: plain structs, filled by the node.
-//!
-//! Knows nothing of how the node comes by them.
+//! The trait through which the operator endpoints inspect and control the node, and the data that
+//! it returns.
 
 mod cluster;
 pub(crate) mod json;
@@ -24,7 +23,7 @@ pub use self::{
     },
 };
 
-/// Answers what operators ask.
+/// The node as the operator endpoints see it.
 pub trait Operator: Send + Sync + 'static {
     /// The cluster as this node sees it: `GET /v1/cluster`.
     fn cluster(&self) -> ClusterView;
@@ -44,7 +43,7 @@ pub trait Operator: Send + Sync + 'static {
         None
     }
 
-    /// What this node is asked for: `GET /v1/traffic`.
+    /// The checks that this node has received: `GET /v1/traffic`.
     fn traffic(&self) -> TrafficView;
 
     /// The state of one counter: `GET /v1/keys`. Bounded by the check deadline.
@@ -53,14 +52,14 @@ pub trait Operator: Send + Sync + 'static {
         query: CounterQuery,
     ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>>;
 
-    /// Resets one counter, its ban too: `DELETE /v1/keys`. Bounded by the check deadline.
+    /// Resets one counter and lifts its ban: `DELETE /v1/keys`. Bounded by the check deadline.
     fn reset(
         &self,
         query: CounterQuery,
     ) -> Pin<Box<dyn Future<Output = Result<(), CounterError>> + Send>>;
 
-    /// Sets a switch of the whole cluster: `PUT /v1/switches/*`. At once in force on this node, and on the
-    /// others within a second; how both stand then.
+    /// Sets a cluster-wide switch and returns the state of both: `PUT /v1/switches/*`. The change
+    /// applies on this node at once, and on the others within a second.
     fn set_switch(&self, switch: Switch, on: bool) -> Switches;
 
     /// Stops counting a node that is down as a voter: `DELETE /v1/members/{id}`.
@@ -71,67 +70,66 @@ pub trait Operator: Send + Sync + 'static {
         Err(ForgetError::NotMissing)
     }
 
-    /// Whether the node takes checks: `GET /readyz`.
+    /// Whether the node accepts checks: `GET /readyz`.
     fn readiness(&self) -> Readiness;
 
-    /// What the node has counted: `GET /metrics`.
+    /// The node's metrics: `GET /metrics`.
     fn metrics(&self) -> MetricsSnapshot;
 }
 
 /// One of the cluster's switches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Switch {
-    /// Admit all, count nothing.
+    /// Admits every check without counting it.
     Kill,
-    /// Decide as if enforced, deny nothing.
+    /// Counts and decides checks, but refuses none.
     Shadow,
 }
 
-/// How the cluster's switches stand.
+/// The state of the cluster's switches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Switches {
-    /// Admit all, count nothing.
+    /// Admits every check without counting it.
     pub kill: bool,
-    /// Decide as if enforced, deny nothing.
+    /// Counts and decides checks, but refuses none.
     pub shadow: bool,
 }
 
-/// Names one counter.
+/// Identifies one counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CounterQuery {
-    /// The policy.
+    /// The policy's name.
     pub policy: String,
-    /// The limit in it.
+    /// The limit's name.
     pub limit: String,
-    /// Attributes by name: those that the limit counts by, and those that choose its numbers. Others are
-    /// ignored.
+    /// The limit's key attributes, and the attributes that select its tier. Others are ignored.
     pub attributes: Vec<(String, String)>,
 }
 
-/// One counter.
+/// The state and placement of one counter.
 #[derive(Clone, Debug)]
 pub struct CounterView {
-    /// What a peek for one unit says, and who said it.
+    /// The result of a peek for one unit.
     pub state: LimitDecision,
-    /// The owner by this node's placement; `None` if no member is active.
+    /// The owner in this node's placement; `None` if no member is active.
     pub owner: Option<NodeId>,
     /// The standby, if there is a second member.
     pub standby: Option<NodeId>,
 }
 
-/// A counter that cannot be told. The caller's fault, but for [`CounterError::Unreachable`].
+/// A counter could not be read or reset. Except for [`CounterError::Unreachable`], the query is at fault.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CounterError {
     /// No such policy is configured.
     #[error("policy `{name}` is not configured")]
     UnknownPolicy {
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
     /// The policy has no such limit.
     #[error("the policy has no limit `{name}`")]
     UnknownLimit {
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
     /// The limit is unlimited for these attributes, so it counts nothing.
@@ -146,10 +144,10 @@ pub enum CounterError {
         /// The attribute.
         attribute: String,
     },
-    /// An attribute breaks a bound.
+    /// An attribute is invalid.
     #[error(transparent)]
     Attribute(#[from] AttributeError),
-    /// Neither the owner nor the standby answered in time; nobody's fault, ask again.
+    /// Neither the owner nor the standby responded in time. The request can be retried.
     #[error("the request to the key's owner timed out")]
     Unreachable,
 }
@@ -170,14 +168,14 @@ pub enum ForgetError {
     NotMissing,
 }
 
-/// Whether the node takes checks.
+/// Whether the node accepts checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// It does.
+    /// The node accepts checks.
     Ready,
-    /// Not now.
+    /// Checks should go to another node.
     NotReady {
-        /// Why, in one line.
+        /// The reason, in one line.
         why: String,
     },
 }

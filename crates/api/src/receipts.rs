@@ -16,12 +16,12 @@ const MAX_QUOTED: usize = 64;
 
 /// Seals the receipts of checks that are answered at one time.
 #[derive(Clone, Copy)]
-pub(crate) struct Sealing<'a> {
+pub(crate) struct ReceiptSealer<'a> {
     key: &'a HashKey,
     unix_seconds: u64,
 }
 
-impl<'a> Sealing<'a> {
+impl<'a> ReceiptSealer<'a> {
     pub(crate) fn at<L: Limiter>(now: Nanos, limiter: &'a L) -> Self {
         Self {
             key: limiter.receipt_key(),
@@ -37,8 +37,8 @@ impl<'a> Sealing<'a> {
     /// Passes the receipt of the permits to `write`, if the check was admitted and took any.
     pub(crate) fn permit_id(self, decision: &Decision, write: impl FnMut(&str)) {
         let mut limits = decision.limits.iter();
-        let took = limits.any(|one| one.limit.is_concurrency() && one.charged > Cost::ZERO);
-        if took && decision.is_allowed() {
+        let has_permits = limits.any(|one| one.limit.is_concurrency() && one.charged > Cost::ZERO);
+        if has_permits && decision.is_allowed() {
             self.seal(decision, Contents::Permits, write);
         }
     }
@@ -65,8 +65,8 @@ pub(crate) fn redeem<L: Limiter>(
 /// Validates the actual costs of a settle request.
 pub(crate) fn settling(cost: Option<Cost>, attributes: &Attributes<'_>) -> Result<Settling, Fault> {
     if cost.is_none() && attributes.iter().next().is_none() {
-        let right = "the actual cost in `cost`, `attributes` or both";
-        return Err(Fault::new("cost", "missing", right));
+        let expected = "the actual cost in `cost`, `attributes` or both";
+        return Err(Fault::new("cost", "missing", expected));
     }
     let costs = attributes.iter().map(|(name, value)| {
         let cost = value.parse().ok().and_then(|units| Cost::new(units).ok());

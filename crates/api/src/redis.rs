@@ -1,7 +1,7 @@
 //! The Redis protocol: redis-cell's `CL.THROTTLE`, and the connection commands that clients send.
 //!
-//! `reader` splits input into commands, `session` executes them into a `batch`, whose checks go to the
-//! limiter in one call, and `connection` does the I/O.
+//! `reader` splits input into commands, `session` executes them in batches with one call to the
+//! limiter each, and `connection` does the I/O.
 
 mod commands;
 mod connection;
@@ -30,7 +30,7 @@ use crate::{
 const MAX_CONNECTIONS: usize = 16_384;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who may do what over the Redis protocol.
+/// Access control for the Redis protocol.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RedisConfig {

@@ -1,11 +1,11 @@
-//! The operators' token.
+//! The bearer token that authenticates operators over HTTP, gRPC and Redis.
 
 use std::{fmt, hint::black_box};
 
 use http::{HeaderMap, header};
 use thiserror::Error;
 
-/// A secret that opens the operators' calls.
+/// The shared secret that authorizes operator requests.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(String);
 
@@ -15,10 +15,10 @@ impl Token {
     /// The longest token, in bytes.
     pub const MAX_LENGTH: usize = 1024;
 
-    /// The token of this text.
+    /// Validates a token.
     ///
     /// # Errors
-    /// [`TokenError`] if no client could send it, or if it is easily guessed. The operator's fault.
+    /// [`TokenError`] if it is short enough to guess, too long, or cannot be sent in a header.
     pub fn new(text: &str) -> Result<Self, TokenError> {
         if !(Self::MIN_LENGTH..=Self::MAX_LENGTH).contains(&text.len()) {
             return Err(TokenError::Length);
@@ -29,7 +29,8 @@ impl Token {
         Ok(Self(text.to_owned()))
     }
 
-    /// Whether `presented` is the token. Takes as long for any text of the token's length.
+    /// Whether `presented` is the token. The comparison takes constant time for input of the
+    /// token's length.
     #[must_use]
     pub fn is(&self, presented: &[u8]) -> bool {
         if self.0.len() != presented.len() {
@@ -49,7 +50,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// A text that cannot be a token. The operator's fault.
+/// An invalid token in the configuration.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum TokenError {
     /// Too short or too long.
@@ -64,6 +65,7 @@ pub enum TokenError {
     Characters,
 }
 
+/// The token in the header `Authorization: Bearer <token>`.
 pub(crate) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let value = headers.get(header::AUTHORIZATION)?.as_bytes();
     let (scheme, token) = value.split_at_checked(SCHEME.len())?;

@@ -12,7 +12,7 @@ use tollgate_wire::{
 };
 
 use super::{
-    ClientAccess, Waiting,
+    ClientAccess, PendingResponse,
     response::{Response, bad_request, fault, fault_of_check},
 };
 use crate::{
@@ -26,7 +26,7 @@ const KEY: &str = "at least one attribute";
 /// A request that is complete or waits for a peer.
 pub(super) enum Started {
     Now(Response),
-    Later(Waiting),
+    Later(PendingResponse),
 }
 
 /// Starts the request in a frame. After a fault, nothing has changed.
@@ -129,26 +129,26 @@ impl<L: Limiter> Handler<'_, L> {
         if check.peek {
             return Err(bad_request(Fault::peeking_refund()));
         }
-        let acted = self.with_question(check, Call::Check, |question| {
+        let adjusting = self.with_question(check, Call::Check, |question| {
             self.limiter.refund(self.now, &question)
         })?;
-        Ok(self.adjust(acted))
+        Ok(self.adjust(adjusting))
     }
 
     fn redeem(&self, receipt: &str, action: Action) -> Started {
         match receipts::redeem(self.limiter, self.now, receipt, action) {
-            Ok(acted) => self.adjust(acted),
+            Ok(adjusting) => self.adjust(adjusting),
             Err(_invalid) => Started::Now(Response::Rejected(Rejection::UnknownReceipt)),
         }
     }
 
     /// Polls the adjustment once, so that a release precedes an acquire later in the same batch.
-    fn adjust(&self, mut acted: Acted) -> Started {
+    fn adjust(&self, mut adjusting: Acted) -> Started {
         let id = self.id;
-        match (&mut acted).now_or_never() {
+        match (&mut adjusting).now_or_never() {
             Some(result) => Started::Now(Response::of_adjustment(result)),
             None => Started::Later(Box::pin(async move {
-                (id, Response::of_adjustment(acted.await))
+                (id, Response::of_adjustment(adjusting.await))
             })),
         }
     }
@@ -157,7 +157,7 @@ impl<L: Limiter> Handler<'_, L> {
         &self,
         check: &Check<'_>,
         call: Call,
-        ask: impl FnOnce(Question<'_>) -> Result<T, CheckError>,
+        submit: impl FnOnce(Question<'_>) -> Result<T, CheckError>,
     ) -> Result<T, client::Fault> {
         let cost = cost_of(check.cost)?;
         let mode = if check.peek {
@@ -175,16 +175,20 @@ impl<L: Limiter> Handler<'_, L> {
                 if call != Call::Acquire
                     && matches!(limit.algorithm, InlineAlgorithm::Concurrency { .. })
                 {
-                    let wrong = "`concurrency` limits cannot be used in a plain check";
-                    let right = "another algorithm, or an acquire request";
-                    return Err(bad_request(Fault::new("limit.algorithm", wrong, right)));
+                    let problem = "`concurrency` limits cannot be used in a plain check";
+                    let expected = "another algorithm, or an acquire request";
+                    return Err(bad_request(Fault::new(
+                        "limit.algorithm",
+                        problem,
+                        expected,
+                    )));
                 }
                 let key = attributes_of("key", key)?;
                 let limit = self.limiter.inline_limit(spec).map_err(fault_of_check)?;
                 Subject::Inline { limit, key }
             }
         };
-        ask(Question {
+        submit(Question {
             subject,
             cost,
             mode,
@@ -208,8 +212,8 @@ fn attributes_of<'a>(parent: &str, pairs: &'a Pairs<'_>) -> Result<Attributes<'a
     Ok(attributes)
 }
 
-/// The spec of an inline limit. Key attributes are sorted, as those of HTTP are: the order in which
-/// they came must not make a key.
+/// Builds the spec of an inline limit. Key attributes are sorted, as over HTTP, so that their order
+/// does not affect the key.
 pub(super) fn spec_of(
     limit: &InlineLimit<'_>,
     key: &Pairs<'_>,

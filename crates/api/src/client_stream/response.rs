@@ -1,4 +1,4 @@
-//! Writes responses as frames.
+//! Writes responses as frames, and converts errors to the protocol's faults.
 
 use tollgate_limit::{ActionError, AmendedLimit, CheckError, Decision};
 use tollgate_wire::{
@@ -8,9 +8,9 @@ use tollgate_wire::{
 };
 
 use crate::{
-    fault::{Blame, Fault},
+    fault::{Cause, Fault},
     limiter::Limiter,
-    receipts::Sealing,
+    receipts::ReceiptSealer,
 };
 
 /// The result of one request.
@@ -68,10 +68,10 @@ impl Response {
                 })
             }
             Self::Receipted(decision) => {
-                let sealing = Sealing::at(limiter.now(), limiter);
+                let sealer = ReceiptSealer::at(limiter.now(), limiter);
                 let (mut receipt, mut permit_id) = (String::new(), None);
-                sealing.id(decision, |text| receipt.push_str(text));
-                sealing.permit_id(decision, |text| permit_id = Some(text.to_owned()));
+                sealer.id(decision, |text| receipt.push_str(text));
+                sealer.permit_id(decision, |text| permit_id = Some(text.to_owned()));
                 frame::put_versioned(output, ADJUSTMENTS_VERSION, id, |body| {
                     client::put_receipted(body, decision, &receipt, permit_id.as_deref())
                 })
@@ -80,8 +80,7 @@ impl Response {
     }
 }
 
-/// The longest text of a fault, in bytes: what a client sent is quoted in it, and must not make it longer
-/// than a frame.
+/// The most bytes of each text in a fault. Faults quote client input and must fit in a frame.
 const MAX_FAULT_TEXT: usize = 1024;
 
 pub(super) fn fault_of_frame(error: FrameError) -> client::Fault {
@@ -93,25 +92,33 @@ pub(super) fn fault_of_frame(error: FrameError) -> client::Fault {
 }
 
 pub(super) fn fault_of_check(error: CheckError) -> client::Fault {
-    let (blame, found) = Fault::of_check(error);
-    let kind = match blame {
-        Blame::Field => FaultKind::BadRequest,
-        Blame::UnknownPolicy => FaultKind::UnknownPolicy,
-        Blame::InlineOff => FaultKind::InlineOff,
+    let (cause, invalid) = Fault::of_check(error);
+    let kind = match cause {
+        Cause::Field => FaultKind::BadRequest,
+        Cause::UnknownPolicy => FaultKind::UnknownPolicy,
+        Cause::InlineOff => FaultKind::InlineOff,
     };
     client::Fault {
         kind,
-        ..bad_request(found)
+        ..bad_request(invalid)
     }
 }
 
-pub(super) fn bad_request(found: Fault) -> client::Fault {
-    let message = format!("{}; expected: {}", cut(found.wrong), found.right);
-    fault(FaultKind::BadRequest, Some(cut(found.field)), message)
+pub(super) fn bad_request(invalid: Fault) -> client::Fault {
+    let message = format!(
+        "{}; expected: {}",
+        truncate(invalid.problem),
+        invalid.expected
+    );
+    fault(
+        FaultKind::BadRequest,
+        Some(truncate(invalid.field)),
+        message,
+    )
 }
 
-/// Ends a text that quotes what a client sent where it is too long.
-fn cut(mut text: String) -> String {
+/// Shortens a text that may quote client input.
+fn truncate(mut text: String) -> String {
     if text.len() > MAX_FAULT_TEXT {
         text.truncate(text.floor_char_boundary(MAX_FAULT_TEXT));
         text.push_str("...");

@@ -34,9 +34,9 @@ struct Client {
 }
 
 impl Client {
-    /// A client whose stream holds `room` bytes each way.
-    fn new(room: usize) -> Self {
-        let (stream, node) = duplex(room);
+    /// A client whose stream buffers `capacity` bytes in each direction.
+    fn new(capacity: usize) -> Self {
+        let (stream, node) = duplex(capacity);
         let (reader, writer) = tokio::io::split(node);
         let checker = Arc::new(FakeChecker::new());
         let served = tokio::spawn(serve_stream(reader, writer, Arc::clone(&checker)));
@@ -133,8 +133,8 @@ async fn a_batch_is_decided_in_order_with_one_clock_reading() {
         );
         assert!(answer.is_allowed());
     }
-    assert_eq!(client.checker.readings.load(Ordering::Relaxed), 1);
-    client.checker.can("per-key", REFUSED, DecidedBy::Owner);
+    assert_eq!(client.checker.clock_readings.load(Ordering::Relaxed), 1);
+    client.checker.stub("per-key", REFUSED, DecidedBy::Owner);
     client.send(&framed(7, &check)).await;
     let (id, answer) = client.next().await.unwrap();
     assert_eq!((id, answer.unwrap().is_allowed()), (7, false));
@@ -142,7 +142,7 @@ async fn a_batch_is_decided_in_order_with_one_clock_reading() {
 }
 
 #[tokio::test]
-async fn frames_in_pieces_are_frames() {
+async fn fragmented_frames_are_reassembled() {
     let mut client = Client::new(1 << 16);
     let frame = framed(3, &policy("api", &[("api_key", "k")]));
     for byte in frame.iter().chain(&frame) {
@@ -157,7 +157,7 @@ async fn frames_in_pieces_are_frames() {
 }
 
 #[tokio::test]
-async fn what_waits_for_a_peer_holds_up_nothing_else() {
+async fn a_forwarded_check_does_not_block_later_checks() {
     let mut client = Client::new(1 << 16);
     let mut batch = framed(1, &policy("later", &[("ip", "a")]));
     batch.extend(framed(2, &policy("api", &[("api_key", "k")])));
@@ -166,7 +166,7 @@ async fn what_waits_for_a_peer_holds_up_nothing_else() {
     client.checker.gate.add_permits(1);
     let (id, answer) = client.next().await.unwrap();
     assert_eq!((id, answer.unwrap().limits[0].name.as_str()), (1, "far"));
-    // One that waits is answered even if the client has nothing more to say.
+    // A forwarded check gets its response even after the client has closed its write side.
     client
         .send(&framed(3, &policy("later", &[("ip", "a")])))
         .await;
@@ -177,7 +177,7 @@ async fn what_waits_for_a_peer_holds_up_nothing_else() {
 }
 
 #[tokio::test]
-async fn costs_and_key_orders_mean_what_they_mean_over_http() {
+async fn costs_and_key_order_behave_as_over_http() {
     let mut client = Client::new(1 << 16);
     let key = [("api_key", "k")];
     for (cost, peek, used) in [(0, false, 0), (3, true, 0), (3, false, 3), (0, true, 3)] {
@@ -208,7 +208,7 @@ async fn costs_and_key_orders_mean_what_they_mean_over_http() {
 }
 
 #[tokio::test]
-async fn an_unknown_version_or_message_gets_an_error_frame_and_the_stream_goes_on() {
+async fn an_unknown_version_or_message_gets_a_fault_and_keeps_the_stream() {
     let mut client = Client::new(1 << 16);
     let frame = framed(4, &policy("api", &[("api_key", "k")]));
     for version in [0, 3, 255] {
@@ -233,7 +233,7 @@ async fn an_unknown_version_or_message_gets_an_error_frame_and_the_stream_goes_o
 }
 
 #[tokio::test]
-async fn what_is_no_frame_gets_an_error_frame_and_the_end() {
+async fn an_invalid_frame_header_gets_a_fault_and_ends_the_stream() {
     let too_long = u32::try_from(MAX_CLIENT_FRAME).unwrap() - 3;
     for (length, kind) in [
         (u32::MAX, FaultKind::TooLarge),
@@ -247,7 +247,7 @@ async fn what_is_no_frame_gets_an_error_frame_and_the_end() {
             .await;
         let (id, fault) = client.fault(&raw(length, 1, 77, b"")).await;
         assert_eq!((id, fault.kind), (77, kind), "{length}");
-        // What was taken before is answered still.
+        // The earlier check still gets its response.
         client.checker.gate.add_permits(1);
         assert_eq!(client.next().await.unwrap().0, 1);
         assert!(client.next().await.is_none());
@@ -260,41 +260,41 @@ async fn what_is_no_frame_gets_an_error_frame_and_the_end() {
 }
 
 #[tokio::test]
-async fn at_most_so_many_checks_wait_for_a_peer() {
+async fn the_number_of_forwarded_checks_is_bounded() {
     let mut client = Client::new(64);
     let check = policy("later", &[("ip", "a")]);
     let frames: Vec<u8> = (0..u64::MAX)
         .take(3 * MAX_WAITING)
         .flat_map(|id| framed(id, &check))
         .collect();
-    // Nobody reads on, so that not all can be sent.
+    // The node stops reading, so the write cannot finish.
     let sent = timeout(Duration::from_millis(300), client.stream.write_all(&frames)).await;
     assert!(sent.is_err(), "the node must stop reading");
-    let taken = client.checker.taken.load(Ordering::Relaxed);
-    assert_eq!(usize::try_from(taken).unwrap(), MAX_WAITING);
+    let started = client.checker.started.load(Ordering::Relaxed);
+    assert_eq!(usize::try_from(started).unwrap(), MAX_WAITING);
     client.checker.gate.add_permits(1);
     assert!(
         client.next().await.is_some(),
-        "and goes on when one is answered"
+        "and resumes after a response"
     );
 }
 
 #[tokio::test]
 async fn a_batch_ends_at_its_bounds() {
     let checker = FakeChecker::new();
-    for (name, taken) in [("later", Some(MAX_WAITING)), ("api", None)] {
+    for (name, started) in [("later", Some(MAX_WAITING)), ("api", None)] {
         let frame = framed(1, &policy(name, &[("ip", "a"), ("api_key", "a")]));
-        let (mut output, waiting) = (Vec::new(), FuturesUnordered::new());
+        let (mut output, pending) = (Vec::new(), FuturesUnordered::new());
         let batch = Batch::decide(
             &checker,
             ClientAccess::Check,
             &frame.repeat(20_000),
             &mut output,
-            &waiting,
+            &pending,
         );
-        let decided = batch.taken / frame.len();
-        match taken {
-            Some(taken) => assert_eq!(decided, taken),
+        let decided = batch.consumed / frame.len();
+        match started {
+            Some(started) => assert_eq!(decided, started),
             None => assert!(decided < 20_000, "{decided} were decided"),
         }
         assert!(
@@ -306,19 +306,19 @@ async fn a_batch_ends_at_its_bounds() {
 }
 
 #[tokio::test]
-async fn a_client_that_never_reads_is_read_no_longer() {
+async fn unread_responses_stop_the_reading() {
     let mut client = Client::new(4096);
     let frame = framed(1, &policy("api", &[("api_key", "k")]));
     let frames = frame.repeat(50_000);
     let sent = timeout(Duration::from_millis(300), client.stream.write_all(&frames)).await;
     assert!(sent.is_err(), "the node must stop reading");
-    // An answer is longer than 16 bytes, so more cannot have been made than fit the output's bound.
-    let taken = client.checker.taken.load(Ordering::Relaxed);
+    // A response exceeds 16 bytes, so the output bound limits the number of decisions.
+    let started = client.checker.started.load(Ordering::Relaxed);
     assert!(
-        taken <= (2 * MAX_OUTPUT as u64) / 16,
-        "{taken} were decided"
+        started <= (2 * MAX_OUTPUT as u64) / 16,
+        "{started} were decided"
     );
-    assert!(taken >= 10, "{taken} were decided");
+    assert!(started >= 10, "{started} were decided");
 }
 
 #[test]
@@ -347,7 +347,7 @@ fn random_bytes_break_nothing() {
             while let Some((_, answer)) = client.next().await {
                 drop(answer);
             }
-            // It ends one way or the other, and without a panic.
+            // The task may return an error, but must not panic.
             let ended = timeout(DEADLINE, client.served).await.unwrap();
             assert!(ended.is_ok(), "{ended:?}");
         });

@@ -1,4 +1,4 @@
-//! Builds the response from a counted plan.
+//! Builds the response and its `dynamic_metadata` from a counted plan.
 
 use std::collections::BTreeMap;
 
@@ -89,6 +89,7 @@ fn retry(item: &Item<'_>) -> Retry {
     }
 }
 
+/// Builds `dynamic_metadata` from the request and the metadata of the rules that passed.
 pub(super) fn build_metadata(request: &Request, plan: &Plan<'_>) -> Struct {
     let descriptors = request.descriptors.iter().map(|descriptor| {
         let entries: Vec<Value> = descriptor

@@ -1,4 +1,4 @@
-//! The operator: one node, one counter of policy `api`.
+//! A fake operator with one node and one counter of the policy `api`.
 
 use std::{
     pin::Pin,
@@ -27,7 +27,7 @@ pub(crate) struct FakeOperator {
     /// Counters that were reset.
     pub(crate) resets: Mutex<Vec<CounterQuery>>,
     pub(crate) switches: Mutex<Switches>,
-    /// Metrics are ready once its other end is dropped.
+    /// If set, `metrics` blocks until the sender is dropped.
     pub(crate) metrics_gate: Mutex<Option<mpsc::Receiver<()>>>,
     /// How often metrics were gathered.
     pub(crate) gathered: AtomicU64,

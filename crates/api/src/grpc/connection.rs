@@ -103,7 +103,7 @@ async fn run(
 
 const PREFACE_BYTES: usize = 24;
 
-/// A stream whose reads fail if the preface does not arrive in time.
+/// A stream whose reads fail if the HTTP/2 preface does not arrive in time. hyper has no timeout for it.
 struct PrefaceDeadline {
     stream: Box<dyn ByteStream>,
     missing: usize,

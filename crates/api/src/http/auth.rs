@@ -1,7 +1,8 @@
-//! Who may make the operators' calls.
+//! Authorizes requests to the operator endpoints.
 //!
-//! Invariant (P8): with a token set only its bearer; without one only a client of this machine that
-//! names this machine, so that neither the network nor a web page that rebinds its name gets in.
+//! Invariant (P8): if a token is set, a request must present it. Otherwise it must arrive on a unix
+//! socket, or on a loopback listener with a loopback `Host`. That excludes both the network and web
+//! pages that use DNS rebinding.
 
 use axum::body::Body;
 use http::{HeaderMap, Request, StatusCode, Uri, header, uri::Authority};
@@ -14,19 +15,18 @@ use crate::{
     token::bearer,
 };
 
-/// Lets in who may make the operators' calls.
-pub(super) fn admit<C: Checker, O: Operator>(
+/// Returns a 401 problem unless the request may use the operator endpoints.
+pub(super) fn authorize<C: Checker, O: Operator>(
     shared: &Shared<C, O>,
     request: &Request<Body>,
 ) -> Result<(), Problem> {
-    // A request that came by no listener is taken for one from outside.
+    // A request without an origin is treated as remote.
     let origin = request.extensions().get::<Origin>().copied();
     let origin = origin.unwrap_or_else(|| Origin::new(Reach::Network, None));
-    authorize(&shared.config, origin, request.uri(), request.headers())
+    check_credentials(&shared.config, origin, request.uri(), request.headers())
 }
 
-/// Admits a request to the operators' calls, or says what it lacks.
-fn authorize(
+fn check_credentials(
     config: &HttpConfig,
     origin: Origin,
     uri: &Uri,
@@ -53,6 +53,7 @@ fn authorize(
     Ok(())
 }
 
+/// Whether the request names a host, and both its URI and its single `Host` header name only loopback.
 fn names_loopback(uri: &Uri, headers: &HeaderMap) -> bool {
     let mut hosts = headers.get_all(header::HOST).iter();
     let from_header = match (hosts.next(), hosts.next()) {

@@ -1,4 +1,4 @@
-//! Bounds of the HTTP interface.
+//! The settings of the HTTP API.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr},
@@ -9,25 +9,27 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::token::Token;
 
-/// How the HTTP interface behaves. Each default is that of [`HttpConfig::default`].
+/// Access control, limits and timeouts of the HTTP API.
 #[derive(Clone, Debug)]
 pub struct HttpConfig {
-    /// Opens the operators' calls. Without one they work on a loopback listener alone. Default none.
+    /// The token that operator endpoints require. Without one, they accept only loopback clients.
+    /// Default none.
     pub token: Option<Token>,
-    /// The proxies whose `X-Forwarded-*` and `X-Original-*` headers are believed; IPv4 is written as
-    /// IPv4. Default the loopback addresses.
+    /// The proxies whose `X-Forwarded-*` and `X-Original-*` headers are trusted. IPv4 networks must
+    /// not be in IPv6-mapped form. Default the loopback addresses.
     pub trusted_proxies: Vec<IpNet>,
-    /// The longest that a check with `?wait=true` is held back. Default 5 s.
+    /// The longest delay of a response to `?wait=true`. Default 5 s.
     pub max_wait: Duration,
-    /// The most connections at once, of all listeners; more wait to be accepted. Default 16 384.
+    /// The maximum number of connections across all listeners. Further clients wait to be accepted.
+    /// Default 16 384.
     pub max_connections: usize,
-    /// The longest that a request's head may take from its first byte. Default 10 s.
+    /// The time allowed for a request's head, from its first byte. Default 10 s.
     pub header_timeout: Duration,
-    /// The longest that a request's body may take. Default 10 s.
+    /// The time allowed for a request's body. Default 10 s.
     pub body_timeout: Duration,
-    /// The longest that a connection may lie idle, or leave an answer unread. Default 75 s.
+    /// How long a connection may be idle or leave a response unread. Default 75 s.
     pub idle_timeout: Duration,
-    /// The longest that requests in flight may take after a shutdown was asked for. Default 5 s.
+    /// The time allowed for requests in flight at shutdown. Default 5 s.
     pub shutdown_timeout: Duration,
 }
 

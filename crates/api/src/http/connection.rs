@@ -1,8 +1,4 @@
-//! One connection, and the watch over it.
-//!
-//! A client that sends its head byte by byte, or nothing, or never reads, is let go by one slow timer for
-//! each connection that looks at counters: no request sets a timer, or looks at one. Knows nothing of
-//! calls.
+//! Serves one HTTP/1 or HTTP/2 connection, and closes it on a timeout or at shutdown.
 
 pub(super) mod budget;
 mod lazy_poll;
@@ -31,10 +27,10 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use self::{
-    budget::{Room, keep},
-    lazy_poll::Aside,
-    stream::{Version, Watched},
-    timeouts::{Activity, Watch},
+    budget::{ResponseBudget, track_until_sent},
+    lazy_poll::LazyPoll,
+    stream::{TrackedStream, Version},
+    timeouts::{Activity, Timeouts},
 };
 use super::{Http, request::MAX_DRAINED};
 use crate::{
@@ -50,11 +46,12 @@ const MAX_HEAD: u32 = 1 << 16;
 /// The most header lines of an HTTP/1 request. Proxies pass on their clients' headers and add their own,
 /// which can exceed hyper's default of 100.
 const MAX_HEADERS: usize = 1024;
-/// How long a connection waits for its last request once the server drains: one that is closed under a request looks
-/// like a fault. Who asks more seldom than this may still meet it, as with every server of HTTP/1.
-const LAST_REQUEST: Duration = Duration::from_millis(250);
+/// How long a connection waits for a last request once the drain begins, because closing during a
+/// request looks like a failure. A client that is idle for longer may still race with the close, as
+/// with any HTTP/1 server.
+const LAST_REQUEST_GRACE: Duration = Duration::from_millis(250);
 
-/// Serves one connection until it ends, is let go or the server closes.
+/// Serves one connection until the client closes it, it times out or the server shuts down.
 pub(super) async fn serve<C: Checker, O: Operator>(
     stream: impl ByteStream,
     http: Arc<Http<C, O>>,
@@ -62,64 +59,67 @@ pub(super) async fn serve<C: Checker, O: Operator>(
     stages: watch::Receiver<Stage>,
 ) {
     let activity = Arc::new(Activity::default());
-    let (came_late, stopping) = (http.is_leaving(), stages.clone());
-    // A client that is told sends nothing more on a connection that is closed just then.
-    let is_last = || stopping.has_changed().unwrap_or(true) || !came_late && http.is_leaving();
-    let watching = Watch::new(&http.shared.config, Arc::clone(&activity));
-    let mut ends = Ends {
-        watching,
+    let (opened_while_leaving, shutdown) = (http.is_leaving(), stages.clone());
+    // Announcing `Connection: close` keeps the client from sending a request that races with the close.
+    let is_last =
+        || shutdown.has_changed().unwrap_or(true) || !opened_while_leaving && http.is_leaving();
+    let timeouts = Timeouts::new(&http.shared.config, Arc::clone(&activity));
+    let mut signals = CloseSignals {
+        timeouts,
         stages,
         is_draining: false,
     };
-    let mut stream = Watched::new(stream, Arc::clone(&activity));
+    let mut stream = TrackedStream::new(stream, Arc::clone(&activity));
     let version = tokio::select! {
         biased;
         version = stream.version() => version,
-        // Nothing was asked yet.
-        _ = ends.next() => return,
+        // No request has started, so nothing needs draining.
+        _ = signals.next() => return,
     };
     match version {
         Ok(Version::Http1) => {
             let service = service_fn(|request| {
-                let in_flight = activity.start();
-                let (answer, is_last) = (http.handle(origin, request), &is_last);
+                let in_flight = activity.start_request();
+                let (handling, is_last) = (http.handle(origin, request), &is_last);
                 async move {
                     let _in_flight = in_flight;
-                    let mut answer = answer.await;
+                    let mut response = handling.await;
                     if is_last() {
                         let close = HeaderValue::from_static("close");
-                        answer.headers_mut().insert(header::CONNECTION, close);
+                        response.headers_mut().insert(header::CONNECTION, close);
                     }
-                    Ok::<_, Infallible>(answer)
+                    Ok::<_, Infallible>(response)
                 }
             });
             let mut builder = http1::Builder::new();
-            // Not `pipeline_flush`: with it hyper (1.12) never sends the 400 for a head that it cannot
-            // parse. Not `writev`: an answer is short enough to be copied behind its head.
-            // A client may have nothing more to say, and listen.
+            // `pipeline_flush` stays off: with it, hyper 1.12 never sends the 400 for an invalid
+            // head. `writev` is off because responses are short enough to copy behind their head.
+            // `half_close` serves clients that close their write side before they read.
             builder
                 .max_buf_size(MAX_HEAD as usize)
                 .max_headers(MAX_HEADERS)
                 .writev(false)
                 .half_close(true);
             let mut connection = builder.serve_connection(TokioIo::new(stream), service);
-            if let Some(mut ends) = drive(Pin::new(&mut connection), ends).await {
+            if let Some(mut signals) = drive(Pin::new(&mut connection), signals).await {
                 let stream = connection.into_parts().io.into_inner();
                 // The rest of a rejected request may still arrive. A proxy takes a reset for a dead
                 // node, and fails open.
-                drop(close_in_stages(stream, MAX_DRAINED as u64, ends.next()).await);
+                drop(close_in_stages(stream, MAX_DRAINED as u64, signals.next()).await);
             }
         }
         Ok(Version::Http2) => {
-            let room = Arc::new(Room::new());
+            let budget = Arc::new(ResponseBudget::new());
             let service = service_fn(move |request: Request<Incoming>| {
                 let (http, activity) = (Arc::clone(&http), Arc::clone(&activity));
-                let room = Arc::clone(&room);
+                let budget = Arc::clone(&budget);
                 async move {
-                    let _in_flight = activity.start();
-                    let room = room.reserve(&request).await;
-                    let answer = http.handle(origin, request).await;
-                    Ok::<_, Infallible>(answer.map(|body| keep(room, &activity, body)))
+                    let _in_flight = activity.start_request();
+                    let reservation = budget.reserve(&request).await;
+                    let response = http.handle(origin, request).await;
+                    Ok::<_, Infallible>(
+                        response.map(|body| track_until_sent(reservation, &activity, body)),
+                    )
                 }
             });
             let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -127,80 +127,80 @@ pub(super) async fn serve<C: Checker, O: Operator>(
                 .max_concurrent_streams(MAX_STREAMS)
                 .max_header_list_size(MAX_HEAD);
             let connection = builder.serve_connection(TokioIo::new(stream), service);
-            drive(pin!(connection), ends).await;
+            drive(pin!(connection), signals).await;
         }
-        Err(error) => debug!(%error, "a connection failed before it asked"),
+        Err(error) => debug!(%error, "HTTP connection failed before its first request"),
     }
 }
 
-/// Serves a connection whose version is known. Returns `ends` if none of them has occurred.
-async fn drive<S>(mut connection: Pin<&mut S>, mut ends: Ends) -> Option<Ends>
+/// Runs a connection to its end. Returns `signals` if it ended before any of them fired.
+async fn drive<S>(mut connection: Pin<&mut S>, mut signals: CloseSignals) -> Option<CloseSignals>
 where
     S: GracefulConnection<Error = hyper::Error>,
 {
     let mut is_drained = false;
     loop {
-        let ending = pin!(ends.next());
-        let end = tokio::select! {
+        let next_signal = pin!(signals.next());
+        let signal = tokio::select! {
             biased;
             served = connection.as_mut() => {
                 if let Err(error) = served {
-                    debug!(%error, "a connection failed");
+                    debug!(%error, "HTTP connection failed");
                 }
                 break;
             }
-            end = Aside::new(ending) => end,
+            signal = LazyPoll::new(next_signal) => signal,
         };
-        match end {
-            End::Drain => {
+        match signal {
+            CloseSignal::Drain => {
                 is_drained = true;
                 connection.as_mut().graceful_shutdown();
             }
-            End::LetGo => {
-                debug!("a connection was let go since nothing came of it");
+            CloseSignal::TimedOut => {
+                debug!("closing an idle or stalled HTTP connection");
                 return None;
             }
-            End::Close => return None,
+            CloseSignal::Close => return None,
         }
     }
-    (!is_drained).then_some(ends)
+    (!is_drained).then_some(signals)
 }
 
-/// Why a connection ends though its client goes on.
-enum End {
-    /// No more requests are taken.
+/// Why the server ends a connection.
+enum CloseSignal {
+    /// Finish the requests in flight and accept no more.
     Drain,
-    /// The server closes.
+    /// The server is shutting down now.
     Close,
-    /// Nothing came of it.
-    LetGo,
+    /// The client was idle, too slow or not reading.
+    TimedOut,
 }
 
-/// What may end a connection.
-struct Ends {
-    watching: Watch,
+/// The sources of [`CloseSignal`]s.
+struct CloseSignals {
+    timeouts: Timeouts,
     stages: watch::Receiver<Stage>,
-    /// Whether the server drains, and a last request is waited for.
+    /// Whether the drain has begun and the connection is waiting for a last request.
     is_draining: bool,
 }
 
-impl Ends {
-    /// What ends the connection next. Cancel safe.
-    async fn next(&mut self) -> End {
+impl CloseSignals {
+    /// Waits for the next signal. Cancel safe.
+    async fn next(&mut self) -> CloseSignal {
         if !self.is_draining {
             tokio::select! {
                 biased;
-                () = self.watching.let_go() => return End::LetGo,
+                () = self.timeouts.expired() => return CloseSignal::TimedOut,
                 changed = self.stages.changed() => {
                     if changed.is_err() || *self.stages.borrow() == Stage::Closing {
-                        return End::Close;
+                        return CloseSignal::Close;
                     }
                 }
             }
         }
         self.is_draining = true;
-        tokio::time::sleep(LAST_REQUEST).await;
+        tokio::time::sleep(LAST_REQUEST_GRACE).await;
         self.is_draining = false;
-        End::Drain
+        CloseSignal::Drain
     }
 }

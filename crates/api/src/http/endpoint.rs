@@ -1,12 +1,12 @@
-//! How many requests were answered, by call and status.
+//! The endpoints of the HTTP API, and counts of responses by endpoint and status.
 //!
-//! Invariant: the series are fixed; no request can add one.
+//! Invariant: the set of metric series is fixed, so no request can add one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::StatusCode;
 
-/// A call, as metrics name it.
+/// An endpoint of the HTTP API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Check,
@@ -30,9 +30,9 @@ pub(crate) enum Endpoint {
     Readyz,
     Metrics,
     OpenApi,
-    /// The page for people, and the files that it loads.
+    /// The status page and its assets.
     Page,
-    /// A path that is none of these.
+    /// Any other path.
     Unknown,
 }
 
@@ -63,9 +63,11 @@ impl Endpoint {
         Self::Unknown,
     ];
 
-    /// The call of this path.
+    /// The endpoint that serves `path`.
     pub(crate) fn of(path: &str) -> Self {
-        let known = Self::ALL.into_iter().find(|call| call.path() == path);
+        let known = Self::ALL
+            .into_iter()
+            .find(|endpoint| endpoint.path() == path);
         known.unwrap_or_else(|| {
             if path.starts_with(Self::ForwardAuth.path()) {
                 Self::ForwardAuth
@@ -79,7 +81,7 @@ impl Endpoint {
         })
     }
 
-    /// Whether a response to this call reports a failure, as opposed to a decision.
+    /// Whether a response of this endpoint reports a failure, as opposed to a decision.
     pub(crate) fn is_error(self, status: StatusCode) -> bool {
         match status.as_u16() {
             ..400 | 429 => false,
@@ -89,7 +91,7 @@ impl Endpoint {
         }
     }
 
-    /// Its path, or the common prefix of its paths; empty for unknown ones.
+    /// The endpoint's path, or the common prefix of its paths. Empty for [`Self::Unknown`].
     pub(crate) const fn path(self) -> &'static str {
         match self {
             Self::Check => "/v1/check",
@@ -118,8 +120,8 @@ impl Endpoint {
         }
     }
 
-    /// Its name in metrics.
-    pub(crate) const fn as_str(self) -> &'static str {
+    /// The value of the `call` label in metrics.
+    pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Check => "check",
             Self::Checks => "checks",
@@ -148,35 +150,35 @@ impl Endpoint {
     }
 }
 
-/// The statuses that are told apart; the last stands for all others.
+/// The statuses that have their own counter. The last entry stands for all others.
 const STATUSES: [u16; 15] = [
     200, 204, 400, 401, 403, 404, 405, 408, 409, 413, 415, 429, 500, 503, 0,
 ];
 
-/// One counter for each call and status.
+/// One counter for each endpoint and status.
 #[derive(Debug, Default)]
 pub(super) struct RequestTally([[AtomicU64; STATUSES.len()]; Endpoint::ALL.len()]);
 
 impl RequestTally {
-    /// Counts one answer.
-    pub(super) fn count(&self, call: Endpoint, status: StatusCode) {
+    /// Counts one response.
+    pub(super) fn count(&self, endpoint: Endpoint, status: StatusCode) {
         let status = status.as_u16();
         let last = STATUSES.len() - 1;
-        let place = STATUSES
+        let index = STATUSES
             .iter()
             .position(|known| *known == status)
             .unwrap_or(last);
-        let counters = self.row(call);
-        if let Some(counter) = counters.and_then(|counters| counters.get(place)) {
+        let counters = self.row(endpoint);
+        if let Some(counter) = counters.and_then(|counters| counters.get(index)) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// All counters that are not zero: call, status (`other` where it is not told apart), count.
+    /// The endpoint label, status label and value of every counter above zero.
     pub(super) fn read(&self) -> Vec<(&'static str, String, u64)> {
         let mut read = Vec::new();
-        for call in Endpoint::ALL {
-            let counters = self.row(call).into_iter().flatten();
+        for endpoint in Endpoint::ALL {
+            let counters = self.row(endpoint).into_iter().flatten();
             for (counter, status) in counters.zip(STATUSES) {
                 let count = counter.load(Ordering::Relaxed);
                 let status = if status == 0 {
@@ -185,15 +187,16 @@ impl RequestTally {
                     status.to_string()
                 };
                 if count > 0 {
-                    read.push((call.as_str(), status, count));
+                    read.push((endpoint.label(), status, count));
                 }
             }
         }
         read
     }
 
-    fn row(&self, call: Endpoint) -> Option<&[AtomicU64; STATUSES.len()]> {
+    fn row(&self, endpoint: Endpoint) -> Option<&[AtomicU64; STATUSES.len()]> {
         let mut rows = self.0.iter().zip(Endpoint::ALL);
-        rows.find(|(_, known)| *known == call).map(|(row, _)| row)
+        rows.find(|(_, known)| *known == endpoint)
+            .map(|(row, _)| row)
     }
 }

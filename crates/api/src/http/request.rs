@@ -1,6 +1,7 @@
-//! The body of a request: bounded in bytes and in time.
+//! Reads a request: its body, within bounds on size and time, and the headers that affect a check.
+//! The submodules parse the JSON.
 //!
-//! A body that came in one piece is not copied, and one that is there already costs no timer.
+//! A body that arrives in one chunk is not copied, and one that has already arrived needs no timer.
 
 pub(super) mod adjust;
 mod attributes;
@@ -21,20 +22,20 @@ use tollgate_limit::TraceContext;
 use super::{HttpConfig, MAX_BODY, response::problem::Problem};
 use crate::fault::Fault;
 
-/// The most bytes of a body above the bound that are read before it is refused: a client that writes
-/// all before it reads would see a reset instead of the answer.
+/// An oversized body is read up to this many bytes before it is rejected. Otherwise a client that
+/// writes everything before it reads would see a reset instead of the response.
 pub(super) const MAX_DRAINED: usize = 4 * MAX_BODY;
 
-/// A body that was not taken. The client's fault.
+/// A request body that could not be read.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(super) enum BodyError {
     /// Above [`MAX_BODY`].
     #[error("the request body exceeds 1 MiB")]
     TooLarge,
-    /// It did not come in time.
+    /// It did not arrive in time.
     #[error("timed out reading the request body")]
     TooSlow,
-    /// The connection failed, or what came is no HTTP.
+    /// The connection failed, or the framing is invalid.
     #[error("the request body is incomplete")]
     Broken,
 }
@@ -50,70 +51,66 @@ impl From<BodyError> for Problem {
     }
 }
 
-/// A value of `wait` that is neither `true` nor `false`. The client's fault.
+/// The query parameter `wait` is neither `true` nor `false`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct NoTruth;
+pub(super) struct InvalidWait;
 
-impl From<NoTruth> for Problem {
-    fn from(_: NoTruth) -> Self {
+impl From<InvalidWait> for Problem {
+    fn from(_: InvalidWait) -> Self {
         Fault::new("wait", "invalid boolean", "`true` or `false`").into()
     }
 }
 
-/// What a query says of `wait`; the last counts, as do no other parameters.
-fn waits(query: &str) -> Result<bool, NoTruth> {
+/// Parses `wait` from a query. The last occurrence wins, and other parameters are ignored.
+fn parse_wait(query: &str) -> Result<bool, InvalidWait> {
     let mut waits = Ok(false);
     for pair in query.split('&') {
         waits = match pair.strip_prefix("wait=") {
             Some("true") => Ok(true),
             Some("false") => Ok(false),
-            Some(_) => Err(NoTruth),
+            Some(_) => Err(InvalidWait),
             None => continue,
         };
     }
     waits
 }
 
-/// A body that was posted, and what its head says of it.
+/// A request body that has not been read yet, with the options from the request's head.
 #[derive(Debug)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "each comes from a different header"
 )]
-pub(super) struct Posted<B> {
+pub(super) struct IncomingBody<B> {
     body: B,
-    /// Whether it may be read as JSON: it says so, or says nothing.
+    /// Whether the headers allow parsing it as JSON.
     pub(super) is_json: bool,
-    /// Whether the answer is to be held back for as long as the request should be; the fault of a query
-    /// that does not say.
-    pub(super) waits: Result<bool, NoTruth>,
-    /// The recorded trace that the request is part of.
+    /// Whether to delay the response by the decision's delay: `?wait=true`.
+    pub(super) waits: Result<bool, InvalidWait>,
+    /// The request's trace context, if it is sampled.
     pub(super) trace: Option<TraceContext>,
     /// Whether the client sent `Prefer: return=minimal`.
     pub(super) is_minimal: bool,
-    /// Whether it was announced to be too large to be read at all.
+    /// Whether the announced length is rejected without reading the body.
     is_too_large: bool,
 }
 
-impl<B: Body<Data = Bytes>> Posted<B> {
+impl<B: Body<Data = Bytes>> IncomingBody<B> {
     pub(super) fn new(request: Request<B>) -> Self {
         let (head, body) = request.into_parts();
         let claimed = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        let asks_first = || head.headers.contains_key(header::EXPECT);
+        let expects_continue = || head.headers.contains_key(header::EXPECT);
         Self {
             is_json: is_json(&head.headers),
             is_minimal: prefers_minimal(&head.headers),
             trace: trace_of(&head.headers),
-            waits: head.uri.query().map_or(Ok(false), waits),
-            is_too_large: claimed > MAX_DRAINED || (claimed > MAX_BODY && asks_first()),
+            waits: head.uri.query().map_or(Ok(false), parse_wait),
+            is_too_large: claimed > MAX_DRAINED || (claimed > MAX_BODY && expects_continue()),
             body,
         }
     }
 
-    /// Reads the whole body.
-    ///
-    /// # Errors
-    /// [`BodyError`]: the client's fault.
+    /// Reads the whole body within `limit`.
     pub(super) async fn collect(self, limit: Duration) -> Result<Bytes, BodyError> {
         if self.is_too_large {
             return Err(BodyError::TooLarge);
@@ -128,8 +125,8 @@ impl<B: Body<Data = Bytes>> Posted<B> {
     }
 }
 
-/// Reads a body to its end and drops it, so that the connection can go on. What is wrong with it does not
-/// matter: of one that is too large or too slow the rest is left, and the connection ends.
+/// Reads and drops a body, so that the connection can be reused. Errors are ignored: the rest of an
+/// oversized or slow body stays unread, which ends the connection.
 pub(super) async fn discard<B: Body<Data = Bytes>>(body: B, limit: Duration) {
     if body.is_end_stream() {
         return;
@@ -144,12 +141,12 @@ pub(super) async fn discard<B: Body<Data = Bytes>>(body: B, limit: Duration) {
             }
         }
     };
-    // It makes no difference whether it came to its end.
     drop(tokio::time::timeout(limit, discarding).await);
 }
 
-/// Where nothing is said it is taken for JSON, but not from a browser: a page of another site can send that without
-/// asking first, and must not lift a limit. Browsers name the page's origin with every POST.
+/// A body without `Content-Type` counts as JSON unless it comes from a browser, which sends
+/// `Origin` with every POST. A page of another site can send such a body without a preflight
+/// request, and must not be able to lift a limit.
 fn is_json(headers: &HeaderMap) -> bool {
     let Some(media) = headers.get(header::CONTENT_TYPE) else {
         return !headers.contains_key(header::ORIGIN);
@@ -186,7 +183,7 @@ async fn read<B: Body<Data = Bytes>>(body: B) -> Result<Bytes, BodyError> {
     let mut first = Bytes::new();
     let mut more = BytesMut::new();
     let mut length: usize = 0;
-    // Its end is asked first: to wait for a frame that will not come costs as much as one that does.
+    // Test for the end first: polling for a frame costs the same whether or not one follows.
     while !body.is_end_stream()
         && let Some(frame) = body.frame().await
     {
@@ -217,14 +214,14 @@ async fn read<B: Body<Data = Bytes>>(body: B) -> Result<Bytes, BodyError> {
     }
 }
 
-/// The whole of a body that is JSON by what its head says.
+/// Reads a body that must be non-empty and have a JSON media type. `example` describes a valid body.
 pub(super) async fn json_body<B: Body<Data = Bytes>>(
     config: &HttpConfig,
-    posted: Posted<B>,
+    incoming: IncomingBody<B>,
     example: &'static str,
 ) -> Result<Bytes, Problem> {
-    let is_json = posted.is_json;
-    let body = posted.collect(config.body_timeout).await?;
+    let is_json = incoming.is_json;
+    let body = incoming.collect(config.body_timeout).await?;
     if !is_json {
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, SEND_JSON));
     }
@@ -234,34 +231,33 @@ pub(super) async fn json_body<B: Body<Data = Bytes>>(
     Ok(body)
 }
 
-/// What is said of a body that is no JSON after all.
+/// The problem for a body that is not valid JSON.
 pub(super) fn not_json(body: &[u8], error: &serde_json::Error, example: &'static str) -> Problem {
-    let wrong = match std::str::from_utf8(body) {
+    let problem = match std::str::from_utf8(body) {
         Ok(_) => format!("not JSON: {error}"),
         Err(error) => format!("not UTF-8 at byte {}", error.valid_up_to()),
     };
-    Fault::new("body", wrong, example).into()
+    Fault::new("body", problem, example).into()
 }
 
 const SEND_JSON: &str = "send the body as `Content-Type: application/json`";
 
-static HEADER: HeaderName = HeaderName::from_static("traceparent");
+static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// Version, trace, parent and flags, with a dash between each.
-const LENGTH: usize = 2 + 1 + 32 + 1 + 16 + 1 + 2;
-/// The flag of those that are recorded.
-const SAMPLED: u8 = 1;
+/// The length of version, trace id, parent id and flags, with a dash between each.
+const TRACEPARENT_LENGTH: usize = 2 + 1 + 32 + 1 + 16 + 1 + 2;
+const SAMPLED_FLAG: u8 = 1;
 
-/// The trace that a request is part of; `None` without one, if it is not recorded, or if the header is broken: then
-/// a request is to be taken as if it had none.
+/// Parses `traceparent` (W3C Trace Context, level 1). Returns `None` if the header is absent or
+/// invalid, or the trace is not sampled.
 pub(super) fn trace_of(headers: &HeaderMap) -> Option<TraceContext> {
-    let text = headers.get(&HEADER)?.to_str().ok()?;
-    let known = text.get(..LENGTH)?;
-    // Later versions may have more behind another dash, version 0 may not.
-    let is_whole =
-        text.len() == LENGTH || (!text.starts_with("00") && text[LENGTH..].starts_with('-'));
+    let text = headers.get(&TRACEPARENT)?.to_str().ok()?;
+    let known = text.get(..TRACEPARENT_LENGTH)?;
+    // Versions after 0 may append fields after another dash.
+    let has_valid_length = text.len() == TRACEPARENT_LENGTH
+        || (!text.starts_with("00") && text[TRACEPARENT_LENGTH..].starts_with('-'));
     let is_lower = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-');
-    if !is_whole || !known.bytes().all(is_lower) {
+    if !has_valid_length || !known.bytes().all(is_lower) {
         return None;
     }
     let mut parts = known.split('-');
@@ -271,9 +267,9 @@ pub(super) fn trace_of(headers: &HeaderMap) -> Option<TraceContext> {
     let span = u64::from_str_radix(next(16)?, 16).ok()?;
     let span = NonZeroU64::new(span)?;
     let flags = u8::from_str_radix(next(2)?, 16).ok()?;
-    let is_recorded = version != "ff" && trace != 0 && flags & SAMPLED != 0;
+    let is_sampled = version != "ff" && trace != 0 && flags & SAMPLED_FLAG != 0;
     let trace = trace.to_be_bytes();
-    is_recorded.then_some(TraceContext { trace, span })
+    is_sampled.then_some(TraceContext { trace, span })
 }
 
 #[cfg(test)]
@@ -286,7 +282,7 @@ mod tests {
     use super::trace_of;
 
     #[test]
-    fn just_whole_headers_of_recorded_traces_count() {
+    fn only_valid_headers_of_sampled_traces_are_used() {
         let of = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("traceparent", HeaderValue::from_str(text).unwrap());

@@ -1,7 +1,4 @@
-//! The body of an answer: whole in memory, handed out in pieces.
-//!
-//! A connection copies what it is handed into its one write buffer, so that head and body leave
-//! together. The bound of a piece is the bound of what a large answer makes that buffer grow by.
+//! The in-memory response body, and helpers that build responses.
 
 pub(super) mod decision;
 pub(super) mod problem;
@@ -18,28 +15,29 @@ use http::{HeaderValue, Response, StatusCode, header};
 use hyper::body::{Frame, SizeHint};
 use serde::Serialize;
 
-/// The media type of answers.
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-/// The most bytes of one piece.
-pub(super) const MAX_PIECE: usize = 1 << 14;
+/// The largest chunk that a body yields. hyper copies each chunk into the connection's write
+/// buffer, so that head and body leave together. This bounds how far a large response grows that
+/// buffer.
+pub(super) const MAX_CHUNK: usize = 1 << 14;
 
-/// A body that is whole in memory.
+/// A response body that is complete in memory.
 #[derive(Debug, Default)]
-pub(super) struct Whole(Bytes);
+pub(super) struct ResponseBody(Bytes);
 
-impl Whole {
+impl ResponseBody {
     pub(super) const fn new(body: Bytes) -> Self {
         Self(body)
     }
 
-    /// What is left of it.
+    /// The bytes that have not been yielded yet.
     pub(super) fn into_bytes(self) -> Bytes {
         self.0
     }
 }
 
-impl hyper::body::Body for Whole {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -48,12 +46,12 @@ impl hyper::body::Body for Whole {
         _context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let rest = &mut self.0;
-        let piece = match rest.len() {
+        let chunk = match rest.len() {
             0 => return Poll::Ready(None),
-            1..=MAX_PIECE => std::mem::take(rest),
-            _ => rest.split_to(MAX_PIECE),
+            1..=MAX_CHUNK => std::mem::take(rest),
+            _ => rest.split_to(MAX_CHUNK),
         };
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -87,7 +85,7 @@ pub(super) fn to_json<T: Serialize>(value: &T) -> Vec<u8> {
     body
 }
 
-/// Appends a number.
+/// Appends a decimal number.
 #[inline]
 pub(super) fn number(out: &mut BytesMut, number: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
@@ -100,8 +98,8 @@ pub(super) fn text(out: &mut BytesMut, text: &str) {
 }
 
 #[inline]
-fn truth(out: &mut BytesMut, truth: bool) {
-    text(out, if truth { "true" } else { "false" });
+fn boolean(out: &mut BytesMut, boolean: bool) {
+    text(out, if boolean { "true" } else { "false" });
 }
 
 #[cfg(test)]
@@ -110,31 +108,28 @@ mod tests {
     use http_body_util::BodyExt as _;
     use hyper::body::Body as _;
 
-    use super::{MAX_PIECE, Whole};
+    use super::{MAX_CHUNK, ResponseBody};
 
     #[tokio::test]
-    async fn pieces_are_bounded() {
+    async fn chunks_are_bounded() {
         let sizes: [(usize, &[usize]); 4] = [
             (0, &[]),
             (5, &[5]),
-            (MAX_PIECE, &[MAX_PIECE]),
-            (2 * MAX_PIECE + 1, &[MAX_PIECE, MAX_PIECE, 1]),
+            (MAX_CHUNK, &[MAX_CHUNK]),
+            (2 * MAX_CHUNK + 1, &[MAX_CHUNK, MAX_CHUNK, 1]),
         ];
-        for (length, right) in sizes {
-            let mut whole = Whole::new(Bytes::from(vec![7; length]));
-            let (mut pieces, mut left) = (Vec::new(), length);
-            assert_eq!(whole.is_end_stream(), length == 0);
-            while let Some(frame) = whole.frame().await {
-                let piece = frame.unwrap().into_data().unwrap().len();
-                left -= piece;
-                pieces.push(piece);
-                let hint = whole.size_hint().exact();
-                assert_eq!(
-                    (hint, whole.is_end_stream()),
-                    (Some(left as u64), left == 0)
-                );
+        for (length, expected) in sizes {
+            let mut body = ResponseBody::new(Bytes::from(vec![7; length]));
+            let (mut chunks, mut left) = (Vec::new(), length);
+            assert_eq!(body.is_end_stream(), length == 0);
+            while let Some(frame) = body.frame().await {
+                let chunk = frame.unwrap().into_data().unwrap().len();
+                left -= chunk;
+                chunks.push(chunk);
+                let hint = body.size_hint().exact();
+                assert_eq!((hint, body.is_end_stream()), (Some(left as u64), left == 0));
             }
-            assert_eq!(pieces, right);
+            assert_eq!(chunks, expected);
         }
     }
 }

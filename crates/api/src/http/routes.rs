@@ -1,4 +1,4 @@
-//! The router.
+//! The router, which maps paths and methods to the handlers in the submodules.
 
 mod adjust;
 mod admin;
@@ -17,7 +17,6 @@ use axum::{
 };
 use http::StatusCode;
 
-use self::check::{check_call, checks_call};
 use super::{
     Shared,
     endpoint::Endpoint,
@@ -25,11 +24,12 @@ use super::{
 };
 use crate::{limiter::Checker, operator::Operator};
 
-/// All calls, `POST /v1/check` too, so that its path is known for what it is with another method.
+/// Routes every endpoint except forward-auth. `POST /v1/check` normally bypasses the router, but is
+/// listed so that other methods get 405 instead of 404.
 pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Router {
     Router::new()
-        .route(Endpoint::Check.path(), post(check_call::<C, O>))
-        .route(Endpoint::Checks.path(), post(checks_call::<C, O>))
+        .route(Endpoint::Check.path(), post(check::check::<C, O>))
+        .route(Endpoint::Checks.path(), post(check::checks::<C, O>))
         .route(Endpoint::Reserve.path(), post(adjust::reserve::<C, O>))
         .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
         .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))
@@ -65,7 +65,6 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .with_state(Arc::clone(shared))
 }
 
-/// A path that is none.
 async fn not_found() -> Response {
     let problem = Problem::new(
         StatusCode::NOT_FOUND,
@@ -74,7 +73,7 @@ async fn not_found() -> Response {
     std::future::ready(boxed(problem.into_response())).await
 }
 
-/// A path with another method; the router adds `Allow`.
+/// The router adds the `Allow` header.
 async fn method_not_allowed() -> Response {
     let detail = "method not allowed; the `Allow` header lists the supported methods";
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail);

@@ -1,4 +1,5 @@
-//! HTTP as a [`FrontEnd`].
+//! Connects the HTTP API to its transports: byte streams through [`FrontEnd`], and servers that do
+//! their own framing, such as HTTP/3, through [`Multiplexed`].
 
 use std::{
     io,
@@ -17,10 +18,10 @@ use tokio::{
 
 use super::{
     Http, HttpConfig,
-    connection::{self, budget::Room},
+    connection::{self, budget::ResponseBudget},
     endpoint::Endpoint,
     request::BodyError,
-    response::{Whole, problem::Problem},
+    response::{ResponseBody, problem::Problem},
 };
 use crate::{
     front_end::{self, ByteStream, FrontEnd, Origin, Stage, Tcp},
@@ -36,11 +37,11 @@ pub enum ServeError {
     NoAddress(#[source] io::Error),
 }
 
-/// Serves a listener until `shutdown` is ready, then lets the requests in flight end. May be called for
-/// several listeners and from several runtimes at once; the bounds of the config hold for all together.
+/// Serves a listener until `shutdown` completes, then drains its connections. May run for several
+/// listeners and runtimes at once; the configured limits apply to all of them together.
 ///
 /// # Errors
-/// [`ServeError`]: the listener is unusable.
+/// [`ServeError`] if the listener is unusable.
 pub async fn serve<C: Checker, O: Operator>(
     listener: TcpListener,
     http: Arc<Http<C, O>>,
@@ -78,12 +79,12 @@ impl<C: Checker, O: Operator> FrontEnd for Http<C, O> {
     }
 }
 
-/// Answers the concurrent requests of one connection.
+/// Handles the concurrent requests of one connection, for a server that does its own framing.
 #[derive(Debug)]
 pub struct Multiplexed<C, O> {
     http: Arc<Http<C, O>>,
     origin: Origin,
-    room: Room,
+    budget: ResponseBudget,
 }
 
 impl<C: Checker, O: Operator> Multiplexed<C, O> {
@@ -93,7 +94,7 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
         Self {
             http,
             origin,
-            room: Room::new(),
+            budget: ResponseBudget::new(),
         }
     }
 
@@ -111,12 +112,12 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
         let mut response = match body {
             Ok(body) => {
                 let request = Request::from_parts(head, Full::new(body));
-                let room = self.room.reserve(&request).await;
+                let reservation = self.budget.reserve(&request).await;
                 let response = self.http.handle(self.origin, request).await;
                 response.map(|body| {
                     Bytes::from_owner(Unsent {
                         body: body.into_bytes(),
-                        _room: room,
+                        _reservation: reservation,
                     })
                 })
             }
@@ -133,7 +134,7 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
                     head.version,
                     response.status(),
                 );
-                response.map(Whole::into_bytes)
+                response.map(ResponseBody::into_bytes)
             }
         };
         self.add_framing_headers(&mut response);
@@ -163,7 +164,7 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
 /// A response body that holds its share of the connection's buffer budget until it is dropped.
 struct Unsent {
     body: Bytes,
-    _room: Option<OwnedSemaphorePermit>,
+    _reservation: Option<OwnedSemaphorePermit>,
 }
 
 impl AsRef<[u8]> for Unsent {

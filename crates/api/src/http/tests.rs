@@ -1,4 +1,4 @@
-//! The HTTP interface against fakes: without sockets where bytes do not matter, else over loopback.
+//! Tests of the HTTP API against fakes. They use loopback sockets only where the bytes on the wire matter.
 
 mod adjust;
 mod admin;
@@ -43,7 +43,7 @@ pub(crate) struct Tester {
     operator: Arc<FakeOperator>,
 }
 
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     pub(crate) status: StatusCode,
     headers: http::HeaderMap,
     pub(crate) text: String,
@@ -64,37 +64,41 @@ impl Tester {
         }
     }
 
-    pub(crate) async fn send(&self, request: Request<Full<Bytes>>) -> Answer {
+    pub(crate) async fn send(&self, request: Request<Full<Bytes>>) -> TestResponse {
         self.send_from(Reach::Loopback, request).await
     }
 
-    async fn send_from(&self, reach: Reach, request: Request<Full<Bytes>>) -> Answer {
+    async fn send_from(&self, reach: Reach, request: Request<Full<Bytes>>) -> TestResponse {
         let peer = Some(Ipv4Addr::LOCALHOST.into());
         self.send_by(Origin::new(reach, peer), request).await
     }
 
-    pub(crate) async fn send_by(&self, origin: Origin, request: Request<Full<Bytes>>) -> Answer {
+    pub(crate) async fn send_by(
+        &self,
+        origin: Origin,
+        request: Request<Full<Bytes>>,
+    ) -> TestResponse {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let response: Response<_> = self.http.handle(origin, request).await;
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        conformance::to_the_document(&method, &path, &parts, &body);
-        Answer {
+        conformance::assert_documented(&method, &path, &parts, &body);
+        TestResponse {
             status: parts.status,
             headers: parts.headers,
             text: String::from_utf8(body.to_vec()).unwrap(),
         }
     }
 
-    pub(crate) async fn post(&self, path: &str, body: impl Into<Bytes>) -> Answer {
+    pub(crate) async fn post(&self, path: &str, body: impl Into<Bytes>) -> TestResponse {
         self.send_json(Method::POST, path, body.into()).await
     }
 
-    pub(crate) async fn put(&self, path: &str, body: impl Into<Bytes>) -> Answer {
+    pub(crate) async fn put(&self, path: &str, body: impl Into<Bytes>) -> TestResponse {
         self.send_json(Method::PUT, path, body.into()).await
     }
 
-    async fn send_json(&self, method: Method, path: &str, body: Bytes) -> Answer {
+    async fn send_json(&self, method: Method, path: &str, body: Bytes) -> TestResponse {
         let request = Request::builder()
             .method(method)
             .uri(path)
@@ -105,11 +109,11 @@ impl Tester {
         self.send(request).await
     }
 
-    pub(crate) async fn check(&self, body: &str) -> Answer {
+    pub(crate) async fn check(&self, body: &str) -> TestResponse {
         self.post("/v1/check", body.to_owned()).await
     }
 
-    /// What an id holds; panics if it is no receipt.
+    /// Opens the receipt in an id. Panics if it is invalid.
     fn open(&self, id: &Value) -> Receipt {
         let id = id.as_str().unwrap();
         let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -117,7 +121,7 @@ impl Tester {
         receipt::open(id, self.checker.receipt_key()).unwrap()
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
+    pub(crate) async fn get(&self, path: &str) -> TestResponse {
         let request = Request::builder()
             .uri(path)
             .header(header::HOST, "localhost:7600");
@@ -125,13 +129,13 @@ impl Tester {
     }
 }
 
-impl Answer {
+impl TestResponse {
     /// The body without the id, which must be a receipt.
     fn without_id(&self, tester: &Tester) -> Value {
-        let mut said = self.json();
-        let id = said.as_object_mut().unwrap().remove("id").unwrap();
+        let mut json = self.json();
+        let id = json.as_object_mut().unwrap().remove("id").unwrap();
         tester.open(&id);
-        said
+        json
     }
 
     pub(crate) fn json(&self) -> Value {
@@ -141,7 +145,7 @@ impl Answer {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         assert!(
             self.headers.get_all(name).iter().count() <= 1,
-            "{name} stands once"
+            "{name} appears at most once"
         );
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }

@@ -1,8 +1,7 @@
-//! Answers that are held back for as long as the request should be: `?wait=true`.
+//! `?wait=true`: delays the response to an admitted check by the delay of its `leaky-bucket` limits.
 //!
-//! Only a `leaky-bucket` tells a delay. Invariants: at most [`MAX_WAITERS`] answers are held at once, none
-//! longer than the bound of the config, nor beyond the server's end; who is not held, or not to the end, is told
-//! the rest.
+//! Invariants: at most [`MAX_WAITERS`] responses are delayed at once, and none beyond `max_wait` or
+//! shutdown. A response that is not delayed in full reports the remaining delay.
 
 #[cfg(test)]
 mod tests;
@@ -12,38 +11,38 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tollgate_limit::{Decision, Nanos};
 
-/// The most answers that are held back at once; what comes on top is answered at once, with its delay.
+/// The most responses that are delayed at once. Further ones are sent immediately and report their delay.
 const MAX_WAITERS: usize = 10_000;
 
-/// The answers that are held back.
+/// The responses that are being delayed.
 #[derive(Debug)]
-pub(super) struct Waiting {
-    places: Semaphore,
+pub(super) struct Waiters {
+    permits: Semaphore,
     ended: Notify,
 }
 
-impl Default for Waiting {
+impl Default for Waiters {
     fn default() -> Self {
         Self::at_most(MAX_WAITERS)
     }
 }
 
-impl Waiting {
+impl Waiters {
     const fn at_most(waiters: usize) -> Self {
         Self {
-            places: Semaphore::const_new(waiters),
+            permits: Semaphore::const_new(waiters),
             ended: Notify::const_new(),
         }
     }
 
-    /// Answers all that are held, at once, and holds no more.
+    /// Releases all delayed responses, and delays no more.
     pub(super) fn end(&self) {
-        self.places.close();
+        self.permits.close();
         self.ended.notify_waiters();
     }
 
-    /// Holds an admitted check back for its delay, at most `longest`. The decision is then that of after
-    /// the wait. Dropped, it gives its place back.
+    /// Sleeps for an admitted check's delay, at most `longest`, and subtracts the time slept from
+    /// the decision's times. Cancel safe.
     pub(super) async fn hold(
         &self,
         decision: &mut Decision,
@@ -55,9 +54,9 @@ impl Waiting {
         if wait == Nanos::ZERO || !decision.is_allowed() {
             return;
         }
-        // Before the place, so that no end is missed.
+        // Subscribe before taking a permit, so that a concurrent `end` is not missed.
         let ended = self.ended.notified();
-        let Ok(_place) = self.places.try_acquire() else {
+        let Ok(_permit) = self.permits.try_acquire() else {
             return;
         };
         let since = now();

@@ -1,4 +1,4 @@
-//! Metrics of counts on their way between nodes, and of known denials.
+//! Metrics of handoff, replication, the negative cache, connectivity and persistence.
 
 use std::{fmt, time::Duration};
 
@@ -7,9 +7,9 @@ use prometheus_client::encoding::DescriptorEncoder;
 use super::Family;
 use crate::operator::{ConnectivityView, FollowerMetrics, MetricsSnapshot, PersistenceView};
 
-/// Name, help and number of one gauge of a follower.
+/// A per-follower gauge's name, help text and accessor.
 type FollowerGauge = (&'static str, &'static str, fn(&FollowerMetrics) -> u64);
-/// The gauges of each follower but for its lag.
+/// The per-follower gauges with integer values.
 const FOLLOWER_GAUGES: [FollowerGauge; 2] = [
     (
         "tollgate_replication_waiting_series",
@@ -23,19 +23,18 @@ const FOLLOWER_GAUGES: [FollowerGauge; 2] = [
     ),
 ];
 
-/// Encodes them.
 pub(super) fn encode_replication(
     node: &MetricsSnapshot,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> Result<(), fmt::Error> {
-    encode_motion(node, encoder)?;
+    encode_transfers(node, encoder)?;
     encode_followers(node, encoder)?;
     let name = "tollgate_known_denials_keys";
     let help = "Keys in the negative cache";
     Family::gauge(encoder, name, help)?.value(&[], node.known_denials)
 }
 
-fn encode_motion(
+fn encode_transfers(
     node: &MetricsSnapshot,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> Result<(), fmt::Error> {
@@ -94,7 +93,7 @@ fn encode_followers(
     let help = "Age of the oldest change not yet replicated, by peer";
     let mut lag = Family::gauge(encoder, name, help)?;
     for (peer, follower) in followers() {
-        lag.fraction(&[("peer", peer)], follower.lag_seconds)?;
+        lag.float(&[("peer", peer)], follower.lag_seconds)?;
     }
     for (name, help, gauge_of) in FOLLOWER_GAUGES {
         let mut gauge = Family::gauge(encoder, name, help)?;
@@ -116,7 +115,7 @@ pub(super) fn encode_connectivity(
     let mut gauge = Family::gauge(encoder, "tollgate_peer_round_trip_seconds", help)?;
     for (peer, path) in &view.peers {
         if let Some(round_trip) = path.round_trip {
-            gauge.fraction(&[("peer", peer.as_str())], round_trip.as_secs_f64())?;
+            gauge.float(&[("peer", peer.as_str())], round_trip.as_secs_f64())?;
         }
     }
 
@@ -131,7 +130,7 @@ pub(super) fn encode_connectivity(
     for (peer, path) in &view.peers {
         if let Some(short) = path.short_timeout {
             let labels = [("peer", peer.as_str()), ("setting", short.setting)];
-            gauge.fraction(
+            gauge.float(
                 &labels,
                 Duration::from_millis(short.needed_ms).as_secs_f64(),
             )?;
@@ -147,7 +146,7 @@ pub(super) fn encode_persistence(
     if let Some(age) = view.last_write_age {
         let help = "Time since the last successful write; grows while nothing changes";
         Family::gauge(encoder, "tollgate_persistence_last_write_age_seconds", help)?
-            .fraction(&[], age.as_secs_f64())?;
+            .float(&[], age.as_secs_f64())?;
     }
     for (name, help, value) in [
         (

@@ -1,8 +1,10 @@
-//! Metrics for all who ask at once.
+//! Coalesces concurrent scrapes of `GET /metrics`, and negotiates their format.
 //!
-//! They are gathered on a thread of its own, one text per format at a time: for thousands of limits that takes longer than a check
-//! may. Whoever asks meanwhile shares the next text, so that a thousand who ask, and may be gone again, cost as much as
-//! one. Invariant: no text is older than the request that it answers.
+//! Rendering thousands of limits takes longer than a check may wait, so it runs on a blocking
+//! thread, one rendering per format at a time. Requests that arrive meanwhile share the next
+//! rendering, so a thousand scrapes cost as much as one, even if their clients disconnect.
+//!
+//! Invariant: a request never gets a rendering that started before it arrived.
 
 use std::sync::{
     Arc,
@@ -13,49 +15,50 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use tokio::sync::Mutex;
 
-/// The texts of one node.
+/// The shared renderings of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Scrapes {
-    /// How many were begun.
-    begun: AtomicU64,
-    /// The newest text of each format, locked while the next one is gathered.
-    open_metrics: Arc<Mutex<Numbered>>,
-    prometheus: Arc<Mutex<Numbered>>,
+    /// The number of renderings started.
+    started: AtomicU64,
+    /// The latest rendering in each format. Locked while the next one is in progress.
+    open_metrics: Arc<Mutex<Rendering>>,
+    prometheus: Arc<Mutex<Rendering>>,
 }
 
-/// A text and its number, from 1.
+/// A rendered text and its sequence number, which starts at 1.
 #[derive(Debug, Default)]
-struct Numbered {
+struct Rendering {
     number: u64,
     text: Bytes,
 }
 
 impl Scrapes {
-    /// A text that `gather` began after this was called, or another's that did. `None` if it panicked.
+    /// Returns a rendering that started after this call, and runs `render` if there is none yet.
+    /// Returns `None` if `render` panics.
     pub(crate) async fn text(
         &self,
         format: Format,
-        gather: impl FnOnce() -> String + Send + 'static,
+        render: impl FnOnce() -> String + Send + 'static,
     ) -> Option<Bytes> {
-        let begun = self.begun.load(Ordering::SeqCst);
-        let newest = match format {
+        let started = self.started.load(Ordering::SeqCst);
+        let latest = match format {
             Format::OpenMetrics => &self.open_metrics,
             Format::Prometheus => &self.prometheus,
         };
-        let mut newest = Arc::clone(newest).lock_owned().await;
-        if newest.number > begun {
-            return Some(newest.text.clone());
+        let mut latest = Arc::clone(latest).lock_owned().await;
+        if latest.number > started {
+            return Some(latest.text.clone());
         }
-        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let gathering = tokio::task::spawn_blocking(move || {
-            let text = Bytes::from(gather());
-            *newest = Numbered {
+        let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
+        let rendering = tokio::task::spawn_blocking(move || {
+            let text = Bytes::from(render());
+            *latest = Rendering {
                 number,
                 text: text.clone(),
             };
             text
         });
-        gathering.await.ok()
+        rendering.await.ok()
     }
 }
 

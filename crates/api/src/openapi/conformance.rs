@@ -1,4 +1,4 @@
-//! For tests: holds each answer to what the document says of it, its status and every member.
+//! Test support: validates a response's status, media type and body against the OpenAPI document.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -8,49 +8,58 @@ use serde_json::{Value, json};
 
 use super::document;
 
-/// The document, as it is served.
-pub(super) static SAID: LazyLock<Value> = LazyLock::new(document);
+/// The document as the server serves it.
+pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
 
-/// For each schema, what holds instances to it; members that it does not name are none of it.
-static CLOSED: LazyLock<HashMap<String, Validator>> = LazyLock::new(|| {
-    let names = SAID["components"]["schemas"].as_object().unwrap().keys();
-    names.map(|name| (name.clone(), closed(name))).collect()
+/// A validator for each schema that also rejects undocumented fields.
+static STRICT_VALIDATORS: LazyLock<HashMap<String, Validator>> = LazyLock::new(|| {
+    let names = DOCUMENT["components"]["schemas"]
+        .as_object()
+        .unwrap()
+        .keys();
+    names
+        .map(|name| (name.clone(), strict_validator(name)))
+        .collect()
 });
 
-/// What is wrong with an instance by the schema of that name.
-pub(super) fn faults(name: &str, instance: &Value) -> Vec<String> {
-    let faults = CLOSED[name].iter_errors(instance);
-    faults
-        .map(|fault| format!("{}: {fault}", fault.instance_path()))
+/// Validates `instance` against the named schema and returns the errors.
+pub(super) fn violations(name: &str, instance: &Value) -> Vec<String> {
+    let violations = STRICT_VALIDATORS[name].iter_errors(instance);
+    violations
+        .map(|violation| format!("{}: {violation}", violation.instance_path()))
         .collect()
 }
 
-/// Holds an answer to the document.
-pub(crate) fn to_the_document(method: &Method, path: &str, parts: &Parts, body: &[u8]) {
+/// Panics unless the document describes this response.
+pub(crate) fn assert_documented(method: &Method, path: &str, parts: &Parts, body: &[u8]) {
     let media = parts.headers.get(header::CONTENT_TYPE);
     let media = media.map(|media| media.to_str().unwrap());
     let method = method.as_str().to_ascii_lowercase();
-    let calls = &SAID["paths"][template(path)];
-    let mut call = &calls[&method];
-    if call.is_null() && template(path) != path {
-        // Proxies pass on methods that the document has no word for.
-        call = &calls["get"];
+    let operations = &DOCUMENT["paths"][template(path)];
+    let mut operation = &operations[&method];
+    if operation.is_null() && template(path) != path {
+        // Proxies forward methods that OpenAPI cannot describe.
+        operation = &operations["get"];
     }
-    if call.is_null() || parts.status == StatusCode::METHOD_NOT_ALLOWED {
-        // No such path or method: there is nothing to say but what is wrong.
+    if operation.is_null() || parts.status == StatusCode::METHOD_NOT_ALLOWED {
+        // An unknown path or method must get a problem response.
         assert_eq!(media, Some("application/problem+json"), "{method} {path}");
-        assert_eq!(faults("Problem", &parsed(body)), [""; 0], "{method} {path}");
+        assert_eq!(
+            violations("Problem", &parsed(body)),
+            [""; 0],
+            "{method} {path}"
+        );
         return;
     }
     let status = parts.status.as_str();
     let class = format!("{}XX", &status[..1]);
-    let answers = &call["responses"];
-    let answer = answers.get(status).unwrap_or_else(|| &answers[class]);
+    let responses = &operation["responses"];
+    let response = responses.get(status).unwrap_or_else(|| &responses[class]);
     assert!(
-        !answer.is_null(),
-        "{method} {path} does not tell of {status}"
+        !response.is_null(),
+        "{method} {path} does not document {status}"
     );
-    let Some(contents) = answer["content"].as_object() else {
+    let Some(contents) = response["content"].as_object() else {
         assert_eq!(
             (media, body),
             (None, b"".as_slice()),
@@ -70,7 +79,7 @@ pub(crate) fn to_the_document(method: &Method, path: &str, parts: &Parts, body: 
     let name = schema.rsplit('/').next().unwrap();
     let instance = parsed(body);
     assert_eq!(
-        faults(name, &instance),
+        violations(name, &instance),
         [""; 0],
         "{method} {path} {status}: {instance}"
     );
@@ -80,7 +89,7 @@ fn parsed(body: &[u8]) -> Value {
     serde_json::from_slice(body).unwrap()
 }
 
-/// The path as the document writes it.
+/// The document's template for a request path.
 fn template(path: &str) -> &str {
     if path.starts_with("/v1/forward-auth/") {
         return "/v1/forward-auth/{policy}";
@@ -91,19 +100,19 @@ fn template(path: &str) -> &str {
     path
 }
 
-fn closed(name: &str) -> Validator {
-    let mut components = SAID["components"].clone();
+fn strict_validator(name: &str) -> Validator {
+    let mut components = DOCUMENT["components"].clone();
     for (other, schema) in components["schemas"].as_object_mut().unwrap() {
-        // What a part of another schema does not name, the whole may.
+        // `Counter` extends `LimitState`, so that part must allow further fields.
         let is_part = name == "Counter" && other == "LimitState";
         if !is_part && (schema.get("properties").is_some() || schema.get("allOf").is_some()) {
             schema["unevaluatedProperties"] = json!(false);
         }
     }
     let reference = format!("#/components/schemas/{name}");
-    let whole = json!({"$ref": reference, "components": components});
+    let root = json!({"$ref": reference, "components": components});
     jsonschema::draft202012::options()
         .should_validate_formats(true)
-        .build(&whole)
+        .build(&root)
         .unwrap()
 }

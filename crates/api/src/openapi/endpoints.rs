@@ -1,32 +1,32 @@
-//! All calls, as the document tells them: paths, methods, who may, what goes in and what comes out.
+//! The table of endpoints: paths, methods, authorization, parameters, bodies and error statuses.
 
 use utoipa::{ToSchema, openapi::HttpMethod};
 
 use super::{envoy::EnvoyRequest, requests, responses};
 use crate::operator::json::{ClusterBody, SwitchesBody, TrafficBody};
 
-/// A call.
-pub(super) struct Call {
-    pub(super) methods: &'static [Verb],
+/// The description of one endpoint.
+pub(super) struct Endpoint {
+    pub(super) methods: &'static [NamedMethod],
     pub(super) path: &'static str,
-    pub(super) does: &'static str,
+    pub(super) summary: &'static str,
     pub(super) needs_token: bool,
     pub(super) parameters: &'static [Parameter],
     /// The name of the body's schema.
     pub(super) body: Option<String>,
-    pub(super) answers: Answers,
-    /// What goes wrong, by status.
-    pub(super) problems: &'static [u16],
+    pub(super) response: ResponseKind,
+    /// The statuses of its error responses.
+    pub(super) error_statuses: &'static [u16],
 }
 
-/// A method, and its name.
-pub(super) type Verb = (HttpMethod, &'static str);
-const GET: &[Verb] = &[(HttpMethod::Get, "get")];
-const POST: &[Verb] = &[(HttpMethod::Post, "post")];
-const PUT: &[Verb] = &[(HttpMethod::Put, "put")];
-const DELETE: &[Verb] = &[(HttpMethod::Delete, "delete")];
-/// All that the document has a word for.
-const ANY: &[Verb] = &[
+/// An HTTP method and its lowercase name.
+pub(super) type NamedMethod = (HttpMethod, &'static str);
+const GET: &[NamedMethod] = &[(HttpMethod::Get, "get")];
+const POST: &[NamedMethod] = &[(HttpMethod::Post, "post")];
+const PUT: &[NamedMethod] = &[(HttpMethod::Put, "put")];
+const DELETE: &[NamedMethod] = &[(HttpMethod::Delete, "delete")];
+/// Every method that OpenAPI can describe.
+const ANY: &[NamedMethod] = &[
     (HttpMethod::Get, "get"),
     (HttpMethod::Post, "post"),
     (HttpMethod::Put, "put"),
@@ -41,28 +41,28 @@ const ANY: &[Verb] = &[
 pub(super) const PLAIN: &str = "text/plain";
 const HTML: &str = "text/html";
 
-/// What a call is answered with when nothing is wrong with it.
-pub(super) enum Answers {
+/// The kind of response to a valid request.
+pub(super) enum ResponseKind {
     /// A decision.
     Decision,
     /// A decision for a proxy.
     Proxy,
     /// A response of Envoy's rate limit service.
     Envoy,
-    /// JSON of the schema of this name.
+    /// JSON that follows the named schema.
     Json(String),
     /// Text of one of these media types.
     Text(&'static [&'static str]),
     /// Any JSON object.
     Object,
     /// No body.
-    Nothing,
+    NoContent,
 }
 
-/// A parameter of a call.
+/// A query, path or header parameter.
 #[derive(Clone, Copy)]
 pub(super) enum Parameter {
-    /// Of a check: whether the answer is held back.
+    /// Whether to delay the response by the decision's delay.
     Wait,
     /// The header that asks for a response without a body.
     Prefer,
@@ -84,20 +84,19 @@ pub(super) enum Parameter {
 
 /// The media type of metrics.
 const OPEN_METRICS: &str = "application/openmetrics-text";
-/// What is wrong with a check, by status.
-const CHECKING: [u16; 6] = [400, 403, 404, 408, 413, 415];
-/// The same, where the token is needed.
-const RESERVING: [u16; 7] = [400, 401, 403, 404, 408, 413, 415];
+/// The error statuses of a check.
+const CHECK_ERRORS: [u16; 6] = [400, 403, 404, 408, 413, 415];
+/// The error statuses of a check that requires the token.
+const GUARDED_CHECK_ERRORS: [u16; 7] = [400, 401, 403, 404, 408, 413, 415];
 
-/// All calls.
-pub(super) fn all() -> Vec<Call> {
+pub(super) fn all() -> Vec<Endpoint> {
     [
-        deciding(),
-        acting(),
+        decisions(),
+        adjustments(),
         counters(),
         switches(),
         members(),
-        watching(),
+        monitoring(),
         envoy(),
     ]
     .into_iter()
@@ -105,93 +104,92 @@ pub(super) fn all() -> Vec<Call> {
     .collect()
 }
 
-fn deciding() -> Vec<Call> {
+fn decisions() -> Vec<Endpoint> {
     let reserve = "Charges an estimated cost, to be settled later.";
     let acquire = "Decides a check and acquires concurrency permits.";
     let proxy = "Decides a request on behalf of a reverse proxy. If a path follows the policy, that path \
                  and the query belong to the proxied request and the status parameters are ignored.";
     vec![
-        Call {
+        Endpoint {
             needs_token: false,
             parameters: &[Parameter::Wait, Parameter::Prefer],
-            ..decision("/v1/check", &CHECKING, "Decides one check.")
+            ..decision("/v1/check", &CHECK_ERRORS, "Decides one check.")
         },
-        Call {
+        Endpoint {
             needs_token: false,
-            problems: &[400, 408, 413, 415],
+            error_statuses: &[400, 408, 413, 415],
             ..post::<requests::Checks>(
                 "/v1/checks",
-                Answers::Json(name::<responses::Decisions>()),
+                ResponseKind::Json(name::<responses::Decisions>()),
                 "Decides up to 1000 independent checks.",
             )
         },
-        Call {
+        Endpoint {
             methods: ANY,
             parameters: &[
                 Parameter::PolicyInPath,
                 Parameter::DenyStatus,
                 Parameter::UndecidedStatus,
             ],
-            ..get("/v1/forward-auth/{policy}", Answers::Proxy, proxy)
+            ..get("/v1/forward-auth/{policy}", ResponseKind::Proxy, proxy)
         },
-        decision("/v1/reserve", &RESERVING, reserve),
-        decision("/v1/acquire", &RESERVING, acquire),
+        decision("/v1/reserve", &GUARDED_CHECK_ERRORS, reserve),
+        decision("/v1/acquire", &GUARDED_CHECK_ERRORS, acquire),
     ]
 }
 
-/// What is done with what a check charged.
-fn acting() -> Vec<Call> {
+fn adjustments() -> Vec<Endpoint> {
     let settle = "Replaces a reservation's estimate with the actual cost.";
     let refund = "Refunds a check by its id, or refunds a cost to the matching limits.";
     let report = "Reports success or failure to limits that count failures.";
     let release = "Releases concurrency permits. Idempotent.";
-    let amended = || Answers::Json(name::<responses::Amended>());
-    let mut calls = vec![
+    let amended = || ResponseKind::Json(name::<responses::Amended>());
+    let mut endpoints = vec![
         post::<requests::Settle>("/v1/settle", amended(), settle),
         post::<requests::Refund>("/v1/refund", amended(), refund),
         post::<requests::Report>("/v1/report", amended(), report),
         post::<requests::Release>("/v1/release", amended(), release),
     ];
-    for call in &mut calls {
-        call.problems = &[400, 401, 403, 404, 408, 409, 413, 415, 503];
+    for endpoint in &mut endpoints {
+        endpoint.error_statuses = &[400, 401, 403, 404, 408, 409, 413, 415, 503];
     }
-    calls
+    endpoints
 }
 
-fn counters() -> Vec<Call> {
-    let mut calls = vec![
+fn counters() -> Vec<Endpoint> {
+    let mut endpoints = vec![
         get(
             "/v1/keys",
-            Answers::Json(name::<responses::Counter>()),
+            ResponseKind::Json(name::<responses::Counter>()),
             "Returns the state of one counter.",
         ),
-        Call {
+        Endpoint {
             methods: DELETE,
             ..get(
                 "/v1/keys",
-                Answers::Nothing,
+                ResponseKind::NoContent,
                 "Resets one counter and lifts its ban.",
             )
         },
     ];
-    for call in &mut calls {
-        call.needs_token = true;
-        call.parameters = &[
+    for endpoint in &mut endpoints {
+        endpoint.needs_token = true;
+        endpoint.parameters = &[
             Parameter::Policy,
             Parameter::Limit,
             Parameter::Attributes,
             Parameter::Domain,
         ];
-        call.problems = &[400, 401, 404, 503];
+        endpoint.error_statuses = &[400, 401, 404, 503];
     }
-    calls
+    endpoints
 }
 
-fn switches() -> Vec<Call> {
-    let switch = |path, does| Call {
+fn switches() -> Vec<Endpoint> {
+    let switch = |path, summary| Endpoint {
         methods: PUT,
-        problems: &[400, 401, 408, 413, 415],
-        ..post::<requests::Switch>(path, Answers::Json(name::<SwitchesBody>()), does)
+        error_statuses: &[400, 401, 408, 413, 415],
+        ..post::<requests::Switch>(path, ResponseKind::Json(name::<SwitchesBody>()), summary)
     };
     let kill = "Sets the kill switch: all nodes admit every check without counting it.";
     let shadow = "Sets the shadow switch: all nodes count checks but refuse none.";
@@ -201,102 +199,110 @@ fn switches() -> Vec<Call> {
     ]
 }
 
-fn members() -> Vec<Call> {
+fn members() -> Vec<Endpoint> {
     let forget = "Stops counting a node that is gone for good as a voter, on every member.";
-    vec![Call {
+    vec![Endpoint {
         methods: DELETE,
         needs_token: true,
         parameters: &[Parameter::NodeInPath],
-        problems: &[401, 404, 409],
-        ..get("/v1/members/{id}", Answers::Nothing, forget)
+        error_statuses: &[401, 404, 409],
+        ..get("/v1/members/{id}", ResponseKind::NoContent, forget)
     }]
 }
 
-fn watching() -> Vec<Call> {
+fn monitoring() -> Vec<Endpoint> {
     let metrics = "Returns metrics as OpenMetrics, or as Prometheus text if `Accept` prefers it.";
     vec![
-        Call {
+        Endpoint {
             needs_token: true,
-            problems: &[401],
+            error_statuses: &[401],
             ..get(
                 "/v1/cluster",
-                Answers::Json(name::<ClusterBody<'_>>()),
+                ResponseKind::Json(name::<ClusterBody<'_>>()),
                 "Returns cluster membership and placement.",
             )
         },
-        Call {
+        Endpoint {
             needs_token: true,
-            problems: &[401],
+            error_statuses: &[401],
             ..get(
                 "/v1/traffic",
-                Answers::Json(name::<TrafficBody<'_>>()),
+                ResponseKind::Json(name::<TrafficBody<'_>>()),
                 "Returns this node's traffic by limit, and its busiest keys.",
             )
         },
-        get("/livez", Answers::Text(&[PLAIN]), "Liveness probe."),
-        Call {
-            problems: &[503],
+        get("/livez", ResponseKind::Text(&[PLAIN]), "Liveness probe."),
+        Endpoint {
+            error_statuses: &[503],
             ..get(
                 "/readyz",
-                Answers::Text(&[PLAIN]),
+                ResponseKind::Text(&[PLAIN]),
                 "Readiness probe: 503 while the node is joining or leaving.",
             )
         },
-        get("/metrics", Answers::Text(&[OPEN_METRICS, PLAIN]), metrics),
-        get("/openapi.json", Answers::Object, "This document."),
-        get("/", Answers::Text(&[HTML]), "The live status page."),
+        get(
+            "/metrics",
+            ResponseKind::Text(&[OPEN_METRICS, PLAIN]),
+            metrics,
+        ),
+        get("/openapi.json", ResponseKind::Object, "This document."),
+        get("/", ResponseKind::Text(&[HTML]), "The live status page."),
     ]
 }
 
 /// The HTTP endpoints of envoyproxy/ratelimit.
-fn envoy() -> Vec<Call> {
+fn envoy() -> Vec<Endpoint> {
     let json = "Envoy's `ShouldRateLimit` as proto3 JSON.";
     let health = "Readiness probe of envoyproxy/ratelimit: `OK`, or status 500.";
     vec![
-        Call {
+        Endpoint {
             needs_token: false,
-            problems: &CHECKING,
-            ..post::<EnvoyRequest>("/json", Answers::Envoy, json)
+            error_statuses: &CHECK_ERRORS,
+            ..post::<EnvoyRequest>("/json", ResponseKind::Envoy, json)
         },
-        Call {
-            problems: &[500],
-            ..get("/healthcheck", Answers::Text(&[PLAIN]), health)
+        Endpoint {
+            error_statuses: &[500],
+            ..get("/healthcheck", ResponseKind::Text(&[PLAIN]), health)
         },
     ]
 }
 
-fn post<B: ToSchema>(path: &'static str, answers: Answers, does: &'static str) -> Call {
-    Call {
+fn post<B: ToSchema>(
+    path: &'static str,
+    response: ResponseKind,
+    summary: &'static str,
+) -> Endpoint {
+    Endpoint {
         methods: POST,
         path,
-        does,
+        summary,
         needs_token: true,
         parameters: &[],
         body: Some(name::<B>()),
-        answers,
-        problems: &RESERVING,
+        response,
+        error_statuses: &GUARDED_CHECK_ERRORS,
     }
 }
 
-/// A call that takes and answers what a check does.
-fn decision(path: &'static str, problems: &'static [u16], does: &'static str) -> Call {
-    Call {
+/// An endpoint that takes a check and returns a decision.
+fn decision(path: &'static str, error_statuses: &'static [u16], summary: &'static str) -> Endpoint {
+    Endpoint {
         parameters: &[Parameter::Wait],
-        problems,
-        ..post::<requests::Check>(path, Answers::Decision, does)
+        error_statuses,
+        ..post::<requests::Check>(path, ResponseKind::Decision, summary)
     }
 }
 
-fn get(path: &'static str, answers: Answers, does: &'static str) -> Call {
-    Call {
+fn get(path: &'static str, response: ResponseKind, summary: &'static str) -> Endpoint {
+    Endpoint {
         methods: GET,
         path,
-        does,
+        summary,
         needs_token: false,
         parameters: &[],
         body: None,
-        answers,
-        problems: &[],
+        response,
+        error_statuses: &[],
     }
 }
 

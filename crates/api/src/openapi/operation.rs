@@ -1,13 +1,10 @@
-//! One call as the document says it.
+//! Converts an entry of the endpoint table to an OpenAPI operation.
 
 use utoipa::{
     PartialSchema as _, ToSchema,
     openapi::{
         Content, Header, ObjectBuilder, Ref, Required, Response, ResponseBuilder, Type,
-        path::{
-            Operation, OperationBuilder, Parameter as Said, ParameterBuilder, ParameterIn,
-            ParameterStyle,
-        },
+        path::{self, Operation, OperationBuilder, ParameterBuilder, ParameterIn, ParameterStyle},
         request_body::RequestBodyBuilder,
         security::SecurityRequirement,
     },
@@ -15,7 +12,7 @@ use utoipa::{
 
 use super::{
     TOKEN,
-    endpoints::{Answers, Call, PLAIN, Parameter},
+    endpoints::{Endpoint, PLAIN, Parameter, ResponseKind},
     envoy::EnvoyResponse,
     requests::Attribute,
     responses,
@@ -24,40 +21,40 @@ use super::{
 const JSON: &str = "application/json";
 const PROBLEM: &str = "application/problem+json";
 
-/// The operation of a call with one of its methods.
-pub(super) fn operation(call: &Call, method: &str) -> Operation {
+/// The operation for one method of an endpoint.
+pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     let mut operation = OperationBuilder::new()
-        .summary(Some(call.does))
-        .operation_id(Some(operation_id(call, method)));
-    for parameter in call.parameters {
-        operation = operation.parameter(said(*parameter));
+        .summary(Some(endpoint.summary))
+        .operation_id(Some(operation_id(endpoint, method)));
+    for parameter in endpoint.parameters {
+        operation = operation.parameter(describe_parameter(*parameter));
     }
-    if let Some(body) = &call.body {
+    if let Some(body) = &endpoint.body {
         let body = RequestBodyBuilder::new()
             .content(JSON, Content::new(Some(Ref::from_schema_name(body))))
             .required(Some(Required::True));
         operation = operation.request_body(Some(body.build()));
     }
-    if call.needs_token {
-        // Without a token set on the node, a loopback listener needs none.
+    if endpoint.needs_token {
+        // The token is optional: a node without one accepts loopback clients.
         let token = SecurityRequirement::new(TOKEN, [""; 0]);
         operation = operation
             .security(token)
             .security(SecurityRequirement::default());
     }
-    for (status, response) in answers_of(&call.answers) {
+    for (status, response) in responses_of(&endpoint.response) {
         operation = operation.response(status, response);
     }
-    for status in call.problems {
-        operation = operation.response(status.to_string(), problem(*status, call));
+    for status in endpoint.error_statuses {
+        operation = operation.response(status.to_string(), problem(*status, endpoint));
     }
     operation.build()
 }
 
-/// `postV1Check`.
-fn operation_id(call: &Call, method: &str) -> String {
+/// Joins the method and path in camel case, such as `postV1Check`.
+fn operation_id(endpoint: &Endpoint, method: &str) -> String {
     let mut id = method.to_owned();
-    for word in call
+    for word in endpoint
         .path
         .split(|letter: char| !letter.is_ascii_alphanumeric())
     {
@@ -68,10 +65,10 @@ fn operation_id(call: &Call, method: &str) -> String {
     id
 }
 
-fn said(parameter: Parameter) -> Said {
+fn describe_parameter(parameter: Parameter) -> path::Parameter {
     let text = || ObjectBuilder::new().schema_type(Type::String);
-    let whole = || ObjectBuilder::new().schema_type(Type::Integer);
-    let truth = || ObjectBuilder::new().schema_type(Type::Boolean);
+    let integer = || ObjectBuilder::new().schema_type(Type::Integer);
+    let boolean = || ObjectBuilder::new().schema_type(Type::Boolean);
     let in_path = |name| {
         let parameter = ParameterBuilder::new()
             .name(name)
@@ -79,9 +76,9 @@ fn said(parameter: Parameter) -> Said {
         parameter.required(Required::True).schema(Some(text()))
     };
     let built = ParameterBuilder::new().parameter_in(ParameterIn::Query);
-    let (built, does) = match parameter {
+    let (built, description) = match parameter {
         Parameter::Wait => (
-            built.name("wait").schema(Some(truth())),
+            built.name("wait").schema(Some(boolean())),
             "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds.",
         ),
         Parameter::Prefer => (
@@ -96,13 +93,13 @@ fn said(parameter: Parameter) -> Said {
         Parameter::DenyStatus => (
             built
                 .name("deny_status")
-                .schema(Some(whole().minimum(Some(400)).maximum(Some(599)))),
+                .schema(Some(integer().minimum(Some(400)).maximum(Some(599)))),
             "The status of a refusal. Overrides the policy's setting, which defaults to 429.",
         ),
         Parameter::UndecidedStatus => (
             built
                 .name("undecided_status")
-                .schema(Some(whole().minimum(Some(400)).maximum(Some(599)))),
+                .schema(Some(integer().minimum(Some(400)).maximum(Some(599)))),
             "The status when no node can decide and the fallback is `deny`. Overrides the policy's \
              setting, which defaults to 503.",
         ),
@@ -130,16 +127,16 @@ fn said(parameter: Parameter) -> Said {
              `entry.<key>=<value>` for each descriptor entry, in order.",
         ),
     };
-    built.description(Some(does)).build()
+    built.description(Some(description)).build()
 }
 
-fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
+fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
     let admitted = "Admitted.";
     let refused = "Refused.";
     let undecided = "No node could decide the check in time, and the limit's fallback is `deny`.";
     let not_passed = "Refused (`deny_status`), undecided (`undecided_status`), or an invalid URL.";
-    match answers {
-        Answers::Decision => vec![
+    match response {
+        ResponseKind::Decision => vec![
             (
                 "200",
                 decision::<responses::Decision>(described(admitted), JSON),
@@ -153,8 +150,8 @@ fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
                 decision::<responses::Decision>(described(undecided), PROBLEM),
             ),
         ],
-        Answers::Proxy => vec![
-            ("200", rated(described(admitted))),
+        ResponseKind::Proxy => vec![
+            ("200", with_rate_limit_headers(described(admitted))),
             (
                 "4XX",
                 decision::<responses::ProxyRefusal>(described(not_passed), PROBLEM),
@@ -164,30 +161,34 @@ fn answers_of(answers: &Answers) -> Vec<(&'static str, Response)> {
                 decision::<responses::ProxyRefusal>(described(not_passed), PROBLEM),
             ),
         ],
-        Answers::Envoy => {
+        ResponseKind::Envoy => {
             let content = Content::new(Some(Ref::from_schema_name(EnvoyResponse::name())));
-            let response = |says| described(says).content(JSON, content.clone()).build();
+            let response = |description| {
+                described(description)
+                    .content(JSON, content.clone())
+                    .build()
+            };
             vec![("200", response(admitted)), ("429", response(refused))]
         }
-        Answers::Json(schema) => {
+        ResponseKind::Json(schema) => {
             let content = Content::new(Some(Ref::from_schema_name(schema)));
-            vec![("200", done().content(JSON, content).build())]
+            vec![("200", success().content(JSON, content).build())]
         }
-        Answers::Text(media) => {
-            let response = media
-                .iter()
-                .fold(done(), |response, media| response.content(*media, text()));
+        ResponseKind::Text(media) => {
+            let response = media.iter().fold(success(), |response, media| {
+                response.content(*media, text())
+            });
             vec![("200", response.build())]
         }
-        Answers::Object => {
+        ResponseKind::Object => {
             let any = Content::new(Some(ObjectBuilder::new()));
-            vec![("200", done().content(JSON, any).build())]
+            vec![("200", success().content(JSON, any).build())]
         }
-        Answers::Nothing => vec![("204", done().build())],
+        ResponseKind::NoContent => vec![("204", success().build())],
     }
 }
 
-fn done() -> ResponseBuilder {
+fn success() -> ResponseBuilder {
     described("Success.")
 }
 
@@ -197,35 +198,35 @@ fn text() -> Content {
 
 fn decision<T: ToSchema>(response: ResponseBuilder, media: &str) -> Response {
     let content = Content::new(Some(Ref::from_schema_name(T::name())));
-    rated(response.content(media, content))
+    with_rate_limit_headers(response.content(media, content))
 }
 
-fn described(says: &str) -> ResponseBuilder {
-    ResponseBuilder::new().description(says)
+fn described(description: &str) -> ResponseBuilder {
+    ResponseBuilder::new().description(description)
 }
 
-/// With the headers of the families that a policy has unless told otherwise.
-fn rated(response: ResponseBuilder) -> Response {
-    let whole = |says: &str| {
-        let whole = ObjectBuilder::new().schema_type(Type::Integer);
-        let mut header = Header::new(whole);
-        header.description = Some(says.to_owned());
+/// Adds the rate limit headers that a policy sends by default.
+fn with_rate_limit_headers(response: ResponseBuilder) -> Response {
+    let integer = |description: &str| {
+        let integer = ObjectBuilder::new().schema_type(Type::Integer);
+        let mut header = Header::new(integer);
+        header.description = Some(description.to_owned());
         header
     };
-    let text = |says: &str| {
+    let text = |description: &str| {
         let mut header = Header::new(ObjectBuilder::new().schema_type(Type::String));
-        header.description = Some(says.to_owned());
+        header.description = Some(description.to_owned());
         header
     };
     response
         .header(
             "X-RateLimit-Limit",
-            whole("The capacity of the most restrictive limit."),
+            integer("The capacity of the most restrictive limit."),
         )
-        .header("X-RateLimit-Remaining", whole("Units still available."))
+        .header("X-RateLimit-Remaining", integer("Units still available."))
         .header(
             "X-RateLimit-Reset",
-            whole("Unix time at which its counter is empty."),
+            integer("Unix time at which its counter is empty."),
         )
         .header(
             "RateLimit-Policy",
@@ -235,7 +236,7 @@ fn rated(response: ResponseBuilder) -> Response {
             "RateLimit",
             text("Remaining quota, in the policy's revision of the IETF draft."),
         )
-        .header("Retry-After", whole("Seconds until a retry can succeed."))
+        .header("Retry-After", integer("Seconds until a retry can succeed."))
         .header(
             "Tollgate-Degraded",
             text("`fallback`, if counts may be missing."),
@@ -243,10 +244,10 @@ fn rated(response: ResponseBuilder) -> Response {
         .build()
 }
 
-fn problem(status: u16, call: &Call) -> Response {
-    let is_envoy = matches!(call.answers, Answers::Envoy);
-    let is_member = matches!(call.parameters, [Parameter::NodeInPath]);
-    let says = match status {
+fn problem(status: u16, endpoint: &Endpoint) -> Response {
+    let is_envoy = matches!(endpoint.response, ResponseKind::Envoy);
+    let is_member = matches!(endpoint.parameters, [Parameter::NodeInPath]);
+    let description = match status {
         404 if is_member => "No member is waiting for this node.",
         409 if is_member => "The node is still a member.",
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
@@ -261,15 +262,15 @@ fn problem(status: u16, call: &Call) -> Response {
         415 => "`Content-Type` is not `application/json`.",
         _ => "Temporarily unavailable. Retry later.",
     };
-    let response = described(says);
-    match call.answers {
-        Answers::Text(_) => response.content(PLAIN, text()).build(),
-        Answers::Decision
-        | Answers::Proxy
-        | Answers::Envoy
-        | Answers::Json(_)
-        | Answers::Object
-        | Answers::Nothing => {
+    let response = described(description);
+    match endpoint.response {
+        ResponseKind::Text(_) => response.content(PLAIN, text()).build(),
+        ResponseKind::Decision
+        | ResponseKind::Proxy
+        | ResponseKind::Envoy
+        | ResponseKind::Json(_)
+        | ResponseKind::Object
+        | ResponseKind::NoContent => {
             let content = Content::new(Some(Ref::from_schema_name(responses::Problem::name())));
             response.content(PROBLEM, content).build()
         }

@@ -1,6 +1,6 @@
-//! The bodies of calls, as the document tells them.
+//! The schemas of request bodies.
 //!
-//! Bodies are read by hand, so these types stand for what is read; tests hold them to it, field by field.
+//! Requests are parsed by hand, so these types only describe them. Tests compare the two field by field.
 
 use std::collections::BTreeMap;
 
@@ -182,7 +182,7 @@ pub(super) struct Switch {
     on: bool,
 }
 
-/// A value: a string, a number or a boolean.
+/// An attribute's value: a string, a number or a boolean.
 pub(super) struct Attribute;
 
 impl PartialSchema for Attribute {
@@ -201,7 +201,7 @@ impl PartialSchema for Attribute {
 
 impl ToSchema for Attribute {}
 
-/// A span of time.
+/// A duration in the syntax of [`crate::duration`].
 pub(crate) struct Duration;
 
 impl PartialSchema for Duration {
@@ -219,7 +219,7 @@ impl PartialSchema for Duration {
 
 impl ToSchema for Duration {}
 
-/// A refund of one check by its id, or of what such a check would cost.
+/// A refund by receipt, or of the cost of the given check.
 pub(super) struct Refund;
 
 impl PartialSchema for Refund {

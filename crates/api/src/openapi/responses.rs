@@ -1,7 +1,7 @@
-//! The bodies of answers, as the document tells them.
+//! The schemas of decisions, adjustments and errors.
 //!
-//! Answers to checks are written by hand, so these types stand for what is written; tests hold them to it,
-//! member by member.
+//! These types only describe the responses, most of which are written by hand. Tests compare the
+//! two field by field.
 
 use utoipa::{
     PartialSchema, ToSchema,
@@ -85,7 +85,7 @@ pub(crate) enum RefusalError {
 #[derive(ToSchema)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each is a member of the answer"
+    reason = "each is a field of the response"
 )]
 pub(crate) struct LimitState {
     name: String,

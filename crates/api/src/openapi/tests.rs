@@ -1,11 +1,12 @@
-//! The document is what it claims to be, and tells what is so: of calls, bodies and answers, in both directions.
+//! The OpenAPI document is valid, and agrees with the server on endpoints, requests and responses
+//! in both directions.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use tollgate_limit::{DecidedBy, Nanos, Outcome, Reason, Verdict};
 
-use super::conformance::{SAID, faults};
+use super::conformance::{DOCUMENT, violations};
 use crate::{
     fakes::{ALLOWED, REFUSED},
     http::{endpoint::Endpoint, tests::Tester},
@@ -17,58 +18,58 @@ fn names(value: &Value) -> BTreeSet<String> {
 }
 
 fn properties(schema: &str) -> BTreeSet<String> {
-    names(&SAID["components"]["schemas"][schema]["properties"])
+    names(&DOCUMENT["components"]["schemas"][schema]["properties"])
 }
 
-/// The official schema of the documents, then that of their schemas.
+/// Validates the document against the official OpenAPI schema, and its schemas against JSON Schema.
 #[tokio::test]
 async fn the_document_is_valid_and_served() {
-    let answer = Tester::new().get("/openapi.json").await;
-    assert_eq!(answer.header("content-type"), Some("application/json"));
-    let served = answer.json();
-    assert_eq!(served, *SAID);
+    let response = Tester::new().get("/openapi.json").await;
+    assert_eq!(response.header("content-type"), Some("application/json"));
+    let served = response.json();
+    assert_eq!(served, *DOCUMENT);
     let official = include_str!("tests/openapi-3.1.json");
     let official: Value = serde_json::from_str(official).unwrap();
     let validator = jsonschema::draft202012::new(&official).unwrap();
-    let wrong: Vec<_> = validator.iter_errors(&served).collect();
-    assert!(wrong.is_empty(), "{wrong:?}");
+    let errors: Vec<_> = validator.iter_errors(&served).collect();
+    assert!(errors.is_empty(), "{errors:?}");
     for (name, schema) in served["components"]["schemas"].as_object().unwrap() {
-        if let Err(wrong) = jsonschema::draft202012::meta::validate(schema) {
-            panic!("{name}: {wrong}");
+        if let Err(errors) = jsonschema::draft202012::meta::validate(schema) {
+            panic!("{name}: {errors}");
         }
         if let Some(example) = schema.get("example") {
-            assert_eq!(faults(name, example), [""; 0], "the example of {name}");
+            assert_eq!(violations(name, example), [""; 0], "the example of {name}");
         }
     }
     let mut broken = served;
     broken["paths"]["/v1/check"]["post"]["responses"]["200"] = json!({"says": "no description"});
-    assert!(!validator.is_valid(&broken), "the validator sees faults");
+    assert!(!validator.is_valid(&broken), "the validator detects errors");
 }
 
 #[test]
 fn every_reference_has_a_target_and_every_operation_its_own_id() {
     let mut ids = BTreeSet::new();
-    let mut open = vec![&*SAID];
-    while let Some(value) = open.pop() {
+    let mut unvisited = vec![&*DOCUMENT];
+    while let Some(value) = unvisited.pop() {
         match value {
-            Value::Object(members) => open.extend(members.values()),
-            Value::Array(elements) => open.extend(elements),
+            Value::Object(members) => unvisited.extend(members.values()),
+            Value::Array(elements) => unvisited.extend(elements),
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
         }
         if let Some(reference) = value.get("$ref").and_then(Value::as_str) {
             let pointer = reference.strip_prefix('#').unwrap();
-            assert!(SAID.pointer(pointer).is_some(), "{reference}");
+            assert!(DOCUMENT.pointer(pointer).is_some(), "{reference}");
         }
         if let Some(id) = value.get("operationId").and_then(Value::as_str) {
-            assert!(ids.insert(id), "{id} stands twice");
+            assert!(ids.insert(id), "{id} appears twice");
         }
     }
     assert!(ids.contains("postV1Check") && ids.contains("headV1ForwardAuthPolicy"));
 }
 
 #[tokio::test]
-async fn every_call_is_told_and_every_told_call_is_one() {
-    let paths = names(&SAID["paths"]);
+async fn the_document_and_the_router_have_the_same_endpoints() {
+    let paths = names(&DOCUMENT["paths"]);
     for call in Endpoint::ALL {
         let path = match call {
             Endpoint::Unknown => continue,
@@ -95,20 +96,20 @@ async fn every_call_is_told_and_every_told_call_is_one() {
             | Endpoint::Metrics
             | Endpoint::OpenApi => call.path(),
         };
-        assert!(paths.contains(path), "{path} is not told");
+        assert!(paths.contains(path), "{path} is not documented");
     }
     let tester = Tester::new();
-    for (path, methods) in SAID["paths"].as_object().unwrap() {
+    for (path, methods) in DOCUMENT["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys() {
             let request = http::Request::builder()
                 .method(method.to_ascii_uppercase().as_str())
                 .uri(path.replace("{policy}", "api").replace("{id}", "n5"))
                 .header("Host", "localhost");
             let request = request.body(http_body_util::Full::default()).unwrap();
-            let answer = tester.send(request).await;
+            let response = tester.send(request).await;
             let (status, is_off) = (
-                answer.status.as_u16(),
-                answer.text.contains("`envoy.config`"),
+                response.status.as_u16(),
+                response.text.contains("`envoy.config`"),
             );
             assert!(
                 is_off || ![404, 405].contains(&status),
@@ -119,14 +120,14 @@ async fn every_call_is_told_and_every_told_call_is_one() {
 }
 
 const CHECK: &str = "{\"policy\": \"api\", \"attributes\": {\"api_key\": \"k\", \"n\": 1.5, \"t\": true}, \"cost\": 3}";
-/// Together they have every field.
+/// Checks that together use every field.
 const CHECKS: [&str; 3] = [
     CHECK,
     "{\"attributes\": {}, \"cost\": 9007199254740992, \"peek\": true}",
     "{\"limit\": {\"name\": \"l\", \"limit\": 5, \"window\": \"1m\"}, \"key\": {\"a\": 1}}",
 ];
 
-/// The same of limits.
+/// Inline limits that together use every field.
 fn limits() -> [Value; 7] {
     [
         json!({"name": "l", "limit": 5, "window": "1h30m", "algorithm": "sliding-window", "slices": 60,
@@ -142,26 +143,26 @@ fn limits() -> [Value; 7] {
 }
 
 #[tokio::test]
-async fn every_told_field_is_read() {
+async fn every_documented_request_field_is_accepted() {
     let tester = Tester::new();
     let (mut check, mut limit) = (BTreeSet::new(), BTreeSet::new());
     for body in CHECKS {
         let parsed: Value = serde_json::from_str(body).unwrap();
-        assert_eq!(faults("Check", &parsed), [""; 0], "{body}");
-        let answer = tester.check(body).await;
-        assert_eq!(answer.status, 200, "{body}: {}", answer.text);
+        assert_eq!(violations("Check", &parsed), [""; 0], "{body}");
+        let response = tester.check(body).await;
+        assert_eq!(response.status, 200, "{body}: {}", response.text);
         let list = format!("{{\"checks\": [{body}]}}");
         let parsed_list = serde_json::from_str(&list).unwrap();
-        assert_eq!(faults("Checks", &parsed_list), [""; 0]);
+        assert_eq!(violations("Checks", &parsed_list), [""; 0]);
         assert_eq!(tester.post("/v1/checks", list).await.status, 200);
         check.extend(names(&parsed));
     }
     for one in limits() {
         limit.extend(names(&one));
         let body = json!({"limit": one, "key": {"a": 1}});
-        assert_eq!(faults("Check", &body), [""; 0], "{body}");
-        let answer = tester.post("/v1/acquire", body.to_string()).await;
-        assert_eq!(answer.status, 200, "{body}: {}", answer.text);
+        assert_eq!(violations("Check", &body), [""; 0], "{body}");
+        let response = tester.post("/v1/acquire", body.to_string()).await;
+        assert_eq!(response.status, 200, "{body}: {}", response.text);
     }
     assert_eq!(check, properties("Check"));
     assert_eq!(limit, properties("Limit"));
@@ -183,18 +184,18 @@ async fn every_told_field_is_read() {
         ),
     ] {
         assert_eq!(names(&body), properties(schema));
-        assert_eq!(faults(schema, &body), [""; 0], "{body}");
-        let answer = tester.post(&format!("/v1/{path}"), body.to_string()).await;
-        assert_eq!(answer.status, 200, "{body}: {}", answer.text);
+        assert_eq!(violations(schema, &body), [""; 0], "{body}");
+        let response = tester.post(&format!("/v1/{path}"), body.to_string()).await;
+        assert_eq!(response.status, 200, "{body}: {}", response.text);
     }
     for path in ["/v1/switches/kill", "/v1/switches/shadow"] {
         let body = json!({"on": true});
         assert_eq!(names(&body), properties("Switch"));
-        assert_eq!(faults("Switch", &body), [""; 0]);
+        assert_eq!(violations("Switch", &body), [""; 0]);
         assert_eq!(tester.put(path, body.to_string()).await.status, 200);
     }
     for body in [json!({"id": id}), serde_json::from_str(CHECK).unwrap()] {
-        assert_eq!(faults("Refund", &body), [""; 0], "{body}");
+        assert_eq!(violations("Refund", &body), [""; 0], "{body}");
         assert_eq!(
             tester.post("/v1/refund", body.to_string()).await.status,
             200
@@ -202,9 +203,9 @@ async fn every_told_field_is_read() {
     }
 }
 
-/// An unknown field is answered with all that are known.
+/// The error for an unknown field lists all known fields.
 #[tokio::test]
-async fn every_read_field_is_told() {
+async fn every_accepted_request_field_is_documented() {
     let tester = Tester::new();
     for (path, body, schema) in [
         ("/v1/check", "{\"zzz\": 1}", "Check"),
@@ -218,12 +219,12 @@ async fn every_read_field_is_told() {
         ("/v1/switches/kill", "{\"zzz\": 1}", "Switch"),
         ("/v1/switches/shadow", "{\"zzz\": 1}", "Switch"),
     ] {
-        let answer = if path.starts_with("/v1/switches/") {
+        let response = if path.starts_with("/v1/switches/") {
             tester.put(path, body).await.json()
         } else {
             tester.post(path, body).await.json()
         };
-        let known = answer["expected"].as_str().unwrap();
+        let known = response["expected"].as_str().unwrap();
         let known: BTreeSet<_> = known
             .split('`')
             .skip(1)
@@ -234,7 +235,6 @@ async fn every_read_field_is_told() {
     }
 }
 
-/// What the document forbids is refused.
 #[tokio::test]
 async fn a_body_that_the_document_forbids_is_refused() {
     let tester = Tester::new();
@@ -273,7 +273,7 @@ async fn a_body_that_the_document_forbids_is_refused() {
         ("zzz", json!(1)),
     ] {
         let mut body = json!({"limit": {"name": "l", "limit": 5, "window": "1m"}, "key": {"a": 1}});
-        assert_eq!(faults("Check", &body), [""; 0]);
+        assert_eq!(violations("Check", &body), [""; 0]);
         body["limit"][field] = value;
         refused(&tester, &body).await;
     }
@@ -286,15 +286,19 @@ async fn a_body_that_the_document_forbids_is_refused() {
 }
 
 async fn refused(tester: &Tester, body: &Value) {
-    assert_ne!(faults("Check", body), [""; 0], "{body} is not forbidden");
-    let answer = tester.check(&body.to_string()).await;
-    assert_eq!(answer.status, 400, "{body}: {}", answer.text);
+    assert_ne!(
+        violations("Check", body),
+        [""; 0],
+        "{body} is not forbidden"
+    );
+    let response = tester.check(&body.to_string()).await;
+    assert_eq!(response.status, 400, "{body}: {}", response.text);
 }
 
 #[test]
-fn the_names_of_the_code_are_the_names_of_the_document() {
-    let told = |schema: &str| SAID["components"]["schemas"][schema]["enum"].clone();
-    assert_eq!(told("Reason"), json!(Reason::ALL.map(Reason::as_str)));
+fn documented_enum_values_match_the_code() {
+    let reported = |schema: &str| DOCUMENT["components"]["schemas"][schema]["enum"].clone();
+    assert_eq!(reported("Reason"), json!(Reason::ALL.map(Reason::as_str)));
     let deciders = [
         DecidedBy::Owner,
         DecidedBy::Standby,
@@ -302,39 +306,42 @@ fn the_names_of_the_code_are_the_names_of_the_document() {
         DecidedBy::Fallback,
         DecidedBy::Switch,
     ];
-    assert_eq!(told("DecidedBy"), json!(deciders.map(DecidedBy::as_str)));
+    assert_eq!(
+        reported("DecidedBy"),
+        json!(deciders.map(DecidedBy::as_str))
+    );
 }
 
-/// Every answer of every test is held to the document; here is every member that it tells of.
+/// `Tester` validates every response against the document. This test covers the other direction.
 #[tokio::test]
-async fn every_told_member_of_an_answer_is_written() {
+async fn every_documented_response_field_is_written() {
     let tester = Tester::new();
-    let said = |outcome, retry_after| Verdict {
+    let refusal = |outcome, retry_after| Verdict {
         outcome: Outcome::Refuse(outcome),
         retry_after,
         ..REFUSED
     };
     let body = CHECK;
-    let mut answers = vec![tester.check("{}").await];
+    let mut responses = vec![tester.check("{}").await];
     for verdict in [
         ALLOWED,
-        said(Reason::LimitExceeded, Some(Nanos::from_millis(1))),
-        said(Reason::CostExceedsLimit, None),
-        said(Reason::LimitIsZero, None),
-        said(Reason::Undecided, None),
-        said(Reason::QueueFull, Some(Nanos::from_millis(1))),
-        said(Reason::SetAside, None),
-        said(Reason::Banned, Some(Nanos::from_millis(1))),
+        refusal(Reason::LimitExceeded, Some(Nanos::from_millis(1))),
+        refusal(Reason::CostExceedsLimit, None),
+        refusal(Reason::LimitIsZero, None),
+        refusal(Reason::Undecided, None),
+        refusal(Reason::QueueFull, Some(Nanos::from_millis(1))),
+        refusal(Reason::SetAside, None),
+        refusal(Reason::Banned, Some(Nanos::from_millis(1))),
     ] {
-        tester.checker.can("per-key", verdict, DecidedBy::Owner);
-        answers.push(tester.check(body).await);
+        tester.checker.stub("per-key", verdict, DecidedBy::Owner);
+        responses.push(tester.check(body).await);
     }
     let list = format!("{{\"checks\": [{body}, {{\"cost\": -1}}, {{}}]}}");
     let list = tester.post("/v1/checks", list).await.json();
     assert_eq!(list["results"].as_array().map(Vec::len), Some(3));
-    let answers: Vec<_> = answers
+    let responses: Vec<_> = responses
         .iter()
-        .map(crate::http::tests::Answer::json)
+        .map(crate::http::tests::TestResponse::json)
         .collect();
     let all = |instances: &[&Value]| {
         let names = instances.iter().map(|instance| names(instance));
@@ -342,15 +349,15 @@ async fn every_told_member_of_an_answer_is_written() {
     };
     let permits = "{\"policy\": \"permits\", \"attributes\": {\"ip\": 1}}";
     let permits = tester.post("/v1/acquire", permits).await.json();
-    let decisions: Vec<_> = answers.iter().chain([&permits]).collect();
+    let decisions: Vec<_> = responses.iter().chain([&permits]).collect();
     assert_eq!(all(&decisions), properties("Decision"));
-    let limits = answers.iter().map(|answer| &answer["limits"][0]);
+    let limits = responses.iter().map(|response| &response["limits"][0]);
     let limits: Vec<_> = limits.filter(|limit| !limit.is_null()).collect();
     assert_eq!(all(&limits), properties("LimitState"));
     let faulty = &list["results"][1];
     assert_eq!(all(&[faulty]), properties("FaultyCheck"));
     assert_eq!(all(&[&faulty["error"]]), properties("Problem"));
-    tester.checker.can("per-key", ALLOWED, DecidedBy::Fallback);
+    tester.checker.stub("per-key", ALLOWED, DecidedBy::Fallback);
     let local = tester.check(body).await.json()["id"].clone();
     let pending = tester
         .post("/v1/refund", json!({"id": local}).to_string())
@@ -372,10 +379,10 @@ async fn every_told_member_of_an_answer_is_written() {
     let counter = tester
         .get("/v1/keys?policy=api&limit=per-key&attr.api_key=k")
         .await;
-    let told = &SAID["components"]["schemas"]["Counter"]["allOf"][1]["properties"];
+    let reported = &DOCUMENT["components"]["schemas"]["Counter"]["allOf"][1]["properties"];
     assert_eq!(
         names(&counter.json()),
-        &names(told) | &properties("LimitState")
+        &names(reported) | &properties("LimitState")
     );
 }
 
@@ -395,11 +402,13 @@ fn combinations(base: &Value, extra: &Value) -> Vec<Value> {
     masks.map(combine).collect()
 }
 
-/// Fills in what a generated client sends unasked.
+/// Adds the defaults that a generated client would send.
 fn add_defaults(schema: &str, object: &mut Value) {
-    let fields = &SAID["components"]["schemas"][schema]["properties"];
+    let fields = &DOCUMENT["components"]["schemas"][schema]["properties"];
     for (name, field) in fields.as_object().unwrap() {
-        let target = field["$ref"].as_str().and_then(|to| SAID.pointer(&to[1..]));
+        let target = field["$ref"]
+            .as_str()
+            .and_then(|to| DOCUMENT.pointer(&to[1..]));
         let default = field.get("default").or_else(|| target?.get("default"));
         if let (None, Some(default)) = (object.get(name), default) {
             object[name] = default.clone();
@@ -414,7 +423,7 @@ async fn the_schema_and_the_server_accept_the_same_combinations_of_fields() {
     let fields = json!({"window": "1m", "calendar": "day", "time_zone": "UTC", "slices": 1,
         "hard": true, "burst": 9, "queue": 9, "ttl": "1s", "fallback": "deny", "share": "fair",
         "limit": 10_001});
-    let algorithms = SAID["components"]["schemas"]["Algorithm"]["enum"].as_array();
+    let algorithms = DOCUMENT["components"]["schemas"]["Algorithm"]["enum"].as_array();
     let bases = algorithms
         .unwrap()
         .iter()
@@ -425,7 +434,7 @@ async fn the_schema_and_the_server_accept_the_same_combinations_of_fields() {
     }
     let tester = Tester::new();
     for mut body in bodies {
-        let is_valid = faults("Check", &body).is_empty();
+        let is_valid = violations("Check", &body).is_empty();
         let response = tester.post("/v1/acquire", body.to_string()).await;
         assert_eq!(
             response.status != 400,

@@ -1,4 +1,4 @@
-//! Round trips to peers, and the warnings that follow from them.
+//! A node's view of its cluster (members, connectivity and persistence), and the warnings derived from it.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -16,56 +16,56 @@ pub struct ClusterView {
     pub placement: u64,
     /// Fingerprint of its policies.
     pub policies: u64,
-    /// Why the newest policies are not in force, in one line; `None` if they are.
+    /// Why the last policy reload failed, in one line; `None` if it succeeded.
     pub policies_error: Option<String>,
-    /// Why the newest certificates are not in force, in one line; `None` if they are.
+    /// Why the last certificate reload failed, in one line; `None` if it succeeded.
     pub certificates_error: Option<String>,
-    /// Until the certificate in force expires; zero once it has.
+    /// Time until the active certificate expires; zero after expiry.
     pub certificate_remaining: Nanos,
     /// The cluster's switches.
     pub switches: Switches,
-    /// Slots on their way to and from this node.
+    /// The progress of this node's handoffs.
     pub motion: MotionView,
-    /// All members, this node too.
+    /// All members, including this node.
     pub members: Vec<MemberView>,
 }
 
-/// Slots on their way to and from one node, as it sees it.
+/// The progress of one node's handoffs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MotionView {
-    /// Slots that are to be its own and whose counts have not all come.
+    /// Slots assigned to the node whose counts have not fully arrived.
     pub incoming: u64,
-    /// Slots that it decides in and that another is to own.
+    /// Slots that the node still serves and is handing off.
     pub outgoing: u64,
-    /// Whether nothing is left to be copied before it can own its share; true but for a node that joins.
+    /// `false` while the node is joining and still copying the counts of its future slots.
     pub is_warm: bool,
 }
 
 /// A member as one node sees it.
 #[derive(Clone, Debug)]
 pub struct MemberView {
-    /// Its name.
+    /// The member's node id.
     pub id: NodeId,
-    /// This start of it.
+    /// Identifies the current run of its process.
     pub boot: u64,
-    /// Where it is in its life.
+    /// Whether it is joining, active or leaving.
     pub phase: Phase,
-    /// Whether checks can be sent to it now.
+    /// Whether this node currently forwards checks to it.
     pub reachable: bool,
-    /// Where peers reach it.
+    /// Its address for peers.
     pub peer: SocketAddr,
-    /// Where its HTTP interface listens.
+    /// The address of its HTTP API.
     pub api: SocketAddr,
     /// Its share of slots, relative to the others'.
     pub weight: u8,
-    /// Slots that it owns.
+    /// The number of slots that it owns.
     pub slots: usize,
-    /// Fingerprint of its placement, as far as it is known.
+    /// Fingerprint of its placement, if known.
     pub placement: Option<u64>,
-    /// Fingerprint of its policies, as far as it is known.
+    /// Fingerprint of its policies, if known.
     pub policies: Option<u64>,
-    /// For how long the oldest change has waited that this node has not told it yet, in milliseconds; `None`
-    /// if it follows nothing of this node.
+    /// Age of the oldest change that this node has not yet replicated to it, in milliseconds;
+    /// `None` if it holds no replica for this node.
     pub replication_lag_ms: Option<u64>,
 }
 
@@ -164,7 +164,7 @@ impl ConnectivityView {
     }
 }
 
-/// How a node with persistence is doing at saving and restoring its counters.
+/// The health of a node's persistence.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct PersistenceView {
@@ -183,7 +183,8 @@ pub struct PersistenceView {
 }
 
 impl PersistenceView {
-    /// A node that `is_refused` lacks counters for that reason, which has its own warning.
+    /// One sentence for each problem. A node that `is_refused` gets no warning about missing
+    /// counters, because the refusal causes that and has its own warning.
     pub(crate) fn warnings(&self, is_refused: bool) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some(error) = &self.error {

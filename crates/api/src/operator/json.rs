@@ -339,7 +339,7 @@ mod tests {
     use super::{LimitTraffic, TrafficBody, TrafficView};
 
     #[test]
-    fn limits_come_by_name_on_every_node() {
+    fn limits_are_sorted_by_name_with_inline_limits_last() {
         let limit = |(policy, limit): (&str, &str)| LimitTraffic {
             policy: policy.to_owned(),
             limit: limit.to_owned(),
@@ -354,10 +354,10 @@ mod tests {
             counted: Nanos::ZERO,
             keys: Vec::new(),
         };
-        let told = TrafficBody::new(&view, Vec::new()).limits;
-        let told: Vec<_> = told.iter().map(|it| (it.policy, it.name)).collect();
+        let listed = TrafficBody::new(&view, Vec::new()).limits;
+        let listed: Vec<_> = listed.iter().map(|it| (it.policy, it.name)).collect();
         assert_eq!(
-            told,
+            listed,
             [("api", "a"), ("api", "b"), ("web", "a"), ("", "inline")]
         );
     }

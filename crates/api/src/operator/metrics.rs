@@ -1,7 +1,7 @@
-//! What the node has counted, as plain numbers.
+//! A node's metrics and traffic statistics, as plain numbers.
 //!
-//! Invariant: the number of series depends on policies and members, never on keys: all inline limits
-//! are one [`LimitMetrics`].
+//! Invariant: the number of metric series depends on policies and members, never on keys. All
+//! inline limits share one [`LimitMetrics`].
 
 use serde::Serialize;
 use tollgate_limit::{DecidedBy, Nanos, NodeId, Reason, Tally};
@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use super::Switches;
 
-/// All deciders, in the order of the metrics.
+/// Every source of a decision, in the order of the metrics.
 const DECIDERS: [DecidedBy; 5] = [
     DecidedBy::Owner,
     DecidedBy::Standby,
@@ -18,30 +18,30 @@ const DECIDERS: [DecidedBy; 5] = [
     DecidedBy::Switch,
 ];
 
-/// What a node has counted since it started.
+/// A node's metrics. Totals count from its start.
 #[derive(Clone, Debug, Default)]
 pub struct MetricsSnapshot {
-    /// By limit.
+    /// One entry per limit.
     pub limits: Vec<LimitMetrics>,
     /// The counter store.
     pub store: StoreMetrics,
-    /// From a check's frame being queued to its reply being read.
+    /// Time from queueing a check for a peer to reading its reply.
     pub forward_latency: LatencyHistogram,
-    /// By peer.
+    /// One entry per peer.
     pub peers: Vec<PeerMetrics>,
-    /// What this node did for its peers as the owner of keys.
+    /// Checks that peers forwarded to this node.
     pub owner: OwnerMetrics,
-    /// Counts on their way between nodes.
+    /// Handoff and replication.
     pub replicas: ReplicaMetrics,
-    /// Keys whose denial this node knows and answers with, without asking the owner.
+    /// Keys in the negative cache.
     pub known_denials: u64,
-    /// How the switches stand.
+    /// The state of the cluster's switches.
     pub switches: Switches,
-    /// Verdicts of limits that admitted although counts may have been missing, by standby or fallback.
+    /// Limit decisions of a standby or fallback that admitted a request with possibly incomplete counts.
     pub degraded_admissions: u64,
-    /// Counters of local shares held: keys that were decided without their owner.
+    /// Local fallback counters, for keys that were decided without their owner.
     pub local_shares: u64,
-    /// Times that the process was paused.
+    /// Process pauses detected.
     pub pauses: u64,
     /// Members that are joining.
     pub members_joining: u64,
@@ -49,37 +49,37 @@ pub struct MetricsSnapshot {
     pub members_active: u64,
     /// Members that are leaving.
     pub members_leaving: u64,
-    /// The policies' file.
+    /// Reloads of the policy file.
     pub policies: ReloadMetrics,
-    /// The files that this node proves itself with.
+    /// Reloads of this node's certificate files.
     pub certificates: ReloadMetrics,
-    /// Until this node's certificate expires; below zero once it has.
+    /// Time until this node's certificate expires; negative after expiry.
     pub certificate_remaining_seconds: f64,
-    /// Lines of the log that were dropped, since they were not read in time.
+    /// Log lines dropped because the log buffer was full.
     pub dropped_log_lines: u64,
     /// The program's version.
     pub version: &'static str,
 }
 
-/// What became of one limit's checks.
+/// The outcomes of one limit's checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitMetrics {
-    /// The policy; empty of the inline limits, as no policy's name is.
+    /// The policy's name. Empty for inline limits; no policy has an empty name.
     pub policy: String,
-    /// The limit; `inline` of the inline limits.
+    /// The limit's name, or `inline` for inline limits.
     pub limit: String,
-    /// Checks admitted, by decider.
+    /// Checks admitted, by the source of the decision.
     pub allowed: Vec<(DecidedBy, u64)>,
-    /// Checks refused, by decider.
+    /// Checks refused, by the source of the decision.
     pub refused: Vec<(DecidedBy, u64)>,
     /// Checks refused, by reason.
     pub reasons: Vec<(Reason, u64)>,
-    /// Checks that it did not apply to, since a key attribute was absent.
+    /// Checks that skipped the limit because a key attribute was absent.
     pub skipped: u64,
 }
 
 impl LimitMetrics {
-    /// The series of a configured limit, at zero.
+    /// The metrics of a configured limit, all zero.
     #[must_use]
     pub fn new(policy: &str, limit: &str) -> Self {
         Self {
@@ -92,13 +92,13 @@ impl LimitMetrics {
         }
     }
 
-    /// The one series of all inline limits, at zero.
+    /// The shared metrics of all inline limits, all zero.
     #[must_use]
     pub fn inline() -> Self {
         Self::new("", "inline")
     }
 
-    /// Adds what a limit has tallied.
+    /// Adds a limit's totals.
     pub fn add(&mut self, tally: &Tally) {
         for (decided_by, count) in &mut self.allowed {
             *count = count.saturating_add(tally.allowed(*decided_by));
@@ -116,59 +116,59 @@ impl LimitMetrics {
 /// The counter store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreMetrics {
-    /// Counters held.
+    /// Counters in the store.
     pub keys: u64,
-    /// Bytes that they take.
+    /// Memory used by counters, in bytes.
     pub bytes: u64,
-    /// The most bytes that they may take.
+    /// Memory budget for counters, in bytes.
     pub bytes_max: u64,
-    /// Counters dropped since their window had passed.
+    /// Counters evicted after they expired.
     pub expired: u64,
-    /// Live counters dropped under pressure, none of them at its limit.
+    /// Live counters below their limit that were evicted under memory pressure.
     pub evicted_live: u64,
-    /// Counters dropped under pressure although they were at their limit (P7).
+    /// Counters at their limit that were evicted under memory pressure (P7).
     pub evicted_at_limit: u64,
 }
 
-/// Counts on their way between nodes: handed over with their slots, copied to standbys, reported to owners.
+/// Transfers of counts between nodes: handoff, replication to standbys, and reports to owners.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaMetrics {
-    /// Slots that are to be this node's own and whose counts have not all come.
+    /// Slots assigned to this node whose counts have not fully arrived.
     pub incoming_slots: u64,
-    /// Slots that it decides in and that another is to own.
+    /// Slots that this node still serves and is handing off.
     pub outgoing_slots: u64,
-    /// Series that were sent to others, whatever for.
+    /// Series sent to other nodes, for any purpose.
     pub sent: u64,
-    /// Slots on which the last word was sent to their next owner.
+    /// Slots whose final delta was sent to their new owner.
     pub handed_over_slots: u64,
-    /// Series that were taken in from others and were new here, whatever they came with.
+    /// Received series that contained new counts.
     pub taken_in: u64,
-    /// Of these, those that others had counted while they did not hold the slot.
+    /// The part of `taken_in` that another node counted without holding the slot.
     pub reconciled: u64,
-    /// Series that came and could not be kept: what they counted is lost here.
+    /// Received series that could not be stored. Their counts are missing on this node.
     pub lost: u64,
-    /// Slots in which this node has counted what their owner has not confirmed yet.
+    /// Slots with local counts that the owner has not acknowledged.
     pub owed_slots: u64,
-    /// Series of other writers held: copies and parts of totals.
+    /// Stored series that other nodes wrote: replicas, and their contributions to this node's counters.
     pub foreign_counters: u64,
 }
 
-/// What became of changes of files that are watched.
+/// Reloads of a watched file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReloadMetrics {
-    /// Contents that were put in force after the first.
+    /// Successful reloads, excluding the initial load.
     pub reloads: u64,
-    /// Contents that were refused.
+    /// Failed reloads.
     pub failures: u64,
-    /// Whether the newest content is not in force.
+    /// Whether the last reload failed.
     pub is_rejected: bool,
 }
 
 /// A histogram of seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LatencyHistogram {
-    /// Upper bound of each bucket in seconds, ascending, and what fell in it (not cumulative). What is
-    /// above the last bound is told by `count` alone.
+    /// Each bucket's upper bound in seconds, ascending, and its count (not cumulative). Values
+    /// above the last bound appear only in `count`.
     pub buckets: Vec<(f64, u64)>,
     /// Sum of all values, in seconds.
     pub sum_seconds: f64,
@@ -176,77 +176,79 @@ pub struct LatencyHistogram {
     pub count: u64,
 }
 
-/// One peer.
+/// The metrics of one peer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerMetrics {
     /// The peer.
     pub node: NodeId,
-    /// Its breaker.
+    /// The state of its circuit breaker.
     pub breaker: Breaker,
-    /// Checks that were sent to it.
+    /// Checks forwarded to it.
     pub forwarded: u64,
-    /// Of these, those that it did not answer in time.
+    /// Forwarded checks that timed out.
     pub timeouts: u64,
     /// Times that its breaker opened.
     pub openings: u64,
     /// Connections made to it.
     pub connects: u64,
-    /// What it is still to be told; `None` if it follows nothing of this node.
+    /// Its replication backlog; `None` if it holds no replica for this node.
     pub follower: Option<FollowerMetrics>,
 }
 
-/// What one follower is still to be told.
+/// The replication backlog of one follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct FollowerMetrics {
-    /// For how long the oldest change of it has waited, in seconds.
+    /// Age of the oldest change not yet replicated, in seconds.
     pub lag_seconds: f64,
-    /// Series that wait.
+    /// Series queued for replication.
     pub waiting_series: u64,
-    /// Slots that are to be copied as a whole.
+    /// Slots queued for a full copy.
     pub slots_to_copy: u64,
 }
 
 /// Checks that peers sent to this node as the owner of their keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnerMetrics {
-    /// Those that it decided.
+    /// Checks decided.
     pub decided: u64,
-    /// Those that it answered from what it had decided before.
+    /// Duplicate requests, which got the stored result.
     pub repeated: u64,
-    /// Those whose key it does not own.
+    /// Checks for a key that this node does not own.
     pub not_owner: u64,
-    /// Those that waited while it was paused.
+    /// Checks rejected as late because they waited while this node was paused.
     pub too_late: u64,
-    /// Charges that were given back.
+    /// Charges refunded or rolled back.
     pub given_back: u64,
 }
 
-/// Whether checks are sent to a peer.
+/// The state of a peer's circuit breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Breaker {
-    /// They are.
+    /// Checks are forwarded to the peer.
     Closed,
-    /// They are not, until it answers a ping.
+    /// No checks are forwarded until the peer responds to a ping.
     Open,
 }
 
-/// The checks that came to one node, whoever owns their keys.
+/// The checks that one node has received, including those that it forwarded.
+///
+/// The totals in `limits` only grow, so a viewer derives rates from the difference between two readings.
 #[derive(Clone, Debug)]
 pub struct TrafficView {
     /// The node.
     pub this: NodeId,
-    /// By limit, since the node started.
+    /// Totals by limit since the node started.
     pub limits: Vec<LimitTraffic>,
-    /// How long the hot keys were counted.
+    /// The period that `keys` covers.
     pub counted: Nanos,
-    /// The keys that were asked for most, the most asked for first. A sample: the numbers are near.
+    /// The most frequently checked keys, in descending order. The counts are sampled and approximate.
     pub keys: Vec<KeyTraffic>,
 }
 
-/// What one limit said.
+/// The totals of one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitTraffic {
-    /// The policy; empty of the inline limits, which are one.
+    /// The policy's name. Empty for inline limits, which share one entry.
     pub policy: String,
     /// The limit.
     pub limit: String,
@@ -254,22 +256,22 @@ pub struct LimitTraffic {
     pub admitted: u64,
     /// Checks that it refused.
     pub refused: u64,
-    /// Of both, those that its fallback decided: nobody who knows the counts answered.
+    /// Admitted and refused checks that the fallback decided because neither owner nor standby responded.
     pub by_fallback: u64,
 }
 
-/// How often one key was asked for.
+/// The approximate counts of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyTraffic {
-    /// The policy; empty of an inline limit.
+    /// The policy's name. Empty for an inline limit.
     pub policy: String,
     /// The limit.
     pub limit: String,
-    /// The attributes that the limit counts by, as `name=value, ...`. Clients choose the values: escape them.
+    /// The key attributes, as `name=value, ...`. Clients choose the values, so escape them for display.
     pub key: String,
-    /// Checks.
+    /// Checks of the key.
     pub checks: u64,
-    /// Of these, refused.
+    /// Refused checks of the key.
     pub refused: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Writes RESP replies.
+//! Writes RESP replies, including errors.
 
 use std::{fmt, ops::RangeInclusive};
 
@@ -67,7 +67,9 @@ impl Replies {
 /// The most bytes of client input that an error repeats.
 const MAX_QUOTED: usize = 48;
 
-/// A command that changed no counter.
+/// An error reply. The command changed no counter.
+///
+/// Clients choose their exception types by the first words, which therefore match Redis's.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(super) enum CommandError {
     #[error("ERR Protocol error: {0}")]

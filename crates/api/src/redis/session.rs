@@ -1,4 +1,4 @@
-//! Executes the commands of one connection: authentication, protocol version and transactions.
+//! Executes the commands of one connection: batching, authentication, protocol version and transactions.
 
 use std::sync::atomic::Ordering;
 
@@ -339,6 +339,7 @@ const MAX_REPLY_BYTES: usize = 64 << 10;
 /// A pipeline up to this depth needs no reallocation.
 const USUAL_DEPTH: usize = 16;
 
+/// The commands of a pipeline, decided in one call to the limiter and answered in order.
 #[derive(Debug, Default)]
 struct Batch<'a> {
     /// The replies to everything but the operations.

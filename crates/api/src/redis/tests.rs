@@ -132,7 +132,7 @@ impl Server {
     }
 
     /// All replies to `input` on a new connection.
-    async fn ask(&self, input: &str) -> String {
+    async fn exchange(&self, input: &str) -> String {
         let mut client = self.send(input).await;
         client.shutdown().await.unwrap();
         replies(&mut client).await

@@ -1,4 +1,4 @@
-//! Limits that come with checks, and faults that quote what came.
+//! Inline limits, and faults that quote client input.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ fn month(time_zone: &'static str) -> InlineAlgorithm<'static> {
     }
 }
 
-/// Each is answered by a fault of that kind and field, nothing is counted, and the stream goes on.
+/// Asserts that each check gets a fault of this kind and field, nothing is counted, and the stream
+/// stays open.
 async fn refused(checks: impl IntoIterator<Item = (Check<'static>, FaultKind, &str)>) {
     let mut client = Client::new(1 << 16);
     for (check, kind, field) in checks {
@@ -57,7 +58,7 @@ async fn refused(checks: impl IntoIterator<Item = (Check<'static>, FaultKind, &s
 }
 
 #[tokio::test]
-async fn a_faulty_check_gets_an_error_frame_and_the_stream_goes_on() {
+async fn an_invalid_check_gets_a_fault_and_keeps_the_stream() {
     let above = Check {
         cost: (1 << 53) + 1,
         ..policy("api", &[])
@@ -81,7 +82,7 @@ async fn a_faulty_check_gets_an_error_frame_and_the_stream_goes_on() {
 }
 
 #[tokio::test]
-async fn a_faulty_limit_gets_an_error_frame_that_names_the_field() {
+async fn an_invalid_limit_gets_a_fault_that_names_the_field() {
     let of = |algorithm| inline(&[("user", "1")], |limit| limit.algorithm = algorithm);
     let named = inline(&[("user", "1")], |limit| limit.name = "a b".into());
     let above = inline(&[("user", "1")], |limit| limit.limit = u64::MAX);
@@ -107,9 +108,9 @@ async fn a_faulty_limit_gets_an_error_frame_that_names_the_field() {
     refused(bad.map(|(check, field)| (check, FaultKind::BadRequest, field))).await;
 }
 
-/// Every algorithm but permits is read, with all its numbers.
+/// Every algorithm except concurrency is accepted, with all its parameters.
 #[tokio::test]
-async fn limits_of_all_algorithms_come_with_checks() {
+async fn inline_limits_support_every_rate_algorithm() {
     let mut client = Client::new(1 << 16);
     let window_nanos = MINUTE;
     for (algorithm, name, capacity, window) in [
@@ -163,7 +164,7 @@ async fn limits_of_all_algorithms_come_with_checks() {
 }
 
 #[test]
-fn the_fallback_comes_with_the_limit() {
+fn an_inline_limit_keeps_its_fallback() {
     for fallback in [
         Fallback::LocalFull,
         Fallback::LocalFair,
@@ -179,9 +180,9 @@ fn the_fallback_comes_with_the_limit() {
     }
 }
 
-/// What a client sent is quoted in the fault, but never all of a long one: the fault must fit into a frame.
+/// A fault truncates the input that it quotes, so that it fits in a frame.
 #[tokio::test]
-async fn a_fault_of_long_texts_fits_into_a_frame() {
+async fn a_fault_about_long_input_fits_in_a_frame() {
     let mut client = Client::new(1 << 20);
     let long = "\u{1}".repeat(100_000);
     let name: &'static str = long.clone().leak();

@@ -1,8 +1,8 @@
-//! Answers of an HTTP/2 connection that have not left yet.
+//! Bounds the memory of unsent responses on an HTTP/2 or HTTP/3 connection.
 //!
-//! HTTP/1 answers one request after the other, so a client that does not read holds up itself with one answer. Over HTTP/2
-//! as many could wait as there are streams. So a batch takes room for its answer before it is looked at, and keeps it until
-//! the answer's last byte has been written; without room it waits. Every other answer is short: a check never waits here.
+//! An HTTP/1 client that stops reading holds one response, but a multiplexed client could hold one
+//! per stream. A batch therefore waits until it can reserve memory for its response, and keeps the
+//! reservation until the last byte is written. All other responses are short and never wait.
 
 use std::sync::Arc;
 
@@ -13,71 +13,72 @@ use hyper::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::timeouts::{Activity, Handed};
-use crate::http::response::Whole;
+use super::timeouts::{Activity, UnsentGuard};
+use crate::http::response::ResponseBody;
 
-/// The call whose answers are long.
-const BATCH: &str = "/v1/checks";
-/// The room of one connection, in bytes.
-const ROOM: u32 = 8 << 20;
-/// What the answer to a batch of unknown length takes.
-const UNKNOWN: u32 = 1 << 20;
-/// How many times as long as its request an answer may be: each check of a batch is told all of its limits.
-const GROWTH: u64 = 32;
+/// The only endpoint with long responses.
+const BATCH_PATH: &str = "/v1/checks";
+/// The budget of one connection.
+const BUDGET_BYTES: u32 = 8 << 20;
+/// The reservation for a batch whose request has no known length.
+const DEFAULT_RESERVATION: u32 = 1 << 20;
+/// The assumed size of a response relative to its request. Each result lists all limits of its check.
+const RESPONSE_TO_REQUEST_RATIO: u64 = 32;
 
-/// The room for answers of one connection.
+/// The memory that one connection may hold in unsent batch responses.
 #[derive(Debug)]
-pub(crate) struct Room(Arc<Semaphore>);
+pub(crate) struct ResponseBudget(Arc<Semaphore>);
 
-impl Room {
+impl ResponseBudget {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(ROOM as usize)))
+        Self(Arc::new(Semaphore::new(BUDGET_BYTES as usize)))
     }
 
-    /// Waits until there is room for the answer, if it may be a long one. Cancel safe.
+    /// Reserves memory for the response if the request is a batch, waiting if necessary. Cancel safe.
     pub(crate) async fn reserve<B: Body>(
         &self,
         request: &Request<B>,
     ) -> Option<OwnedSemaphorePermit> {
-        if request.uri().path() != BATCH {
+        if request.uri().path() != BATCH_PATH {
             return None;
         }
         let bytes = estimate(&request.body().size_hint());
-        // It is never closed.
+        // The semaphore is never closed.
         Arc::clone(&self.0).acquire_many_owned(bytes).await.ok()
     }
 }
 
 fn estimate(request: &SizeHint) -> u32 {
     let Some(length) = request.exact() else {
-        return UNKNOWN;
+        return DEFAULT_RESERVATION;
     };
-    u32::try_from(length.saturating_mul(GROWTH)).map_or(ROOM, |answer| answer.min(ROOM))
+    u32::try_from(length.saturating_mul(RESPONSE_TO_REQUEST_RATIO))
+        .map_or(BUDGET_BYTES, |bytes| bytes.min(BUDGET_BYTES))
 }
 
-/// The bytes of an answer, with what is to end when they have left.
-struct Unread {
+/// Response bytes, with guards that are dropped once the bytes have been written.
+struct UnsentBytes {
     bytes: Bytes,
-    _room: Option<OwnedSemaphorePermit>,
-    _handed: Handed,
+    _reservation: Option<OwnedSemaphorePermit>,
+    _guard: UnsentGuard,
 }
 
-impl AsRef<[u8]> for Unread {
+impl AsRef<[u8]> for UnsentBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// The same answer, which keeps its room until it has left.
-pub(super) fn keep(
-    room: Option<OwnedSemaphorePermit>,
+/// Makes `body` hold its reservation, and count as unsent, until it has been written.
+pub(super) fn track_until_sent(
+    reservation: Option<OwnedSemaphorePermit>,
     activity: &Arc<Activity>,
-    answer: Whole,
-) -> Whole {
-    Whole::new(Bytes::from_owner(Unread {
-        bytes: answer.into_bytes(),
-        _room: room,
-        _handed: activity.hand(),
+    body: ResponseBody,
+) -> ResponseBody {
+    ResponseBody::new(Bytes::from_owner(UnsentBytes {
+        bytes: body.into_bytes(),
+        _reservation: reservation,
+        _guard: activity.queue_response(),
     }))
 }
 
@@ -88,7 +89,7 @@ mod tests {
     use http_body_util::Full;
     use hyper::{Request, body::SizeHint};
 
-    use super::{BATCH, ROOM, Room, UNKNOWN, estimate};
+    use super::{BATCH_PATH, BUDGET_BYTES, DEFAULT_RESERVATION, ResponseBudget, estimate};
 
     #[test]
     fn a_check_never_waits_for_batches() {
@@ -96,25 +97,25 @@ mod tests {
             let body = Full::new(Bytes::from(vec![0; length]));
             Request::post(path).body(body).unwrap()
         };
-        let room = Room::new();
-        let all = room
-            .reserve(&request(BATCH, 1 << 20))
+        let budget = ResponseBudget::new();
+        let all = budget
+            .reserve(&request(BATCH_PATH, 1 << 20))
             .now_or_never()
             .flatten();
         assert!(all.is_some());
-        let (check, batch) = (request("/v1/check", 1 << 20), request(BATCH, 100));
-        assert!(room.reserve(&check).now_or_never().is_some());
-        assert!(room.reserve(&batch).now_or_never().is_none());
+        let (check, batch) = (request("/v1/check", 1 << 20), request(BATCH_PATH, 100));
+        assert!(budget.reserve(&check).now_or_never().is_some());
+        assert!(budget.reserve(&batch).now_or_never().is_none());
         drop(all);
-        assert!(room.reserve(&batch).now_or_never().is_some());
+        assert!(budget.reserve(&batch).now_or_never().is_some());
     }
 
     #[test]
-    fn a_batch_takes_its_part() {
+    fn a_reservation_grows_with_the_request_up_to_the_budget() {
         let of = |length| estimate(&SizeHint::with_exact(length));
         assert!(of(26_000) > 700_000);
-        assert_eq!(of(1 << 20), ROOM);
-        assert_eq!(of(u64::MAX), ROOM);
-        assert_eq!(estimate(&SizeHint::new()), UNKNOWN);
+        assert_eq!(of(1 << 20), BUDGET_BYTES);
+        assert_eq!(of(u64::MAX), BUDGET_BYTES);
+        assert_eq!(estimate(&SizeHint::new()), DEFAULT_RESERVATION);
     }
 }

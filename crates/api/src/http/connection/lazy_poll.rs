@@ -1,7 +1,7 @@
-//! A future that is polled only when it was woken.
+//! Polls a future only when its own waker has fired.
 //!
-//! A connection's task is woken for each request, its timer and the server's end hardly ever: polling
-//! those along with it would cost each request more than its check. Knows nothing of connections.
+//! A connection's task wakes for every request, but its timer and shutdown signal rarely fire.
+//! Polling them on every wake would cost more than the check itself.
 
 use std::{
     pin::Pin,
@@ -12,65 +12,65 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-/// Polls a future when it was woken, not whenever its task was.
+/// Wraps a future, and skips the polls that were meant for other futures of the same task.
 #[derive(Debug)]
-pub(super) struct Aside<'f, F> {
+pub(super) struct LazyPoll<'f, F> {
     future: Pin<&'f mut F>,
-    bell: Option<Arc<Bell>>,
+    flag: Option<Arc<WakeFlag>>,
 }
 
-impl<'f, F: Future> Aside<'f, F> {
+impl<'f, F: Future> LazyPoll<'f, F> {
     pub(super) const fn new(future: Pin<&'f mut F>) -> Self {
-        Self { future, bell: None }
+        Self { future, flag: None }
     }
 }
 
-impl<F: Future> Future for Aside<'_, F> {
+impl<F: Future> Future for LazyPoll<'_, F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let task = context.waker();
-        let bell = match &self.bell {
-            Some(bell) if bell.task.will_wake(task) => {
-                if !bell.rang.load(Ordering::Acquire) {
+        let flag = match &self.flag {
+            Some(flag) if flag.task.will_wake(task) => {
+                if !flag.is_woken.load(Ordering::Acquire) {
                     return Poll::Pending;
                 }
-                Arc::clone(bell)
+                Arc::clone(flag)
             }
             // The first poll, or the first by another task.
-            Some(_) | None => Arc::new(Bell::new(task)),
+            Some(_) | None => Arc::new(WakeFlag::new(task)),
         };
-        // Silenced before the poll: what rings during it is heard at the next.
-        bell.rang.swap(false, Ordering::AcqRel);
-        self.bell = Some(Arc::clone(&bell));
-        let waker = Waker::from(bell);
+        // Clear the flag before polling, so that a wake during the poll is not lost.
+        flag.is_woken.swap(false, Ordering::AcqRel);
+        self.flag = Some(Arc::clone(&flag));
+        let waker = Waker::from(flag);
         self.future.as_mut().poll(&mut Context::from_waker(&waker))
     }
 }
 
-/// What the future wakes in the task's stead.
+/// The inner future's waker. Records the wake and passes it on to the task.
 #[derive(Debug)]
-struct Bell {
-    rang: AtomicBool,
+struct WakeFlag {
+    is_woken: AtomicBool,
     task: Waker,
 }
 
-impl Bell {
+impl WakeFlag {
     fn new(task: &Waker) -> Self {
         Self {
-            rang: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
             task: task.clone(),
         }
     }
 }
 
-impl Wake for Bell {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.rang.store(true, Ordering::Release);
+        self.is_woken.store(true, Ordering::Release);
         self.task.wake_by_ref();
     }
 }
@@ -88,7 +88,7 @@ mod tests {
         task::{Context, Poll, Wake, Waker},
     };
 
-    use super::Aside;
+    use super::LazyPoll;
 
     #[derive(Default)]
     struct Task(AtomicUsize);
@@ -99,18 +99,18 @@ mod tests {
         }
     }
 
-    fn poll<F: Future>(aside: &mut Aside<'_, F>, task: &Arc<Task>) -> Poll<F::Output> {
+    fn poll<F: Future>(lazy: &mut LazyPoll<'_, F>, task: &Arc<Task>) -> Poll<F::Output> {
         let waker = Waker::from(Arc::clone(task));
-        Pin::new(aside).poll(&mut Context::from_waker(&waker))
+        Pin::new(lazy).poll(&mut Context::from_waker(&waker))
     }
 
     #[test]
-    fn it_is_polled_when_it_was_woken() {
+    fn the_future_is_polled_only_after_a_wake() {
         let (polls, kept) = (Cell::new(0), RefCell::new(None));
         let mut future = pin!(poll_fn(|context| {
             polls.set(polls.get() + 1);
             match polls.get() {
-                // Rings while it is polled.
+                // Wakes itself during the poll.
                 2 => context.waker().wake_by_ref(),
                 3 => drop(kept.replace(Some(context.waker().clone()))),
                 5 => return Poll::Ready(()),
@@ -118,14 +118,14 @@ mod tests {
             }
             Poll::Pending
         }));
-        let mut aside = Aside::new(future.as_mut());
+        let mut lazy = LazyPoll::new(future.as_mut());
         let (first, second) = (Arc::new(Task::default()), Arc::new(Task::default()));
         let mut check = |task: &Arc<Task>, outcome, polled| {
-            assert_eq!((poll(&mut aside, task), polls.get()), (outcome, polled));
+            assert_eq!((poll(&mut lazy, task), polls.get()), (outcome, polled));
         };
         check(&first, Poll::Pending, 1);
         check(&first, Poll::Pending, 1);
-        // Another task: polled anew, so that it is the one that is woken.
+        // A poll by another task must reach the future, to register that task's waker.
         check(&second, Poll::Pending, 2);
         assert_eq!(second.0.load(Ordering::Relaxed), 1);
         check(&second, Poll::Pending, 3);

@@ -1,4 +1,4 @@
-//! A stream whose reads are counted, and whose first bytes tell the version of HTTP.
+//! Wraps a connection's stream to detect the HTTP version and to count reads.
 
 use std::{
     io,
@@ -12,40 +12,37 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use super::timeouts::Activity;
 use crate::front_end::ByteStream;
 
-/// What a client of HTTP/2 sends first.
+/// The first bytes that an HTTP/2 client sends.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// How a client speaks.
+/// The client's version of HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
     Http1,
-    /// With prior knowledge: there is no TLS to agree on it.
+    /// With prior knowledge, because there is no TLS to negotiate it.
     Http2,
 }
 
-/// A stream whose reads are counted.
+/// A stream that reports its reads to an [`Activity`].
 #[derive(Debug)]
-pub(super) struct Watched<S> {
+pub(super) struct TrackedStream<S> {
     stream: S,
     activity: Arc<Activity>,
-    /// Bytes that were read to know the version, and are yet to be read again; at most a preface.
-    unread: Vec<u8>,
+    /// Bytes read during version detection that hyper has yet to read. At most a preface.
+    peeked: Vec<u8>,
 }
 
-impl<S: ByteStream> Watched<S> {
+impl<S: ByteStream> TrackedStream<S> {
     pub(super) const fn new(stream: S, activity: Arc<Activity>) -> Self {
         Self {
             stream,
             activity,
-            unread: Vec::new(),
+            peeked: Vec::new(),
         }
     }
 
-    /// The version that the client speaks: HTTP/1 as soon as a byte differs from the preface of HTTP/2.
-    /// What was read for it is read again. To be called once; if cancelled, bytes are lost.
-    ///
-    /// # Errors
-    /// Those of the socket.
+    /// Detects the version: HTTP/1 as soon as a byte differs from the HTTP/2 preface. Later reads
+    /// return the inspected bytes again. Call it once. Not cancel safe.
     pub(super) async fn version(&mut self) -> io::Result<Version> {
         let mut read = [0; PREFACE.len()];
         let mut length: usize = 0;
@@ -54,7 +51,7 @@ impl<S: ByteStream> Watched<S> {
             if more == 0 {
                 break Version::Http1;
             }
-            self.activity.note_read();
+            self.activity.record_read();
             length = length.saturating_add(more);
             if !PREFACE.starts_with(&read[..length]) {
                 break Version::Http1;
@@ -63,42 +60,41 @@ impl<S: ByteStream> Watched<S> {
                 break Version::Http2;
             }
         };
-        self.unread.extend_from_slice(&read[..length]);
+        self.peeked.extend_from_slice(&read[..length]);
         Ok(version)
     }
 
-    /// Reads again what told the version.
     #[cold]
-    fn read_again(&mut self, buffer: &mut ReadBuf<'_>) {
-        let length = self.unread.len().min(buffer.remaining());
-        buffer.put_slice(&self.unread[..length]);
-        self.unread.drain(..length);
-        if self.unread.is_empty() {
-            self.unread = Vec::new();
+    fn replay_peeked(&mut self, buffer: &mut ReadBuf<'_>) {
+        let length = self.peeked.len().min(buffer.remaining());
+        buffer.put_slice(&self.peeked[..length]);
+        self.peeked.drain(..length);
+        if self.peeked.is_empty() {
+            self.peeked = Vec::new();
         }
     }
 }
 
-impl<S: ByteStream> AsyncRead for Watched<S> {
+impl<S: ByteStream> AsyncRead for TrackedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.unread.is_empty() {
-            self.read_again(buffer);
+        if !self.peeked.is_empty() {
+            self.replay_peeked(buffer);
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            self.activity.note_read();
+            self.activity.record_read();
         }
         read
     }
 }
 
-impl<S: ByteStream> AsyncWrite for Watched<S> {
+impl<S: ByteStream> AsyncWrite for TrackedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,6 +1,7 @@
-//! What a connection has done, and whether it has done anything of late.
+//! Detects clients that are idle, send a request head too slowly or do not read their responses.
 //!
-//! Counters that the connection's own task raises, relaxed: nothing hangs on their order.
+//! Requests only increment counters and never touch a timer. One slow timer per connection samples
+//! the counters. Relaxed ordering suffices, because nothing depends on the order of the updates.
 
 use std::{
     sync::{
@@ -12,51 +13,50 @@ use std::{
 
 use crate::http::HttpConfig;
 
-/// Looks at a connection for each of its shorter timeout: a timeout is kept to a quarter.
-const LOOKS_PER_TIMEOUT: u32 = 4;
-/// The shortest time between two looks.
-const MIN_LOOK: Duration = Duration::from_millis(5);
+/// Samples per period of the shorter timeout, which makes timeouts accurate to a quarter of that period.
+const SAMPLES_PER_TIMEOUT: u32 = 4;
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a connection has done.
+/// Counts a connection's reads, requests and responses.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    /// Reads that brought bytes.
+    /// Reads that returned bytes.
     reads: AtomicU64,
-    /// Of these, those before the last request ended.
-    settled_reads: AtomicU64,
+    /// The value of `reads` when the last request ended.
+    reads_at_last_request: AtomicU64,
     started: AtomicU64,
     finished: AtomicU64,
-    /// Answers of HTTP/2 that may wait for their client to read.
-    handed: AtomicU64,
-    /// Of these, those of which the last byte has left.
-    gone: AtomicU64,
+    /// HTTP/2 responses passed to hyper, where they may wait for the client to read.
+    responses_queued: AtomicU64,
+    /// HTTP/2 responses that have been written completely.
+    responses_sent: AtomicU64,
 }
 
 impl Activity {
-    /// Notes a read that brought bytes.
-    pub(super) fn note_read(&self) {
+    /// Counts a read that returned bytes.
+    pub(super) fn record_read(&self) {
         self.reads.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes that a request has started; dropping the guard ends it.
-    pub(super) fn start(&self) -> InFlight<'_> {
+    /// Counts a request as in flight until the guard is dropped.
+    pub(super) fn start_request(&self) -> InFlight<'_> {
         self.started.fetch_add(1, Ordering::Relaxed);
         InFlight(self)
     }
 
-    /// Notes that an answer is handed over; dropping the guard tells that it has left.
-    pub(super) fn hand(self: &Arc<Self>) -> Handed {
-        self.handed.fetch_add(1, Ordering::Relaxed);
-        Handed(Arc::clone(self))
+    /// Counts a response as unsent until the guard is dropped.
+    pub(super) fn queue_response(self: &Arc<Self>) -> UnsentGuard {
+        self.responses_queued.fetch_add(1, Ordering::Relaxed);
+        UnsentGuard(Arc::clone(self))
     }
 }
 
-/// An answer that has not left.
-pub(super) struct Handed(Arc<Activity>);
+/// A response that has not been written completely.
+pub(super) struct UnsentGuard(Arc<Activity>);
 
-impl Drop for Handed {
+impl Drop for UnsentGuard {
     fn drop(&mut self) {
-        self.0.gone.fetch_add(1, Ordering::Relaxed);
+        self.0.responses_sent.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -66,64 +66,68 @@ pub(super) struct InFlight<'a>(&'a Activity);
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         let reads = self.0.reads.load(Ordering::Relaxed);
-        self.0.settled_reads.store(reads, Ordering::Relaxed);
+        self.0.reads_at_last_request.store(reads, Ordering::Relaxed);
         self.0.finished.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Looks at a connection now and then.
+/// Enforces the header and idle timeouts by sampling an [`Activity`].
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct Timeouts {
     activity: Arc<Activity>,
-    look_every: Duration,
-    header_looks: u128,
-    idle_looks: u128,
+    interval: Duration,
+    max_head_samples: u128,
+    max_idle_samples: u128,
 }
 
-impl Watch {
+impl Timeouts {
     pub(super) fn new(config: &HttpConfig, activity: Arc<Activity>) -> Self {
         let shorter = config.header_timeout.min(config.idle_timeout);
-        let look_every = (shorter / LOOKS_PER_TIMEOUT).max(MIN_LOOK);
-        let looks = |timeout: Duration| timeout.as_nanos().div_ceil(look_every.as_nanos());
+        let interval = (shorter / SAMPLES_PER_TIMEOUT).max(MIN_SAMPLE_INTERVAL);
+        let samples = |timeout: Duration| timeout.as_nanos().div_ceil(interval.as_nanos());
         Self {
-            header_looks: looks(config.header_timeout),
-            idle_looks: looks(config.idle_timeout),
+            max_head_samples: samples(config.header_timeout),
+            max_idle_samples: samples(config.idle_timeout),
             activity,
-            look_every,
+            interval,
         }
     }
 
-    /// Ready once no request has been in flight and none has started for one of the timeouts: that of a
-    /// head if bytes came that are no request yet, else that of an idle connection. Also when answers waited for as
-    /// long and none has left, whatever is asked meanwhile. Cancelled, it starts anew.
-    pub(super) async fn let_go(&self) {
+    /// Completes when one of these has happened:
+    ///
+    /// - Part of a request head has been pending for the header timeout.
+    /// - No request has been in flight for the idle timeout.
+    /// - Responses have been queued for the idle timeout and none was sent, even if requests keep arriving.
+    ///
+    /// Cancelling the future restarts the timeouts.
+    pub(super) async fn expired(&self) {
         let mut last_started = self.activity.started.load(Ordering::Relaxed);
-        let mut quiet_looks: u128 = 0;
-        let mut head_looks: u128 = 0;
-        let mut last_gone = self.activity.gone.load(Ordering::Relaxed);
-        let mut unread_looks: u128 = 0;
+        let mut idle_samples: u128 = 0;
+        let mut head_samples: u128 = 0;
+        let mut last_sent = self.activity.responses_sent.load(Ordering::Relaxed);
+        let mut unread_samples: u128 = 0;
         loop {
-            tokio::time::sleep(self.look_every).await;
-            let gone = self.activity.gone.load(Ordering::Relaxed);
+            tokio::time::sleep(self.interval).await;
+            let sent = self.activity.responses_sent.load(Ordering::Relaxed);
             let is_stuck =
-                gone == last_gone && gone != self.activity.handed.load(Ordering::Relaxed);
-            unread_looks = if is_stuck { unread_looks + 1 } else { 0 };
-            last_gone = gone;
-            if unread_looks > self.idle_looks {
+                sent == last_sent && sent != self.activity.responses_queued.load(Ordering::Relaxed);
+            unread_samples = if is_stuck { unread_samples + 1 } else { 0 };
+            last_sent = sent;
+            if unread_samples > self.max_idle_samples {
                 return;
             }
             let started = self.activity.started.load(Ordering::Relaxed);
             let finished = self.activity.finished.load(Ordering::Relaxed);
             if started != finished || started != last_started {
                 last_started = started;
-                (quiet_looks, head_looks) = (0, 0);
+                (idle_samples, head_samples) = (0, 0);
                 continue;
             }
-            quiet_looks += 1;
+            idle_samples += 1;
             let reads = self.activity.reads.load(Ordering::Relaxed);
-            let in_head = reads > self.activity.settled_reads.load(Ordering::Relaxed);
-            head_looks = if in_head { head_looks + 1 } else { 0 };
-            if head_looks > self.header_looks || quiet_looks > self.idle_looks {
+            let in_head = reads > self.activity.reads_at_last_request.load(Ordering::Relaxed);
+            head_samples = if in_head { head_samples + 1 } else { 0 };
+            if head_samples > self.max_head_samples || idle_samples > self.max_idle_samples {
                 return;
             }
         }

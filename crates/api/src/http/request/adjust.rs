@@ -1,6 +1,4 @@
-//! The bodies of the calls that act on a check.
-//!
-//! Knows nothing of what an id holds: to this side it is any text.
+//! Parses the bodies of settle, refund, report and release requests. Receipts are opaque text here.
 
 use std::borrow::Cow;
 
@@ -8,32 +6,32 @@ use serde::de::{self, DeserializeSeed as _, IgnoredAny, MapAccess};
 use tollgate_limit::{Action, Cost, Ending};
 
 use super::{
-    attributes::Pairs,
-    check::Ask,
-    field::{cost, keep, not_an_object, one_of, set, text, unknown},
+    attributes::AttributesBody,
+    check::CheckRequest,
+    field::{cost, keep_first_fault, not_an_object, one_of, set_once, text, unknown_field},
     json::{Members, Object},
 };
 use crate::{fault::Fault, receipts::settling};
 
-/// A call that acts on a check.
+/// The kind of adjustment that an endpoint makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum Adjustment {
     Settle,
     Refund,
     Report,
     Release,
 }
 
-impl Act {
-    /// The field that holds the id.
-    pub(crate) const fn id(self) -> &'static str {
+impl Adjustment {
+    /// The name of the field that holds the receipt.
+    pub(crate) const fn id_field(self) -> &'static str {
         match self {
             Self::Settle | Self::Refund | Self::Report => "id",
             Self::Release => "permit_id",
         }
     }
 
-    /// A body that is right.
+    /// Describes a valid body.
     pub(crate) const fn example(self) -> &'static str {
         match self {
             Self::Settle => "a JSON object such as {\"id\": \"...\", \"cost\": 3}",
@@ -43,8 +41,8 @@ impl Act {
         }
     }
 
-    /// What an id must hold for it.
-    pub(crate) const fn needed(self) -> &'static str {
+    /// Describes the receipts that this adjustment applies to.
+    pub(crate) const fn expected_receipt(self) -> &'static str {
         match self {
             Self::Settle => {
                 "the `id` of an admitted check, with `cost` for limits that charge the request's cost or `attributes` for limits that charge an attribute"
@@ -65,49 +63,52 @@ impl Act {
     }
 }
 
-/// What is to be done.
+/// A parsed adjustment.
 #[derive(Debug)]
-pub(crate) enum Acting<'a> {
-    /// Something with what the check of that id charged.
+pub(crate) enum AdjustRequest<'a> {
+    /// Applies `action` to the charge in a receipt.
     Receipt { id: Cow<'a, str>, action: Action },
-    /// To give back what such a check would cost.
-    Check(Ask<'a>),
+    /// Refunds the cost of this check, without a receipt.
+    Check(CheckRequest<'a>),
 }
 
-impl<'a> Acting<'a> {
-    /// Reads a body. The outer error is serde's own: not JSON.
-    pub(crate) fn read(act: Act, body: &'a [u8]) -> Result<Result<Self, Fault>, serde_json::Error> {
+impl<'a> AdjustRequest<'a> {
+    /// Parses a body. The outer error is a syntax error.
+    pub(crate) fn read(
+        adjustment: Adjustment,
+        body: &'a [u8],
+    ) -> Result<Result<Self, Fault>, serde_json::Error> {
         let Ok(text) = std::str::from_utf8(body) else {
             return Err(de::Error::custom("not UTF-8"));
         };
-        if act == Act::Refund && !has_id(text)? {
-            return Ok(Ask::read(body)?.map(Self::Check));
+        if adjustment == Adjustment::Refund && !has_id(text)? {
+            return Ok(CheckRequest::read(body)?.map(Self::Check));
         }
-        let mut acting = ActBody::new(act);
+        let mut fields = AdjustBody::new(adjustment);
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let shape = Object(&mut acting).deserialize(&mut deserializer)?;
+        let shape = Object(&mut fields).deserialize(&mut deserializer)?;
         deserializer.end()?;
         Ok(match shape {
-            Ok(()) => acting.finish(),
+            Ok(()) => fields.finish(),
             Err(value) => Err(not_an_object("body", &value)),
         })
     }
 }
 
-/// Whether the body is an object with an `id`: a refund without one is about a check.
+/// Whether the body is an object with an `id`. A refund without one has the fields of a check.
 fn has_id(text: &str) -> Result<bool, serde_json::Error> {
-    let mut probe = Probe { has_id: false };
+    let mut probe = IdProbe { has_id: false };
     let mut deserializer = serde_json::Deserializer::from_str(text);
-    // What is no object is told by who reads it next.
+    // A body that is not an object is reported by the next parser.
     Object(&mut probe).deserialize(&mut deserializer)?.ok();
     Ok(probe.has_id)
 }
 
-struct Probe {
+struct IdProbe {
     has_id: bool,
 }
 
-impl<'a> Members<'a> for Probe {
+impl<'a> Members<'a> for IdProbe {
     fn member<A: MapAccess<'a>>(
         &mut self,
         name: Cow<'a, str>,
@@ -119,20 +120,20 @@ impl<'a> Members<'a> for Probe {
     }
 }
 
-/// The members, as they come.
-struct ActBody<'a> {
-    act: Act,
+/// The fields of an adjustment during parsing.
+struct AdjustBody<'a> {
+    adjustment: Adjustment,
     id: Option<Cow<'a, str>>,
     cost: Option<Cost>,
-    attributes: Option<Pairs<'a>>,
+    attributes: Option<AttributesBody<'a>>,
     outcome: Option<Ending>,
     fault: Option<Box<Fault>>,
 }
 
-impl<'a> ActBody<'a> {
-    const fn new(act: Act) -> Self {
+impl<'a> AdjustBody<'a> {
+    const fn new(adjustment: Adjustment) -> Self {
         Self {
-            act,
+            adjustment,
             id: None,
             cost: None,
             attributes: None,
@@ -141,56 +142,64 @@ impl<'a> ActBody<'a> {
         }
     }
 
-    fn finish(self) -> Result<Acting<'a>, Fault> {
+    fn finish(self) -> Result<AdjustRequest<'a>, Fault> {
         if let Some(fault) = self.fault {
             return Err(*fault);
         }
-        let act = self.act;
-        let missing = || Fault::new(act.id(), "missing", act.needed());
+        let adjustment = self.adjustment;
+        let missing = || {
+            Fault::new(
+                adjustment.id_field(),
+                "missing",
+                adjustment.expected_receipt(),
+            )
+        };
         let id = self.id.ok_or_else(missing)?;
-        let action = match act {
-            Act::Refund => Action::Refund,
-            Act::Release => Action::Release,
-            Act::Report => Action::Report(
+        let action = match adjustment {
+            Adjustment::Refund => Action::Refund,
+            Adjustment::Release => Action::Release,
+            Adjustment::Report => Action::Report(
                 self.outcome
                     .ok_or_else(|| Fault::new("outcome", "missing", OUTCOME))?,
             ),
-            Act::Settle => {
+            Adjustment::Settle => {
                 let attributes = self.attributes.unwrap_or_default().finish();
                 Action::Settle(settling(self.cost, &attributes)?)
             }
         };
-        Ok(Acting::Receipt { id, action })
+        Ok(AdjustRequest::Receipt { id, action })
     }
 }
 
-impl<'a> Members<'a> for ActBody<'a> {
+impl<'a> Members<'a> for AdjustBody<'a> {
     fn member<A: MapAccess<'a>>(
         &mut self,
         name: Cow<'a, str>,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let act = self.act;
-        let put = match name.as_ref() {
-            id if id == act.id() => {
-                let id = text(act.id(), map.next_value()?);
-                set(&mut self.id, act.id(), id)
+        let adjustment = self.adjustment;
+        let result = match name.as_ref() {
+            id if id == adjustment.id_field() => {
+                let id = text(adjustment.id_field(), map.next_value()?);
+                set_once(&mut self.id, adjustment.id_field(), id)
             }
-            "cost" if act == Act::Settle => set(&mut self.cost, "cost", cost(&map.next_value()?)),
-            "attributes" if act == Act::Settle => {
-                let pairs = Pairs::read("attributes", map)?;
-                set(&mut self.attributes, "attributes", pairs)
+            "cost" if adjustment == Adjustment::Settle => {
+                set_once(&mut self.cost, "cost", cost(&map.next_value()?))
             }
-            "outcome" if act == Act::Report => {
+            "attributes" if adjustment == Adjustment::Settle => {
+                let pairs = AttributesBody::read("attributes", map)?;
+                set_once(&mut self.attributes, "attributes", pairs)
+            }
+            "outcome" if adjustment == Adjustment::Report => {
                 let outcome = one_of("outcome", &map.next_value()?, &OUTCOMES, OUTCOME);
-                set(&mut self.outcome, "outcome", outcome)
+                set_once(&mut self.outcome, "outcome", outcome)
             }
             other => {
                 map.next_value::<IgnoredAny>()?;
-                Err(unknown("", other, act.fields()))
+                Err(unknown_field("", other, adjustment.fields()))
             }
         };
-        keep(&mut self.fault, put);
+        keep_first_fault(&mut self.fault, result);
         Ok(())
     }
 }

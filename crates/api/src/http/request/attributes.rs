@@ -1,7 +1,7 @@
-//! Attributes as JSON gives them: strings, numbers and booleans, in canonical form.
+//! Parses attributes, and converts strings, numbers and booleans to canonical text.
 //!
-//! Invariant: two whole numbers never become one value, and one number has one form, however it is
-//! written.
+//! Invariant: distinct integers yield distinct values, and every spelling of one number yields the
+//! same value.
 
 use std::borrow::Cow;
 
@@ -9,25 +9,25 @@ use serde::de::MapAccess;
 use tollgate_limit::Attributes;
 
 use super::{
-    field::{keep, not_an_object},
+    field::{keep_first_fault, not_an_object},
     json::{Members, Object, Value},
 };
 use crate::fault::Fault;
 
 const VALUE: &str = "a string, a number or a boolean";
 const NUMBER: &str = "a number below 2^53, an integer below 2^64, or a string";
-/// 2^53: below it every whole number is told apart.
+/// 2^53, below which an `f64` represents every integer exactly.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
-/// Attributes, as they come.
+/// An object of attributes during parsing.
 #[derive(Debug, Default)]
-pub(super) struct Pairs<'a> {
+pub(super) struct AttributesBody<'a> {
     parent: &'static str,
     attributes: Attributes<'a>,
     fault: Option<Box<Fault>>,
 }
 
-impl<'a> Pairs<'a> {
+impl<'a> AttributesBody<'a> {
     /// Reads the object that is the next value of `map`.
     pub(super) fn read<A: MapAccess<'a>>(
         parent: &'static str,
@@ -45,12 +45,11 @@ impl<'a> Pairs<'a> {
         })
     }
 
-    /// Whether there is none.
     pub(super) fn is_empty(&self) -> bool {
         self.attributes.iter().next().is_none()
     }
 
-    /// The names, sorted: the order of JSON members has no meaning, so it must not make a key.
+    /// The names, sorted so that the order of JSON members does not affect the key.
     pub(super) fn names(&self) -> Vec<String> {
         let names = self.attributes.iter().map(|(name, _)| name.to_owned());
         let mut names: Vec<String> = names.collect();
@@ -58,22 +57,21 @@ impl<'a> Pairs<'a> {
         names
     }
 
-    /// The attributes.
     pub(super) fn finish(self) -> Attributes<'a> {
         self.attributes
     }
 
     fn add(&mut self, name: Cow<'a, str>, value: Value<'a>) -> Result<(), Fault> {
-        let value = canonical(value).map_err(|(wrong, right)| {
+        let value = canonical(value).map_err(|(problem, expected)| {
             let short: String = name.chars().take(64).collect();
-            Fault::new(format!("{}.{short}", self.parent), wrong, right)
+            Fault::new(format!("{}.{short}", self.parent), problem, expected)
         })?;
         let added = self.attributes.insert(name, value);
         added.map_err(|error| Fault::attribute(self.parent, &error))
     }
 }
 
-impl<'a> Members<'a> for Pairs<'a> {
+impl<'a> Members<'a> for AttributesBody<'a> {
     fn member<A: MapAccess<'a>>(
         &mut self,
         name: Cow<'a, str>,
@@ -81,7 +79,7 @@ impl<'a> Members<'a> for Pairs<'a> {
     ) -> Result<(), A::Error> {
         let value = map.next_value()?;
         let added = self.add(name, value);
-        keep(&mut self.fault, added);
+        keep_first_fault(&mut self.fault, added);
         Ok(())
     }
 }
@@ -93,7 +91,8 @@ fn canonical(value: Value<'_>) -> Result<Cow<'_, str>, (String, &'static str)> {
         Value::Bool(false) => Ok(Cow::Borrowed("false")),
         Value::Unsigned(number) => Ok(Cow::Owned(number.to_string())),
         Value::Negative(number) => Ok(Cow::Owned(number.to_string())),
-        // Rust writes a whole f64 as JSON writes the whole number: 1.0 and 1e0 are `1`.
+        // Rust formats an integral `f64` without a point, so 1.0 and 1e0 become `1`. This arm does
+        // the same for -0.0.
         Value::Fraction(0.0) => Ok(Cow::Borrowed("0")),
         Value::Fraction(number) if number.abs() < EXACT => Ok(Cow::Owned(number.to_string())),
         other @ Value::Fraction(_) => Err((other.describe(), NUMBER)),

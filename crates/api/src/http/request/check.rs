@@ -1,7 +1,7 @@
-//! The body of a check, read and made a question; and those of what is done with a check later.
+//! Parses the body of a check or a batch of checks, and submits a check to the limiter.
 //!
-//! The first fault of a body is kept and the rest of it is read on, so that in a list one faulty check
-//! leaves the others alone. Knows nothing of statuses or of how a check is decided.
+//! After a fault, the parser keeps it and reads on, so an invalid check does not affect the rest of
+//! its batch.
 
 use std::borrow::Cow;
 
@@ -12,8 +12,8 @@ use tollgate_limit::{
 };
 
 use super::{
-    attributes::Pairs,
-    field::{cost, keep, not_an_object, set, text, truth, unknown},
+    attributes::AttributesBody,
+    field::{boolean, cost, keep_first_fault, not_an_object, set_once, text, unknown_field},
     inline::InlineBody,
     json::{Members, Object, Value},
 };
@@ -23,21 +23,21 @@ use crate::{
     limiter::{Acted, Checked, Checker},
 };
 
-/// One check of a list.
-pub(crate) type Item<'a> = Result<Ask<'a>, Fault>;
-/// A list of checks.
-pub(crate) type List<'a> = Result<Vec<Item<'a>>, Fault>;
+/// One check of a batch.
+pub(crate) type BatchItem<'a> = Result<CheckRequest<'a>, Fault>;
+/// The checks of a batch. The outer fault concerns the batch as a whole.
+pub(crate) type Batch<'a> = Result<Vec<BatchItem<'a>>, Fault>;
 
-/// A check that was read. Whether its policy exists and its limit is sound is not known yet.
+/// A parsed check. The limiter has yet to look up its policy or validate its inline limit.
 #[derive(Debug)]
-pub(crate) struct Ask<'a> {
-    subject: AskSubject<'a>,
+pub(crate) struct CheckRequest<'a> {
+    subject: CheckSubject<'a>,
     cost: Cost,
     mode: Mode,
 }
 
 #[derive(Debug)]
-enum AskSubject<'a> {
+enum CheckSubject<'a> {
     Policy {
         name: Cow<'a, str>,
         attributes: Attributes<'a>,
@@ -48,40 +48,37 @@ enum AskSubject<'a> {
     },
 }
 
-impl<'a> Ask<'a> {
-    /// Reads the body of one check. The outer error is serde's own: not JSON.
+impl<'a> CheckRequest<'a> {
+    /// Parses the body of one check. The outer error is a syntax error.
     pub(crate) fn read(body: &'a [u8]) -> Result<Result<Self, Fault>, serde_json::Error> {
-        // Checked once here, it is not checked for each string.
+        // Validating UTF-8 once is faster than validating each string.
         let Ok(text) = std::str::from_utf8(body) else {
             return Err(de::Error::custom("not UTF-8"));
         };
         let mut deserializer = serde_json::Deserializer::from_str(text);
-        let ask = AskSeed.deserialize(&mut deserializer)?;
+        let check = CheckSeed.deserialize(&mut deserializer)?;
         deserializer.end()?;
-        Ok(ask)
+        Ok(check)
     }
 
-    /// Reads the body of a list of checks.
-    pub(crate) fn read_list(body: &'a [u8]) -> Result<List<'a>, serde_json::Error> {
+    /// Parses the body of a batch.
+    pub(crate) fn read_batch(body: &'a [u8]) -> Result<Batch<'a>, serde_json::Error> {
         let mut deserializer = serde_json::Deserializer::from_slice(body);
-        let list = ListBody::read(&mut deserializer)?;
+        let batch = BatchBody::read(&mut deserializer)?;
         deserializer.end()?;
-        Ok(list)
+        Ok(batch)
     }
 
-    /// The policy whose header settings hold; empty for an inline limit.
+    /// The policy that selects the response's headers; empty for an inline limit.
     pub(crate) fn policy(&self) -> &str {
         match &self.subject {
-            AskSubject::Policy { name, .. } => name,
-            AskSubject::Inline { .. } => "",
+            CheckSubject::Policy { name, .. } => name,
+            CheckSubject::Inline { .. } => "",
         }
     }
 
-    /// Asks; a cost of 0 asks for one unit without consuming.
-    ///
-    /// # Errors
-    /// What the checker says.
-    pub(crate) fn put<C: Checker>(
+    /// Submits the check. A cost of 0 peeks at a cost of 1.
+    pub(crate) fn submit<C: Checker>(
         mut self,
         call: Call,
         checker: &C,
@@ -96,10 +93,7 @@ impl<'a> Ask<'a> {
         })
     }
 
-    /// Gives back what it would cost.
-    ///
-    /// # Errors
-    /// [`Fault`]: a refund cannot be peeked.
+    /// Refunds the check's cost. The outer error rejects a refund with `peek`.
     pub(crate) fn refund<C: Checker>(
         self,
         checker: &C,
@@ -119,45 +113,45 @@ impl<'a> Ask<'a> {
         self,
         (call, trace): (Call, Option<TraceContext>),
         checker: &C,
-        ask: impl FnOnce(&Question<'_>) -> Result<T, CheckError>,
+        run: impl FnOnce(&Question<'_>) -> Result<T, CheckError>,
     ) -> Result<T, CheckError> {
-        let terms = Terms {
+        let options = QuestionOptions {
             cost: self.cost,
             mode: self.mode,
             call,
             trace,
         };
         match self.subject {
-            AskSubject::Policy {
+            CheckSubject::Policy {
                 name: Cow::Borrowed(name),
                 attributes,
-            } => ask(&terms.question(Subject::Policy { name, attributes })),
-            AskSubject::Policy {
+            } => run(&options.question(Subject::Policy { name, attributes })),
+            CheckSubject::Policy {
                 name: Cow::Owned(name),
                 attributes,
             } => {
-                let attributes = shortened(&attributes)?;
+                let attributes = reborrow(&attributes)?;
                 let name = name.as_str();
-                ask(&terms.question(Subject::Policy { name, attributes }))
+                run(&options.question(Subject::Policy { name, attributes }))
             }
-            AskSubject::Inline { spec, key } => {
+            CheckSubject::Inline { spec, key } => {
                 let limit = checker.inline_limit(*spec)?;
-                ask(&terms.question(Subject::Inline { limit, key })).map_err(of_inline)
+                run(&options.question(Subject::Inline { limit, key })).map_err(blame_algorithm)
             }
         }
     }
 }
 
-/// A question but for its subject.
+/// The fields of a [`Question`] other than its subject.
 #[derive(Clone, Copy)]
-struct Terms {
+struct QuestionOptions {
     cost: Cost,
     mode: Mode,
     call: Call,
     trace: Option<TraceContext>,
 }
 
-impl Terms {
+impl QuestionOptions {
     const fn question(self, subject: Subject<'_>) -> Question<'_> {
         Question {
             subject,
@@ -169,8 +163,8 @@ impl Terms {
     }
 }
 
-/// What is said of permits names the policy; an inline limit has none.
-fn of_inline(error: CheckError) -> CheckError {
+/// `OnlyConcurrency` blames the `policy` field, which an inline check lacks. Blames the algorithm instead.
+fn blame_algorithm(error: CheckError) -> CheckError {
     if error != CheckError::OnlyConcurrency {
         return error;
     }
@@ -181,8 +175,9 @@ fn of_inline(error: CheckError) -> CheckError {
     })
 }
 
-/// The same attributes with a shorter life: only where the policy's name was written with escapes.
-fn shortened<'s>(attributes: &'s Attributes<'_>) -> Result<Attributes<'s>, CheckError> {
+/// Reborrows attributes for the shorter lifetime of an owned policy name. Only a name with JSON
+/// escapes is owned.
+fn reborrow<'s>(attributes: &'s Attributes<'_>) -> Result<Attributes<'s>, CheckError> {
     let mut shorter = Attributes::new();
     for (name, value) in attributes.iter() {
         shorter.insert(name, value)?;
@@ -192,20 +187,20 @@ fn shortened<'s>(attributes: &'s Attributes<'_>) -> Result<Attributes<'s>, Check
 
 const FIELDS: &str = "one of `policy`, `attributes`, `limit`, `key`, `cost`, `peek`";
 
-/// The members of one check, as they come. What is rare is boxed, since a check is moved about.
+/// The fields of one check during parsing. Rare fields are boxed, because the struct is moved often.
 #[derive(Default)]
-struct AskBody<'a> {
+struct CheckBody<'a> {
     policy: Option<Cow<'a, str>>,
-    attributes: Option<Pairs<'a>>,
+    attributes: Option<AttributesBody<'a>>,
     limit: Option<Box<InlineBody<'a>>>,
-    key: Option<Box<Pairs<'a>>>,
+    key: Option<Box<AttributesBody<'a>>>,
     cost: Option<Cost>,
     peek: Option<bool>,
     fault: Option<Box<Fault>>,
 }
 
-impl<'a> AskBody<'a> {
-    fn finish(self) -> Result<Ask<'a>, Fault> {
+impl<'a> CheckBody<'a> {
+    fn finish(self) -> Result<CheckRequest<'a>, Fault> {
         if let Some(fault) = self.fault {
             return Err(*fault);
         }
@@ -216,33 +211,38 @@ impl<'a> AskBody<'a> {
         };
         let subject = match self.limit {
             Some(limit) => {
-                let wrong = "cannot be combined with `limit`";
+                let problem = "cannot be combined with `limit`";
                 if self.policy.is_some() {
-                    return Err(Fault::new("policy", wrong, "either `policy` or `limit`"));
+                    return Err(Fault::new("policy", problem, "either `policy` or `limit`"));
                 }
                 if self.attributes.is_some() {
-                    return Err(Fault::new("attributes", wrong, "`key` for an inline limit"));
+                    return Err(Fault::new(
+                        "attributes",
+                        problem,
+                        "`key` for an inline limit",
+                    ));
                 }
                 let Some(key) = self.key.filter(|key| !key.is_empty()) else {
-                    let right = "an object with at least one attribute, such as {\"user\": \"42\"}";
-                    return Err(Fault::new("key", "missing or empty", right));
+                    let expected =
+                        "an object with at least one attribute, such as {\"user\": \"42\"}";
+                    return Err(Fault::new("key", "missing or empty", expected));
                 };
                 let spec = Box::new(limit.finish(key.names())?);
-                AskSubject::Inline {
+                CheckSubject::Inline {
                     spec,
                     key: key.finish(),
                 }
             }
             None if self.key.is_some() => {
-                let right = "`attributes` for a policy, or `key` together with `limit`";
-                return Err(Fault::new("key", "requires `limit`", right));
+                let expected = "`attributes` for a policy, or `key` together with `limit`";
+                return Err(Fault::new("key", "requires `limit`", expected));
             }
-            None => AskSubject::Policy {
+            None => CheckSubject::Policy {
                 name: self.policy.unwrap_or(Cow::Borrowed(DEFAULT_POLICY)),
                 attributes: self.attributes.unwrap_or_default().finish(),
             },
         };
-        Ok(Ask {
+        Ok(CheckRequest {
             subject,
             cost,
             mode,
@@ -250,48 +250,52 @@ impl<'a> AskBody<'a> {
     }
 }
 
-impl<'a> Members<'a> for AskBody<'a> {
+impl<'a> Members<'a> for CheckBody<'a> {
     fn member<A: MapAccess<'a>>(
         &mut self,
         name: Cow<'a, str>,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let put = match name.as_ref() {
-            "policy" => set(
+        let result = match name.as_ref() {
+            "policy" => set_once(
                 &mut self.policy,
                 "policy",
                 text("policy", map.next_value()?),
             ),
             "attributes" => {
-                let pairs = Pairs::read("attributes", map)?;
-                set(&mut self.attributes, "attributes", pairs)
+                let pairs = AttributesBody::read("attributes", map)?;
+                set_once(&mut self.attributes, "attributes", pairs)
             }
-            "limit" => set(
+            "limit" => set_once(
                 &mut self.limit,
                 "limit",
                 InlineBody::read(map)?.map(Box::new),
             ),
-            "key" => set(&mut self.key, "key", Pairs::read("key", map)?.map(Box::new)),
-            "cost" => set(&mut self.cost, "cost", cost(&map.next_value()?)),
-            "peek" => set(&mut self.peek, "peek", truth("peek", &map.next_value()?)),
+            "key" => set_once(
+                &mut self.key,
+                "key",
+                AttributesBody::read("key", map)?.map(Box::new),
+            ),
+            "cost" => set_once(&mut self.cost, "cost", cost(&map.next_value()?)),
+            "peek" => set_once(&mut self.peek, "peek", boolean("peek", &map.next_value()?)),
             other => {
                 map.next_value::<IgnoredAny>()?;
-                Err(unknown("", other, FIELDS))
+                Err(unknown_field("", other, FIELDS))
             }
         };
-        keep(&mut self.fault, put);
+        keep_first_fault(&mut self.fault, result);
         Ok(())
     }
 }
 
-/// Reads one check; the inner error is its first fault.
-struct AskSeed;
+/// Deserializes one check. The inner error is its first fault.
+struct CheckSeed;
 
-impl<'a> DeserializeSeed<'a> for AskSeed {
-    type Value = Result<Ask<'a>, Fault>;
+impl<'a> DeserializeSeed<'a> for CheckSeed {
+    type Value = Result<CheckRequest<'a>, Fault>;
 
     fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        let mut body = AskBody::default();
+        let mut body = CheckBody::default();
         Ok(match Object(&mut body).deserialize(deserializer)? {
             Ok(()) => body.finish(),
             Err(value) => Err(not_an_object("body", &value)),
@@ -299,64 +303,63 @@ impl<'a> DeserializeSeed<'a> for AskSeed {
     }
 }
 
-const LIST: &str = "an array of at most 1000 checks";
+const BATCH: &str = "an array of at most 1000 checks";
 
-/// The members of a list of checks.
+/// The fields of a batch during parsing.
 #[derive(Default)]
-struct ListBody<'a> {
-    checks: Option<Vec<Item<'a>>>,
+struct BatchBody<'a> {
+    checks: Option<Vec<BatchItem<'a>>>,
     fault: Option<Box<Fault>>,
 }
 
-impl<'a> ListBody<'a> {
-    /// Reads the object that holds the list.
-    fn read<D: Deserializer<'a>>(deserializer: D) -> Result<List<'a>, D::Error> {
-        let mut list = Self::default();
-        let shape = Object(&mut list).deserialize(deserializer)?;
-        let missing = || Fault::new("checks", "missing", LIST);
-        Ok(match (shape, list.fault) {
+impl<'a> BatchBody<'a> {
+    fn read<D: Deserializer<'a>>(deserializer: D) -> Result<Batch<'a>, D::Error> {
+        let mut batch = Self::default();
+        let shape = Object(&mut batch).deserialize(deserializer)?;
+        let missing = || Fault::new("checks", "missing", BATCH);
+        Ok(match (shape, batch.fault) {
             (Err(value), _) => Err(not_an_object("body", &value)),
             (Ok(()), Some(fault)) => Err(*fault),
-            (Ok(()), None) => list.checks.ok_or_else(missing),
+            (Ok(()), None) => batch.checks.ok_or_else(missing),
         })
     }
 }
 
-impl<'a> Members<'a> for ListBody<'a> {
+impl<'a> Members<'a> for BatchBody<'a> {
     fn member<A: MapAccess<'a>>(
         &mut self,
         name: Cow<'a, str>,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let put = match name.as_ref() {
+        let result = match name.as_ref() {
             "checks" => {
-                let mut read = Elements::default();
+                let mut read = BatchElements::default();
                 let shape = map.next_value_seed(Object(&mut read))?;
                 let checks = match (shape, read.fault) {
-                    (Err(value), _) => Err(Fault::new("checks", value.describe(), LIST)),
+                    (Err(value), _) => Err(Fault::new("checks", value.describe(), BATCH)),
                     (Ok(()), Some(fault)) => Err(*fault),
                     (Ok(()), None) => Ok(read.checks),
                 };
-                set(&mut self.checks, "checks", checks)
+                set_once(&mut self.checks, "checks", checks)
             }
             other => {
                 map.next_value::<IgnoredAny>()?;
-                Err(unknown("", other, "only `checks`"))
+                Err(unknown_field("", other, "only `checks`"))
             }
         };
-        keep(&mut self.fault, put);
+        keep_first_fault(&mut self.fault, result);
         Ok(())
     }
 }
 
-/// The elements of a list of checks.
+/// The array `checks` during parsing.
 #[derive(Default)]
-struct Elements<'a> {
-    checks: Vec<Item<'a>>,
+struct BatchElements<'a> {
+    checks: Vec<BatchItem<'a>>,
     fault: Option<Box<Fault>>,
 }
 
-impl<'a> Members<'a> for Elements<'a> {
+impl<'a> Members<'a> for BatchElements<'a> {
     const ACCEPTS_OBJECT: bool = false;
 
     fn member<A: MapAccess<'a>>(&mut self, _: Cow<'a, str>, map: &mut A) -> Result<(), A::Error> {
@@ -367,11 +370,11 @@ impl<'a> Members<'a> for Elements<'a> {
         &mut self,
         mut seq: A,
     ) -> Result<Result<(), Value<'a>>, A::Error> {
-        while let Some(check) = seq.next_element_seed(AskSeed)? {
+        while let Some(check) = seq.next_element_seed(CheckSeed)? {
             if self.checks.len() == MAX_CHECKS {
                 while seq.next_element::<IgnoredAny>()?.is_some() {}
-                let wrong = format!("more than {MAX_CHECKS} checks");
-                self.fault = Some(Box::new(Fault::new("checks", wrong, LIST)));
+                let problem = format!("more than {MAX_CHECKS} checks");
+                self.fault = Some(Box::new(Fault::new("checks", problem, BATCH)));
                 break;
             }
             self.checks.push(check);

@@ -1,4 +1,4 @@
-//! Fields: given once, of one kind, and what to say otherwise.
+//! Converts JSON values to typed fields, with a [`Fault`] for each kind of mistake.
 
 use std::borrow::Cow;
 
@@ -7,11 +7,11 @@ use tollgate_limit::{Cost, MAX_UNITS};
 use super::json::Value;
 use crate::fault::{Fault, UNITS};
 
-/// The most characters of an unknown field's name that an error repeats.
-const MAX_REPEATED: usize = 64;
+/// The most characters of an unknown field's name that an error quotes.
+const MAX_QUOTED: usize = 64;
 
-/// Fills a field that may be given once.
-pub(crate) fn set<T>(
+/// Stores a field's value, and rejects a duplicate.
+pub(crate) fn set_once<T>(
     slot: &mut Option<T>,
     field: &str,
     value: Result<T, Fault>,
@@ -30,16 +30,16 @@ pub(crate) fn set<T>(
     Ok(())
 }
 
-/// Keeps the first fault.
-pub(crate) fn keep(kept: &mut Option<Box<Fault>>, outcome: Result<(), Fault>) {
+/// Records a fault unless there is an earlier one.
+pub(crate) fn keep_first_fault(kept: &mut Option<Box<Fault>>, outcome: Result<(), Fault>) {
     if let (None, Err(fault)) = (&kept, outcome) {
         *kept = Some(Box::new(fault));
     }
 }
 
-pub(crate) fn unknown(parent: &str, field: &str, right: &'static str) -> Fault {
-    let short: String = field.chars().take(MAX_REPEATED).collect();
-    Fault::new(format!("{parent}{short}"), "unknown field", right)
+pub(crate) fn unknown_field(parent: &str, field: &str, expected: &'static str) -> Fault {
+    let short: String = field.chars().take(MAX_QUOTED).collect();
+    Fault::new(format!("{parent}{short}"), "unknown field", expected)
 }
 
 pub(crate) fn not_an_object(field: &str, value: &Value<'_>) -> Fault {
@@ -53,17 +53,21 @@ pub(super) fn text<'a>(field: &str, value: Value<'a>) -> Result<Cow<'a, str>, Fa
     Err(Fault::new(field, value.describe(), "a string"))
 }
 
-pub(crate) fn truth(field: &str, value: &Value<'_>) -> Result<bool, Fault> {
-    if let Value::Bool(truth) = value {
-        return Ok(*truth);
+pub(crate) fn boolean(field: &str, value: &Value<'_>) -> Result<bool, Fault> {
+    if let Value::Bool(boolean) = value {
+        return Ok(*boolean);
     }
     Err(Fault::new(field, value.describe(), "true or false"))
 }
 
-pub(super) fn whole(field: &str, value: &Value<'_>, right: &'static str) -> Result<u64, Fault> {
+pub(super) fn integer(
+    field: &str,
+    value: &Value<'_>,
+    expected: &'static str,
+) -> Result<u64, Fault> {
     let number = match value {
         Value::Unsigned(number) => Some(*number),
-        // Some programs write 5 as 5.0. Rust writes it without the point.
+        // Some programs write 5 as 5.0, which Rust formats without the point.
         Value::Fraction(number) => number.to_string().parse().ok(),
         Value::Null
         | Value::Bool(_)
@@ -72,12 +76,12 @@ pub(super) fn whole(field: &str, value: &Value<'_>, right: &'static str) -> Resu
         | Value::Array
         | Value::Object => None,
     };
-    number.ok_or_else(|| Fault::new(field, value.describe(), right))
+    number.ok_or_else(|| Fault::new(field, value.describe(), expected))
 }
 
 /// A number of units: a limit, or a cost.
 pub(super) fn units(field: &str, value: &Value<'_>) -> Result<u64, Fault> {
-    match whole(field, value, UNITS)? {
+    match integer(field, value, UNITS)? {
         units if units <= MAX_UNITS => Ok(units),
         _ => Err(Fault::new(field, value.describe(), UNITS)),
     }
@@ -88,17 +92,17 @@ pub(super) fn cost(value: &Value<'_>) -> Result<Cost, Fault> {
     Cost::new(units).map_err(|_error| Fault::new("cost", value.describe(), UNITS))
 }
 
-/// The value of one of these names.
+/// Looks up a string in `names`.
 pub(super) fn one_of<T: Copy>(
     field: &str,
     value: &Value<'_>,
     names: &[(&str, T)],
-    right: &'static str,
+    expected: &'static str,
 ) -> Result<T, Fault> {
     let Value::Text(text) = value else {
-        return Err(Fault::new(field, value.describe(), right));
+        return Err(Fault::new(field, value.describe(), expected));
     };
     let named = names.iter().find(|(name, _)| name == text);
     let named = named.map(|(_, value)| *value);
-    named.ok_or_else(|| Fault::new(field, value.describe(), right))
+    named.ok_or_else(|| Fault::new(field, value.describe(), expected))
 }

@@ -1,7 +1,7 @@
-//! A limit that comes with a check, read into the spec that TOML fills too.
+//! Parses an inline limit into the same [`LimitSpec`] that a policy file produces.
 //!
-//! What belongs to policies alone has no field here: `match`, `key`, tiers, `cost`, `count`, `ban`,
-//! `set_aside`. Knows nothing of the bounds of numbers.
+//! `match`, `key`, tiers, `cost`, `count`, `ban` and `set_aside` exist only in policies. The
+//! limiter checks the ranges of numbers later.
 
 mod algorithm;
 
@@ -12,7 +12,10 @@ use tollgate_limit::{CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos};
 
 use self::algorithm::{ALGORITHM, ALGORITHMS, CALENDAR, CALENDARS, Numbers, SLICES, TTL, WINDOW};
 use super::{
-    field::{keep, not_an_object, one_of, set, text, truth, units, unknown, whole},
+    field::{
+        boolean, integer, keep_first_fault, not_an_object, one_of, set_once, text, units,
+        unknown_field,
+    },
     json::{Members, Object, Value},
 };
 use crate::{
@@ -22,7 +25,7 @@ use crate::{
 
 const FIELDS: &str = "one of `name`, `limit`, `algorithm`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `shadow`, `fallback`, `share`";
 
-/// The members of `limit`, as they come.
+/// The fields of `limit` during parsing.
 #[derive(Debug, Default)]
 pub(super) struct InlineBody<'a> {
     name: Option<Cow<'a, str>>,
@@ -59,9 +62,9 @@ impl<'a> InlineBody<'a> {
         })
     }
 
-    /// The spec of a limit that counts by `key`.
+    /// Builds the spec, with `key` as its key attributes.
     pub(super) fn finish(self, key: Vec<String>) -> Result<LimitSpec, Fault> {
-        let missing = |field: &str, right: &'static str| Fault::new(field, "missing", right);
+        let missing = |field: &str, expected: &'static str| Fault::new(field, "missing", expected);
         let name = self
             .name
             .ok_or_else(|| missing("limit.name", "a name such as \"login\""))?;
@@ -75,7 +78,7 @@ impl<'a> InlineBody<'a> {
     }
 
     /// Reads the value of one member.
-    fn put<A: MapAccess<'a>>(
+    fn read_member<A: MapAccess<'a>>(
         &mut self,
         name: &str,
         map: &mut A,
@@ -84,75 +87,75 @@ impl<'a> InlineBody<'a> {
         Ok(match name {
             "name" => {
                 let name = text("limit.name", map.next_value()?);
-                set(&mut self.name, "limit.name", name)
+                set_once(&mut self.name, "limit.name", name)
             }
             "limit" => {
                 let limit = units("limit.limit", &map.next_value()?);
-                set(&mut self.limit, "limit.limit", limit)
+                set_once(&mut self.limit, "limit.limit", limit)
             }
             "algorithm" => {
                 let field = "limit.algorithm";
                 let named = one_of(field, &map.next_value()?, &ALGORITHMS, ALGORITHM);
-                set(&mut numbers.algorithm, field, named)
+                set_once(&mut numbers.algorithm, field, named)
             }
             "window" => {
-                let window = span("limit.window", &map.next_value()?, WINDOW);
-                set(&mut numbers.window, "limit.window", window)
+                let window = parse_duration("limit.window", &map.next_value()?, WINDOW);
+                set_once(&mut numbers.window, "limit.window", window)
             }
             "calendar" => {
                 let unit = calendar(&map.next_value()?);
-                set(&mut numbers.calendar, "limit.calendar", unit)
+                set_once(&mut numbers.calendar, "limit.calendar", unit)
             }
             "time_zone" => {
                 let zone = text("limit.time_zone", map.next_value()?);
-                set(&mut numbers.time_zone, "limit.time_zone", zone)
+                set_once(&mut numbers.time_zone, "limit.time_zone", zone)
             }
             "slices" => {
-                let slices = whole("limit.slices", &map.next_value()?, SLICES);
-                set(&mut numbers.slices, "limit.slices", slices)
+                let slices = integer("limit.slices", &map.next_value()?, SLICES);
+                set_once(&mut numbers.slices, "limit.slices", slices)
             }
             "hard" => {
-                let hard = truth("limit.hard", &map.next_value()?);
-                set(&mut numbers.hard, "limit.hard", hard)
+                let hard = boolean("limit.hard", &map.next_value()?);
+                set_once(&mut numbers.hard, "limit.hard", hard)
             }
             "burst" => {
                 let burst = units("limit.burst", &map.next_value()?);
-                set(&mut numbers.burst, "limit.burst", burst)
+                set_once(&mut numbers.burst, "limit.burst", burst)
             }
             "queue" => {
                 let queue = units("limit.queue", &map.next_value()?);
-                set(&mut numbers.queue, "limit.queue", queue)
+                set_once(&mut numbers.queue, "limit.queue", queue)
             }
             "ttl" => {
-                let ttl = span("limit.ttl", &map.next_value()?, TTL);
-                set(&mut numbers.ttl, "limit.ttl", ttl)
+                let ttl = parse_duration("limit.ttl", &map.next_value()?, TTL);
+                set_once(&mut numbers.ttl, "limit.ttl", ttl)
             }
-            other => return self.put_term(other, map),
+            other => return self.read_common_member(other, map),
         })
     }
 
-    /// Reads the value of a member that is no number.
-    fn put_term<A: MapAccess<'a>>(
+    /// Reads a member that is independent of the algorithm.
+    fn read_common_member<A: MapAccess<'a>>(
         &mut self,
         name: &str,
         map: &mut A,
     ) -> Result<Result<(), Fault>, A::Error> {
         Ok(match name {
             "shadow" => {
-                let shadow = truth("limit.shadow", &map.next_value()?);
-                set(&mut self.shadow, "limit.shadow", shadow)
+                let shadow = boolean("limit.shadow", &map.next_value()?);
+                set_once(&mut self.shadow, "limit.shadow", shadow)
             }
             "fallback" => {
                 let named = one_of("limit.fallback", &map.next_value()?, &FALLBACKS, FALLBACK);
-                set(&mut self.fallback, "limit.fallback", named)
+                set_once(&mut self.fallback, "limit.fallback", named)
             }
             "share" => {
                 let named = one_of("limit.share", &map.next_value()?, &SHARES, SHARE);
-                set(&mut self.share, "limit.share", named)
+                set_once(&mut self.share, "limit.share", named)
             }
             other => {
                 map.next_value::<IgnoredAny>()?;
-                Err(unknown("limit.", other, FIELDS))
+                Err(unknown_field("limit.", other, FIELDS))
             }
         })
     }
@@ -164,8 +167,8 @@ impl<'a> Members<'a> for InlineBody<'a> {
         name: Cow<'a, str>,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let put = self.put(&name, map)?;
-        keep(&mut self.fault, put);
+        let result = self.read_member(&name, map)?;
+        keep_first_fault(&mut self.fault, result);
         Ok(())
     }
 }
@@ -187,10 +190,10 @@ fn fallback_of(fallback: Option<FallbackName>, share: Option<Share>) -> Result<F
         (FallbackName::Allow, None) => Ok(Fallback::Allow),
         (FallbackName::Deny, None) => Ok(Fallback::Deny),
         (FallbackName::Allow | FallbackName::Deny, Some(_)) => {
-            let wrong = "cannot be combined with this `fallback`";
+            let problem = "cannot be combined with this `fallback`";
             Err(Fault::new(
                 "limit.share",
-                wrong,
+                problem,
                 "`share` only with \"fallback\": \"local\"",
             ))
         }
@@ -201,10 +204,10 @@ fn calendar(value: &Value<'_>) -> Result<CalendarUnit, Fault> {
     one_of("limit.calendar", value, &CALENDARS, CALENDAR)
 }
 
-fn span(field: &str, value: &Value<'_>, right: &'static str) -> Result<Nanos, Fault> {
+fn parse_duration(field: &str, value: &Value<'_>, expected: &'static str) -> Result<Nanos, Fault> {
     let Value::Text(text) = value else {
-        return Err(Fault::new(field, value.describe(), right));
+        return Err(Fault::new(field, value.describe(), expected));
     };
     duration::parse(text)
-        .map_err(|error| Fault::new(field, format!("{}: {error}", value.describe()), right))
+        .map_err(|error| Fault::new(field, format!("{}: {error}", value.describe()), expected))
 }

@@ -1,8 +1,8 @@
-//! JSON read without intermediate trees: a value that is wrong is told, not thrown.
+//! Streaming JSON parsing that returns a value of the wrong type as data instead of failing.
 //!
-//! serde's own errors are left for what is not JSON at all, so that one wrong field neither hides which
-//! one it was nor spoils its neighbours in a list. Knows nothing of checks. Strings without escapes are
-//! borrowed from the body.
+//! serde errors are reserved for syntax errors, so an invalid field can be named and does not fail
+//! the other checks of a batch. No tree is built, and strings without escapes are borrowed from the
+//! body.
 
 use std::{borrow::Cow, fmt, marker::PhantomData};
 
@@ -10,10 +10,10 @@ use serde::de::{
     self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
 
-/// The most characters of a wrong value that an error repeats.
-const MAX_REPEATED: usize = 64;
+/// The most characters of an invalid value that an error quotes.
+const MAX_QUOTED: usize = 64;
 
-/// A value, as far as anything here needs to know it.
+/// A JSON value. The contents of arrays and objects are skipped.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Value<'a> {
     Null,
@@ -28,7 +28,7 @@ pub(crate) enum Value<'a> {
 }
 
 impl Value<'_> {
-    /// The value in an error's words.
+    /// Describes the value for an error message.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Null => "null".to_owned(),
@@ -37,7 +37,7 @@ impl Value<'_> {
             Self::Negative(value) => value.to_string(),
             Self::Fraction(value) => value.to_string(),
             Self::Text(value) => {
-                let short: String = value.chars().take(MAX_REPEATED).collect();
+                let short: String = value.chars().take(MAX_QUOTED).collect();
                 format!("{short:?}")
             }
             Self::Array => "an array".to_owned(),
@@ -52,22 +52,22 @@ impl<'a> Deserialize<'a> for Value<'a> {
     }
 }
 
-/// What an object's members, or an array's elements, are read into.
+/// Receives the members of an object, or the elements of an array.
 pub(crate) trait Members<'a> {
     /// Whether an object is valid here. If not, even an empty one is reported as the wrong type.
     const ACCEPTS_OBJECT: bool = true;
 
-    /// Reads the value of one member. Errors are serde's own: not JSON.
+    /// Reads the value of one member. Fails only on a syntax error.
     fn member<A: MapAccess<'a>>(&mut self, name: Cow<'a, str>, map: &mut A)
     -> Result<(), A::Error>;
 
-    /// Reads an array, if one is right here; the inner error says that none is.
+    /// Reads an array. By default arrays are invalid, which the inner error reports.
     fn elements<A: SeqAccess<'a>>(&mut self, seq: A) -> Result<Result<(), Value<'a>>, A::Error> {
         ValueVisitor.visit_seq(seq).map(Err)
     }
 }
 
-/// Reads an object into its members; the inner error is what stood there instead.
+/// Deserializes an object into `M`. The inner error is the value that was found instead.
 pub(crate) struct Object<'m, M>(pub(crate) &'m mut M);
 
 impl<'a, M: Members<'a>> DeserializeSeed<'a> for Object<'_, M> {

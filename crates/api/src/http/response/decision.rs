@@ -1,7 +1,7 @@
-//! The answer to a check: status, body and headers.
+//! Renders a decision as a response: status, JSON body and headers.
 //!
-//! Nothing of a decision needs escaping: names of limits and nodes are `[A-Za-z0-9._-]{1,64}`, ids are
-//! `[A-Za-z0-9_-]`. Knows nothing of requests.
+//! The JSON is written by hand for speed. Nothing needs escaping: names of limits and nodes match
+//! `[A-Za-z0-9._-]{1,64}`, and receipts consist of `[A-Za-z0-9_-]`.
 
 mod headers;
 
@@ -9,16 +9,16 @@ use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use tollgate_limit::{Call, Decision, LimitDecision, Nanos, Outcome, Reason, Verdict};
 
-use super::{Whole, number, problem::PROBLEM_JSON, text, truth};
+use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, text};
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
     limiter::Checker,
-    receipts::Sealing,
+    receipts::ReceiptSealer,
 };
 
 const DEGRADED: HeaderName = HeaderName::from_static("tollgate-degraded");
 
-/// Why a decision refuses, and for how long.
+/// Why a limit refuses, and for how long.
 #[derive(Clone, Copy)]
 struct Refusal<'a> {
     headline: &'a LimitDecision,
@@ -34,7 +34,7 @@ impl<'a> Refusal<'a> {
             return None;
         };
         let wait = match reason {
-            // Nobody knows for how long; a second is what the contract says.
+            // The outage's length is unknown, and the API documents one second.
             Reason::Undecided => Some(limit.verdict.retry_after.unwrap_or(UNDECIDED_WAIT)),
             Reason::LimitExceeded
             | Reason::CostExceedsLimit
@@ -50,16 +50,15 @@ impl<'a> Refusal<'a> {
         })
     }
 
-    /// The status of the answer, where refusals have this one.
-    const fn status(&self, denied: RefusalStatus) -> StatusCode {
+    const fn status(&self, statuses: RefusalStatus) -> StatusCode {
         match self.reason {
-            Reason::Undecided => denied.undecided,
+            Reason::Undecided => statuses.undecided,
             Reason::LimitExceeded
             | Reason::CostExceedsLimit
             | Reason::LimitIsZero
             | Reason::QueueFull
             | Reason::SetAside
-            | Reason::Banned => denied.decided,
+            | Reason::Banned => statuses.decided,
         }
     }
 
@@ -78,15 +77,16 @@ pub(crate) struct RefusalStatus {
     pub(crate) undecided: StatusCode,
 }
 
-/// The status of a refusal, unless a proxy is told another.
-const DENIED: RefusalStatus = RefusalStatus {
+/// The statuses of refusals, unless forward-auth overrides them.
+const DEFAULT_STATUSES: RefusalStatus = RefusalStatus {
     decided: StatusCode::TOO_MANY_REQUESTS,
     undecided: StatusCode::SERVICE_UNAVAILABLE,
 };
 
 const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 
-/// The answer to one check that was decided at `now`; of an acquisition it names its permits too.
+/// The response to a check that was decided at `now`. For an acquire, it also has the receipt of
+/// the permits.
 pub(crate) fn respond<C: Checker>(
     decision: &Decision,
     call: Call,
@@ -94,7 +94,7 @@ pub(crate) fn respond<C: Checker>(
     checker: &C,
     now: Nanos,
     is_minimal: bool,
-) -> Response<Whole> {
+) -> Response<ResponseBody> {
     // A delay is reported only in the body.
     let has_body = !is_minimal || decision.delay() > Nanos::ZERO;
     render(
@@ -103,49 +103,49 @@ pub(crate) fn respond<C: Checker>(
         families,
         checker,
         now,
-        DENIED,
+        DEFAULT_STATUSES,
     )
 }
 
-/// The answer to a proxy: of an admitted check no body, of a refused one this status.
+/// The response to a forward-auth request. Only a refusal has a body.
 pub(crate) fn respond_to_proxy<C: Checker>(
     decision: &Decision,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
-    denied: RefusalStatus,
-) -> Response<Whole> {
+    statuses: RefusalStatus,
+) -> Response<ResponseBody> {
     let body = (!decision.is_allowed()).then_some(Call::Check);
-    render(decision, body, families, checker, now, denied)
+    render(decision, body, families, checker, now, statuses)
 }
 
-/// `body_of` is the call whose body to write, if any.
+/// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
 fn render<C: Checker>(
     decision: &Decision,
     body_of: Option<Call>,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
-    denied: RefusalStatus,
-) -> Response<Whole> {
+    statuses: RefusalStatus,
+) -> Response<ResponseBody> {
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
     let families = headline.map_or(HeaderFamilies::NONE, |_| families);
-    let (body, mut headers) = headers::cut(families, |cuts| {
+    let (body, mut headers) = headers::assemble(families, |segments| {
         if let Some(call) = body_of {
-            let sealing = Sealing::at(now, checker);
-            write(&mut cuts.buffer, decision, call, sealing, denied);
+            let sealer = ReceiptSealer::at(now, checker);
+            write_body(&mut segments.buffer, decision, call, sealer, statuses);
         }
-        cuts.end();
+        segments.end_segment();
         let Some(headline) = headline else { return };
         if families.contains(Family::XRateLimit) {
-            headers::write_x_rate_limit(cuts, headline, checker, now);
+            headers::write_x_rate_limit(segments, headline, checker, now);
         }
         match families.draft() {
-            Some(Draft::Six) => headers::write_draft_6(cuts, &decision.limits, headline),
-            Some(Draft::Seven) => headers::write_draft_7(cuts, &decision.limits, headline),
-            Some(Draft::Ten) => headers::write_draft_10(cuts, &decision.limits),
-            Some(Draft::Twelve) => headers::write_draft_12(cuts, &decision.limits, headline),
+            Some(Draft::Six) => headers::write_draft_6(segments, &decision.limits, headline),
+            Some(Draft::Seven) => headers::write_draft_7(segments, &decision.limits, headline),
+            Some(Draft::Ten) => headers::write_draft_10(segments, &decision.limits),
+            Some(Draft::Twelve) => headers::write_draft_12(segments, &decision.limits, headline),
             None => {}
         }
     });
@@ -161,50 +161,50 @@ fn render<C: Checker>(
     if decision.is_degraded() {
         headers.insert(DEGRADED, HeaderValue::from_static("fallback"));
     }
-    let mut response = Response::new(Whole::new(body));
-    *response.status_mut() = refusal.map_or(StatusCode::OK, |refusal| refusal.status(denied));
+    let mut response = Response::new(ResponseBody::new(body));
+    *response.status_mut() = refusal.map_or(StatusCode::OK, |refusal| refusal.status(statuses));
     *response.headers_mut() = headers;
     response
 }
 
-/// Appends the body of one answer.
+/// Appends a decision's JSON, with the default statuses.
 pub(crate) fn write_decision(
     out: &mut BytesMut,
     decision: &Decision,
     call: Call,
-    sealing: Sealing<'_>,
+    sealer: ReceiptSealer<'_>,
 ) {
-    write(out, decision, call, sealing, DENIED);
+    write_body(out, decision, call, sealer, DEFAULT_STATUSES);
 }
 
-/// The same, where refusals have this status.
-fn write(
+/// Appends a decision's JSON.
+fn write_body(
     out: &mut BytesMut,
     decision: &Decision,
     call: Call,
-    sealing: Sealing<'_>,
-    denied: RefusalStatus,
+    sealer: ReceiptSealer<'_>,
+    statuses: RefusalStatus,
 ) {
     let headline = decision.headline();
     let refusal = headline.and_then(Refusal::of);
     text(out, "{\"id\":\"");
-    sealing.id(decision, |id| text(out, id));
+    sealer.id(decision, |id| text(out, id));
     text(out, "\"");
     match call {
         Call::Check => {}
-        Call::Acquire => sealing.permit_id(decision, |id| {
+        Call::Acquire => sealer.permit_id(decision, |id| {
             text(out, ",\"permit_id\":\"");
             text(out, id);
             text(out, "\"");
         }),
     }
     text(out, ",\"allowed\":");
-    truth(out, refusal.is_none());
+    boolean(out, refusal.is_none());
     if let Some(refusal) = &refusal {
         text(out, ",\"reason\":\"");
         text(out, refusal.reason.as_str());
         text(out, "\",\"denied_by\":");
-        write_refusing(out, decision);
+        write_refusing_limits(out, decision);
     }
     if let Some(headline) = headline {
         text(out, ",\"limit\":");
@@ -214,8 +214,8 @@ fn write(
         number(out, decision.delay().ceil_millis());
     }
     text(out, ",\"limits\":[");
-    for (place, limit) in decision.limits.iter().enumerate() {
-        if place > 0 {
+    for (index, limit) in decision.limits.iter().enumerate() {
+        if index > 0 {
             text(out, ",");
         }
         text(out, "{");
@@ -224,12 +224,12 @@ fn write(
     }
     text(out, "]");
     if let Some(refusal) = &refusal {
-        write_problem(out, decision, refusal, denied);
+        write_problem(out, decision, refusal, statuses);
     }
     text(out, "}");
 }
 
-/// Appends what one limit said, without the braces.
+/// Appends the fields of one limit's result, without the braces.
 pub(crate) fn write_limit_members(out: &mut BytesMut, limit: &LimitDecision) {
     let rule = &limit.rule;
     text(out, "\"name\":\"");
@@ -244,15 +244,15 @@ pub(crate) fn write_limit_members(out: &mut BytesMut, limit: &LimitDecision) {
     number(out, limit.verdict.used);
     write_numbers(out, limit);
     text(out, ",\"allowed\":");
-    truth(out, limit.verdict.is_allowed());
+    boolean(out, limit.verdict.is_allowed());
     text(out, ",\"decided_by\":\"");
     text(out, limit.decided_by.as_str());
     text(out, "\",\"node\":\"");
     text(out, limit.node.as_str());
     text(out, "\",\"degraded\":");
-    truth(out, limit.degraded);
+    boolean(out, limit.degraded);
     text(out, ",\"shadow\":");
-    truth(out, !rule.is_enforced());
+    boolean(out, !rule.is_enforced());
 }
 
 fn write_numbers(out: &mut BytesMut, limit: &LimitDecision) {
@@ -274,12 +274,12 @@ fn write_numbers(out: &mut BytesMut, limit: &LimitDecision) {
     number(out, reset_after.ceil_millis());
 }
 
-/// The members that make a refusal a problem.
+/// Appends the fields that make a refusal a problem details object (RFC 9457).
 fn write_problem(
     out: &mut BytesMut,
     decision: &Decision,
     refusal: &Refusal<'_>,
-    denied: RefusalStatus,
+    statuses: RefusalStatus,
 ) {
     let (error, kind, title) = match refusal.reason {
         Reason::Undecided => (
@@ -310,13 +310,13 @@ fn write_problem(
     text(out, "\",\"title\":\"");
     text(out, title);
     text(out, "\",\"status\":");
-    number(out, u64::from(refusal.status(denied).as_u16()));
+    number(out, u64::from(refusal.status(statuses).as_u16()));
     text(out, ",\"detail\":\"Limit ");
     text(out, refusal.headline.limit.name());
     text(out, ": ");
     write_message(out, refusal);
     text(out, "\",\"violated-policies\":");
-    write_refusing(out, decision);
+    write_refusing_limits(out, decision);
 }
 
 fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
@@ -342,11 +342,11 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
     text(out, if seconds == 1 { " second" } else { " seconds" });
 }
 
-fn write_refusing(out: &mut BytesMut, decision: &Decision) {
+fn write_refusing_limits(out: &mut BytesMut, decision: &Decision) {
     text(out, "[");
     let refusing = decision.limits.iter().filter(|limit| limit.refuses());
-    for (place, limit) in refusing.enumerate() {
-        text(out, if place == 0 { "\"" } else { ",\"" });
+    for (index, limit) in refusing.enumerate() {
+        text(out, if index == 0 { "\"" } else { ",\"" });
         text(out, limit.limit.name());
         text(out, "\"");
     }

@@ -1,7 +1,6 @@
-//! What is wrong with a request, as `application/problem+json` (RFC 9457).
+//! Error responses as `application/problem+json` (RFC 9457), and the status of each typed error.
 //!
-//! The one place where typed errors become statuses. Knows nothing of refusals: a refused check is an
-//! answer, not a problem with the request.
+//! A refused check is a decision, not an error, and is written in `decision`.
 
 use std::borrow::Cow;
 
@@ -11,16 +10,16 @@ use http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 use tollgate_limit::CheckError;
 
-use super::Whole;
+use super::ResponseBody;
 use crate::{
-    fault::{Blame, Fault},
+    fault::{Cause, Fault},
     operator::CounterError,
 };
 
 /// The media type of problems and refusals.
 pub(super) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
-/// A request that is not answered as asked.
+/// An error response.
 #[derive(Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
@@ -29,9 +28,8 @@ pub(crate) struct Problem {
     expected: Option<Cow<'static, str>>,
 }
 
-/// The members of the body.
 #[derive(Serialize)]
-struct Members<'a> {
+struct ProblemBody<'a> {
     #[serde(rename = "type")]
     kind: &'static str,
     title: &'a str,
@@ -44,7 +42,7 @@ struct Members<'a> {
 }
 
 impl Problem {
-    /// A problem that no field of the body is the cause of.
+    /// A problem that concerns no particular field.
     pub(crate) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         Self {
             status,
@@ -54,22 +52,22 @@ impl Problem {
         }
     }
 
-    /// The same, as one of a field.
+    /// A problem with one field.
     pub(crate) fn of(status: StatusCode, fault: Fault) -> Self {
         Self {
             status,
             detail: format!(
                 "{}: {}; expected: {}",
-                fault.field, fault.wrong, fault.right
+                fault.field, fault.problem, fault.expected
             ),
             field: Some(fault.field),
-            expected: Some(fault.right),
+            expected: Some(fault.expected),
         }
     }
 
     /// Appends the body.
     pub(crate) fn write(&self, out: &mut BytesMut) {
-        let members = Members {
+        let body = ProblemBody {
             kind: "about:blank",
             title: self.status.canonical_reason().unwrap_or("Error"),
             status: self.status.as_u16(),
@@ -77,15 +75,14 @@ impl Problem {
             field: self.field.as_deref(),
             expected: self.expected.as_deref(),
         };
-        let written = serde_json::to_writer(out.writer(), &members);
+        let written = serde_json::to_writer(out.writer(), &body);
         debug_assert!(written.is_ok(), "strings and numbers always serialize");
     }
 
-    /// The answer.
-    pub(crate) fn into_response(self) -> Response<Whole> {
+    pub(crate) fn into_response(self) -> Response<ResponseBody> {
         let mut body = BytesMut::with_capacity(256);
         self.write(&mut body);
-        let mut response = Response::new(Whole::new(body.freeze()));
+        let mut response = Response::new(ResponseBody::new(body.freeze()));
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
@@ -108,11 +105,11 @@ impl From<Fault> for Problem {
 
 impl From<CheckError> for Problem {
     fn from(error: CheckError) -> Self {
-        let (blame, fault) = Fault::of_check(error);
-        let status = match blame {
-            Blame::Field => StatusCode::BAD_REQUEST,
-            Blame::UnknownPolicy => StatusCode::NOT_FOUND,
-            Blame::InlineOff => StatusCode::FORBIDDEN,
+        let (cause, fault) = Fault::of_check(error);
+        let status = match cause {
+            Cause::Field => StatusCode::BAD_REQUEST,
+            Cause::UnknownPolicy => StatusCode::NOT_FOUND,
+            Cause::InlineOff => StatusCode::FORBIDDEN,
         };
         Self::of(status, fault)
     }
@@ -120,31 +117,32 @@ impl From<CheckError> for Problem {
 
 impl From<CounterError> for Problem {
     fn from(error: CounterError) -> Self {
-        let wrong = error.to_string();
+        let problem = error.to_string();
         match error {
             CounterError::UnknownPolicy { .. } => Self::of(
                 StatusCode::NOT_FOUND,
-                Fault::new("policy", wrong, "the name of a configured policy"),
+                Fault::new("policy", problem, "the name of a configured policy"),
             ),
             CounterError::UnknownLimit { .. } => Self::of(
                 StatusCode::NOT_FOUND,
-                Fault::new("limit", wrong, "the name of a limit of the policy"),
+                Fault::new("limit", problem, "the name of a limit of the policy"),
             ),
             CounterError::Unlimited { .. } => Self::of(
                 StatusCode::NOT_FOUND,
-                Fault::new("limit", wrong, "attributes of a tier that is limited"),
+                Fault::new("limit", problem, "attributes of a tier that is limited"),
             ),
             CounterError::MissingAttribute { attribute } => {
                 let field = format!("attr.{attribute}");
-                Fault::new(field, wrong, "a non-empty value").into()
+                Fault::new(field, problem, "a non-empty value").into()
             }
             CounterError::Attribute(error) => Fault::attribute("attr", &error).into(),
-            CounterError::Unreachable => Self::new(StatusCode::SERVICE_UNAVAILABLE, wrong),
+            CounterError::Unreachable => Self::new(StatusCode::SERVICE_UNAVAILABLE, problem),
         }
     }
 }
 
-pub(crate) fn boxed(response: Response<Whole>) -> Response<Body> {
+/// Converts a problem response to the body type of the router.
+pub(crate) fn boxed(response: Response<ResponseBody>) -> Response<Body> {
     debug_assert_eq!(
         response.headers().get(header::CONTENT_TYPE),
         Some(&PROBLEM_JSON)

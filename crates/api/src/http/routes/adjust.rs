@@ -1,14 +1,13 @@
-//! The calls that count or give back on purpose: reserve, settle, refund, report, acquire, release.
+//! The endpoints that make or use receipts: reserve, settle, refund, report, acquire and release.
 //!
-//! All of them can lift a limit, so all of them are the operators' (P8). What is done with a check stands
-//! in its id: nothing of it is looked up here. Knows nothing of how a receipt is made use of.
+//! Each of them can lift a limit, so they all require operator access (P8). A receipt holds the
+//! whole charge, so nothing is looked up here.
 
 use std::sync::Arc;
 
-use axum::extract::State;
-use bytes::{Bytes, BytesMut};
+use axum::{body::Body, extract::State};
+use bytes::BytesMut;
 use http::{Request, Response, StatusCode, header};
-use hyper::body::Body;
 use tollgate_limit::{self as limit, ActionError, AmendedLimit};
 
 use super::check;
@@ -17,150 +16,164 @@ use crate::{
     http::{
         HttpConfig, Shared, auth,
         request::{
-            self, Posted,
-            adjust::{Act, Acting},
+            self, IncomingBody,
+            adjust::{AdjustRequest, Adjustment},
         },
-        response::{JSON, Whole, number, problem::Problem, text},
+        response::{JSON, ResponseBody, number, problem::Problem, text},
     },
     limiter::Checker,
     operator::Operator,
     receipts,
 };
 
-type Reply = Response<axum::body::Body>;
-type Asked = Request<axum::body::Body>;
-
 /// `POST /v1/reserve`: a check whose cost is an estimate.
 pub(super) async fn reserve<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
+    request: Request<Body>,
+) -> Response<Body> {
     decide(limit::Call::Check, &shared, request).await
 }
 
-/// `POST /v1/acquire`: a check that takes permits too.
+/// `POST /v1/acquire`: a check that also acquires concurrency permits.
 pub(super) async fn acquire<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
+    request: Request<Body>,
+) -> Response<Body> {
     decide(limit::Call::Acquire, &shared, request).await
 }
 
 /// `POST /v1/settle`.
 pub(super) async fn settle<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
-    act(Act::Settle, &shared, request).await
+    request: Request<Body>,
+) -> Response<Body> {
+    adjust(Adjustment::Settle, &shared, request).await
 }
 
 /// `POST /v1/refund`.
 pub(super) async fn refund<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
-    act(Act::Refund, &shared, request).await
+    request: Request<Body>,
+) -> Response<Body> {
+    adjust(Adjustment::Refund, &shared, request).await
 }
 
 /// `POST /v1/report`.
 pub(super) async fn report<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
-    act(Act::Report, &shared, request).await
+    request: Request<Body>,
+) -> Response<Body> {
+    adjust(Adjustment::Report, &shared, request).await
 }
 
 /// `POST /v1/release`.
 pub(super) async fn release<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
-    act(Act::Release, &shared, request).await
+    request: Request<Body>,
+) -> Response<Body> {
+    adjust(Adjustment::Release, &shared, request).await
 }
 
 async fn decide<C: Checker, O: Operator>(
     call: limit::Call,
     shared: &Shared<C, O>,
-    request: Asked,
-) -> Reply {
-    let answered = match auth::admit(shared, &request) {
+    request: Request<Body>,
+) -> Response<Body> {
+    let result = match auth::authorize(shared, &request) {
         Ok(()) => {
-            let mut posted = Posted::new(request);
+            let mut incoming = IncomingBody::new(request);
             // The caller needs the receipt in the body.
-            posted.is_minimal = false;
-            check::one(call, &*shared.checker, shared.bounds(), posted).await
+            incoming.is_minimal = false;
+            check::decide(call, &*shared.checker, shared.check_context(), incoming).await
         }
         Err(problem) => Err(problem),
     };
-    let response = answered.unwrap_or_else(Problem::into_response);
-    response.map(axum::body::Body::new)
+    let response = result.unwrap_or_else(Problem::into_response);
+    response.map(Body::new)
 }
 
-async fn act<C: Checker, O: Operator>(act: Act, shared: &Shared<C, O>, request: Asked) -> Reply {
-    let answered = match auth::admit(shared, &request) {
+async fn adjust<C: Checker, O: Operator>(
+    adjustment: Adjustment,
+    shared: &Shared<C, O>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let result = match auth::authorize(shared, &request) {
         Ok(()) => {
-            let posted = Posted::new(request);
-            done(act, &*shared.checker, &shared.config, posted).await
+            let incoming = IncomingBody::new(request);
+            apply(adjustment, &*shared.checker, &shared.config, incoming).await
         }
         Err(problem) => Err(problem),
     };
-    let response = answered.unwrap_or_else(Problem::into_response);
-    response.map(axum::body::Body::new)
+    let response = result.unwrap_or_else(Problem::into_response);
+    response.map(Body::new)
 }
 
-/// Reads what is to be done, and does it.
-async fn done<C: Checker, B: Body<Data = Bytes>>(
-    act: Act,
+/// Parses an adjustment and applies it.
+async fn apply<C: Checker>(
+    adjustment: Adjustment,
     checker: &C,
     config: &HttpConfig,
-    posted: Posted<B>,
-) -> Result<Response<Whole>, Problem> {
-    let body = request::json_body(config, posted, act.example()).await?;
-    let asked = Acting::read(act, &body);
-    let asked = asked.map_err(|error| request::not_json(&body, &error, act.example()))??;
+    incoming: IncomingBody<Body>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let body = request::json_body(config, incoming, adjustment.example()).await?;
+    let parsed = AdjustRequest::read(adjustment, &body);
+    let parsed =
+        parsed.map_err(|error| request::not_json(&body, &error, adjustment.example()))??;
     let now = checker.now();
-    match asked {
-        Acting::Receipt { id, action } => {
+    match parsed {
+        AdjustRequest::Receipt { id, action } => {
             let redeemed = receipts::redeem(checker, now, &id, action);
-            let acted = redeemed
-                .map_err(|error| unknown(act, error.to_string()))?
+            let result = redeemed
+                .map_err(|error| unknown_receipt(adjustment, error.to_string()))?
                 .await;
-            let limits = acted.map_err(|error| problem_of(act, error))?;
-            // What opens as a receipt is text that needs no escaping.
-            Ok(render(Some((act.id(), &*id)), &limits))
+            let limits = result.map_err(|error| problem_of(adjustment, error))?;
+            // A valid receipt needs no escaping.
+            Ok(render(Some((adjustment.id_field(), &*id)), &limits))
         }
-        Acting::Check(ask) => {
-            let acted = ask.refund(checker, now)??.await;
-            let limits = acted.map_err(|error| problem_of(act, error))?;
+        AdjustRequest::Check(check) => {
+            let result = check.refund(checker, now)??.await;
+            let limits = result.map_err(|error| problem_of(adjustment, error))?;
             Ok(render(None, &limits))
         }
     }
 }
 
-fn problem_of(act: Act, error: ActionError) -> Problem {
-    let wrong = error.to_string();
+fn problem_of(adjustment: Adjustment, error: ActionError) -> Problem {
+    let problem = error.to_string();
     match error {
         ActionError::Used => {
-            let right = "an id that has not been settled, refunded or reported";
-            Problem::of(StatusCode::CONFLICT, Fault::new(act.id(), wrong, right))
+            let expected = "an id that has not been settled, refunded or reported";
+            Problem::of(
+                StatusCode::CONFLICT,
+                Fault::new(adjustment.id_field(), problem, expected),
+            )
         }
-        ActionError::Unknown => unknown(act, wrong),
-        ActionError::Unreachable => Problem::new(StatusCode::SERVICE_UNAVAILABLE, wrong),
-        ActionError::Nothing { .. } => Fault::new(act.id(), wrong, act.needed()).into(),
+        ActionError::Unknown => unknown_receipt(adjustment, problem),
+        ActionError::Unreachable => Problem::new(StatusCode::SERVICE_UNAVAILABLE, problem),
+        ActionError::Nothing { .. } => Fault::new(
+            adjustment.id_field(),
+            problem,
+            adjustment.expected_receipt(),
+        )
+        .into(),
     }
 }
 
-fn unknown(act: Act, wrong: String) -> Problem {
-    let right =
+fn unknown_receipt(adjustment: Adjustment, problem: String) -> Problem {
+    let expected =
         "an unexpired id from this cluster; ids last for their longest window, at most an hour";
-    Problem::of(StatusCode::NOT_FOUND, Fault::new(act.id(), wrong, right))
+    Problem::of(
+        StatusCode::NOT_FOUND,
+        Fault::new(adjustment.id_field(), problem, expected),
+    )
 }
 
-/// Bytes that the usual answer fits in.
+/// Enough for a typical response.
 const USUAL_LENGTH: usize = 512;
 
-/// The answer: the id as it was given and the member that holds it, and the limits.
-fn render(id: Option<(&str, &str)>, limits: &[AmendedLimit]) -> Response<Whole> {
+/// Writes the new state of each limit, after the receipt's field name and text if there is one.
+/// Names of limits and nodes match `[A-Za-z0-9._-]{1,64}` and need no escaping.
+fn render(id: Option<(&str, &str)>, limits: &[AmendedLimit]) -> Response<ResponseBody> {
     let mut out = BytesMut::with_capacity(USUAL_LENGTH);
     text(&mut out, "{");
     if let Some((member, id)) = id {
@@ -171,13 +184,13 @@ fn render(id: Option<(&str, &str)>, limits: &[AmendedLimit]) -> Response<Whole> 
         text(&mut out, "\",");
     }
     text(&mut out, "\"limits\":[");
-    for (place, limit) in limits.iter().enumerate() {
-        text(&mut out, if place == 0 { "{" } else { ",{" });
+    for (index, limit) in limits.iter().enumerate() {
+        text(&mut out, if index == 0 { "{" } else { ",{" });
         write_limit(&mut out, limit);
         text(&mut out, "}");
     }
     text(&mut out, "]}");
-    let mut response = Response::new(Whole::new(out.freeze()));
+    let mut response = Response::new(ResponseBody::new(out.freeze()));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     response
 }
@@ -189,18 +202,18 @@ fn write_limit(out: &mut BytesMut, limit: &AmendedLimit) {
     text(out, limit.rule.algorithm.name());
     text(out, "\",\"limit\":");
     number(out, limit.rule.capacity());
-    let now = limit.now.as_ref();
-    for (member, told) in [
-        (",\"used\":", now.map(|now| now.used)),
-        (",\"remaining\":", now.map(|now| now.remaining)),
+    let state = limit.now.as_ref();
+    for (member, value) in [
+        (",\"used\":", state.map(|state| state.used)),
+        (",\"remaining\":", state.map(|state| state.remaining)),
         (
             ",\"reset_after_ms\":",
-            now.map(|now| now.reset_after.ceil_millis()),
+            state.map(|state| state.reset_after.ceil_millis()),
         ),
     ] {
         text(out, member);
-        match told {
-            Some(told) => number(out, told),
+        match value {
+            Some(value) => number(out, value),
             None => text(out, "null"),
         }
     }
@@ -213,7 +226,7 @@ fn write_limit(out: &mut BytesMut, limit: &AmendedLimit) {
         }
         None => text(out, "null"),
     }
-    if now.is_none() {
+    if state.is_none() {
         text(out, ",\"pending\":true");
     }
 }

@@ -1,4 +1,4 @@
-//! `GET /v1/traffic`: what this node is asked for, by limit and by hottest key.
+//! The operator endpoints for traffic, cluster status, counters and members.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::{
     fault::Fault,
     http::{
         Shared,
-        auth::admit,
+        auth::authorize,
         endpoint::Endpoint,
         response::{
             JSON,
@@ -38,7 +38,7 @@ pub(super) async fn traffic<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let answer = match admit(&shared, &request) {
+    let response = match authorize(&shared, &request) {
         Ok(()) => {
             let view = shared.operator.traffic();
             let body = TrafficBody::new(&view, shared.protocols.read());
@@ -46,7 +46,7 @@ pub(super) async fn traffic<C: Checker, O: Operator>(
         }
         Err(problem) => boxed(problem.into_response()),
     };
-    std::future::ready(answer).await
+    std::future::ready(response).await
 }
 
 /// `GET /v1/cluster`.
@@ -54,8 +54,8 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let view = admit(&shared, &request).map(|()| shared.operator.cluster());
-    let answer = match view {
+    let view = authorize(&shared, &request).map(|()| shared.operator.cluster());
+    let response = match view {
         Ok(view) => {
             let renews = shared.operator.renews_certificate();
             let connectivity = shared.operator.connectivity();
@@ -73,7 +73,7 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
         }
         Err(problem) => boxed(problem.into_response()),
     };
-    std::future::ready(answer).await
+    std::future::ready(response).await
 }
 
 /// `GET /v1/keys?policy=&limit=&attr.<name>=` or `?domain=&entry.<key>=`.
@@ -82,7 +82,7 @@ pub(super) async fn keys<C: Checker, O: Operator>(
     request: Request<Body>,
 ) -> Response {
     let read = async move {
-        admit(&shared, &request)?;
+        authorize(&shared, &request)?;
         let (policy, reading) = match DescriptorQuery::parse(request.uri())? {
             Some(query) => (
                 query.domain(),
@@ -109,7 +109,7 @@ fn counter_response(policy: &str, view: &CounterView) -> Response {
             Outcome::Refuse(reason) => Some(reason.as_str()),
         },
     });
-    // The state's members follow, written as answers write them.
+    // Append the counter's state in the same form as in a decision.
     let open = json.strip_suffix(b"}").unwrap_or(&json);
     let mut body = BytesMut::from(open);
     body.extend_from_slice(b",");
@@ -124,7 +124,7 @@ pub(super) async fn reset<C: Checker, O: Operator>(
     request: Request<Body>,
 ) -> Response {
     let reset = async move {
-        admit(&shared, &request)?;
+        authorize(&shared, &request)?;
         let resetting = match DescriptorQuery::parse(request.uri())? {
             Some(query) => {
                 query.apply(&shared, |limiter, counter| limiter.reset_counter(counter))?
@@ -141,7 +141,7 @@ pub(super) async fn forget_member<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let forgotten = admit(&shared, &request).and_then(|()| {
+    let forgotten = authorize(&shared, &request).and_then(|()| {
         let id = request.uri().path().strip_prefix(Endpoint::Members.path());
         let forgotten = match id.and_then(NodeId::new) {
             Some(id) => shared.operator.forget_member(&id),
@@ -176,7 +176,7 @@ fn counter_query(uri: &Uri) -> Result<CounterQuery, Fault> {
         parsed.map_err(|error| Fault::new("query", error.to_string(), PARAMETERS))?;
     let (mut policy, mut limit, mut attributes) = (None, None, Vec::new());
     for (name, value) in pairs {
-        let taken = match (name.as_str(), name.strip_prefix("attr.")) {
+        let is_valid = match (name.as_str(), name.strip_prefix("attr.")) {
             ("policy", _) => policy.replace(value).is_none(),
             ("limit", _) => limit.replace(value).is_none(),
             (_, Some(attribute)) if !attribute.is_empty() => {
@@ -186,7 +186,7 @@ fn counter_query(uri: &Uri) -> Result<CounterQuery, Fault> {
             }
             _ => false,
         };
-        if !taken {
+        if !is_valid {
             return Err(Fault::new(
                 name,
                 "unknown or duplicate parameter",
@@ -201,12 +201,12 @@ fn counter_query(uri: &Uri) -> Result<CounterQuery, Fault> {
     })
 }
 
-/// The body of `GET /v1/keys`, but for the state.
+/// The body of `GET /v1/keys`, without the counter's state.
 #[derive(Serialize)]
 struct CounterBody<'a> {
     policy: &'a str,
     owner: Option<&'a str>,
     standby: Option<&'a str>,
-    /// Why one unit more would be refused; `null` if it would not.
+    /// Why one more unit would be refused; `null` if it would be admitted.
     reason: Option<&'a str>,
 }

@@ -1,7 +1,7 @@
-//! `POST /v1/check`, `POST /v1/checks`, and the calls that are answered like a check.
+//! `POST /v1/check` and `POST /v1/checks`. Reserve and acquire use the same code.
 //!
-//! One clock reading for each request, but for long lists. The only wait is that for the body, and for a peer where one
-//! decides.
+//! A request reads the clock once, unless it is forwarded, delayed or a long batch. It waits only
+//! for its body, for a peer, and for the delay of `?wait=true`.
 
 use std::{future::ready, pin::Pin, sync::Arc};
 
@@ -16,150 +16,153 @@ use crate::{
     header_families::HeaderFamilies,
     http::{
         HttpConfig, Shared,
-        request::{Posted, check::Ask, json_body, not_json},
+        request::{IncomingBody, check::CheckRequest, json_body, not_json},
         response::{
-            JSON, Whole,
+            JSON, ResponseBody,
             decision::{respond, write_decision},
             problem::Problem,
         },
-        wait::Waiting,
+        wait::Waiters,
     },
     limiter::{Checked, Checker},
     operator::Operator,
-    receipts::Sealing,
+    receipts::ReceiptSealer,
 };
-
-pub(super) async fn check_call<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<axum::body::Body>,
-) -> axum::response::Response {
-    let response = shared.check(Posted::new(request)).await;
-    response.map(axum::body::Body::new)
-}
-
-pub(super) async fn checks_call<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<axum::body::Body>,
-) -> axum::response::Response {
-    let answered = many(&*shared.checker, &shared.config, Posted::new(request)).await;
-    let response = answered.unwrap_or_else(Problem::into_response);
-    response.map(axum::body::Body::new)
-}
 
 const EXAMPLE: &str =
     "a JSON object such as {\"policy\": \"default\", \"attributes\": {\"ip\": \"203.0.113.7\"}}";
-
-const LIST_EXAMPLE: &str =
+const BATCH_EXAMPLE: &str =
     "a JSON object such as {\"checks\": [{\"attributes\": {\"ip\": \"203.0.113.7\"}}]}";
+/// Enough for a typical result.
+const ITEM_LENGTH: usize = 512;
+const RESULTS: &[u8] = b"{\"results\":[";
+/// How long a batch starts checks before it awaits their decisions and yields its thread. Without
+/// the pause, its checks would queue at their owners until they, and those of other callers, time
+/// out.
+const TIME_SLICE: Nanos = Nanos::new(500_000);
+const CHECKS_PER_CLOCK_READ: usize = 8;
 
-/// What bounds a check.
-#[derive(Clone, Copy)]
-pub(crate) struct Bounds<'a> {
-    pub(crate) config: &'a HttpConfig,
-    pub(crate) waiting: &'a Waiting,
+/// `POST /v1/check`, for the router.
+pub(super) async fn check<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<axum::body::Body>,
+) -> axum::response::Response {
+    let response = shared.check(IncomingBody::new(request)).await;
+    response.map(axum::body::Body::new)
 }
 
-/// Answers one check, or one acquisition of permits.
-pub(crate) async fn one<C: Checker, B: Body<Data = Bytes>>(
+/// `POST /v1/checks`.
+pub(super) async fn checks<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<axum::body::Body>,
+) -> axum::response::Response {
+    let result = decide_batch(&*shared.checker, &shared.config, IncomingBody::new(request)).await;
+    let response = result.unwrap_or_else(Problem::into_response);
+    response.map(axum::body::Body::new)
+}
+
+/// The timeouts of a check, and the waiters that `?wait=true` joins.
+#[derive(Clone, Copy)]
+pub(crate) struct CheckContext<'a> {
+    pub(crate) config: &'a HttpConfig,
+    pub(crate) waiters: &'a Waiters,
+}
+
+/// Handles one check, reservation or acquire.
+pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     call: Call,
     checker: &C,
-    bounds: Bounds<'_>,
-    posted: Posted<B>,
-) -> Result<Response<Whole>, Problem> {
-    let (waits, trace, is_minimal) = (posted.waits?, posted.trace, posted.is_minimal);
-    let body = json_body(bounds.config, posted, EXAMPLE).await?;
-    let (families, mut decision) = match take(call, checker, &body, (waits, trace), is_minimal)? {
-        Taken::Now(response) => return Ok(response),
-        Taken::Later(families, decision) => (families, decision.await),
+    context: CheckContext<'_>,
+    incoming: IncomingBody<B>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let (waits, trace, is_minimal) = (incoming.waits?, incoming.trace, incoming.is_minimal);
+    let body = json_body(context.config, incoming, EXAMPLE).await?;
+    let (families, mut decision) = match start(call, checker, &body, (waits, trace), is_minimal)? {
+        Started::Now(response) => return Ok(response),
+        Started::Later(families, decision) => (families, decision.await),
     };
     if waits {
-        let longest = bounds.config.max_wait;
+        let longest = context.config.max_wait;
         let now = || checker.now();
-        bounds.waiting.hold(&mut decision, longest, now).await;
+        context.waiters.hold(&mut decision, longest, now).await;
     }
     let now = checker.now();
     Ok(respond(&decision, call, families, checker, now, is_minimal))
 }
 
-/// A check that was taken: answered, or waiting for its decision.
-enum Taken {
-    Now(Response<Whole>),
+/// A check that has its response, or waits for a peer or a delay.
+enum Started {
+    Now(Response<ResponseBody>),
     Later(
         HeaderFamilies,
         Pin<Box<dyn Future<Output = Decision> + Send>>,
     ),
 }
 
-/// Reads a check, asks it, and answers it if it is decided at once and not to be held back.
-fn take<C: Checker>(
+/// Parses and submits a check. Builds the response at once unless the check is forwarded or must be
+/// delayed.
+fn start<C: Checker>(
     call: Call,
     checker: &C,
     body: &[u8],
     (waits, trace): (bool, Option<TraceContext>),
     is_minimal: bool,
-) -> Result<Taken, Problem> {
-    let ask = Ask::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
-    let families = checker.headers(ask.policy());
+) -> Result<Started, Problem> {
+    let check = CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
+    let families = checker.headers(check.policy());
     let now = checker.now();
-    Ok(match ask.put(call, checker, (now, trace))? {
+    Ok(match check.submit(call, checker, (now, trace))? {
         Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
-            Taken::Later(families, Box::pin(ready(decision)))
+            Started::Later(families, Box::pin(ready(decision)))
         }
         Checked::Now(decision) => {
-            Taken::Now(respond(&decision, call, families, checker, now, is_minimal))
+            Started::Now(respond(&decision, call, families, checker, now, is_minimal))
         }
-        Checked::Later(decision) => Taken::Later(families, decision),
+        Checked::Later(decision) => Started::Later(families, decision),
     })
 }
 
-/// Answers a list of checks, in its order.
-async fn many<C: Checker, B: Body<Data = Bytes>>(
+/// Handles a batch. The results are in request order.
+async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     checker: &C,
     config: &HttpConfig,
-    posted: Posted<B>,
-) -> Result<Response<Whole>, Problem> {
-    let trace = posted.trace;
-    let body = json_body(config, posted, LIST_EXAMPLE).await?;
-    let asks = Ask::read_list(&body).map_err(|error| not_json(&body, &error, LIST_EXAMPLE))??;
-    let mut out = BytesMut::with_capacity(asks.len().saturating_mul(ITEM_LENGTH));
+    incoming: IncomingBody<B>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let trace = incoming.trace;
+    let body = json_body(config, incoming, BATCH_EXAMPLE).await?;
+    let checks = CheckRequest::read_batch(&body)
+        .map_err(|error| not_json(&body, &error, BATCH_EXAMPLE))??;
+    let mut out = BytesMut::with_capacity(checks.len().saturating_mul(ITEM_LENGTH));
     out.extend_from_slice(RESULTS);
-    let mut asks = asks.into_iter();
+    let mut checks = checks.into_iter();
     loop {
         let now = checker.now();
         let mut started = Vec::new();
-        for ask in asks.by_ref() {
-            let checked = ask
+        for check in checks.by_ref() {
+            let checked = check
                 .map_err(Problem::from)
-                .and_then(|ask| Ok(ask.put(Call::Check, checker, (now, trace))?));
+                .and_then(|check| Ok(check.submit(Call::Check, checker, (now, trace))?));
             started.push(decided(checked));
             if started.len().is_multiple_of(CHECKS_PER_CLOCK_READ)
-                && checker.now().saturating_sub(now) >= TURN
+                && checker.now().saturating_sub(now) >= TIME_SLICE
             {
                 break;
             }
         }
-        let sealing = Sealing::at(now, checker);
+        let sealer = ReceiptSealer::at(now, checker);
         for result in join_all(started).await {
-            write_item(&mut out, &result, sealing);
+            write_item(&mut out, &result, sealer);
         }
-        if asks.as_slice().is_empty() {
+        if checks.as_slice().is_empty() {
             break;
         }
         tokio::task::yield_now().await;
     }
     out.extend_from_slice(b"]}");
-    let mut response = Response::new(Whole::new(out.freeze()));
+    let mut response = Response::new(ResponseBody::new(out.freeze()));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     Ok(response)
 }
-
-/// Bytes that the usual item fits in.
-const ITEM_LENGTH: usize = 512;
-const RESULTS: &[u8] = b"{\"results\":[";
-/// For how long a list starts checks before it waits for their decisions and yields its thread. Without
-/// the wait, its checks would queue at their owners until they, and those of other callers, time out.
-const TURN: Nanos = Nanos::new(500_000);
-const CHECKS_PER_CLOCK_READ: usize = 8;
 
 async fn decided(checked: Result<Checked, Problem>) -> Result<Decision, Problem> {
     Ok(match checked? {
@@ -168,12 +171,12 @@ async fn decided(checked: Result<Checked, Problem>) -> Result<Decision, Problem>
     })
 }
 
-fn write_item(out: &mut BytesMut, result: &Result<Decision, Problem>, sealing: Sealing<'_>) {
+fn write_item(out: &mut BytesMut, result: &Result<Decision, Problem>, sealer: ReceiptSealer<'_>) {
     if out.len() > RESULTS.len() {
         out.extend_from_slice(b",");
     }
     match result {
-        Ok(decision) => write_decision(out, decision, Call::Check, sealing),
+        Ok(decision) => write_decision(out, decision, Call::Check, sealer),
         Err(problem) => {
             out.extend_from_slice(b"{\"error\":");
             problem.write(out);

@@ -19,8 +19,8 @@ use crate::{
     fault::Fault,
     http::{
         Shared,
-        auth::admit,
-        request::Posted,
+        auth::authorize,
+        request::IncomingBody,
         response::{
             JSON, plain_text,
             problem::{Problem, boxed},
@@ -46,13 +46,13 @@ async fn decide<C: Checker, O: Operator>(
     request: Request<Body>,
 ) -> Result<Response, Problem> {
     let caller = Caller {
-        is_trusted: admit(shared, &request).is_ok(),
+        is_trusted: authorize(shared, &request).is_ok(),
         timeout: None,
     };
     let is_from_browser = request.headers().contains_key(header::ORIGIN);
-    let posted = Posted::new(request);
-    let is_json = posted.is_json;
-    let body = posted.collect(shared.config.body_timeout).await?;
+    let incoming = IncomingBody::new(request);
+    let is_json = incoming.is_json;
+    let body = incoming.collect(shared.config.body_timeout).await?;
     let service = service(shared)?;
     // A page of another site can send other media types without a preflight request.
     if is_from_browser && !is_json {

@@ -1,8 +1,8 @@
-//! `ANY /v1/forward-auth/{policy}` and any path below: what proxies ask before they let a request pass.
+//! `ANY /v1/forward-auth/{policy}` and any path below it: decides a client's request on behalf of a
+//! reverse proxy.
 //!
-//! The attributes are those of the proxied request. Invariant: no property of that request is an error;
-//! what is wrong with the URL that the operator wrote into the proxy's configuration is. Knows nothing of
-//! how a check is decided.
+//! Invariant: nothing in the client's request can cause an error response. Only the URL in the
+//! proxy's configuration can.
 
 use std::{borrow::Cow, net::IpAddr};
 
@@ -23,7 +23,7 @@ use crate::{
         endpoint::Endpoint,
         request::{self, trace_of},
         response::{
-            Whole,
+            ResponseBody,
             decision::{RefusalStatus, respond_to_proxy},
             problem::Problem,
         },
@@ -31,88 +31,92 @@ use crate::{
     limiter::{Checked, Checker},
 };
 
-/// Answers a proxy. The body of the request is read and dropped after the decision.
-pub(crate) async fn answer<C: Checker, B: Body<Data = Bytes>>(
+/// Handles a proxy's request. Its body is read and dropped after the decision.
+pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
     checker: &C,
     config: &HttpConfig,
     peer: Option<IpAddr>,
     request: Request<B>,
-) -> Response<Whole> {
-    let (head, sent) = request.into_parts();
-    let answered = match Target::of(&head.uri) {
-        Ok(target) => {
-            let original = Original {
+) -> Response<ResponseBody> {
+    let (head, body) = request.into_parts();
+    let result = match AuthUrl::of(&head.uri) {
+        Ok(url) => {
+            let proxied = ProxiedRequest {
                 head: &head,
-                below: target.below,
+                client_target: url.client_target,
                 peer,
                 trusted: &config.trusted_proxies,
             };
-            decide(checker, &target, &original).await
+            decide(checker, &url, &proxied).await
         }
         Err(fault) => Err(fault.into()),
     };
-    let response = answered.unwrap_or_else(Problem::into_response);
-    request::discard(sent, config.body_timeout).await;
+    let response = result.unwrap_or_else(Problem::into_response);
+    request::discard(body, config.body_timeout).await;
     if head.method == Method::HEAD {
-        return response.map(|_| Whole::default());
+        return response.map(|_| ResponseBody::default());
     }
     response
 }
 
 async fn decide<C: Checker>(
     checker: &C,
-    target: &Target<'_>,
-    original: &Original<'_>,
-) -> Result<Response<Whole>, Problem> {
-    let denied = RefusalStatus {
-        decided: target
+    url: &AuthUrl<'_>,
+    proxied: &ProxiedRequest<'_>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let statuses = RefusalStatus {
+        decided: url
             .deny_status
-            .unwrap_or_else(|| checker.deny_status(target.policy)),
-        undecided: target
+            .unwrap_or_else(|| checker.deny_status(url.policy)),
+        undecided: url
             .undecided_status
-            .unwrap_or_else(|| checker.undecided_status(target.policy)),
+            .unwrap_or_else(|| checker.undecided_status(url.policy)),
     };
-    let families = checker.headers(target.policy);
+    let families = checker.headers(url.policy);
     let now = checker.now();
-    let decision = match put(checker, now, target, original) {
+    let decision = match submit(checker, now, url, proxied) {
         Ok(Checked::Now(decision)) => {
-            return Ok(respond_to_proxy(&decision, families, checker, now, denied));
+            return Ok(respond_to_proxy(
+                &decision, families, checker, now, statuses,
+            ));
         }
         Ok(Checked::Later(decision)) => decision.await,
         Err(error) if matches!(error, CheckError::Required { .. }) => {
-            return Ok(refuse(error, denied.decided));
+            return Ok(refuse(error, statuses.decided));
         }
         Err(error) => return Err(error.into()),
     };
     let now = checker.now();
-    Ok(respond_to_proxy(&decision, families, checker, now, denied))
+    Ok(respond_to_proxy(
+        &decision, families, checker, now, statuses,
+    ))
 }
 
-fn put<C: Checker>(
+fn submit<C: Checker>(
     checker: &C,
     now: Nanos,
-    target: &Target<'_>,
-    original: &Original<'_>,
+    url: &AuthUrl<'_>,
+    proxied: &ProxiedRequest<'_>,
 ) -> Result<Checked, CheckError> {
     let policies = checker.policies();
-    let policy = policies.policy(target.policy);
+    let policy = policies.policy(url.policy);
     let question = Question {
         subject: Subject::Policy {
-            name: target.policy,
-            attributes: policy.map(|it| original.attributes(it)).unwrap_or_default(),
+            name: url.policy,
+            attributes: policy.map(|it| proxied.attributes(it)).unwrap_or_default(),
         },
         cost: Cost::ONE,
         mode: Mode::Consume,
         call: Call::Check,
-        trace: trace_of(&original.head.headers),
+        trace: trace_of(&proxied.head.headers),
     };
     checker.check(now, &question)
 }
 
-/// The refusal of a request that lacks what a limit requires: it is not the proxy that is at fault.
-fn refuse(error: CheckError, denied: StatusCode) -> Response<Whole> {
+/// Refuses a request that lacks a required attribute. A 400 would wrongly blame the proxy.
+fn refuse(error: CheckError, status: StatusCode) -> Response<ResponseBody> {
     let (_, fault) = Fault::of_check(error);
-    let mut response = Problem::of(denied, fault).into_response();
+    let mut response = Problem::of(status, fault).into_response();
     // Neither a token nor time would help.
     let headers = response.headers_mut();
     headers.remove(header::WWW_AUTHENTICATE);
@@ -125,37 +129,37 @@ const STATUS: &str = "a status from 400 to 599";
 
 /// The parts of a forward-auth URL.
 #[derive(Debug, Default)]
-struct Target<'u> {
+struct AuthUrl<'u> {
     policy: &'u str,
     /// The client's path and query, if the proxy appended them.
-    below: Option<&'u str>,
+    client_target: Option<&'u str>,
     /// Overrides the policy's status for refusals.
     deny_status: Option<StatusCode>,
     /// Overrides the policy's status for undecided checks.
     undecided_status: Option<StatusCode>,
 }
 
-impl<'u> Target<'u> {
+impl<'u> AuthUrl<'u> {
     /// Parses the URL of a request to [`Endpoint::ForwardAuth`].
     ///
     /// # Errors
     /// An option is invalid. With a path below the policy, the query is the client's and has no options.
     fn of(uri: &'u Uri) -> Result<Self, Fault> {
-        let whole = uri.path_and_query().map_or("", |it| it.as_str());
-        let rest = whole
+        let path_and_query = uri.path_and_query().map_or("", |it| it.as_str());
+        let rest = path_and_query
             .strip_prefix(Endpoint::ForwardAuth.path())
-            .unwrap_or(whole);
+            .unwrap_or(path_and_query);
         let (policy, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let mut target = Self {
+        let mut url = Self {
             policy,
             ..Self::default()
         };
         if rest.starts_with('/') {
-            target.below = Some(rest);
+            url.client_target = Some(rest);
         } else if !rest.is_empty() {
-            target.read_options(uri)?;
+            url.read_options(uri)?;
         }
-        Ok(target)
+        Ok(url)
     }
 
     fn read_options(&mut self, uri: &Uri) -> Result<(), Fault> {
@@ -182,20 +186,23 @@ impl<'u> Target<'u> {
     }
 }
 
-/// A proxied request.
+/// Recovers the client's request from the proxy's.
+///
+/// Forwarding headers count only if the peer is a trusted proxy. The policy chooses which headers
+/// become attributes, so a client cannot displace one by sending others.
 #[derive(Debug)]
-struct Original<'r> {
+struct ProxiedRequest<'r> {
     /// The head of the proxy's request.
     head: &'r Parts,
     /// The client's path and query, if the proxy appended them to the URL.
-    below: Option<&'r str>,
+    client_target: Option<&'r str>,
     /// The proxy's address.
     peer: Option<IpAddr>,
     /// The networks of trusted proxies.
     trusted: &'r [IpNet],
 }
 
-impl<'r> Original<'r> {
+impl<'r> ProxiedRequest<'r> {
     fn attributes(&self, policy: &'r Policy) -> Attributes<'r> {
         policy.request_attributes(|field| {
             let single = match field {
@@ -205,7 +212,7 @@ impl<'r> Original<'r> {
                     .or_else(|| Some(self.head.method.as_str().into())),
                 "path" => self
                     .forwarded(&["x-forwarded-uri", "x-original-uri", "x-original-url"])
-                    .or_else(|| self.below.map(Cow::Borrowed)),
+                    .or_else(|| self.client_target.map(Cow::Borrowed)),
                 "host" => self
                     .forwarded(&["x-forwarded-host"])
                     .or_else(|| Some(self.head.uri.authority()?.as_str().into()))

@@ -1,7 +1,8 @@
-//! `GET /`: the cluster and its traffic, live, for people.
+//! The endpoints that need no token: probes, metrics, the OpenAPI document and the status page.
 //!
-//! Three files without a word of the cluster, for anybody: what they show they ask of the operators' calls, with the
-//! token if there is one. Invariant: the page loads nothing from anywhere else, and runs no script but its own.
+//! The page is three static files without cluster data. Its script calls the operator endpoints,
+//! with the token if one is set. Invariant: the page loads nothing from other origins and runs only
+//! its own script.
 
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ use crate::{
     operator::{Operator, Readiness},
 };
 
-/// `GET /livez`: the process answers.
+/// `GET /livez`: succeeds while the process responds.
 pub(super) async fn livez() -> Response {
     std::future::ready(plain_text(StatusCode::OK, "ok\n".to_owned())).await
 }
@@ -52,13 +53,13 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
     headers: HeaderMap,
 ) -> Response {
     let format = Format::negotiate(&headers);
-    let gathered = Arc::clone(&shared);
-    let gather = move || {
-        let (requests, protocols) = (gathered.tally.read(), gathered.protocols.read());
-        let envoy = gathered.envoy.get().map(|service| service.rules());
-        metrics::render(format, &*gathered.operator, requests, protocols, envoy)
+    let state = Arc::clone(&shared);
+    let render = move || {
+        let (requests, protocols) = (state.tally.read(), state.protocols.read());
+        let envoy = state.envoy.get().map(|service| service.rules());
+        metrics::render(format, &*state.operator, requests, protocols, envoy)
     };
-    match shared.scrapes.text(format, gather).await {
+    match shared.scrapes.text(format, render).await {
         Some(text) => {
             let mut response = respond(StatusCode::OK, format.content_type(), text);
             let vary = HeaderValue::from_static("accept");
@@ -82,7 +83,7 @@ pub(super) async fn openapi() -> Response {
     std::future::ready(response).await
 }
 
-/// What the page may load: its own files and calls.
+/// The page's content security policy: only its own files and API.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -110,7 +111,7 @@ async fn file(media: &'static str, text: &'static str) -> Response {
         (CONTENT_TYPE, media),
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        // Another version of the node may answer next.
+        // The next request may reach another version of the node.
         (CACHE_CONTROL, "no-cache"),
     ];
     std::future::ready((headers, text).into_response()).await

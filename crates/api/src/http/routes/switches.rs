@@ -1,10 +1,10 @@
-//! The switches of the cluster: `PUT /v1/switches/kill` and `PUT /v1/switches/shadow`.
+//! The cluster-wide switches: `PUT /v1/switches/kill` and `PUT /v1/switches/shadow`.
 //!
-//! Both can lift every limit, so they are the operators'. Knows nothing of how the other nodes are told.
+//! Either can lift every limit, so both require operator access.
 
 use std::{borrow::Cow, sync::Arc};
 
-use axum::extract::State;
+use axum::{body::Body, extract::State};
 use http::{Request, Response, header};
 use serde::de::{self, DeserializeSeed as _, IgnoredAny, MapAccess};
 
@@ -13,68 +13,64 @@ use crate::{
     http::{
         Shared, auth,
         request::{
-            self, Posted,
-            field::{keep, not_an_object, set, truth, unknown},
+            self, IncomingBody,
+            field::{boolean, keep_first_fault, not_an_object, set_once, unknown_field},
             json::{Members, Object},
         },
-        response::{self, JSON, Whole, problem::Problem},
+        response::{self, JSON, ResponseBody, problem::Problem},
     },
     limiter::Checker,
     operator::{Operator, Switch, json::SwitchesBody},
 };
 
-type Reply = Response<axum::body::Body>;
-type Asked = Request<axum::body::Body>;
-
 /// `PUT /v1/switches/kill`.
 pub(super) async fn kill<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
+    request: Request<Body>,
+) -> Response<Body> {
     handle(&shared, Switch::Kill, request).await
 }
 
 /// `PUT /v1/switches/shadow`.
 pub(super) async fn shadow<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Asked,
-) -> Reply {
+    request: Request<Body>,
+) -> Response<Body> {
     handle(&shared, Switch::Shadow, request).await
 }
 
 async fn handle<C: Checker, O: Operator>(
     shared: &Shared<C, O>,
     switch: Switch,
-    request: Asked,
-) -> Reply {
-    let answered = match auth::admit(shared, &request) {
-        Ok(()) => done(shared, switch, Posted::new(request)).await,
+    request: Request<Body>,
+) -> Response<Body> {
+    let result = match auth::authorize(shared, &request) {
+        Ok(()) => apply(shared, switch, IncomingBody::new(request)).await,
         Err(problem) => Err(problem),
     };
-    let response = answered.unwrap_or_else(Problem::into_response);
-    response.map(axum::body::Body::new)
+    let response = result.unwrap_or_else(Problem::into_response);
+    response.map(Body::new)
 }
 
-/// Reads how the switch is to stand, and sets it: how both stand then.
-async fn done<C, O: Operator>(
+/// Sets the switch from the request's body, and responds with the state of both switches.
+async fn apply<C, O: Operator>(
     shared: &Shared<C, O>,
     switch: Switch,
-    posted: Posted<axum::body::Body>,
-) -> Result<Response<Whole>, Problem> {
-    let body = request::json_body(&shared.config, posted, SWITCH_EXAMPLE).await?;
+    incoming: IncomingBody<Body>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let body = request::json_body(&shared.config, incoming, SWITCH_EXAMPLE).await?;
     let on = read_switch(&body);
     let on = on.map_err(|error| request::not_json(&body, &error, SWITCH_EXAMPLE))??;
     let switches = shared.operator.set_switch(switch, on);
     let json = response::to_json(&SwitchesBody::from(switches));
-    let mut response = Response::new(Whole::new(json.into()));
+    let mut response = Response::new(ResponseBody::new(json.into()));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     Ok(response)
 }
 
-/// A body that is right.
 const SWITCH_EXAMPLE: &str = "a JSON object such as {\"on\": true}";
 
-/// Reads a body. The outer error is serde's own: not JSON.
+/// Parses a body. The outer error is a syntax error.
 fn read_switch(body: &[u8]) -> Result<Result<bool, Fault>, serde_json::Error> {
     let Ok(text) = std::str::from_utf8(body) else {
         return Err(de::Error::custom("not UTF-8"));
@@ -89,7 +85,7 @@ fn read_switch(body: &[u8]) -> Result<Result<bool, Fault>, serde_json::Error> {
     })
 }
 
-/// The members, as they come.
+/// The fields of the body during parsing.
 #[derive(Default)]
 struct SwitchBody {
     on: Option<bool>,
@@ -112,13 +108,13 @@ impl<'a> Members<'a> for SwitchBody {
         name: Cow<'a, str>,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let put = if name == "on" {
-            set(&mut self.on, "on", truth("on", &map.next_value()?))
+        let result = if name == "on" {
+            set_once(&mut self.on, "on", boolean("on", &map.next_value()?))
         } else {
             map.next_value::<IgnoredAny>()?;
-            Err(unknown("", &name, "only `on`"))
+            Err(unknown_field("", &name, "only `on`"))
         };
-        keep(&mut self.fault, put);
+        keep_first_fault(&mut self.fault, result);
         Ok(())
     }
 }

@@ -1,26 +1,26 @@
-//! Reserve, settle, refund, report: what is done with a check after it was answered.
+//! Reserve, settle, refund and report.
 
 use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
 use tollgate_limit::{Action, ActionError, Cost, DecidedBy, Ending, Settling};
 
-use super::{Answer, Tester};
+use super::{TestResponse, Tester};
 use crate::fakes::{ALLOWED, REFUSED};
 
 const CHECK: &str = "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k1\"},\"cost\":3}";
 
 impl Tester {
-    /// The id of a check of that call.
-    async fn id_of(&self, call: &str, body: &'static str) -> String {
-        let answer = self.post(call, body).await;
-        assert_eq!(answer.status, 200, "{}", answer.text);
-        answer.json()["id"].as_str().unwrap().to_owned()
+    /// Posts a check to `path` and returns its id.
+    async fn id_of(&self, path: &str, body: &'static str) -> String {
+        let response = self.post(path, body).await;
+        assert_eq!(response.status, 200, "{}", response.text);
+        response.json()["id"].as_str().unwrap().to_owned()
     }
 
-    fn acted(&self) -> Vec<Action> {
-        let acts = self.checker.acts.lock().unwrap();
-        acts.iter().map(|(_, action)| action.clone()).collect()
+    fn applied_actions(&self) -> Vec<Action> {
+        let actions = self.checker.actions.lock().unwrap();
+        actions.iter().map(|(_, action)| action.clone()).collect()
     }
 }
 
@@ -34,36 +34,36 @@ fn entry() -> Value {
 #[tokio::test]
 async fn a_reservation_is_answered_like_a_check() {
     let tester = Tester::new();
-    let answer = tester.post("/v1/reserve", CHECK).await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("x-ratelimit-remaining"), Some("97"));
-    assert!(answer.header("ratelimit").is_some());
-    assert_eq!(answer.json()["limits"][0]["used"], 3);
+    let response = tester.post("/v1/reserve", CHECK).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("x-ratelimit-remaining"), Some("97"));
+    assert!(response.header("ratelimit").is_some());
+    assert_eq!(response.json()["limits"][0]["used"], 3);
     assert_eq!(
-        tester.open(&answer.json()["id"]).items[0]
+        tester.open(&response.json()["id"]).items[0]
             .charge
             .cost
             .units(),
         3
     );
-    tester.checker.can("per-key", REFUSED, DecidedBy::Owner);
-    let answer = tester.post("/v1/reserve", CHECK).await;
-    assert_eq!(answer.status, 429);
-    assert_eq!(answer.header("retry-after"), Some("2"));
+    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    let response = tester.post("/v1/reserve", CHECK).await;
+    assert_eq!(response.status, 429);
+    assert_eq!(response.header("retry-after"), Some("2"));
     let jobs = "{\"policy\":\"jobs\",\"attributes\":{\"ip\":\"a\"}}";
-    let answer = tester.post("/v1/reserve", jobs).await.json();
+    let response = tester.post("/v1/reserve", jobs).await.json();
     assert!(
-        answer.get("permit_id").is_none(),
+        response.get("permit_id").is_none(),
         "a reservation takes no permit"
     );
 }
 
 #[tokio::test]
-async fn what_is_done_with_an_id_is_told_with_the_state_behind_it() {
+async fn an_adjustment_returns_the_new_state() {
     let cost = |units| Some(Cost::new(units).unwrap());
     let settling = |cost, attributes| Action::Settle(Settling { cost, attributes });
     let tokens = vec![("tokens".to_owned(), Cost::new(350).unwrap())];
-    for (path, more, right) in [
+    for (path, more, wanted) in [
         ("/v1/settle", ",\"cost\":7", settling(cost(7), vec![])),
         ("/v1/settle", ",\"cost\":0", settling(cost(0), vec![])),
         (
@@ -95,19 +95,19 @@ async fn what_is_done_with_an_id_is_told_with_the_state_behind_it() {
     ] {
         let tester = Tester::new();
         let id = tester.id_of("/v1/reserve", CHECK).await;
-        let answer = tester.post(path, format!("{{\"id\":{id:?}{more}}}")).await;
-        assert_eq!(answer.status, 200, "{path}{more}: {}", answer.text);
-        assert_eq!(answer.header("content-type"), Some("application/json"));
+        let response = tester.post(path, format!("{{\"id\":{id:?}{more}}}")).await;
+        assert_eq!(response.status, 200, "{path}{more}: {}", response.text);
+        assert_eq!(response.header("content-type"), Some("application/json"));
         assert_eq!(
-            answer.json(),
+            response.json(),
             json!({"id": id, "limits": [entry()]}),
             "{path}{more}"
         );
-        let acts = tester.checker.acts.lock().unwrap();
-        let [(receipt, action)] = acts.as_slice() else {
-            panic!("{acts:?}")
+        let actions = tester.checker.actions.lock().unwrap();
+        let [(receipt, action)] = actions.as_slice() else {
+            panic!("{actions:?}")
         };
-        assert_eq!(action, &right, "{path}{more}");
+        assert_eq!(action, &wanted, "{path}{more}");
         assert_eq!(
             (receipt.items.len(), receipt.items[0].charge.cost.units()),
             (1, 3)
@@ -116,57 +116,57 @@ async fn what_is_done_with_an_id_is_told_with_the_state_behind_it() {
 }
 
 #[tokio::test]
-async fn what_the_owner_has_not_told_is_pending() {
+async fn an_unconfirmed_adjustment_is_pending() {
     let tester = Tester::new();
-    tester.checker.can("per-key", ALLOWED, DecidedBy::Fallback);
+    tester.checker.stub("per-key", ALLOWED, DecidedBy::Fallback);
     let id = tester.id_of("/v1/check", CHECK).await;
-    let answer = tester
+    let response = tester
         .post("/v1/refund", format!("{{\"id\":{id:?}}}"))
         .await;
     let pending = json!({
         "name": "per-key", "algorithm": "sliding-window", "limit": 100, "used": null,
         "remaining": null, "reset_after_ms": null, "node": null, "pending": true
     });
-    assert_eq!(answer.json(), json!({"id": id, "limits": [pending]}));
+    assert_eq!(response.json(), json!({"id": id, "limits": [pending]}));
 }
 
 #[tokio::test]
-async fn a_refund_without_an_id_is_about_such_a_check() {
+async fn a_refund_without_an_id_refunds_the_cost_of_a_check() {
     let tester = Tester::new();
-    let answer = tester.post("/v1/refund", CHECK).await;
-    assert_eq!(answer.status, 200, "{}", answer.text);
-    assert_eq!(answer.json(), json!({"limits": [entry()]}));
+    let response = tester.post("/v1/refund", CHECK).await;
+    assert_eq!(response.status, 200, "{}", response.text);
+    assert_eq!(response.json(), json!({"limits": [entry()]}));
     let limit = "{\"name\":\"login\",\"limit\":5,\"window\":\"1m\"}";
     let inline = format!("{{\"limit\":{limit},\"key\":{{\"user\":42}}}}");
     assert_eq!(tester.post("/v1/refund", inline).await.status, 200);
-    // Nothing is given back for nothing: a cost of 0 is no peek here.
+    // In a refund, a cost of 0 refunds nothing and is not a peek.
     let none = CHECK.replace('3', "0");
     assert_eq!(tester.post("/v1/refund", none).await.status, 200);
     let refunds = tester.checker.refunds.lock().unwrap().clone();
-    let right = [("per-key", 3), ("login", 1), ("per-key", 0)];
-    assert_eq!(refunds, right.map(|(name, cost)| (name.to_owned(), cost)));
+    let wanted = [("per-key", 3), ("login", 1), ("per-key", 0)];
+    assert_eq!(refunds, wanted.map(|(name, cost)| (name.to_owned(), cost)));
     assert_eq!(
-        tester.checker.taken.load(Ordering::Relaxed),
+        tester.checker.started.load(Ordering::Relaxed),
         0,
         "no check was made"
     );
-    assert!(tester.acted().is_empty());
+    assert!(tester.applied_actions().is_empty());
 }
 
 #[tokio::test]
-async fn a_refund_of_permits_alone_names_what_gives_them_back() {
+async fn a_refund_of_only_permits_points_to_release() {
     let tester = Tester::new();
     let body = "{\"policy\":\"permits\",\"attributes\":{\"ip\":\"a\"}}";
-    let answer = tester.post("/v1/refund", body).await;
-    assert_eq!(answer.status, 400);
-    let problem = answer.json();
+    let response = tester.post("/v1/refund", body).await;
+    assert_eq!(response.status, 400);
+    let problem = response.json();
     assert_eq!(problem["field"], "policy");
     let expected = problem["expected"].as_str().unwrap();
     assert!(expected.contains("/v1/release"), "{expected}");
 }
 
 #[tokio::test]
-async fn a_fault_of_an_action_has_its_status() {
+async fn each_adjustment_error_has_its_status() {
     for (error, status, words) in [
         (ActionError::Used, 409, "the id has already been used"),
         (ActionError::Unknown, 404, "the id is unknown"),
@@ -178,15 +178,15 @@ async fn a_fault_of_an_action_has_its_status() {
     ] {
         let tester = Tester::new();
         let id = tester.id_of("/v1/check", CHECK).await;
-        *tester.checker.fails.lock().unwrap() = Some(error);
+        *tester.checker.action_error.lock().unwrap() = Some(error);
         let body = format!("{{\"id\":{id:?},\"cost\":3}}");
-        let answer = tester.post("/v1/settle", body).await;
-        assert_eq!(answer.status, status, "{}", answer.text);
+        let response = tester.post("/v1/settle", body).await;
+        assert_eq!(response.status, status, "{}", response.text);
         assert_eq!(
-            answer.header("content-type"),
+            response.header("content-type"),
             Some("application/problem+json")
         );
-        let problem = answer.json();
+        let problem = response.json();
         assert_eq!(
             (&problem["field"], &problem["status"]),
             (&json!("id"), &json!(status))
@@ -197,7 +197,7 @@ async fn a_fault_of_an_action_has_its_status() {
 }
 
 #[tokio::test]
-async fn a_text_that_is_no_receipt_is_unknown() {
+async fn an_invalid_receipt_is_not_found() {
     let tester = Tester::new();
     let id = tester.id_of("/v1/check", CHECK).await;
     let changed = format!(
@@ -221,15 +221,15 @@ async fn a_text_that_is_no_receipt_is_unknown() {
             ("/v1/release", "permit_id", ""),
         ] {
             let body = format!("{{\"{field}\":{id:?}{more}}}");
-            let answer: Answer = tester.post(path, body).await;
-            assert_eq!(answer.status, 404, "{path} {id:.40}: {}", answer.text);
-            assert_eq!(answer.json()["field"], field, "{path} {id:.40}");
+            let response: TestResponse = tester.post(path, body).await;
+            assert_eq!(response.status, 404, "{path} {id:.40}: {}", response.text);
+            assert_eq!(response.json()["field"], field, "{path} {id:.40}");
         }
     }
-    assert!(tester.acted().is_empty());
+    assert!(tester.applied_actions().is_empty());
 }
 
-/// Call, body with `ID` for a good id, the field at fault, and words of what is right.
+/// The endpoint, a body with `ID` for a valid id, the invalid field, and part of `expected`.
 type Broken = (&'static str, &'static str, &'static str, &'static str);
 const BROKEN: [Broken; 36] = [
     ("settle", "", "body", "\"cost\""),
@@ -346,19 +346,19 @@ const BROKEN: [Broken; 36] = [
 ];
 
 #[tokio::test]
-async fn every_broken_body_of_an_action_is_told_its_field() {
+async fn an_invalid_adjustment_names_the_field() {
     let tester = Tester::new();
     let id = tester.id_of("/v1/check", CHECK).await;
-    for (path, body, field, right) in BROKEN {
+    for (path, body, field, wanted) in BROKEN {
         let body = body.replace("ID", &format!("{id:?}"));
-        let answer = tester.post(&format!("/v1/{path}"), body.clone()).await;
-        assert_eq!(answer.status, 400, "{path} {body}: {}", answer.text);
-        let problem = answer.json();
+        let response = tester.post(&format!("/v1/{path}"), body.clone()).await;
+        assert_eq!(response.status, 400, "{path} {body}: {}", response.text);
+        let problem = response.json();
         assert_eq!(problem["field"], field, "{path} {body}");
         let expected = problem["expected"].as_str().unwrap();
-        assert!(expected.contains(right), "{path} {body}: {expected}");
+        assert!(expected.contains(wanted), "{path} {body}: {expected}");
     }
     let unknown = tester.post("/v1/refund", "{\"policy\":\"nope\"}").await;
     assert_eq!(unknown.status, 404);
-    assert!(tester.acted().is_empty());
+    assert!(tester.applied_actions().is_empty());
 }

@@ -1,10 +1,10 @@
-//! Paths, methods, tokens, and the operators' calls.
+//! Routing, tokens and the operator endpoints.
 
 use http::{Method, Request, header};
 use http_body_util::Full;
 use serde_json::json;
 
-use super::{Answer, Tester};
+use super::{TestResponse, Tester};
 use crate::{
     fakes::FakeChecker,
     front_end::Reach,
@@ -15,7 +15,7 @@ use crate::{
 
 const TOKEN: &str = "a-long-enough-token";
 
-async fn call(tester: &Tester, method: &str, path: &str) -> Answer {
+async fn call(tester: &Tester, method: &str, path: &str) -> TestResponse {
     let request = Request::builder()
         .method(Method::from_bytes(method.as_bytes()).unwrap())
         .uri(path)
@@ -24,7 +24,7 @@ async fn call(tester: &Tester, method: &str, path: &str) -> Answer {
 }
 
 #[tokio::test]
-async fn unknown_paths_and_methods_are_told() {
+async fn unknown_paths_and_methods_get_problem_responses() {
     let tester = Tester::new();
     for path in [
         "/page.html",
@@ -38,9 +38,9 @@ async fn unknown_paths_and_methods_are_told() {
         "/v1/switches/on",
     ] {
         for method in ["GET", "POST"] {
-            let answer = call(&tester, method, path).await;
-            assert_eq!((answer.status.as_u16(), path), (404, path), "{method}");
-            assert_eq!(answer.json()["status"], 404);
+            let response = call(&tester, method, path).await;
+            assert_eq!((response.status.as_u16(), path), (404, path), "{method}");
+            assert_eq!(response.json()["status"], 404);
         }
     }
     for (method, path, allow) in [
@@ -62,32 +62,32 @@ async fn unknown_paths_and_methods_are_told() {
         ("POST", "/readyz", "GET,HEAD"),
         ("POST", "/metrics", "GET,HEAD"),
     ] {
-        let answer = call(&tester, method, path).await;
-        assert_eq!(answer.status, 405, "{method} {path}");
-        assert_eq!(answer.header("allow"), Some(allow), "{method} {path}");
-        assert_eq!(answer.json()["status"], 405);
+        let response = call(&tester, method, path).await;
+        assert_eq!(response.status, 405, "{method} {path}");
+        assert_eq!(response.header("allow"), Some(allow), "{method} {path}");
+        assert_eq!(response.json()["status"], 405);
     }
 }
 
 #[tokio::test]
-async fn health_is_told() {
+async fn probes_report_liveness_and_readiness() {
     let tester = Tester::new();
     assert_eq!(tester.get("/livez").await.status, 200);
     assert_eq!(tester.get("/readyz").await.status, 200);
     let why = "it is joining".to_owned();
     *tester.operator.readiness.lock().unwrap() = Readiness::NotReady { why };
-    let answer = tester.get("/readyz").await;
+    let response = tester.get("/readyz").await;
     assert_eq!(
-        (answer.status.as_u16(), answer.text.as_str()),
+        (response.status.as_u16(), response.text.as_str()),
         (503, "it is joining\n")
     );
     assert_eq!(tester.get("/livez").await.status, 200);
 }
 
 #[tokio::test]
-async fn the_cluster_is_told() {
-    let answer = Tester::new().get("/v1/cluster").await;
-    assert_eq!(answer.status, 200);
+async fn the_cluster_view_is_rendered() {
+    let response = Tester::new().get("/v1/cluster").await;
+    assert_eq!(response.status, 200);
     let member = json!({
         "id": "n1", "boot": "0000000000000001", "phase": "active", "reachable": true,
         "peer": "127.0.0.1:7601", "api": "127.0.0.1:7600", "weight": 1, "slots": 65536,
@@ -113,7 +113,7 @@ async fn the_cluster_is_told() {
              set it to at least 250",
         ]
     });
-    assert_eq!(answer.json(), view);
+    assert_eq!(response.json(), view);
 }
 
 #[tokio::test]
@@ -125,30 +125,30 @@ async fn only_a_missing_member_is_forgotten() {
         ("n9", 404, "names the missing nodes"),
         ("%3Cb%3E", 404, "names the missing nodes"),
     ] {
-        let answer = call(&tester, "DELETE", &format!("/v1/members/{id}")).await;
-        assert_eq!(answer.status, status, "{id}");
-        assert!(answer.text.contains(detail), "{id}: {}", answer.text);
+        let response = call(&tester, "DELETE", &format!("/v1/members/{id}")).await;
+        assert_eq!(response.status, status, "{id}");
+        assert!(response.text.contains(detail), "{id}: {}", response.text);
     }
 }
 
 #[tokio::test]
-async fn a_counter_is_told_with_its_owner() {
+async fn a_counter_is_reported_with_its_owner() {
     let tester = Tester::new();
-    let answer = tester
+    let response = tester
         .get("/v1/keys?policy=api&limit=per-key&attr.api_key=k%2F1")
         .await;
-    assert_eq!(answer.status, 200, "{}", answer.text);
+    assert_eq!(response.status, 200, "{}", response.text);
     let counter = json!({
         "policy": "api", "owner": "n2", "standby": null, "reason": "limit_exceeded",
         "name": "per-key", "algorithm": "sliding-window", "limit": 100, "window_ms": 60000, "used": 100,
         "remaining": 0, "allowed": false, "retry_after_ms": 1234, "reset_after_ms": 41234,
         "decided_by": "owner", "node": "n2", "degraded": false, "shadow": false
     });
-    assert_eq!(answer.json(), counter);
+    assert_eq!(response.json(), counter);
     for (query, status, field) in BROKEN {
-        let answer = tester.get(&format!("/v1/keys?{query}")).await;
-        assert_eq!(answer.status, status, "{query}: {}", answer.text);
-        assert_eq!(answer.json()["field"], field, "{query}");
+        let response = tester.get(&format!("/v1/keys?{query}")).await;
+        assert_eq!(response.status, status, "{query}: {}", response.text);
+        assert_eq!(response.json()["field"], field, "{query}");
     }
     let gone = tester.get("/v1/keys?policy=api&limit=gone").await;
     assert_eq!(
@@ -157,7 +157,7 @@ async fn a_counter_is_told_with_its_owner() {
     );
 }
 
-/// Queries for a counter that is none: status and field.
+/// Invalid counter queries, with their status and field.
 const BROKEN: [(&str, u16, &str); 9] = [
     ("policy=api", 400, "limit"),
     ("policy=api&limit=per-key", 400, "attr.api_key"),
@@ -171,23 +171,26 @@ const BROKEN: [(&str, u16, &str); 9] = [
 ];
 
 #[tokio::test]
-async fn a_counter_is_reset_without_a_word() {
+async fn a_reset_returns_no_content() {
     let tester = Tester::new();
     let path = "/v1/keys?policy=api&limit=per-key&attr.api_key=k%2F1&attr.plan=pro";
-    let answer = call(&tester, "DELETE", path).await;
-    assert_eq!((answer.status.as_u16(), answer.text.as_str()), (204, ""));
+    let response = call(&tester, "DELETE", path).await;
+    assert_eq!(
+        (response.status.as_u16(), response.text.as_str()),
+        (204, "")
+    );
     let resets = tester.operator.resets.lock().unwrap().clone();
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    let right = CounterQuery {
+    let wanted = CounterQuery {
         policy: "api".to_owned(),
         limit: "per-key".to_owned(),
         attributes: vec![pair("api_key", "k/1"), pair("plan", "pro")],
     };
-    assert_eq!(resets, [right]);
+    assert_eq!(resets, [wanted]);
     for (query, status, field) in BROKEN {
-        let answer = call(&tester, "DELETE", &format!("/v1/keys?{query}")).await;
-        assert_eq!(answer.status, status, "{query}: {}", answer.text);
-        assert_eq!(answer.json()["field"], field, "{query}");
+        let response = call(&tester, "DELETE", &format!("/v1/keys?{query}")).await;
+        assert_eq!(response.status, status, "{query}: {}", response.text);
+        assert_eq!(response.json()["field"], field, "{query}");
     }
     let gone = call(&tester, "DELETE", "/v1/keys?policy=api&limit=gone").await;
     assert_eq!(
@@ -197,7 +200,7 @@ async fn a_counter_is_reset_without_a_word() {
     assert_eq!(tester.operator.resets.lock().unwrap().len(), 1);
 }
 
-/// The status of every call from there, with this token and this host.
+/// The status of each endpoint for this reach, token and host.
 async fn statuses(
     tester: &Tester,
     reach: Reach,
@@ -219,51 +222,51 @@ async fn statuses(
         if let Some(token) = token {
             request = request.header(header::AUTHORIZATION, token);
         }
-        let answer = tester
+        let response = tester
             .send_from(reach, request.body(Full::default()).unwrap())
             .await;
-        if answer.status == 401 {
+        if response.status == 401 {
             assert!(
-                answer
+                response
                     .header("www-authenticate")
                     .unwrap()
                     .starts_with("Bearer")
             );
-            assert!(!answer.json()["detail"].as_str().unwrap().is_empty());
+            assert!(!response.json()["detail"].as_str().unwrap().is_empty());
         }
-        statuses.push(answer.status.as_u16());
+        statuses.push(response.status.as_u16());
     }
     statuses.try_into().unwrap()
 }
 
 const OPEN: [u16; 5] = [200, 404, 200, 200, 200];
-const SHUT: [u16; 5] = [401, 401, 200, 200, 200];
+const DENIED: [u16; 5] = [401, 401, 200, 200, 200];
 
 #[tokio::test]
-async fn a_token_opens_the_operators_calls_and_nothing_else_does() {
+async fn operator_endpoints_require_the_exact_token() {
     let token = Some(Token::new(TOKEN).unwrap());
     let config = HttpConfig {
         token,
         ..HttpConfig::default()
     };
     let tester = Tester::with(config, FakeChecker::new());
-    let right = format!("Bearer {TOKEN}");
+    let wanted = format!("Bearer {TOKEN}");
     let host = Some("localhost");
     assert_eq!(
-        statuses(&tester, Reach::Network, Some(&right), Some("a.example")).await,
+        statuses(&tester, Reach::Network, Some(&wanted), Some("a.example")).await,
         OPEN
     );
     assert_eq!(
         statuses(
             &tester,
             Reach::Network,
-            Some(&right.replace('B', "b")),
+            Some(&wanted.replace('B', "b")),
             host
         )
         .await,
         OPEN
     );
-    let mut wrong = right.clone();
+    let mut wrong = wanted.clone();
     wrong.pop();
     for shut in [
         None,
@@ -277,7 +280,7 @@ async fn a_token_opens_the_operators_calls_and_nothing_else_does() {
     ] {
         assert_eq!(
             statuses(&tester, Reach::Loopback, shut, host).await,
-            SHUT,
+            DENIED,
             "{shut:?}"
         );
     }
@@ -287,7 +290,7 @@ async fn a_token_opens_the_operators_calls_and_nothing_else_does() {
 }
 
 #[tokio::test]
-async fn without_a_token_only_this_machine_by_its_own_name_is_let_in() {
+async fn without_a_token_only_loopback_clients_with_a_loopback_host_are_authorized() {
     let tester = Tester::new();
     for host in [
         "localhost",
@@ -304,7 +307,7 @@ async fn without_a_token_only_this_machine_by_its_own_name_is_let_in() {
         );
         assert_eq!(
             statuses(&tester, Reach::Network, None, Some(host)).await,
-            SHUT,
+            DENIED,
             "{host}"
         );
     }
@@ -319,11 +322,11 @@ async fn without_a_token_only_this_machine_by_its_own_name_is_let_in() {
     ] {
         assert_eq!(
             statuses(&tester, Reach::Loopback, None, Some(host)).await,
-            SHUT,
+            DENIED,
             "{host}"
         );
     }
-    assert_eq!(statuses(&tester, Reach::Loopback, None, None).await, SHUT);
+    assert_eq!(statuses(&tester, Reach::Loopback, None, None).await, DENIED);
     assert_eq!(tester.check("{}").await.status, 200, "checks need no host");
 }
 

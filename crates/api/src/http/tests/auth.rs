@@ -1,4 +1,4 @@
-//! Every call that can lift a limit needs the token, over a socket too.
+//! Every endpoint that can lift a limit requires operator access.
 
 use http::{Method, Request, header};
 use http_body_util::Full;
@@ -9,7 +9,7 @@ use crate::{
 };
 
 const TOKEN: &str = "a-long-enough-token";
-/// Method, path, body, and the status of who is let in.
+/// Method, path, body, and the status for an authorized caller.
 const CALLS: [(&str, &str, &str, u16); 11] = [
     ("GET", "/v1/traffic", "", 200),
     ("POST", "/v1/reserve", "{}", 200),
@@ -41,13 +41,13 @@ fn with_token() -> HttpConfig {
     }
 }
 
-/// Sends each call and says which were let in; the others must be 401 and must have changed nothing.
-async fn let_in(
+/// Calls each endpoint and returns which calls were authorized. The others must get 401 and change nothing.
+async fn authorized(
     tester: &Tester,
     reach: Reach,
     headers: &[(header::HeaderName, &str)],
 ) -> Vec<bool> {
-    let mut let_in = Vec::new();
+    let mut authorized = Vec::new();
     for (method, path, body, status) in CALLS {
         let mut request = Request::builder()
             .method(Method::from_bytes(method.as_bytes()).unwrap())
@@ -55,30 +55,30 @@ async fn let_in(
         for (name, value) in headers {
             request = request.header(name, *value);
         }
-        let answer = tester
+        let response = tester
             .send_from(reach, request.body(Full::from(body)).unwrap())
             .await;
-        if answer.status == 401 {
-            assert_eq!(answer.json()["status"], 401);
+        if response.status == 401 {
+            assert_eq!(response.json()["status"], 401);
             assert!(
-                answer
+                response
                     .header("www-authenticate")
                     .unwrap()
                     .starts_with("Bearer")
             );
         } else {
-            assert_eq!(answer.status, status, "{path}: {}", answer.text);
+            assert_eq!(response.status, status, "{path}: {}", response.text);
         }
-        let_in.push(answer.status != 401);
+        authorized.push(response.status != 401);
     }
-    let_in
+    authorized
 }
 
 #[tokio::test]
-async fn with_a_token_set_only_its_bearer_is_let_in() {
+async fn with_a_token_only_its_bearer_is_authorized() {
     let tester = Tester::with(with_token(), FakeChecker::new());
     let bearer = format!("Bearer {TOKEN}");
-    let right = (header::AUTHORIZATION, bearer.as_str());
+    let wanted = (header::AUTHORIZATION, bearer.as_str());
     let wrong = (header::AUTHORIZATION, "Bearer a-long-enough-tokem");
     let host = (header::HOST, "localhost");
     for (reach, headers) in [
@@ -88,7 +88,7 @@ async fn with_a_token_set_only_its_bearer_is_let_in() {
         (Reach::Network, vec![wrong]),
     ] {
         assert_eq!(
-            let_in(&tester, reach, &headers).await,
+            authorized(&tester, reach, &headers).await,
             [false; CALLS.len()],
             "{headers:?}"
         );
@@ -98,31 +98,35 @@ async fn with_a_token_set_only_its_bearer_is_let_in() {
     let off = Switches::default();
     assert_eq!(*tester.operator.switches.lock().unwrap(), off);
     assert_eq!(
-        let_in(&tester, Reach::Network, &[right]).await,
+        authorized(&tester, Reach::Network, &[wanted]).await,
         [true; CALLS.len()]
     );
     assert_eq!(tester.operator.resets.lock().unwrap().len(), 1);
 }
 
 #[tokio::test]
-async fn without_a_token_only_this_machine_by_its_own_name_is_let_in() {
+async fn without_a_token_only_loopback_clients_with_a_loopback_host_are_authorized() {
     let tester = Tester::new();
     let host = |host| [(header::HOST, host)];
-    for (reach, headers, right) in [
+    for (reach, headers, wanted) in [
         (Reach::Loopback, host("localhost:7600"), [true; CALLS.len()]),
         (Reach::Loopback, host("a.example"), [false; CALLS.len()]),
         (Reach::Network, host("localhost:7600"), [false; CALLS.len()]),
     ] {
-        assert_eq!(let_in(&tester, reach, &headers).await, right, "{headers:?}");
+        assert_eq!(
+            authorized(&tester, reach, &headers).await,
+            wanted,
+            "{headers:?}"
+        );
     }
     assert_eq!(
-        let_in(&tester, Reach::Loopback, &[]).await,
+        authorized(&tester, Reach::Loopback, &[]).await,
         [false; CALLS.len()]
     );
 }
 
 #[tokio::test]
-async fn the_guard_stands_on_sockets() {
+async fn authorization_applies_over_sockets() {
     let server = Server::start(with_token()).await;
     for (method, path, body, status) in CALLS {
         for (bearer, status) in [
@@ -138,9 +142,9 @@ async fn the_guard_stands_on_sockets() {
                 "{method} {path} HTTP/1.1\r\nHost: localhost\r\n{bearer}Connection: close\r\n\
                  Content-Length: {length}\r\n\r\n{body}"
             );
-            let answer = server.exchange(request.as_bytes()).await;
-            let right = format!("HTTP/1.1 {status} ");
-            assert!(answer.starts_with(&right), "{path} {bearer}: {answer}");
+            let response = server.exchange(request.as_bytes()).await;
+            let wanted = format!("HTTP/1.1 {status} ");
+            assert!(response.starts_with(&wanted), "{path} {bearer}: {response}");
         }
     }
 }

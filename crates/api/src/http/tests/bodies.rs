@@ -1,4 +1,4 @@
-//! Broken bodies, one by one, and random ones by the thousand.
+//! Invalid and random request bodies.
 
 use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
@@ -6,34 +6,39 @@ use proptest::{prelude::*, test_runner::TestRunner};
 
 use super::Tester;
 
-/// Sends `body` and expects this status, this field and these words in what is right.
-async fn expect(body: &str, status: u16, field: &str, right: &str) {
+/// Sends `body` and asserts the status, the invalid field and part of `expected`.
+async fn expect(body: &str, status: u16, field: &str, wanted: &str) {
     let tester = Tester::new();
-    let answer = tester.check(body).await;
-    assert_eq!(answer.status.as_u16(), status, "{body}: {}", answer.text);
+    let response = tester.check(body).await;
     assert_eq!(
-        answer.header("content-type"),
+        response.status.as_u16(),
+        status,
+        "{body}: {}",
+        response.text
+    );
+    assert_eq!(
+        response.header("content-type"),
         Some("application/problem+json")
     );
-    let problem = answer.json();
+    let problem = response.json();
     assert_eq!(problem["field"], field, "{body}: {problem}");
     assert_eq!(problem["status"], status, "{body}");
     let expected = problem["expected"].as_str().unwrap();
     assert!(
-        expected.contains(right),
-        "{body}: {expected:?} must say {right:?}"
+        expected.contains(wanted),
+        "{body}: {expected:?} must say {wanted:?}"
     );
     let detail = problem["detail"].as_str().unwrap();
     assert!(
-        detail.contains(field) && detail.contains(right),
+        detail.contains(field) && detail.contains(wanted),
         "{body}: {detail}"
     );
     assert_eq!(tester.checker.used(), 0, "{body} must count nothing");
 }
 
 #[tokio::test]
-async fn every_broken_body_is_told_its_field() {
-    for (body, field, right) in [
+async fn an_invalid_body_names_the_field() {
+    for (body, field, wanted) in [
         ("", "body", "JSON object"),
         ("  ", "body", "JSON object"),
         ("nonsense", "body", "JSON object"),
@@ -86,7 +91,7 @@ async fn every_broken_body_is_told_its_field() {
         ("{\"policy\":\"strict\"}", "attributes.user", "non-empty"),
         ("{\"key\":{\"user\":\"1\"}}", "key", "`limit`"),
     ] {
-        expect(body, 400, field, right).await;
+        expect(body, 400, field, wanted).await;
     }
     let long = format!("{{\"attributes\":{{\"ip\":\"{}\"}}}}", "x".repeat(1025));
     expect(&long, 400, "attributes.ip", "1024").await;
@@ -94,12 +99,12 @@ async fn every_broken_body_is_told_its_field() {
 }
 
 #[tokio::test]
-async fn every_broken_inline_limit_is_told_its_field() {
+async fn an_invalid_inline_limit_names_the_field() {
     let named = |rest: &str| format!("{{\"name\":\"l\",\"limit\":5,\"window\":\"1m\"{rest}}}");
     let numbers = |limit: &str, window: &str| {
         format!("{{\"name\":\"l\",\"limit\":{limit},\"window\":{window}}}")
     };
-    for (limit, field, right) in [
+    for (limit, field, wanted) in [
         ("7".to_owned(), "limit", "object"),
         ("{}".to_owned(), "limit.name", "name"),
         (
@@ -153,14 +158,14 @@ async fn every_broken_inline_limit_is_told_its_field() {
         (named(",\"bursts\":5"), "limit.bursts", "`window`"),
     ] {
         let body = format!("{{\"limit\":{limit},\"key\":{{\"user\":\"42\"}}}}");
-        expect(&body, 400, field, right).await;
+        expect(&body, 400, field, wanted).await;
     }
 }
 
 #[tokio::test]
-async fn an_inline_limit_needs_a_key_and_stands_alone() {
+async fn an_inline_limit_requires_a_key_and_excludes_a_policy() {
     let limit = "{\"name\":\"l\",\"limit\":5,\"window\":\"1m\"}";
-    for (rest, field, right) in [
+    for (rest, field, wanted) in [
         ("", "key", "at least one"),
         (",\"key\":{}", "key", "at least one"),
         (",\"key\":{\"user\":\"\"}", "key.user", "non-empty"),
@@ -176,7 +181,7 @@ async fn an_inline_limit_needs_a_key_and_stands_alone() {
             "`key`",
         ),
     ] {
-        expect(&format!("{{\"limit\":{limit}{rest}}}"), 400, field, right).await;
+        expect(&format!("{{\"limit\":{limit}{rest}}}"), 400, field, wanted).await;
     }
     let off = "{\"limit\":{\"name\":\"off\",\"limit\":5,\"window\":\"1m\"},\"key\":{\"a\":\"b\"}}";
     expect(off, 403, "limit", "policy").await;
@@ -185,15 +190,20 @@ async fn an_inline_limit_needs_a_key_and_stands_alone() {
 #[tokio::test]
 async fn a_body_that_is_not_utf8_or_too_large_is_refused() {
     let tester = Tester::new();
-    let answer = tester
+    let response = tester
         .post("/v1/check", b"{\"policy\":\"\xff\"}".to_vec())
         .await;
-    assert_eq!(answer.status, StatusCode::BAD_REQUEST);
-    assert!(answer.text.contains("UTF-8"), "{}", answer.text);
+    assert_eq!(response.status, StatusCode::BAD_REQUEST);
+    assert!(response.text.contains("UTF-8"), "{}", response.text);
     for length in [(1 << 20) + 1, 2 << 20] {
-        let answer = tester.post("/v1/check", vec![b' '; length]).await;
-        assert_eq!(answer.status, StatusCode::PAYLOAD_TOO_LARGE);
-        assert!(answer.json()["detail"].as_str().unwrap().contains("1 MiB"));
+        let response = tester.post("/v1/check", vec![b' '; length]).await;
+        assert_eq!(response.status, StatusCode::PAYLOAD_TOO_LARGE);
+        assert!(
+            response.json()["detail"]
+                .as_str()
+                .unwrap()
+                .contains("1 MiB")
+        );
     }
     let mut fits = b"{\"policy\":\"api\"}".to_vec();
     fits.resize(1 << 20, b' ');
@@ -201,7 +211,7 @@ async fn a_body_that_is_not_utf8_or_too_large_is_refused() {
 }
 
 #[tokio::test]
-async fn only_json_is_taken() {
+async fn only_json_is_accepted() {
     let tester = Tester::new();
     for (media, status) in [
         (Some("application/json"), 200),
@@ -217,19 +227,19 @@ async fn only_json_is_taken() {
         if let Some(media) = media {
             request = request.header(header::CONTENT_TYPE, media);
         }
-        let answer = tester.send(request.body(Full::from("{}")).unwrap()).await;
-        assert_eq!(answer.status.as_u16(), status, "{media:?}");
+        let response = tester.send(request.body(Full::from("{}")).unwrap()).await;
+        assert_eq!(response.status.as_u16(), status, "{media:?}");
         if status == 415 {
             assert!(
-                answer.text.contains("Content-Type: application/json"),
+                response.text.contains("Content-Type: application/json"),
                 "{}",
-                answer.text
+                response.text
             );
         }
     }
 }
 
-/// `fetch` with `no-cors` and a body without a type needs no leave of the node.
+/// `fetch` with `no-cors` can send a body without a media type, and needs no preflight request.
 #[tokio::test]
 async fn a_page_of_another_site_changes_nothing() {
     let tester = Tester::new();
@@ -242,24 +252,29 @@ async fn a_page_of_another_site_changes_nothing() {
             request = request.header(header::CONTENT_TYPE, media);
         }
         let body = "{\"attributes\":{\"ip\":\"192.0.2.1\"},\"cost\":2}";
-        let answer = tester.send(request.body(Full::from(body)).unwrap()).await;
-        assert_eq!(answer.status.as_u16(), status, "{}", answer.text);
+        let response = tester.send(request.body(Full::from(body)).unwrap()).await;
+        assert_eq!(response.status.as_u16(), status, "{}", response.text);
         let refunds = tester.checker.refunds.lock().unwrap().len();
         assert_eq!(refunds, usize::from(status == 200));
     }
 }
 
 #[test]
-fn one_number_has_one_form_and_two_have_two() {
+fn numeric_attributes_are_canonical_and_distinct() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
     let tester = Tester::new();
     let used = |value: &str| {
         let body = format!("{{\"attributes\":{{\"ip\":{value}}}}}");
-        let answer = runtime.block_on(tester.check(&body));
-        assert_eq!(answer.status, StatusCode::OK, "{value}: {}", answer.text);
-        answer.json()["limits"][0]["used"].as_u64().unwrap()
+        let response = runtime.block_on(tester.check(&body));
+        assert_eq!(
+            response.status,
+            StatusCode::OK,
+            "{value}: {}",
+            response.text
+        );
+        response.json()["limits"][0]["used"].as_u64().unwrap()
     };
     for same in ["1", "1.0", "1e0", "\"1\"", "10e-1", "\"\\u0031\""] {
         let before = used("1");
@@ -281,7 +296,7 @@ fn one_number_has_one_form_and_two_have_two() {
     assert_eq!(used("-0.0"), 2);
 }
 
-/// Every call that takes a body.
+/// Every endpoint that takes a body.
 const PATHS: [&str; 8] = [
     "/v1/check",
     "/v1/checks",
@@ -293,7 +308,7 @@ const PATHS: [&str; 8] = [
     "/v1/release",
 ];
 
-/// Something like a limit: algorithms and numbers that do and do not belong to each other.
+/// Inline limits with valid and invalid combinations of algorithm and fields.
 fn limit_like() -> impl Strategy<Value = String> {
     let algorithms = [
         "sliding-window",
@@ -326,7 +341,7 @@ fn limit_like() -> impl Strategy<Value = String> {
     )
 }
 
-/// Something like a check: right and wrong fields, values of every kind.
+/// Checks with known and unknown fields, and values of every type.
 fn body_like() -> impl Strategy<Value = String> {
     let value = prop_oneof![
         Just("null".to_owned()),
@@ -364,7 +379,7 @@ fn body_like() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn no_body_makes_a_server_error() {
+fn random_bodies_never_cause_a_server_error() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
@@ -378,14 +393,14 @@ fn no_body_makes_a_server_error() {
     let body = prop_oneof![bytes, body_like().prop_map(String::into_bytes)];
     let outcome = TestRunner::new(config).run(&body, |body| {
         for path in PATHS {
-            let answer = runtime.block_on(tester.post(path, body.clone()));
+            let response = runtime.block_on(tester.post(path, body.clone()));
             prop_assert!(
-                answer.status.as_u16() < 500,
+                response.status.as_u16() < 500,
                 "{path} {}: {}",
-                answer.status,
-                answer.text
+                response.status,
+                response.text
             );
-            prop_assert!(serde_json::from_str::<serde_json::Value>(&answer.text).is_ok());
+            prop_assert!(serde_json::from_str::<serde_json::Value>(&response.text).is_ok());
         }
         Ok(())
     });

@@ -1,4 +1,4 @@
-//! What the answers say: bodies and statuses.
+//! The bodies and statuses of decisions.
 
 use std::{future::poll_fn, pin::pin, sync::atomic::Ordering, task::Poll};
 
@@ -11,12 +11,12 @@ use crate::fakes::{ALLOWED, REFUSED};
 const CHECK: &str = "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k1\"},\"cost\":3}";
 
 #[tokio::test]
-async fn an_admitted_check_has_the_body_of_the_contract() {
+async fn an_admitted_check_has_the_documented_body() {
     let tester = Tester::new();
-    tester.checker.can("per-key", ALLOWED, DecidedBy::Owner);
-    let answer = tester.check(CHECK).await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("content-type"), Some("application/json"));
+    tester.checker.stub("per-key", ALLOWED, DecidedBy::Owner);
+    let response = tester.check(CHECK).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("content-type"), Some("application/json"));
     let entry = json!({
         "name": "per-key", "algorithm": "sliding-window", "limit": 100, "window_ms": 60000, "used": 1,
         "remaining": 99, "allowed": true, "retry_after_ms": 0, "reset_after_ms": 60000,
@@ -26,20 +26,20 @@ async fn an_admitted_check_has_the_body_of_the_contract() {
         "allowed": true, "limit": 100, "remaining": 99,
         "retry_after_ms": 0, "reset_after_ms": 60000, "delay_ms": 0, "limits": [entry]
     });
-    assert_eq!(answer.without_id(&tester), body);
+    assert_eq!(response.without_id(&tester), body);
 }
 
 #[tokio::test]
-async fn a_refusal_is_an_answer_and_a_problem() {
+async fn a_refusal_is_both_a_decision_and_a_problem() {
     let tester = Tester::new();
-    tester.checker.can("per-key", REFUSED, DecidedBy::Cached);
-    let answer = tester.check(CHECK).await;
-    assert_eq!(answer.status, 429);
+    tester.checker.stub("per-key", REFUSED, DecidedBy::Cached);
+    let response = tester.check(CHECK).await;
+    assert_eq!(response.status, 429);
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         Some("application/problem+json")
     );
-    assert_eq!(answer.header("retry-after"), Some("2"));
+    assert_eq!(response.header("retry-after"), Some("2"));
     let entry = json!({
         "name": "per-key", "algorithm": "sliding-window", "limit": 100, "window_ms": 60000, "used": 100,
         "remaining": 0, "allowed": false, "retry_after_ms": 1234, "reset_after_ms": 41234,
@@ -55,11 +55,11 @@ async fn a_refusal_is_an_answer_and_a_problem() {
         "title": "Quota exceeded", "status": 429, "detail": format!("Limit per-key: {message}"),
         "violated-policies": ["per-key"]
     });
-    assert_eq!(answer.without_id(&tester), body);
+    assert_eq!(response.without_id(&tester), body);
 }
 
 #[tokio::test]
-async fn a_refusal_that_waiting_cannot_cure_says_so() {
+async fn a_permanent_refusal_has_no_retry_time() {
     let tester = Tester::new();
     for (body, reason) in [
         (
@@ -71,20 +71,20 @@ async fn a_refusal_that_waiting_cannot_cure_says_so() {
             "limit_is_zero",
         ),
     ] {
-        let answer = tester.check(body).await;
-        assert_eq!(answer.status, 429);
-        let said = answer.json();
-        assert_eq!(said["reason"], reason);
-        assert!(said["retry_after_ms"].is_null());
-        assert!(said["limits"][0]["retry_after_ms"].is_null());
+        let response = tester.check(body).await;
+        assert_eq!(response.status, 429);
+        let json = response.json();
+        assert_eq!(json["reason"], reason);
+        assert!(json["retry_after_ms"].is_null());
+        assert!(json["limits"][0]["retry_after_ms"].is_null());
         assert!(
-            said["message"]
+            json["message"]
                 .as_str()
                 .unwrap()
                 .contains("waiting does not help")
         );
-        assert_eq!(answer.header("retry-after"), None);
-        let rate = answer.header("ratelimit").unwrap();
+        assert_eq!(response.header("retry-after"), None);
+        let rate = response.header("ratelimit").unwrap();
         assert!(!rate.contains("t="), "{rate}");
     }
 }
@@ -117,40 +117,40 @@ async fn every_reason_has_its_problem() {
     ] {
         let outcome = Outcome::Refuse(reason);
         let refused = Verdict { outcome, ..REFUSED };
-        tester.checker.can("per-key", refused, DecidedBy::Owner);
-        let answer = tester.check(CHECK).await;
-        assert_eq!(answer.status, 429, "{name}");
-        assert_eq!(answer.header("retry-after"), Some("2"), "{name}");
-        let said = answer.json();
+        tester.checker.stub("per-key", refused, DecidedBy::Owner);
+        let response = tester.check(CHECK).await;
+        assert_eq!(response.status, 429, "{name}");
+        assert_eq!(response.header("retry-after"), Some("2"), "{name}");
+        let json = response.json();
         assert_eq!(
-            (&said["reason"], &said["error"]),
+            (&json["reason"], &json["error"]),
             (&json!(name), &json!(error))
         );
-        let right = format!("https://iana.org/assignments/http-problem-types#{kind}");
-        assert_eq!(said["type"], right, "{name}");
-        assert_eq!(said["message"], message, "{name}");
-        assert_eq!(said["violated-policies"], json!(["per-key"]), "{name}");
+        let wanted = format!("https://iana.org/assignments/http-problem-types#{kind}");
+        assert_eq!(json["type"], wanted, "{name}");
+        assert_eq!(json["message"], message, "{name}");
+        assert_eq!(json["violated-policies"], json!(["per-key"]), "{name}");
     }
 }
 
 #[tokio::test]
-async fn a_delay_is_told_in_milliseconds_rounded_up() {
+async fn a_delay_is_rounded_up_to_milliseconds() {
     let tester = Tester::new();
     let delay = Nanos::new(1_000_001);
     let delayed = Verdict { delay, ..ALLOWED };
-    tester.checker.can("burst", delayed, DecidedBy::Owner);
-    tester.checker.can("daily", ALLOWED, DecidedBy::Owner);
-    let answer = tester
+    tester.checker.stub("burst", delayed, DecidedBy::Owner);
+    tester.checker.stub("daily", ALLOWED, DecidedBy::Owner);
+    let response = tester
         .check("{\"policy\":\"both\",\"attributes\":{\"ip\":\"a\"}}")
         .await;
     assert_eq!(
-        (answer.status.as_u16(), &answer.json()["delay_ms"]),
+        (response.status.as_u16(), &response.json()["delay_ms"]),
         (200, &json!(2))
     );
 }
 
 #[tokio::test]
-async fn what_nobody_could_decide_is_a_503_for_a_second() {
+async fn an_undecided_check_gets_503_and_a_one_second_retry() {
     let tester = Tester::new();
     for retry_after in [None, Some(Nanos::from_millis(1000))] {
         let outcome = Outcome::Refuse(Reason::Undecided);
@@ -161,33 +161,33 @@ async fn what_nobody_could_decide_is_a_503_for_a_second() {
         };
         tester
             .checker
-            .can("per-key", undecided, DecidedBy::Fallback);
-        let answer = tester.check(CHECK).await;
-        assert_eq!(answer.status, 503);
-        assert_eq!(answer.header("retry-after"), Some("1"));
-        assert_eq!(answer.header("tollgate-degraded"), Some("fallback"));
-        let said = answer.json();
-        assert_eq!(said["reason"], "undecided");
-        assert_eq!(said["retry_after_ms"], 1000);
-        assert_eq!(said["status"], 503);
-        let kind = said["type"].as_str().unwrap();
+            .stub("per-key", undecided, DecidedBy::Fallback);
+        let response = tester.check(CHECK).await;
+        assert_eq!(response.status, 503);
+        assert_eq!(response.header("retry-after"), Some("1"));
+        assert_eq!(response.header("tollgate-degraded"), Some("fallback"));
+        let json = response.json();
+        assert_eq!(json["reason"], "undecided");
+        assert_eq!(json["retry_after_ms"], 1000);
+        assert_eq!(json["status"], 503);
+        let kind = json["type"].as_str().unwrap();
         assert!(kind.ends_with("#temporary-reduced-capacity"), "{kind}");
-        assert_eq!(said["limits"][0]["degraded"], true);
+        assert_eq!(json["limits"][0]["degraded"], true);
     }
 }
 
 #[tokio::test]
-async fn a_check_that_meets_no_limit_passes_without_numbers() {
+async fn a_check_that_matches_no_limit_passes_without_numbers() {
     let tester = Tester::new();
-    let answer = tester
+    let response = tester
         .check("{\"policy\":\"api\",\"attributes\":{\"other\":\"x\"}}")
         .await;
-    assert_eq!(answer.status, 200);
+    assert_eq!(response.status, 200);
     assert_eq!(
-        answer.without_id(&tester),
+        response.without_id(&tester),
         json!({"allowed": true, "limits": []})
     );
-    let mut names = answer.headers.keys().map(http::HeaderName::as_str);
+    let mut names = response.headers.keys().map(http::HeaderName::as_str);
     assert!(names.all(|name| !name.contains("ratelimit") && name != "retry-after"));
 }
 
@@ -199,19 +199,19 @@ async fn the_most_restrictive_limit_makes_the_headline() {
         remaining: 4,
         ..REFUSED
     };
-    tester.checker.can("burst", REFUSED, DecidedBy::Owner);
-    tester.checker.can("daily", long, DecidedBy::Owner);
-    let answer = tester
+    tester.checker.stub("burst", REFUSED, DecidedBy::Owner);
+    tester.checker.stub("daily", long, DecidedBy::Owner);
+    let response = tester
         .check("{\"policy\":\"both\",\"attributes\":{\"ip\":\"a\"}}")
         .await;
-    let said = answer.json();
-    assert_eq!(said["denied_by"], json!(["burst", "daily"]));
-    assert_eq!(said["violated-policies"], json!(["burst", "daily"]));
+    let json = response.json();
+    assert_eq!(json["denied_by"], json!(["burst", "daily"]));
+    assert_eq!(json["violated-policies"], json!(["burst", "daily"]));
     assert_eq!(
-        (&said["limit"], &said["remaining"]),
+        (&json["limit"], &json["remaining"]),
         (&json!(100), &json!(4))
     );
-    assert_eq!(answer.header("retry-after"), Some("91"));
+    assert_eq!(response.header("retry-after"), Some("91"));
 }
 
 #[tokio::test]
@@ -226,33 +226,33 @@ async fn peeks_and_costs_of_zero_consume_nothing() {
         ("\"policy\":\"default\"", 8),
         ("\"cost\":9.2e1", 100),
     ] {
-        let answer = tester
+        let response = tester
             .check(&format!("{{\"attributes\":{{\"ip\":\"a\"}},{fields}}}"))
             .await;
-        assert_eq!(answer.status, 200, "{fields}");
-        assert_eq!(answer.json()["limits"][0]["used"], used, "{fields}");
+        assert_eq!(response.status, 200, "{fields}");
+        assert_eq!(response.json()["limits"][0]["used"], used, "{fields}");
     }
-    // What is used up refuses a peek for one unit, and a cost of 0 is one.
-    let answer = tester
+    // An exhausted limit refuses a peek for one unit, and so a cost of 0.
+    let response = tester
         .check("{\"attributes\":{\"ip\":\"a\"},\"cost\":0}")
         .await;
-    assert_eq!(answer.status, 429);
+    assert_eq!(response.status, 429);
 }
 
 #[tokio::test]
-async fn the_order_of_key_members_makes_no_key() {
+async fn the_order_of_key_attributes_does_not_affect_the_key() {
     let tester = Tester::new();
     let limit = "{\"name\":\"l\",\"limit\":5,\"window\":\"1m\"}";
     for (place, key) in ["{\"a\":1,\"b\":2}", "{\"b\":2,\"a\":1}"]
         .into_iter()
         .enumerate()
     {
-        let answer = tester
+        let response = tester
             .check(&format!("{{\"key\":{key},\"limit\":{limit}}}"))
             .await;
-        assert_eq!(answer.json()["limits"][0]["used"], place as u64 + 1);
+        assert_eq!(response.json()["limits"][0]["used"], place as u64 + 1);
     }
-    // Nor do escapes in names.
+    // Escapes in names do not affect the key either.
     let escaped = "{\"policy\":\"\\u0061pi\",\"attributes\":{\"api\\u005fkey\":\"k\"}}";
     assert_eq!(
         tester.check(escaped).await.json()["limits"][0]["name"],
@@ -261,19 +261,19 @@ async fn the_order_of_key_members_makes_no_key() {
 }
 
 #[tokio::test]
-async fn a_check_that_waits_for_a_peer_is_answered_when_it_has_answered() {
+async fn a_forwarded_check_waits_for_the_peer() {
     let tester = Tester::new();
     let body = "{\"policy\":\"later\",\"attributes\":{\"ip\":\"a\"}}";
-    let mut asked = pin!(tester.check(body));
-    let once = poll_fn(|context| Poll::Ready(asked.as_mut().poll(context).is_pending())).await;
-    assert!(once, "nobody has answered");
+    let mut sent = pin!(tester.check(body));
+    let once = poll_fn(|context| Poll::Ready(sent.as_mut().poll(context).is_pending())).await;
+    assert!(once, "the peer has not responded");
     tester.checker.gate.add_permits(1);
-    let answer = asked.await;
-    assert_eq!(answer.json()["limits"][0]["name"], "far");
+    let response = sent.await;
+    assert_eq!(response.json()["limits"][0]["name"], "far");
 }
 
 #[tokio::test]
-async fn a_list_is_answered_in_its_order_and_faults_stay_alone() {
+async fn a_batch_keeps_its_order_and_isolates_invalid_checks() {
     let tester = Tester::new();
     tester.checker.gate.add_permits(9);
     let key = |policy: &str| {
@@ -289,17 +289,17 @@ async fn a_list_is_answered_in_its_order_and_faults_stay_alone() {
         key("later"),
     ];
     let body = format!("{{\"checks\":[{}]}}", checks.join(","));
-    let answer = tester.post("/v1/checks", body).await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("content-type"), Some("application/json"));
+    let response = tester.post("/v1/checks", body).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("content-type"), Some("application/json"));
     assert_eq!(
-        tester.checker.readings.load(Ordering::Relaxed),
+        tester.checker.clock_readings.load(Ordering::Relaxed),
         1,
-        "one reading for a list"
+        "one clock reading per batch"
     );
-    let said = answer.json();
-    let results = said["results"].as_array().unwrap();
-    let told: Vec<_> = results
+    let json = response.json();
+    let results = json["results"].as_array().unwrap();
+    let reported: Vec<_> = results
         .iter()
         .map(|result| match result.get("error") {
             Some(problem) => {
@@ -316,7 +316,7 @@ async fn a_list_is_answered_in_its_order_and_faults_stay_alone() {
             }
         })
         .collect();
-    let right = [
+    let wanted = [
         "per-key 1",
         "400 cost",
         "far 1",
@@ -325,26 +325,26 @@ async fn a_list_is_answered_in_its_order_and_faults_stay_alone() {
         "400 body",
         "far 2",
     ];
-    assert_eq!(told, right);
+    assert_eq!(reported, wanted);
 }
 
 #[tokio::test]
-async fn a_refused_item_of_a_list_has_its_whole_body() {
+async fn a_refusal_in_a_batch_has_the_full_body() {
     let tester = Tester::new();
-    tester.checker.can("per-key", REFUSED, DecidedBy::Owner);
-    let answer = tester
+    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    let response = tester
         .post("/v1/checks", format!("{{\"checks\":[{CHECK}]}}"))
         .await;
-    let said = answer.json();
+    let json = response.json();
     assert_eq!(
-        (answer.status.as_u16(), &said["results"][0]["status"]),
+        (response.status.as_u16(), &json["results"][0]["status"]),
         (200, &json!(429))
     );
-    assert_eq!(said["results"][0]["error"], "rate_limit_exceeded");
+    assert_eq!(json["results"][0]["error"], "rate_limit_exceeded");
 }
 
 #[tokio::test]
-async fn a_long_list_leaves_others_their_turn() {
+async fn a_long_batch_yields_to_other_tasks() {
     let tester = Tester::new();
     let checker = &tester.checker;
     checker.work.store(200_000, Ordering::Relaxed);
@@ -354,18 +354,18 @@ async fn a_long_list_leaves_others_their_turn() {
         let mut before = 0;
         while before < 1000 {
             tokio::task::yield_now().await;
-            let taken = checker.taken.load(Ordering::Relaxed);
-            most = most.max(taken - before);
-            before = taken;
+            let started = checker.started.load(Ordering::Relaxed);
+            most = most.max(started - before);
+            before = started;
         }
     };
-    let (answer, ()) = tokio::join!(tester.post("/v1/checks", list), others);
-    assert_eq!(answer.status, 200);
+    let (response, ()) = tokio::join!(tester.post("/v1/checks", list), others);
+    assert_eq!(response.status, 200);
     assert!((1..=50).contains(&most), "{most} checks at a stretch");
 }
 
 #[tokio::test]
-async fn a_long_list_does_not_queue_all_its_checks_at_the_owners() {
+async fn a_long_batch_does_not_queue_all_its_checks_at_the_owners() {
     let tester = Tester::new();
     let checker = &tester.checker;
     checker.work.store(200_000, Ordering::Relaxed);
@@ -376,15 +376,15 @@ async fn a_long_list_does_not_queue_all_its_checks_at_the_owners() {
             tokio::task::yield_now().await;
         }
         checker.gate.add_permits(1000);
-        checker.taken.load(Ordering::Relaxed)
+        checker.started.load(Ordering::Relaxed)
     };
-    let (answer, queued) = tokio::join!(tester.post("/v1/checks", list), owners);
+    let (response, queued) = tokio::join!(tester.post("/v1/checks", list), owners);
     assert!((1..=50).contains(&queued), "{queued} checks were queued");
-    assert_eq!(answer.json()["results"].as_array().unwrap().len(), 1000);
+    assert_eq!(response.json()["results"].as_array().unwrap().len(), 1000);
 }
 
 #[tokio::test]
-async fn a_list_is_bounded() {
+async fn the_size_of_a_batch_is_bounded() {
     let tester = Tester::new();
     let list = |count: usize| format!("{{\"checks\":[{}]}}", vec!["{}"; count].join(","));
     assert_eq!(
@@ -401,8 +401,8 @@ async fn a_list_is_bounded() {
         ("{\"checks\":{\"a\":1}}".to_owned(), "checks"),
         ("[]".to_owned(), "body"),
     ] {
-        let answer = tester.post("/v1/checks", body.clone()).await;
-        assert_eq!(answer.status, 400, "{body:.40}");
-        assert_eq!(answer.json()["field"], field, "{body:.40}");
+        let response = tester.post("/v1/checks", body.clone()).await;
+        assert_eq!(response.status, 400, "{body:.40}");
+        assert_eq!(response.json()["field"], field, "{body:.40}");
     }
 }

@@ -1,4 +1,4 @@
-//! What proxies ask: whose request it is, what decides it, and what the proxy is told.
+//! Forward-auth: recovering the client's request, deciding it, and the response to the proxy.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use http::{Method, Request, request::Builder};
 use http_body_util::Full;
 use tollgate_limit::{DecidedBy, LimitSpec, Nanos, Outcome, Reason, Verdict};
 
-use super::{Answer, Tester};
+use super::{TestResponse, Tester};
 use crate::{
     fakes::{ALLOWED, FakeChecker, REFUSED, spec},
     front_end::{Origin, Reach},
@@ -61,14 +61,14 @@ fn get(path: &str) -> Builder {
     Request::get(format!("/v1/forward-auth/{path}"))
 }
 
-async fn ask(tester: &Tester, peer: &str, request: Builder) -> Answer {
+async fn send(tester: &Tester, peer: &str, request: Builder) -> TestResponse {
     let origin = Origin::new(Reach::Network, peer.parse::<IpAddr>().ok());
     let request = request.body(Full::<Bytes>::default()).unwrap();
     tester.send_by(origin, request).await
 }
 
-/// Asks twice: the second is refused exactly if both count as one.
-async fn are_one(
+/// Sends two requests. The second is refused exactly if both have the same key.
+async fn share_a_key(
     policy: &str,
     first: (&str, &[(&str, &str)]),
     second: (&str, &[(&str, &str)]),
@@ -81,7 +81,7 @@ async fn are_one(
             let value = value.as_bytes();
             request = request.header(*name, value);
         }
-        statuses.push(ask(&tester, peer, request).await.status.as_u16());
+        statuses.push(send(&tester, peer, request).await.status.as_u16());
     }
     assert_eq!(statuses[0], 200);
     statuses[1] == 429
@@ -89,7 +89,7 @@ async fn are_one(
 
 const FOR: &str = "X-Forwarded-For";
 
-/// What is left of the right-most untrusted hop is the client's own word.
+/// The client can forge every hop to the left of the right-most untrusted one.
 #[tokio::test]
 async fn the_right_most_untrusted_hop_is_the_client() {
     let client = (OUTSIDE, &[][..]);
@@ -105,11 +105,11 @@ async fn the_right_most_untrusted_hop_is_the_client() {
     ] {
         let headers: Vec<_> = lines.iter().map(|line| (FOR, *line)).collect();
         assert!(
-            are_one("ip", client, (LOOPBACK, &headers)).await,
+            share_a_key("ip", client, (LOOPBACK, &headers)).await,
             "{lines:?}"
         );
         assert!(
-            are_one("ip", client, ("::ffff:127.0.0.1", &headers)).await,
+            share_a_key("ip", client, ("::ffff:127.0.0.1", &headers)).await,
             "{lines:?}"
         );
     }
@@ -117,11 +117,11 @@ async fn the_right_most_untrusted_hop_is_the_client() {
         [(FOR, "1.2.3.4, 198.51.100.9")],
         [(FOR, "198.51.100.9, 1.2.3.4")],
     );
-    assert!(!are_one("ip", (LOOPBACK, &mine), (LOOPBACK, &other)).await);
+    assert!(!share_a_key("ip", (LOOPBACK, &mine), (LOOPBACK, &other)).await);
 }
 
 #[tokio::test]
-async fn what_an_untrusted_peer_says_is_ignored() {
+async fn forwarding_headers_of_an_untrusted_peer_are_ignored() {
     for (policy, name, value) in [
         ("ip", FOR, "1.2.3.4"),
         ("method", "X-Forwarded-Method", "PUT"),
@@ -132,15 +132,15 @@ async fn what_an_untrusted_peer_says_is_ignored() {
         ("host", "X-Forwarded-Host", "b"),
     ] {
         let host = ("Host", "a");
-        for (peer, right) in [(OUTSIDE, true), (LOOPBACK, false)] {
-            let one = are_one(policy, (peer, &[host]), (peer, &[host, (name, value)])).await;
-            assert_eq!(one, right, "{name} by {peer}");
+        for (peer, wanted) in [(OUTSIDE, true), (LOOPBACK, false)] {
+            let one = share_a_key(policy, (peer, &[host]), (peer, &[host, (name, value)])).await;
+            assert_eq!(one, wanted, "{name} by {peer}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_hop_that_is_no_address_ends_the_walk() {
+async fn an_invalid_hop_ends_the_search() {
     let headers = |value| [(FOR, value)];
     for (first, second, one) in [
         ("9.9.9.9, unknown", "8.8.8.8, unknown, 10.0.0.1", true),
@@ -149,15 +149,15 @@ async fn a_hop_that_is_no_address_ends_the_walk() {
         ("\"[2001:db8::1]\"", "\"[2001:db8::2]\"", false),
     ] {
         let (a, b) = (headers(first), headers(second));
-        let counted = are_one("ip", (LOOPBACK, &a), (LOOPBACK, &b)).await;
+        let counted = share_a_key("ip", (LOOPBACK, &a), (LOOPBACK, &b)).await;
         assert_eq!(counted, one, "{first} and {second}");
     }
-    // All are trusted: the call is one of our own, and the left-most made it.
+    // If all hops are trusted, the left-most is the client.
     let own = headers("10.0.0.7, 10.0.0.8");
-    assert!(are_one("ip", ("10.0.0.7", &[]), (LOOPBACK, &own)).await);
+    assert!(share_a_key("ip", ("10.0.0.7", &[]), (LOOPBACK, &own)).await);
     let long = format!("{}, 10.0.0.1", "x".repeat(4000));
     assert!(
-        are_one(
+        share_a_key(
             "ip",
             (LOOPBACK, &headers(&long)),
             (LOOPBACK, &headers(&long))
@@ -167,15 +167,15 @@ async fn a_hop_that_is_no_address_ends_the_walk() {
 }
 
 #[tokio::test]
-async fn without_an_address_of_the_peer_nothing_is_believed_and_there_is_no_ip() {
+async fn a_peer_without_an_address_is_untrusted_and_has_no_ip() {
     let tester = tester();
     for _ in 0..3 {
-        let answer = ask(&tester, "none", get("ip").header(FOR, "1.2.3.4")).await;
-        assert_eq!((answer.status.as_u16(), answer.headers.len()), (200, 0));
+        let response = send(&tester, "none", get("ip").header(FOR, "1.2.3.4")).await;
+        assert_eq!((response.status.as_u16(), response.headers.len()), (200, 0));
     }
     let path = |header| get("path/p").header("X-Forwarded-Uri", header);
-    assert_eq!(ask(&tester, "none", path("/a")).await.status, 200);
-    assert_eq!(ask(&tester, "none", path("/b")).await.status, 429);
+    assert_eq!(send(&tester, "none", path("/a")).await.status, 200);
+    assert_eq!(send(&tester, "none", path("/b")).await.status, 429);
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn the_path_has_no_query_and_no_authority() {
         ((URI, "/a://b"), (URI, "/c://b"), false),
         ((URI, "/a%3Fb"), (URI, "/a"), false),
     ] {
-        let counted = are_one("path", (LOOPBACK, &[first]), (LOOPBACK, &[second])).await;
+        let counted = share_a_key("path", (LOOPBACK, &[first]), (LOOPBACK, &[second])).await;
         assert_eq!(counted, one, "{first:?} and {second:?}");
     }
     let both = [
@@ -202,10 +202,10 @@ async fn the_path_has_no_query_and_no_authority() {
         (URI, "/a"),
         ("X-Original-URL", "/free"),
     ];
-    assert!(are_one("path", (LOOPBACK, &[(URI, "/a")]), (LOOPBACK, &both)).await);
-    // A proxy that adds a line instead of replacing the client's: the last is its own.
+    assert!(share_a_key("path", (LOOPBACK, &[(URI, "/a")]), (LOOPBACK, &both)).await);
+    // If a proxy appends a line instead of replacing the client's, the last line is the proxy's.
     let lines = [(URI, "/free"), (URI, "/a")];
-    assert!(are_one("path", (LOOPBACK, &[(URI, "/a")]), (LOOPBACK, &lines)).await);
+    assert!(share_a_key("path", (LOOPBACK, &[(URI, "/a")]), (LOOPBACK, &lines)).await);
 }
 
 #[tokio::test]
@@ -219,17 +219,17 @@ async fn a_path_below_the_policy_is_the_clients() {
         ("v1/v1/any/thing?a=b&deny_status=403", 429),
         ("v1//v1/search", 429),
     ] {
-        let answer = ask(&tester, OUTSIDE, get(path)).await;
-        assert_eq!(answer.status, status, "{path}");
+        let response = send(&tester, OUTSIDE, get(path)).await;
+        assert_eq!(response.status, status, "{path}");
     }
-    // A trusted proxy that tells the path does not mean the one below.
-    let told = get("v1/other").header("X-Forwarded-Uri", "/v1/a");
-    let told = told.header(FOR, OUTSIDE);
-    assert_eq!(ask(&tester, LOOPBACK, told).await.status, 429);
+    // A trusted proxy's header takes precedence over the appended path.
+    let reported = get("v1/other").header("X-Forwarded-Uri", "/v1/a");
+    let reported = reported.header(FOR, OUTSIDE);
+    assert_eq!(send(&tester, LOOPBACK, reported).await.status, 429);
 }
 
 #[tokio::test]
-async fn a_host_is_one_however_it_is_written() {
+async fn hosts_are_normalized() {
     let host = |value| [("Host", value)];
     for (first, second, one) in [
         ("Example.com", "example.COM:443", true),
@@ -238,12 +238,12 @@ async fn a_host_is_one_however_it_is_written() {
         ("example.com", "example.org", false),
     ] {
         let (a, b) = (host(first), host(second));
-        let counted = are_one("host", (OUTSIDE, &a), (OUTSIDE, &b)).await;
+        let counted = share_a_key("host", (OUTSIDE, &a), (OUTSIDE, &b)).await;
         assert_eq!(counted, one, "{first} and {second}");
     }
 }
 
-/// An over-long path with control characters, by its hash and without an error.
+/// An oversized path with control characters is keyed by its hash and causes no error.
 #[tokio::test]
 async fn a_long_and_illegal_path_counts_and_still_matches() {
     let long = format!("/v1/%00%0a\u{e9}{}", "%7f".repeat(2048));
@@ -252,24 +252,24 @@ async fn a_long_and_illegal_path_counts_and_still_matches() {
     let below = |policy: &str| get(&format!("{policy}{}", long.replace('\u{e9}', "%e9")));
     for policy in ["path", "v1", "v1path"] {
         let peer = if policy == "v1" { "192.0.2.1" } else { OUTSIDE };
-        assert_eq!(ask(&tester, peer, below(policy)).await.status, 200);
+        assert_eq!(send(&tester, peer, below(policy)).await.status, 200);
         assert_eq!(
-            ask(&tester, peer, below(policy)).await.status,
+            send(&tester, peer, below(policy)).await.status,
             429,
             "{policy}"
         );
     }
-    for told in [long.as_bytes(), &raw] {
-        let asked = |last: u8| {
-            let told = [told, &[last]].concat();
-            get("v1path").header("X-Original-URI", told.as_slice())
+    for reported in [long.as_bytes(), &raw] {
+        let sent = |last: u8| {
+            let reported = [reported, &[last]].concat();
+            get("v1path").header("X-Original-URI", reported.as_slice())
         };
-        assert_eq!(ask(&tester, LOOPBACK, asked(b'a')).await.status, 200);
-        assert_eq!(ask(&tester, LOOPBACK, asked(b'a')).await.status, 429);
-        assert_eq!(ask(&tester, LOOPBACK, asked(b'b')).await.status, 200);
-        assert_eq!(ask(&tester, LOOPBACK, asked(0xfe)).await.status, 200);
-        assert_eq!(ask(&tester, LOOPBACK, asked(0xff)).await.status, 200);
-        assert_eq!(ask(&tester, LOOPBACK, asked(0xff)).await.status, 429);
+        assert_eq!(send(&tester, LOOPBACK, sent(b'a')).await.status, 200);
+        assert_eq!(send(&tester, LOOPBACK, sent(b'a')).await.status, 429);
+        assert_eq!(send(&tester, LOOPBACK, sent(b'b')).await.status, 200);
+        assert_eq!(send(&tester, LOOPBACK, sent(0xfe)).await.status, 200);
+        assert_eq!(send(&tester, LOOPBACK, sent(0xff)).await.status, 200);
+        assert_eq!(send(&tester, LOOPBACK, sent(0xff)).await.status, 429);
     }
 }
 
@@ -285,16 +285,16 @@ async fn a_client_cannot_push_a_header_out_by_sending_others() {
             .header("User-Agent", user)
             .header("USER-AGENT", "second")
     };
-    assert_eq!(ask(&tester, OUTSIDE, crowd("a")).await.status, 200);
-    assert_eq!(ask(&tester, OUTSIDE, crowd("b")).await.status, 200);
-    assert_eq!(ask(&tester, OUTSIDE, crowd("a")).await.status, 429);
+    assert_eq!(send(&tester, OUTSIDE, crowd("a")).await.status, 200);
+    assert_eq!(send(&tester, OUTSIDE, crowd("b")).await.status, 200);
+    assert_eq!(send(&tester, OUTSIDE, crowd("a")).await.status, 429);
     let alone = get("agent").header("user-agent", "a");
-    assert_eq!(ask(&tester, OUTSIDE, alone).await.status, 429);
+    assert_eq!(send(&tester, OUTSIDE, alone).await.status, 429);
 }
 
-/// The bound is on what the policy names: the first of it always count.
+/// The bound applies to the headers that the policy names, and the first of them always count.
 #[tokio::test]
-async fn of_too_many_headers_the_first_that_the_policy_names_count() {
+async fn the_header_bound_keeps_the_first_that_the_policy_names() {
     let mut checker = FakeChecker::new();
     for number in 0..62 {
         let key = format!("header.h{number}");
@@ -305,31 +305,34 @@ async fn of_too_many_headers_the_first_that_the_policy_names_count() {
     for number in (0..100).rev() {
         request = request.header(format!("h{number}"), "v");
     }
-    let answer = ask(&tester, OUTSIDE, request.header("Host", "h")).await;
-    let told = answer.header("ratelimit").unwrap();
-    let limits: Vec<_> = told.split(", ").collect();
-    // Beside ip, method and host; the path is not known.
-    assert_eq!(limits.len(), 61, "{told}");
+    let response = send(&tester, OUTSIDE, request.header("Host", "h")).await;
+    let reported = response.header("ratelimit").unwrap();
+    let limits: Vec<_> = reported.split(", ").collect();
+    // `ip`, `method` and `host` take three attributes, and the path is absent.
+    assert_eq!(limits.len(), 61, "{reported}");
     assert!(limits[0].starts_with("\"l0\"") && limits[60].starts_with("\"l60\""));
 }
 
 #[tokio::test]
-async fn an_admitted_request_is_told_by_headers_alone() {
+async fn an_admitted_request_gets_headers_and_no_body() {
     let tester = tester();
-    tester.checker.can("l", ALLOWED, DecidedBy::Fallback);
-    let answer = ask(&tester, OUTSIDE, get("ip")).await;
-    assert_eq!((answer.status.as_u16(), answer.text.as_str()), (200, ""));
-    assert_eq!(answer.header("content-type"), None);
-    assert_eq!(answer.header("x-ratelimit-remaining"), Some("99"));
-    assert_eq!(answer.header("ratelimit"), Some("\"l\";r=99;t=7"));
-    assert_eq!(answer.header("retry-after"), None);
-    assert_eq!(answer.header("tollgate-degraded"), Some("fallback"));
+    tester.checker.stub("l", ALLOWED, DecidedBy::Fallback);
+    let response = send(&tester, OUTSIDE, get("ip")).await;
+    assert_eq!(
+        (response.status.as_u16(), response.text.as_str()),
+        (200, "")
+    );
+    assert_eq!(response.header("content-type"), None);
+    assert_eq!(response.header("x-ratelimit-remaining"), Some("99"));
+    assert_eq!(response.header("ratelimit"), Some("\"l\";r=99;t=7"));
+    assert_eq!(response.header("retry-after"), None);
+    assert_eq!(response.header("tollgate-degraded"), Some("fallback"));
 }
 
 #[tokio::test]
-async fn a_refusal_has_the_status_that_was_asked_for() {
+async fn a_refusal_has_the_configured_status() {
     let tester = tester();
-    tester.checker.can("l", REFUSED, DecidedBy::Owner);
+    tester.checker.stub("l", REFUSED, DecidedBy::Owner);
     for (path, status) in [
         ("ip", 429),
         ("teapot", 418),
@@ -339,60 +342,60 @@ async fn a_refusal_has_the_status_that_was_asked_for() {
         ("teapot/p?deny_status=403", 418),
         ("ip/?deny_status=403", 429),
     ] {
-        let answer = ask(&tester, OUTSIDE, get(path)).await;
-        assert_eq!(answer.status, status, "{path}");
-        assert_eq!(answer.header("retry-after"), Some("2"));
-        assert_eq!(answer.header("ratelimit"), Some("\"l\";r=0;t=2"));
+        let response = send(&tester, OUTSIDE, get(path)).await;
+        assert_eq!(response.status, status, "{path}");
+        assert_eq!(response.header("retry-after"), Some("2"));
+        assert_eq!(response.header("ratelimit"), Some("\"l\";r=0;t=2"));
         assert_eq!(
-            answer.header("content-type"),
+            response.header("content-type"),
             Some("application/problem+json")
         );
-        let said = answer.json();
-        assert_eq!(said["status"], status);
-        assert_eq!(said["reason"], "limit_exceeded");
-        assert_eq!(said["violated-policies"][0], "l");
+        let json = response.json();
+        assert_eq!(json["status"], status);
+        assert_eq!(json["reason"], "limit_exceeded");
+        assert_eq!(json["violated-policies"][0], "l");
     }
     let undecided = Verdict {
         outcome: Outcome::Refuse(Reason::Undecided),
         retry_after: Some(Nanos::from_millis(1000)),
         ..REFUSED
     };
-    tester.checker.can("l", undecided, DecidedBy::Fallback);
-    let answer = ask(&tester, OUTSIDE, get("ip?deny_status=403")).await;
-    assert_eq!(answer.status, 503);
-    assert_eq!(answer.json()["status"], 503);
-    let answer = ask(
+    tester.checker.stub("l", undecided, DecidedBy::Fallback);
+    let response = send(&tester, OUTSIDE, get("ip?deny_status=403")).await;
+    assert_eq!(response.status, 503);
+    assert_eq!(response.json()["status"], 503);
+    let response = send(
         &tester,
         OUTSIDE,
         get("ip?deny_status=403&undecided_status=401"),
     )
     .await;
-    assert_eq!(answer.status, 401);
-    assert_eq!(answer.json()["status"], 401);
+    assert_eq!(response.status, 401);
+    assert_eq!(response.json()["status"], 401);
 }
 
 #[tokio::test]
-async fn what_a_limit_requires_and_the_request_lacks_is_a_refusal() {
+async fn a_missing_required_attribute_is_a_refusal() {
     let tester = tester();
     for (path, status) in [
         ("needs", 429),
         ("needs?deny_status=401", 401),
         ("needs?deny_status=503", 503),
     ] {
-        let answer = ask(&tester, OUTSIDE, get(path)).await;
-        assert_eq!(answer.status, status);
-        assert_eq!(answer.json()["status"], status);
-        assert_eq!(answer.json()["field"], "attributes.header.x-user");
+        let response = send(&tester, OUTSIDE, get(path)).await;
+        assert_eq!(response.status, status);
+        assert_eq!(response.json()["status"], status);
+        assert_eq!(response.json()["field"], "attributes.header.x-user");
         // Neither time nor a token would help.
-        assert_eq!(answer.header("retry-after"), None);
-        assert_eq!(answer.header("www-authenticate"), None);
+        assert_eq!(response.header("retry-after"), None);
+        assert_eq!(response.header("www-authenticate"), None);
     }
     let named = get("needs").header("X-User", "7");
-    assert_eq!(ask(&tester, OUTSIDE, named).await.status, 200);
+    assert_eq!(send(&tester, OUTSIDE, named).await.status, 200);
 }
 
 #[tokio::test]
-async fn a_proxy_that_is_configured_wrongly_is_told() {
+async fn an_invalid_url_gets_a_problem_response() {
     let tester = tester();
     for (path, status, field) in [
         ("nope", 404, "policy"),
@@ -405,9 +408,9 @@ async fn a_proxy_that_is_configured_wrongly_is_told() {
         ("ip?deny_status=403&deny_status=403", 400, "deny_status"),
         ("ip?denystatus=403", 400, "denystatus"),
     ] {
-        let answer = ask(&tester, OUTSIDE, get(path)).await;
-        assert_eq!(answer.status, status, "{path}");
-        assert_eq!(answer.json()["field"], field, "{path}");
+        let response = send(&tester, OUTSIDE, get(path)).await;
+        assert_eq!(response.status, status, "{path}");
+        assert_eq!(response.json()["field"], field, "{path}");
     }
     assert_eq!(tester.checker.used(), 0);
     for path in ["/v1/forward-auth", "/v1/forward-authx/ip"] {
@@ -416,7 +419,7 @@ async fn a_proxy_that_is_configured_wrongly_is_told() {
 }
 
 #[tokio::test]
-async fn a_policy_of_permits_alone_names_acquire() {
+async fn a_policy_of_only_permits_points_to_acquire() {
     let permits = LimitSpec {
         algorithm: tollgate_limit::AlgorithmSpec::Concurrency {
             ttl: Nanos::from_millis(60_000),
@@ -427,13 +430,13 @@ async fn a_policy_of_permits_alone_names_acquire() {
         HttpConfig::default(),
         FakeChecker::new().and("permits", permits),
     );
-    let answer = ask(&tester, OUTSIDE, get("permits")).await;
-    assert_eq!(answer.status, 400);
-    assert!(answer.text.contains("/v1/acquire"), "{}", answer.text);
+    let response = send(&tester, OUTSIDE, get("permits")).await;
+    assert_eq!(response.status, 400);
+    assert!(response.text.contains("/v1/acquire"), "{}", response.text);
 }
 
 #[tokio::test]
-async fn any_method_is_taken_and_its_body_ignored() {
+async fn any_method_is_accepted_and_its_body_ignored() {
     let tester = tester();
     for method in ["GET", "POST", "PUT", "DELETE", "HEAD", "OPTIONS", "PURGE"] {
         for (status, body) in [(200, "{}"), (429, "\u{0}")] {
@@ -443,10 +446,10 @@ async fn any_method_is_taken_and_its_body_ignored() {
                 .header("Content-Type", "image/png")
                 .body(Full::from(body))
                 .unwrap();
-            let answer = tester.send(request).await;
-            assert_eq!(answer.status, status, "{method}");
+            let response = tester.send(request).await;
+            assert_eq!(response.status, status, "{method}");
             let empty = status == 200 || method == "HEAD";
-            assert_eq!(answer.text.is_empty(), empty, "{method}");
+            assert_eq!(response.text.is_empty(), empty, "{method}");
         }
     }
     let metrics = tester.get("/metrics").await.text;
@@ -458,7 +461,7 @@ async fn any_method_is_taken_and_its_body_ignored() {
 async fn a_decision_that_takes_a_while_is_awaited() {
     let tester = Tester::new();
     tester.checker.gate.add_permits(1);
-    let answer = ask(&tester, OUTSIDE, get("later")).await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("x-ratelimit-limit"), Some("100"));
+    let response = send(&tester, OUTSIDE, get("later")).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("x-ratelimit-limit"), Some("100"));
 }

@@ -1,4 +1,4 @@
-//! Proxies over loopback TCP: the address of the peer, bodies, and answers without one.
+//! Forward-auth over loopback TCP: the peer's address, request bodies and HEAD.
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -11,7 +11,7 @@ use crate::http::HttpConfig;
 
 const POLICY: &str = "/v1/forward-auth/default";
 
-/// Sends a request and reads the head of its answer.
+/// Sends a request and reads the head of its response.
 async fn head(stream: &mut TcpStream, method: &str, more: &str) -> String {
     let request = format!("{method} {POLICY} HTTP/1.1\r\nHost: a\r\n{more}");
     let mut read = Vec::new();
@@ -44,21 +44,21 @@ async fn the_peer_of_a_connection_is_known() {
         let mut stream = server.connect().await;
         let hop = "X-Forwarded-For: 203.0.113.7\r\n\r\n";
         for (more, left) in ["\r\n", hop, hop].into_iter().zip(left) {
-            let answer = head(&mut stream, "GET", more).await;
-            assert_eq!(remaining(&answer), left);
+            let response = head(&mut stream, "GET", more).await;
+            assert_eq!(remaining(&response), left);
         }
-        // Every connection of this machine has its address.
-        let answer = head(&mut server.connect().await, "GET", "\r\n").await;
+        // All connections from this machine have the same address.
+        let response = head(&mut server.connect().await, "GET", "\r\n").await;
         assert_eq!(
-            remaining(&answer),
+            remaining(&response),
             if left[1] == "98" { "96" } else { "98" }
         );
     }
 }
 
-/// The connection goes on after a body, whatever it is.
+/// The connection stays usable after any body.
 #[tokio::test]
-async fn bodies_are_read_over() {
+async fn bodies_are_discarded() {
     let server = Server::start(HttpConfig::default()).await;
     let mut stream = server.connect().await;
     let long = "x".repeat(100_000);
@@ -70,15 +70,15 @@ async fn bodies_are_read_over() {
     .iter()
     .enumerate()
     {
-        let answer = head(&mut stream, "PUT", more).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        assert_eq!(remaining(&answer), (99 - number).to_string());
+        let response = head(&mut stream, "PUT", more).await;
+        assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
+        assert_eq!(remaining(&response), (99 - number).to_string());
     }
 }
 
-/// A body that is broken, or that does not come, is no error either.
+/// A malformed or missing body is not an error.
 #[tokio::test]
-async fn a_body_that_does_not_come_delays_an_answer_for_a_bounded_time() {
+async fn a_missing_body_delays_the_response_for_a_bounded_time() {
     let config = HttpConfig {
         body_timeout: std::time::Duration::from_millis(50),
         ..HttpConfig::default()
@@ -88,26 +88,26 @@ async fn a_body_that_does_not_come_delays_an_answer_for_a_bounded_time() {
         "Content-Length: 9\r\n\r\nhalf",
         "Transfer-Encoding: chunked\r\n\r\nzz\r\n",
     ] {
-        let answer = head(&mut server.connect().await, "POST", more).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+        let response = head(&mut server.connect().await, "POST", more).await;
+        assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
     }
 }
 
 #[tokio::test]
-async fn a_head_has_no_body() {
+async fn a_response_to_head_has_no_body() {
     let server = Server::start(HttpConfig::default()).await;
     let mut stream = server.connect().await;
     for number in 0..102 {
-        // Were there a body, the next head would not start where it does.
-        let answer = head(&mut stream, "HEAD", "\r\n").await;
+        // A body would shift the start of the next head.
+        let response = head(&mut stream, "HEAD", "\r\n").await;
         let status = if number < 100 {
             "200 OK"
         } else {
             "429 Too Many Requests"
         };
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status}\r\n")),
-            "{answer}"
+            response.starts_with(&format!("HTTP/1.1 {status}\r\n")),
+            "{response}"
         );
     }
 }

@@ -12,26 +12,26 @@ use crate::{
 const API: &str = "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k1\"}}";
 const BOTH: &str = "{\"policy\":\"both\",\"attributes\":{\"ip\":\"a\"}}";
 
-fn saying(verdict: Verdict) -> Tester {
+fn with_verdict(verdict: Verdict) -> Tester {
     let tester = Tester::new();
-    tester.checker.can("per-key", verdict, DecidedBy::Owner);
+    tester.checker.stub("per-key", verdict, DecidedBy::Owner);
     tester
 }
 
 #[tokio::test]
-async fn an_admitted_check_tells_what_is_left() {
-    let answer = saying(ALLOWED).check(API).await;
-    assert_eq!(answer.header("x-ratelimit-limit"), Some("100"));
-    assert_eq!(answer.header("x-ratelimit-remaining"), Some("99"));
-    // 1 700 000 000.5 at the origin, 10 s on the clock, 60 s to go: up to the next whole second.
-    assert_eq!(answer.header("x-ratelimit-reset"), Some("1700000071"));
+async fn an_admitted_check_reports_the_remaining_quota() {
+    let response = with_verdict(ALLOWED).check(API).await;
+    assert_eq!(response.header("x-ratelimit-limit"), Some("100"));
+    assert_eq!(response.header("x-ratelimit-remaining"), Some("99"));
+    // The clock starts at 1 700 000 000.5 and reads 10 s. The reset is 60 s later, rounded up.
+    assert_eq!(response.header("x-ratelimit-reset"), Some("1700000071"));
     assert_eq!(
-        answer.header("ratelimit-policy"),
+        response.header("ratelimit-policy"),
         Some("\"per-key\";q=100;w=60")
     );
-    assert_eq!(answer.header("ratelimit"), Some("\"per-key\";r=99;t=7"));
-    assert_eq!(answer.header("retry-after"), None);
-    assert_eq!(answer.header("tollgate-degraded"), None);
+    assert_eq!(response.header("ratelimit"), Some("\"per-key\";r=99;t=7"));
+    assert_eq!(response.header("retry-after"), None);
+    assert_eq!(response.header("tollgate-degraded"), None);
 }
 
 #[tokio::test]
@@ -46,22 +46,22 @@ async fn waits_are_rounded_up_and_at_least_a_second() {
         (3_599_000_000_001, "3600"),
     ] {
         let retry_after = Some(Nanos::new(nanos));
-        let answer = saying(Verdict {
+        let response = with_verdict(Verdict {
             retry_after,
             ..REFUSED
         })
         .check(API)
         .await;
-        assert_eq!(answer.status, 429);
-        assert_eq!(answer.header("retry-after"), Some(seconds), "{nanos} ns");
+        assert_eq!(response.status, 429);
+        assert_eq!(response.header("retry-after"), Some(seconds), "{nanos} ns");
         let rate = format!("\"per-key\";r=0;t={seconds}");
         assert_eq!(
-            answer.header("ratelimit"),
+            response.header("ratelimit"),
             Some(rate.as_str()),
             "{nanos} ns"
         );
         assert_eq!(
-            answer.json()["retry_after_ms"],
+            response.json()["retry_after_ms"],
             nanos.div_ceil(1_000_000),
             "{nanos} ns"
         );
@@ -71,7 +71,7 @@ async fn waits_are_rounded_up_and_at_least_a_second() {
 #[tokio::test]
 async fn each_limit_is_a_member() {
     let tester = Tester::new();
-    tester.checker.can(
+    tester.checker.stub(
         "burst",
         Verdict {
             remaining: 9,
@@ -85,23 +85,23 @@ async fn each_limit_is_a_member() {
         more_after: Nanos::ZERO,
         ..ALLOWED
     };
-    tester.checker.can("daily", full, DecidedBy::Fallback);
-    let answer = tester.check(BOTH).await;
-    // A window below a second is not told, and of a full quota no more will come.
+    tester.checker.stub("daily", full, DecidedBy::Fallback);
+    let response = tester.check(BOTH).await;
+    // A window below one second is omitted, and so is the reset time of a full quota.
     let policy = "\"burst\";q=10, \"daily\";q=100;w=86400";
-    assert_eq!(answer.header("ratelimit-policy"), Some(policy));
+    assert_eq!(response.header("ratelimit-policy"), Some(policy));
     assert_eq!(
-        answer.header("ratelimit"),
+        response.header("ratelimit"),
         Some("\"burst\";r=9;t=7, \"daily\";r=100")
     );
-    assert_eq!(answer.header("x-ratelimit-limit"), Some("10"));
-    assert_eq!(answer.header("x-ratelimit-remaining"), Some("9"));
-    assert_eq!(answer.header("tollgate-degraded"), Some("fallback"));
+    assert_eq!(response.header("x-ratelimit-limit"), Some("10"));
+    assert_eq!(response.header("x-ratelimit-remaining"), Some("9"));
+    assert_eq!(response.header("tollgate-degraded"), Some("fallback"));
 }
 
-/// A client that paces itself by `q` and `w` has the rate of the limit.
+/// A client that paces itself by `q` and `w` gets the limit's rate.
 #[tokio::test]
-async fn a_bucket_tells_its_rate() {
+async fn a_bucket_advertises_its_rate() {
     for (numbers, policy) in [
         (
             "\"algorithm\":\"token-bucket\",\"burst\":50",
@@ -112,7 +112,7 @@ async fn a_bucket_tells_its_rate() {
             "\"l\";q=100;w=360",
         ),
         ("\"algorithm\":\"sliding-log\"", "\"l\";q=1000;w=3600"),
-        // So long that no number of nanoseconds tells it: never a shorter time, which were a higher rate.
+        // A window that overflows nanoseconds must not be shortened, which would advertise a higher rate.
         (
             "\"algorithm\":\"token-bucket\",\"burst\":9007199254740992",
             "\"l\";q=999999999999999;w=18446744074",
@@ -120,8 +120,8 @@ async fn a_bucket_tells_its_rate() {
     ] {
         let limit = format!("{{\"name\":\"l\",\"limit\":1000,\"window\":\"1h\",{numbers}}}");
         let body = format!("{{\"limit\":{limit},\"key\":{{\"a\":1}}}}");
-        let answer = Tester::new().check(&body).await;
-        assert_eq!(answer.header("ratelimit-policy"), Some(policy));
+        let response = Tester::new().check(&body).await;
+        assert_eq!(response.header("ratelimit-policy"), Some(policy));
     }
 }
 
@@ -129,13 +129,16 @@ async fn a_bucket_tells_its_rate() {
 async fn numbers_stay_structured_fields_at_any_size() {
     let limit = "{\"name\":\"l\",\"limit\":9007199254740992,\"window\":\"1001ms\"}";
     let body = format!("{{\"limit\":{limit},\"key\":{{\"a\":1}}}}");
-    let answer = Tester::new().check(&body).await;
+    let response = Tester::new().check(&body).await;
     assert_eq!(
-        answer.header("ratelimit-policy"),
+        response.header("ratelimit-policy"),
         Some("\"l\";q=999999999999999;w=2")
     );
-    assert_eq!(answer.header("x-ratelimit-limit"), Some("9007199254740992"));
-    let rate = answer.header("ratelimit").unwrap();
+    assert_eq!(
+        response.header("x-ratelimit-limit"),
+        Some("9007199254740992")
+    );
+    let rate = response.header("ratelimit").unwrap();
     assert!(rate.starts_with("\"l\";r=999999999999999"), "{rate}");
 }
 
@@ -162,25 +165,25 @@ const HEADERS: [(Family, &[&str]); 4] = [
 ];
 
 #[tokio::test]
-async fn families_are_chosen_and_a_wait_is_always_told() {
+async fn families_are_selectable_and_retry_after_is_always_sent() {
     for families in HeaderFamilies::all() {
         let checker = FakeChecker::with_families(families);
         let tester = Tester::with(HttpConfig::default(), checker);
-        tester.checker.can("per-key", REFUSED, DecidedBy::Owner);
-        let answer = tester.check(API).await;
-        let mut right = vec!["content-type", "retry-after"];
+        tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+        let response = tester.check(API).await;
+        let mut wanted = vec!["content-type", "retry-after"];
         for (family, names) in HEADERS {
             if families.contains(family) || families.draft().map(Draft::family) == Some(family) {
-                right.extend(names);
+                wanted.extend(names);
             }
         }
-        let mut told: Vec<_> = answer.headers.keys().map(|name| name.as_str()).collect();
-        right.sort_unstable();
-        told.sort_unstable();
-        assert_eq!(told, right, "{families:?}");
-        assert!(answer.headers.values().all(|value| !value.is_empty()));
-        assert_eq!(answer.header("retry-after"), Some("2"));
-        assert_eq!(answer.json()["allowed"], false);
+        let mut reported: Vec<_> = response.headers.keys().map(|name| name.as_str()).collect();
+        wanted.sort_unstable();
+        reported.sort_unstable();
+        assert_eq!(reported, wanted, "{families:?}");
+        assert!(response.headers.values().all(|value| !value.is_empty()));
+        assert_eq!(response.header("retry-after"), Some("2"));
+        assert_eq!(response.json()["allowed"], false);
     }
 }
 
@@ -202,38 +205,38 @@ fn shadow() -> LimitSpec {
 #[tokio::test]
 async fn draft_6_has_a_header_for_each_number() {
     let tester = with(Family::Draft6);
-    tester.checker.can("per-key", ALLOWED, DecidedBy::Owner);
-    let answer = tester.check(API).await;
-    assert_eq!(answer.header("ratelimit-policy"), Some("100;w=60"));
-    assert_eq!(answer.header("ratelimit-limit"), Some("100"));
-    assert_eq!(answer.header("ratelimit-remaining"), Some("99"));
-    assert_eq!(answer.header("ratelimit-reset"), Some("60"));
-    // Of a refusal the reset is no later than Retry-After.
-    tester.checker.can("per-key", REFUSED, DecidedBy::Owner);
-    let answer = tester.check(API).await;
-    assert_eq!(answer.header("ratelimit-reset"), Some("2"));
-    assert_eq!(answer.header("retry-after"), Some("2"));
-    let answer = tester.check(BOTH).await;
+    tester.checker.stub("per-key", ALLOWED, DecidedBy::Owner);
+    let response = tester.check(API).await;
+    assert_eq!(response.header("ratelimit-policy"), Some("100;w=60"));
+    assert_eq!(response.header("ratelimit-limit"), Some("100"));
+    assert_eq!(response.header("ratelimit-remaining"), Some("99"));
+    assert_eq!(response.header("ratelimit-reset"), Some("60"));
+    // For a refusal, the reset is no later than `Retry-After`.
+    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    let response = tester.check(API).await;
+    assert_eq!(response.header("ratelimit-reset"), Some("2"));
+    assert_eq!(response.header("retry-after"), Some("2"));
+    let response = tester.check(BOTH).await;
     let policies = Some("100;w=86400");
-    assert_eq!(answer.header("ratelimit-policy"), policies);
-    assert_eq!(answer.header("ratelimit-limit"), Some("10"));
+    assert_eq!(response.header("ratelimit-policy"), policies);
+    assert_eq!(response.header("ratelimit-limit"), Some("10"));
 }
 
 #[tokio::test]
 async fn draft_7_has_the_numbers_in_one_header() {
     let tester = with(Family::Draft7);
-    tester.checker.can("per-key", ALLOWED, DecidedBy::Owner);
-    let answer = tester.check(API).await;
-    assert_eq!(answer.header("ratelimit-policy"), Some("100;w=60"));
+    tester.checker.stub("per-key", ALLOWED, DecidedBy::Owner);
+    let response = tester.check(API).await;
+    assert_eq!(response.header("ratelimit-policy"), Some("100;w=60"));
     let numbers = Some("limit=100, remaining=99, reset=60");
-    assert_eq!(answer.header("ratelimit"), numbers);
-    tester.checker.can("per-key", REFUSED, DecidedBy::Owner);
-    let answer = tester.check(API).await;
+    assert_eq!(response.header("ratelimit"), numbers);
+    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    let response = tester.check(API).await;
     let numbers = Some("limit=100, remaining=0, reset=2");
-    assert_eq!(answer.header("ratelimit"), numbers);
-    let answer = tester.check(BOTH).await;
+    assert_eq!(response.header("ratelimit"), numbers);
+    let response = tester.check(BOTH).await;
     let policies = Some("100;w=86400");
-    assert_eq!(answer.header("ratelimit-policy"), policies);
+    assert_eq!(response.header("ratelimit-policy"), policies);
 }
 
 #[tokio::test]
@@ -241,20 +244,20 @@ async fn a_limit_in_shadow_is_in_no_header() {
     for family in Family::ALL {
         let tester = with(family);
         for _ in 0..2 {
-            let answer = tester.check(API).await;
-            let limits = &answer.json()["limits"];
+            let response = tester.check(API).await;
+            let limits = &response.json()["limits"];
             assert_eq!(limits.as_array().map(Vec::len), Some(2), "{limits}");
-            let headers = format!("{:?}", answer.headers);
+            let headers = format!("{:?}", response.headers);
             assert!(!headers.contains("tried-out"), "{headers}");
             assert!(!headers.contains("3600"), "{headers}");
-            assert_eq!(answer.status, 200);
+            assert_eq!(response.status, 200);
         }
     }
     // Where no other limit applies there is no rate header at all.
     let checker = FakeChecker::new().and("shadowed", shadow());
     let tester = Tester::with(HttpConfig::default(), checker);
-    let answer = tester.check("{\"policy\":\"shadowed\",\"attributes\":{\"api_key\":1}}");
-    assert_eq!(answer.await.headers.len(), 1);
+    let response = tester.check("{\"policy\":\"shadowed\",\"attributes\":{\"api_key\":1}}");
+    assert_eq!(response.await.headers.len(), 1);
 }
 
 /// A policy `p` with one header family and these limits: name, quota, window in milliseconds.
@@ -278,7 +281,7 @@ async fn drafts_6_and_7_list_only_distinct_quotas_with_windows() {
     for family in ["draft-6", "draft-7"] {
         for (headline, expected) in [("half", "10;w=1"), ("minute", "10;w=60")] {
             let tester = policy_with(family, &limits);
-            tester.checker.can(headline, REFUSED, DecidedBy::Owner);
+            tester.checker.stub(headline, REFUSED, DecidedBy::Owner);
             let response = tester.check(CHECK_P).await;
             assert_eq!(response.header("ratelimit-policy"), Some(expected));
         }
@@ -299,8 +302,8 @@ async fn draft_12_has_available_quota_and_effective_window() {
         ("BURST", 5, 500),
     ];
     let tester = policy_with("draft-12", &limits);
-    tester.checker.can("day", ALLOWED, DecidedBy::Owner);
-    tester.checker.can("BURST", REFUSED, DecidedBy::Owner);
+    tester.checker.stub("day", ALLOWED, DecidedBy::Owner);
+    tester.checker.stub("BURST", REFUSED, DecidedBy::Owner);
     let response = tester.check(CHECK_P).await;
     assert_eq!(
         response.header("ratelimit-policy"),

@@ -1,4 +1,4 @@
-//! HTTP/2 with prior knowledge, on the listener that speaks HTTP/1 too.
+//! HTTP/2 with prior knowledge, on the same listener as HTTP/1.
 
 use bytes::Bytes;
 use http::{Method, Request};
@@ -19,30 +19,30 @@ async fn checks_are_answered_over_http_2() {
     let io = TokioIo::new(server.connect().await);
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
     let connection = tokio::spawn(connection);
-    let asked = (0..8).map(|_| {
+    let sent = (0..8).map(|_| {
         let request = Request::builder()
             .method(Method::POST)
             .uri("http://localhost/v1/check")
             .body(Full::new(Bytes::from_static(BODY.as_bytes())));
         sender.send_request(request.unwrap())
     });
-    let answers = timeout(DEADLINE, futures_util::future::join_all(asked));
-    for answer in answers.await.unwrap() {
-        let answer = answer.unwrap();
-        assert_eq!(answer.status(), 200);
-        assert_eq!(answer.headers()["x-ratelimit-limit"], "100");
-        let body = answer.into_body().collect().await.unwrap().to_bytes();
+    let responses = timeout(DEADLINE, futures_util::future::join_all(sent));
+    for response in responses.await.unwrap() {
+        let response = response.unwrap();
+        assert_eq!(response.status(), 200);
+        assert_eq!(response.headers()["x-ratelimit-limit"], "100");
+        let body = response.into_body().collect().await.unwrap().to_bytes();
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(body["allowed"], true);
     }
-    // A stop is told to the client, though it keeps its end open.
+    // Shutdown reaches the client even though it keeps its side open.
     drop(server.stop.take());
     let ended = timeout(DEADLINE, connection).await.unwrap();
     ended.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_preface_in_pieces_is_one_preface() {
+async fn a_fragmented_preface_is_recognized() {
     let server = Server::start(HttpConfig::default()).await;
     let mut stream = server.connect().await;
     for byte in b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0" {
@@ -55,8 +55,10 @@ async fn a_preface_in_pieces_is_one_preface() {
     assert_eq!((frame[3], &frame[5..]), (4, &[0; 4][..]), "settings first");
 }
 
-/// A client that lets no answer through: its window is 0.
-async fn deaf(server: &Server) -> (http2::SendRequest<Full<Bytes>>, tokio::task::JoinHandle<()>) {
+/// A client whose flow control window is 0, so that it receives no response body.
+async fn non_reading_client(
+    server: &Server,
+) -> (http2::SendRequest<Full<Bytes>>, tokio::task::JoinHandle<()>) {
     let io = TokioIo::new(server.connect().await);
     let mut client = http2::Builder::new(TokioExecutor::new());
     client.initial_stream_window_size(0);
@@ -74,31 +76,31 @@ fn post(body: String) -> Request<Full<Bytes>> {
 }
 
 #[tokio::test]
-async fn who_reads_no_answer_is_let_go_though_it_asks_on() {
+async fn a_client_that_sends_but_never_reads_is_disconnected() {
     let server = Server::start(short()).await;
-    let (mut sender, mut connection) = deaf(&server).await;
-    let mut answers = Vec::new();
-    let asking = async {
+    let (mut sender, mut connection) = non_reading_client(&server).await;
+    let mut responses = Vec::new();
+    let sending = async {
         loop {
             sender.ready().await?;
-            let answer = sender.send_request(post(checks(1))).await?;
-            assert_eq!(answer.status(), 200);
-            answers.push(answer);
+            let response = sender.send_request(post(checks(1))).await?;
+            assert_eq!(response.status(), 200);
+            responses.push(response);
             tokio::time::sleep(short().idle_timeout / 8).await;
         }
     };
-    let ended: hyper::Result<()> = timeout(DEADLINE, asking).await.unwrap();
+    let ended: hyper::Result<()> = timeout(DEADLINE, sending).await.unwrap();
     assert!(ended.is_err());
-    assert!(answers.len() > 1, "it has not asked on");
+    assert!(responses.len() > 1, "the client stopped sending");
     timeout(DEADLINE, &mut connection).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn answers_that_are_not_read_hold_up_their_connection_alone() {
+async fn unread_responses_block_only_their_own_connection() {
     let server = Server::start(HttpConfig::default()).await;
-    let (mut sender, connection) = deaf(&server).await;
+    let (mut sender, connection) = non_reading_client(&server).await;
     let batch = checks(1_000);
-    // Room is reserved by the length of the request, and this one takes all of it.
+    // The reservation depends on the request's length, and this request takes the whole budget.
     let unread = sender.send_request(post(checks(1) + &" ".repeat(1 << 18)));
     let unread = timeout(DEADLINE, unread).await.unwrap().unwrap();
     let blocked = tokio::spawn(sender.send_request(post(checks(1))));
@@ -107,8 +109,8 @@ async fn answers_that_are_not_read_hold_up_their_connection_alone() {
         let (sender, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
         (sender, tokio::spawn(connection))
     };
-    let answer = timeout(DEADLINE, other.send_request(post(batch))).await;
-    let body = answer.unwrap().unwrap().into_body().collect().await;
+    let response = timeout(DEADLINE, other.send_request(post(batch))).await;
+    let body = response.unwrap().unwrap().into_body().collect().await;
     assert!(body.unwrap().to_bytes().len() > 100_000);
     assert!(!blocked.is_finished());
     drop(unread);

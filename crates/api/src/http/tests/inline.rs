@@ -1,4 +1,4 @@
-//! Limits that come with a check: all algorithms, and numbers that do not belong to them.
+//! Inline limits: every algorithm, and the fields that each rejects.
 
 use serde_json::json;
 
@@ -9,8 +9,8 @@ fn body(more: &str) -> String {
     format!("{{\"limit\":{limit},\"key\":{{\"user\":\"42\"}}}}")
 }
 
-/// Members of a limit of 5; its algorithm, its capacity, its window in milliseconds.
-const RIGHT: [(&str, &str, u64, u64); 15] = [
+/// Fields of a limit of 5, and the expected algorithm, capacity and window in milliseconds.
+const VALID: [(&str, &str, u64, u64); 15] = [
     ("\"window\":\"1m\"", "sliding-window", 5, 60_000),
     (
         "\"algorithm\":\"sliding-window\",\"window\":\"1m\",\"slices\":2,\"hard\":true",
@@ -99,17 +99,17 @@ const RIGHT: [(&str, &str, u64, u64); 15] = [
 ];
 
 #[tokio::test]
-async fn every_algorithm_can_come_with_a_check() {
-    for (more, algorithm, capacity, window_ms) in RIGHT {
-        let answer = Tester::new().check(&body(&format!(",{more}"))).await;
-        assert_eq!(answer.status, 200, "{more}: {}", answer.text);
-        let limit = &answer.json()["limits"][0];
+async fn inline_limits_support_every_algorithm() {
+    for (more, algorithm, capacity, window_ms) in VALID {
+        let response = Tester::new().check(&body(&format!(",{more}"))).await;
+        assert_eq!(response.status, 200, "{more}: {}", response.text);
+        let limit = &response.json()["limits"][0];
         assert_eq!(limit["algorithm"], algorithm, "{more}");
         assert_eq!(limit["window_ms"], window_ms, "{more}");
-        // What remains never exceeds what is called the limit.
+        // `remaining` never exceeds `limit`.
         assert_eq!(limit["limit"], capacity, "{more}");
         assert_eq!(limit["remaining"], capacity - 1, "{more}");
-        // The limit is 5 everywhere: so long a bucket takes for what it holds.
+        // The rate is 5 per window, so a bucket's window is the time that it takes to refill.
         let refill_ms: u64 = match algorithm {
             "token-bucket" | "leaky-bucket" => window_ms * capacity / 5,
             _ => window_ms,
@@ -119,14 +119,14 @@ async fn every_algorithm_can_come_with_a_check() {
             _ => format!("\"l\";q={capacity};w={}", refill_ms.div_ceil(1000)),
         };
         assert_eq!(
-            answer.header("ratelimit-policy"),
+            response.header("ratelimit-policy"),
             Some(policy.as_str()),
             "{more}"
         );
     }
 }
 
-/// Members of a limit; the field at fault, and words of what is right.
+/// Fields of a limit, the invalid field, and part of `expected`.
 const BROKEN: [(&str, &str, &str); 33] = [
     ("\"algorithm\":\"magic\"", "algorithm", "leaky-bucket"),
     ("\"algorithm\":null", "algorithm", "concurrency"),
@@ -224,7 +224,7 @@ const BROKEN: [(&str, &str, &str); 33] = [
         "2^53",
     ),
     ("\"window\":\"1m\",\"shadow\":1", "shadow", "true or false"),
-    // What belongs to policies alone.
+    // Fields that exist only in policies.
     ("\"window\":\"1m\",\"match\":{}", "match", "`window`"),
     (
         "\"window\":\"1m\",\"set_aside\":{}",
@@ -241,19 +241,19 @@ const BROKEN: [(&str, &str, &str); 33] = [
 ];
 
 #[tokio::test]
-async fn a_number_that_does_not_belong_is_told_where_it_does() {
-    for (more, field, right) in BROKEN {
+async fn an_unsupported_field_names_the_algorithm_that_accepts_it() {
+    for (more, field, wanted) in BROKEN {
         let tester = Tester::new();
-        let answer = tester.post("/v1/acquire", body(&format!(",{more}"))).await;
-        assert_eq!(answer.status, 400, "{more}: {}", answer.text);
-        let problem = answer.json();
+        let response = tester.post("/v1/acquire", body(&format!(",{more}"))).await;
+        assert_eq!(response.status, 400, "{more}: {}", response.text);
+        let problem = response.json();
         assert_eq!(
             problem["field"],
             format!("limit.{field}"),
             "{more}: {problem}"
         );
         let expected = problem["expected"].as_str().unwrap();
-        assert!(expected.contains(right), "{more}: {expected}");
+        assert!(expected.contains(wanted), "{more}: {expected}");
         assert_eq!(tester.checker.used(), 0, "{more}");
     }
     let log = "{\"name\":\"l\",\"limit\":10001,\"algorithm\":\"sliding-log\",\"window\":\"1m\"}";

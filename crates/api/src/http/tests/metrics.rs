@@ -1,4 +1,4 @@
-//! The metrics text, read with a parser of its own.
+//! The metrics text, checked with an independent parser.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ fn parse(text: &str) -> Samples {
         } else if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').unwrap();
             assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
-            assert_eq!(name, open, "HELP stands before TYPE");
+            assert_eq!(name, open, "HELP precedes TYPE");
             assert!(
                 typed.insert(name.to_owned(), kind.to_owned()).is_none(),
                 "{line}"
@@ -42,16 +42,16 @@ fn parse(text: &str) -> Samples {
             let suffix = name
                 .strip_prefix(&open)
                 .unwrap_or_else(|| panic!("{line} in {open}"));
-            let right: &[&str] = match kind.as_str() {
+            let wanted: &[&str] = match kind.as_str() {
                 "counter" => &["_total"],
                 "histogram" => &["_sum", "_count", "_bucket"],
                 _ => &[""],
             };
-            assert!(right.contains(&suffix), "{line} is a {kind}");
+            assert!(wanted.contains(&suffix), "{line} is a {kind}");
             assert!(name.starts_with("tollgate_"), "{line}");
             assert!(
                 samples.insert((name, labels), value).is_none(),
-                "{line} stands twice"
+                "{line} appears twice"
             );
         }
     }
@@ -115,23 +115,23 @@ async fn connectivity_is_reported_by_peer() {
     assert_eq!(of("n4"), [None, Some(0.0), None]);
 }
 
-/// With thousands of limits they take longer than a check may.
+/// With thousands of limits, rendering takes longer than a check may wait.
 #[tokio::test]
 async fn checks_are_answered_while_metrics_are_gathered() {
     let tester = Tester::new();
     let (open, gate) = mpsc::channel();
     *tester.operator.metrics_gate.lock().unwrap() = Some(gate);
     let check = async {
-        let answer = tester.check("{}").await;
+        let response = tester.check("{}").await;
         drop(open);
-        answer
+        response
     };
     let (metrics, check) = tokio::join!(biased; tester.get("/metrics"), check);
     assert_eq!((metrics.status.as_u16(), check.status.as_u16()), (200, 200));
 }
 
 #[tokio::test]
-async fn metrics_are_gathered_once_for_all_who_wait() {
+async fn concurrent_scrapes_share_one_rendering() {
     let tester = Tester::new();
     let (open, gate) = mpsc::channel();
     *tester.operator.metrics_gate.lock().unwrap() = Some(gate);
@@ -146,8 +146,8 @@ async fn metrics_are_gathered_once_for_all_who_wait() {
         value(&parse(text), "tollgate_http_requests_total", &labels)
     };
     assert_eq!(first.status.as_u16(), 200);
-    for answer in late {
-        assert_eq!(checks(&answer.text), Some(1.0));
+    for response in late {
+        assert_eq!(checks(&response.text), Some(1.0));
     }
     assert_eq!(tester.operator.gathered.load(Ordering::Relaxed), 2);
 }
@@ -157,18 +157,18 @@ async fn metrics_are_openmetrics_text() {
     let tester = Tester::new();
     tester.check("{}").await;
     tester.check("{\"cost\":-1}").await;
-    tester.checker.can("per-key", REFUSED, DecidedBy::Owner);
+    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
     tester
         .check("{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k\"}}")
         .await;
     tester.get("/nowhere").await;
     tester.get("/elsewhere").await;
     tester.post("/v1/checks", "{\"checks\":[]}").await;
-    let answer = tester.get("/metrics").await;
-    assert_eq!(answer.status, 200);
+    let response = tester.get("/metrics").await;
+    assert_eq!(response.status, 200);
     let media = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    assert_eq!(answer.header("content-type"), Some(media));
-    let samples = parse(&answer.text);
+    assert_eq!(response.header("content-type"), Some(media));
+    let samples = parse(&response.text);
     let requests = |call, status| {
         let labels = [("call", call), ("status", status)];
         value(&samples, "tollgate_http_requests_total", &labels)
@@ -190,7 +190,7 @@ async fn metrics_are_openmetrics_text() {
     assert_eq!(
         requests("metrics", "200"),
         None,
-        "it is counted once it is answered"
+        "a request is counted after its response"
     );
     let odd = ("policy", "we\"ird\\pol\nicy");
     let skipped = value(
@@ -223,7 +223,7 @@ async fn metrics_are_openmetrics_text() {
 }
 
 #[tokio::test]
-async fn every_call_and_every_reason_has_its_series() {
+async fn every_endpoint_and_every_reason_has_its_series() {
     let tester = Tester::new();
     for (path, body) in [
         ("/v1/reserve", "{}"),
@@ -253,11 +253,11 @@ async fn every_call_and_every_reason_has_its_series() {
 }
 
 #[tokio::test]
-async fn what_a_node_counts_for_and_of_its_peers_is_told() {
+async fn owner_and_peer_metrics_are_reported() {
     let samples = parse(&Tester::new().get("/metrics").await.text);
     let outcome = |outcome| ("tollgate_owner_checks_total", vec![("outcome", outcome)]);
     let peer = |name| (name, vec![("peer", "n2")]);
-    for ((name, labels), told) in [
+    for ((name, labels), reported) in [
         (outcome("decided"), 11.0),
         (outcome("repeated"), 12.0),
         (outcome("not_owner"), 13.0),
@@ -280,17 +280,17 @@ async fn what_a_node_counts_for_and_of_its_peers_is_told() {
         (peer("tollgate_peer_breaker_openings_total"), 4.0),
         (peer("tollgate_peer_connects_total"), 5.0),
     ] {
-        assert_eq!(value(&samples, name, &labels), Some(told), "{name}");
+        assert_eq!(value(&samples, name, &labels), Some(reported), "{name}");
     }
 }
 
 #[tokio::test]
-async fn counts_on_their_way_and_switches_are_told() {
+async fn replication_and_switch_metrics_are_reported() {
     let tester = Tester::new();
     let samples = parse(&tester.get("/metrics").await.text);
     let moving = |way| ("tollgate_cluster_moving_slots", vec![("direction", way)]);
     let peer = |name| (name, vec![("peer", "n2")]);
-    for ((name, labels), told) in [
+    for ((name, labels), reported) in [
         (moving("in"), 20.0),
         (moving("out"), 21.0),
         (("tollgate_replica_handed_over_slots_total", vec![]), 22.0),
@@ -305,17 +305,17 @@ async fn counts_on_their_way_and_switches_are_told() {
         (peer("tollgate_replication_waiting_series"), 31.0),
         (peer("tollgate_replication_waiting_slots"), 32.0),
     ] {
-        assert_eq!(value(&samples, name, &labels), Some(told), "{name}");
+        assert_eq!(value(&samples, name, &labels), Some(reported), "{name}");
     }
     for (switch, path) in [
         ("kill", "/v1/switches/kill"),
         ("shadow", "/v1/switches/shadow"),
     ] {
-        for (on, told) in [(false, 0.0), (true, 1.0)] {
+        for (on, reported) in [(false, 0.0), (true, 1.0)] {
             tester.put(path, format!("{{\"on\": {on}}}")).await;
             let samples = parse(&tester.get("/metrics").await.text);
             let shown = value(&samples, "tollgate_switch_on", &[("switch", switch)]);
-            assert_eq!(shown, Some(told), "{switch}");
+            assert_eq!(shown, Some(reported), "{switch}");
         }
     }
 }
@@ -343,7 +343,7 @@ async fn no_request_adds_a_series() {
         assert_eq!(tester.check(&key).await.status, 200);
     }
     let after = parse(&tester.get("/metrics").await.text).len();
-    // Answered metrics, checks of status 200 and unknown paths, one series each.
+    // One series each for scrapes, checks with status 200 and unknown paths.
     assert_eq!(after, before + 3);
 }
 

@@ -1,4 +1,4 @@
-//! What becomes of connections when the server stops.
+//! Connections during shutdown.
 
 use std::{
     net::SocketAddr,
@@ -17,15 +17,15 @@ use tokio::{
 };
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
 
-use super::sockets::{DEADLINE, Server, answers, post, to_end};
+use super::sockets::{DEADLINE, Server, post, responses, to_end};
 use crate::{fakes::ALLOWED, http::HttpConfig};
 
 #[tokio::test]
-async fn a_stop_answers_what_is_in_flight() {
+async fn shutdown_completes_requests_in_flight() {
     let mut server = Server::start(HttpConfig::default()).await;
     let mut idle = server.connect().await;
     idle.write_all(post("").as_bytes()).await.unwrap();
-    answers(&mut idle, 1).await;
+    responses(&mut idle, 1).await;
     let mut busy = server.connect().await;
     let body = "{\"policy\":\"later\",\"attributes\":{\"ip\":\"k\"}}";
     let head = format!(
@@ -35,12 +35,12 @@ async fn a_stop_answers_what_is_in_flight() {
     busy.write_all(format!("{head}{body}").as_bytes())
         .await
         .unwrap();
-    let taken = async {
-        while server.tester.checker.taken.load(Ordering::Relaxed) < 2 {
+    let started = async {
+        while server.tester.checker.started.load(Ordering::Relaxed) < 2 {
             tokio::task::yield_now().await;
         }
     };
-    timeout(DEADLINE, taken).await.unwrap();
+    timeout(DEADLINE, started).await.unwrap();
     drop(server.stop.take());
     assert_eq!(to_end(&mut idle).await, "");
     assert!(!server.served.is_finished(), "a check is in flight");
@@ -54,14 +54,14 @@ async fn a_stop_answers_what_is_in_flight() {
     TcpStream::connect(server.address).await.unwrap_err();
 }
 
-/// As it is when the system has connected a client that the server has not looked at yet.
+/// The kernel has established the connection, but the server has not accepted it yet.
 #[tokio::test]
-async fn a_stop_answers_what_is_on_its_way() {
+async fn shutdown_serves_the_accept_backlog() {
     let mut server = Server::start(HttpConfig::default()).await;
     let mut idle = server.connect().await;
     let mut new = server.connect().await;
     idle.write_all(post("").as_bytes()).await.unwrap();
-    answers(&mut idle, 1).await;
+    responses(&mut idle, 1).await;
     server.tester.http.leave();
     drop(server.stop.take());
     for stream in [&mut idle, &mut new] {
@@ -76,29 +76,29 @@ async fn a_stop_answers_what_is_on_its_way() {
         .unwrap();
 }
 
-/// It cannot tell where else its client may go, but that nobody can connect here any more.
+/// A leaving node closes connections so that their clients can find another node.
 #[tokio::test]
-async fn a_leaving_node_ends_connections_with_their_next_answer() {
+async fn a_leaving_node_closes_connections_with_their_next_response() {
     let mut server = Server::start(HttpConfig::default()).await;
     let mut old = server.connect().await;
     for _ in 0..2 {
         old.write_all(post("").as_bytes()).await.unwrap();
-        let answer = answers(&mut old, 1).await;
-        assert!(!answer.contains("connection: close"), "{answer}");
+        let response = responses(&mut old, 1).await;
+        assert!(!response.contains("connection: close"), "{response}");
     }
     server.tester.http.leave();
-    let last = |answer: String| {
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        assert!(answer.contains("connection: close"), "{answer}");
+    let last = |response: String| {
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(response.contains("connection: close"), "{response}");
     };
     old.write_all(post("").as_bytes()).await.unwrap();
     last(to_end(&mut old).await);
-    // Who comes back has nowhere else to go.
+    // A client that reconnects has no other node, and is kept.
     let mut new = server.connect().await;
     for _ in 0..2 {
         new.write_all(post("").as_bytes()).await.unwrap();
-        let answer = answers(&mut new, 1).await;
-        assert!(!answer.contains("connection: close"), "{answer}");
+        let response = responses(&mut new, 1).await;
+        assert!(!response.contains("connection: close"), "{response}");
     }
     drop(server.stop.take());
     until_refused(server.address).await;
@@ -111,10 +111,10 @@ async fn until_refused(address: SocketAddr) {
     timeout(DEADLINE, refused).await.expect("the server stops");
 }
 
-/// Clients that ask all the time, and go when nobody lets them in any more. None is told to connect anew just when the
-/// server stops listening: the system would reset that connection.
+/// Clients send requests until a connection is refused. None may be asked to reconnect just as the
+/// listener closes, because the kernel would reset that connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_stop_under_load_loses_no_request() {
+async fn shutdown_under_load_loses_no_request() {
     const STOPS: usize = 200;
     const CLIENTS: usize = 4;
     for _ in 0..STOPS {
@@ -122,7 +122,7 @@ async fn a_stop_under_load_loses_no_request() {
         let kept = Arc::new(AtomicUsize::new(0));
         let mut clients = JoinSet::new();
         for _ in 0..CLIENTS {
-            clients.spawn(ask_until_refused(server.address, Arc::clone(&kept)));
+            clients.spawn(send_until_refused(server.address, Arc::clone(&kept)));
         }
         let all_kept = async |count| {
             while kept.load(Ordering::Relaxed) < count {
@@ -137,13 +137,13 @@ async fn a_stop_under_load_loses_no_request() {
     }
 }
 
-/// Counts the connections on which the first answer was not the last.
-async fn ask_until_refused(address: SocketAddr, kept: Arc<AtomicUsize>) {
+/// Counts the connections that stayed open after their first response.
+async fn send_until_refused(address: SocketAddr, kept: Arc<AtomicUsize>) {
     while let Ok(mut stream) = TcpStream::connect(address).await {
         for number in 0_u64.. {
             stream.write_all(post("").as_bytes()).await.unwrap();
-            let answer = answers(&mut stream, 1).await;
-            if answer.contains("connection: close") {
+            let response = responses(&mut stream, 1).await;
+            if response.contains("connection: close") {
                 break;
             }
             kept.fetch_add(usize::from(number == 0), Ordering::Relaxed);
@@ -152,7 +152,7 @@ async fn ask_until_refused(address: SocketAddr, kept: Arc<AtomicUsize>) {
 }
 
 #[tokio::test]
-async fn a_stop_waits_only_so_long() {
+async fn shutdown_is_bounded_in_time() {
     let shutdown_timeout = Duration::from_millis(50);
     let mut server = Server::start(HttpConfig {
         shutdown_timeout,
@@ -171,7 +171,7 @@ async fn a_stop_waits_only_so_long() {
         .unwrap()
         .unwrap()
         .unwrap();
-    // What it had sent was never read, so it may see a reset.
+    // The server never read the client's bytes, so the client may see a reset.
     let mut read = Vec::new();
     drop(
         timeout(DEADLINE, stuck.read_to_end(&mut read))
@@ -180,9 +180,9 @@ async fn a_stop_waits_only_so_long() {
     );
 }
 
-/// A client that waits for as long as its request should gets its answer, with the rest of the wait.
+/// A response that `?wait=true` delays is sent at shutdown, with the remaining delay.
 #[tokio::test]
-async fn a_stop_answers_who_is_held_back() {
+async fn shutdown_releases_delayed_responses() {
     let mut server = Server::start(HttpConfig {
         shutdown_timeout: Duration::from_millis(700),
         max_wait: Duration::from_hours(1),
@@ -192,11 +192,11 @@ async fn a_stop_answers_who_is_held_back() {
     let delay = Nanos::from_millis(600_000);
     let held = Verdict { delay, ..ALLOWED };
     let checker = &server.tester.checker;
-    checker.can("per-key", held, DecidedBy::Owner);
+    checker.stub("per-key", held, DecidedBy::Owner);
     let mut stream = server.connect().await;
-    let ask = post("").replace("/v1/check", "/v1/check?wait=true");
-    stream.write_all(ask.as_bytes()).await.unwrap();
+    let request = post("").replace("/v1/check", "/v1/check?wait=true");
+    stream.write_all(request.as_bytes()).await.unwrap();
     drop(server.stop.take());
-    let answer = to_end(&mut stream).await;
-    assert!(answer.contains("\"delay_ms\":600000"), "{answer}");
+    let response = to_end(&mut stream).await;
+    assert!(response.contains("\"delay_ms\":600000"), "{response}");
 }

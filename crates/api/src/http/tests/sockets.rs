@@ -14,10 +14,10 @@ use tokio::{
 use super::Tester;
 use crate::{
     fakes::FakeChecker,
-    http::{HttpConfig, ServeError, response::MAX_PIECE, serve},
+    http::{HttpConfig, ServeError, response::MAX_CHUNK, serve},
 };
 
-/// The longest that anything here may take.
+/// The deadline of every wait in these tests.
 pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 pub(super) const BODY: &str = "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k\"}}";
 
@@ -64,8 +64,8 @@ pub(super) async fn to_end(stream: &mut TcpStream) -> String {
     String::from_utf8_lossy(&read).into_owned()
 }
 
-/// Reads until `count` answers have come.
-pub(super) async fn answers(stream: &mut TcpStream, count: usize) -> String {
+/// Reads until `count` responses have arrived.
+pub(super) async fn responses(stream: &mut TcpStream, count: usize) -> String {
     let (mut read, mut chunk) = (Vec::new(), [0; 4096]);
     let all = async {
         while String::from_utf8_lossy(&read)
@@ -108,31 +108,35 @@ async fn pipelined_checks_are_answered_in_order() {
         .write_all(post("").repeat(20).as_bytes())
         .await
         .unwrap();
-    let read = answers(&mut stream, 20).await;
+    let read = responses(&mut stream, 20).await;
     assert_eq!(read.matches("HTTP/1.1 200 OK\r\n").count(), 20);
     let used: Vec<_> = read
         .split("\"used\":")
         .skip(1)
         .map(|rest| rest.split(',').next().unwrap())
         .collect();
-    let right: Vec<_> = (1..=20).map(|number| number.to_string()).collect();
-    assert_eq!(used, right);
+    let wanted: Vec<_> = (1..=20).map(|number| number.to_string()).collect();
+    assert_eq!(used, wanted);
     assert!(read.contains("\r\ndate: "), "{read}");
     assert!(!read.to_lowercase().contains("transfer-encoding"), "{read}");
 }
 
 #[tokio::test]
-async fn a_body_in_pieces_is_one_body() {
+async fn a_fragmented_body_is_reassembled() {
     let server = Server::start(HttpConfig::default()).await;
     let mut stream = server.connect().await;
     let request = post("");
-    for (place, byte) in request.bytes().enumerate() {
+    for (index, byte) in request.bytes().enumerate() {
         stream.write_all(&[byte]).await.unwrap();
-        if place % 16 == 0 {
+        if index % 16 == 0 {
             tokio::task::yield_now().await;
         }
     }
-    assert!(answers(&mut stream, 1).await.starts_with("HTTP/1.1 200 OK"));
+    assert!(
+        responses(&mut stream, 1)
+            .await
+            .starts_with("HTTP/1.1 200 OK")
+    );
     let head = "POST /v1/check HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
     let (one, two) = BODY.split_at(9);
     let chunked = format!(
@@ -141,49 +145,49 @@ async fn a_body_in_pieces_is_one_body() {
         two.len()
     );
     stream.write_all(chunked.as_bytes()).await.unwrap();
-    assert!(answers(&mut stream, 1).await.contains("\"used\":2"));
+    assert!(responses(&mut stream, 1).await.contains("\"used\":2"));
 }
 
 #[tokio::test]
-async fn a_large_body_gets_its_answer() {
+async fn an_oversized_body_gets_a_response() {
     let server = Server::start(HttpConfig::default()).await;
     let head = "POST /v1/check HTTP/1.1\r\nHost: a\r\nConnection: close\r\n";
     let body = "x".repeat(2 << 20);
     let sized = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    let answer = server.exchange(sized.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer:.200}");
+    let response = server.exchange(sized.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response:.200}");
     let chunked = format!(
         "{head}Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
         body.len()
     );
-    let answer = server.exchange(chunked.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer:.200}");
-    // All of it was read, so the connection goes on.
+    let response = server.exchange(chunked.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response:.200}");
+    // The whole body was read, so the connection stays usable.
     let mut stream = server.connect().await;
     let head = head.replace("Connection: close\r\n", "");
     let sized = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(sized.as_bytes()).await.unwrap();
     stream.write_all(post("").as_bytes()).await.unwrap();
-    let both = answers(&mut stream, 1).await;
+    let both = responses(&mut stream, 1).await;
     assert!(
         both.starts_with("HTTP/1.1 413 ") && both.contains("HTTP/1.1 200 OK"),
         "{both}"
     );
-    // One that asks first is not even let begin.
-    let asking = format!("{head}Expect: 100-continue\r\nContent-Length: 2097152\r\n\r\n");
-    let answer = server.exchange(asking.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer:.200}");
+    // With `Expect: 100-continue`, the body is rejected before it is sent.
+    let sending = format!("{head}Expect: 100-continue\r\nContent-Length: 2097152\r\n\r\n");
+    let response = server.exchange(sending.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response:.200}");
 }
 
 #[tokio::test]
-async fn a_long_answer_comes_whole() {
+async fn a_long_response_arrives_complete() {
     let server = Server::start(HttpConfig::default()).await;
     let body = format!("{{\"checks\":[{BODY}{}]}}", format!(",{BODY}").repeat(199));
     let head = "POST /v1/checks HTTP/1.1\r\nHost: a\r\nConnection: close\r\n";
-    let asked = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-    let answer = server.exchange(asked.as_bytes()).await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    assert!(body.len() > 4 * MAX_PIECE, "{}", body.len());
+    let sent = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
+    let response = server.exchange(sent.as_bytes()).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(body.len() > 4 * MAX_CHUNK, "{}", body.len());
     let length = format!("content-length: {}", body.len());
     assert!(head.lines().any(|line| line == length), "{head}");
     let body: serde_json::Value = serde_json::from_str(body).unwrap();
@@ -191,43 +195,45 @@ async fn a_long_answer_comes_whole() {
 }
 
 #[tokio::test]
-async fn a_wrong_method_and_a_broken_head_are_told() {
+async fn a_wrong_method_and_an_invalid_head_get_errors() {
     let server = Server::start(HttpConfig::default()).await;
     let get = "GET /v1/check HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
-    let answer = server.exchange(get.as_bytes()).await;
+    let response = server.exchange(get.as_bytes()).await;
     assert!(
-        answer.starts_with("HTTP/1.1 405 ") && answer.contains("allow: POST\r\n"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 405 ") && response.contains("allow: POST\r\n"),
+        "{response}"
     );
-    let answer = server.exchange(b"what is this\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+    let response = server.exchange(b"what is this\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
     let huge = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "y".repeat(1 << 17));
-    let answer = server.exchange(huge.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
+    let response = server.exchange(huge.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 431 "), "{response}");
 }
 
 #[tokio::test]
-async fn who_dawdles_is_let_go() {
+async fn slow_and_idle_clients_are_disconnected() {
     let server = Server::start(short()).await;
     for head in ["", "P", "POST /v1/check HTTP/1.1\r\nHost: a\r\nX-Slow: "] {
         let mut stream = server.connect().await;
         stream.write_all(head.as_bytes()).await.unwrap();
         drop(to_end(&mut stream).await);
     }
-    // Bytes that go on coming do not make a head.
+    // A trickle of bytes does not extend the header timeout.
     let mut stream = server.connect().await;
     let dribble = async {
         while stream.write_all(b"P").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(DEADLINE, dribble).await.expect("it is let go");
+    timeout(DEADLINE, dribble)
+        .await
+        .expect("the server closes the connection");
     let mut stream = server.connect().await;
     let head = "POST /v1/check HTTP/1.1\r\nHost: a\r\nContent-Length: 99\r\n\r\n{";
     stream.write_all(head.as_bytes()).await.unwrap();
-    let answer = to_end(&mut stream).await;
-    assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
-    // An idle one had its answer.
+    let response = to_end(&mut stream).await;
+    assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
+    // An idle connection is closed after its response.
     let mut stream = server.connect().await;
     stream.write_all(post("").as_bytes()).await.unwrap();
     assert!(to_end(&mut stream).await.starts_with("HTTP/1.1 200 OK"));
@@ -245,31 +251,31 @@ async fn a_request_in_flight_is_not_idle() {
             &format!("Content-Length: {}", BODY.len() + 2 - 5),
         );
     stream.write_all(later.as_bytes()).await.unwrap();
-    // Longer than an idle connection lives.
+    // Longer than the idle timeout.
     let waited = timeout(Duration::from_millis(800), stream.readable()).await;
-    assert!(waited.is_err(), "it is neither answered nor closed");
+    assert!(waited.is_err(), "no response and no close");
     server.tester.checker.gate.add_permits(1);
-    assert!(answers(&mut stream, 1).await.contains("\"far\""));
+    assert!(responses(&mut stream, 1).await.contains("\"far\""));
 }
 
-/// As `nc -N` and some proxies do: they have nothing more to say, and listen.
+/// `nc -N` and some proxies close their write side and then read.
 #[tokio::test]
-async fn who_only_listens_gets_its_answer() {
+async fn a_half_closed_connection_gets_its_response() {
     let server = Server::start(HttpConfig::default()).await;
     let mut stream = server.connect().await;
     let body = "{\"policy\":\"later\",\"attributes\":{\"ip\":\"k\"}}";
-    let ask = post("").replace(BODY, body).replace(
+    let request = post("").replace(BODY, body).replace(
         &format!("Content-Length: {}", BODY.len()),
         &format!("Content-Length: {}", body.len()),
     );
-    stream.write_all(ask.as_bytes()).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
     stream.shutdown().await.unwrap();
-    // Longer than the server takes to see the end.
+    // Long enough for the server to see the end of the input.
     let waited = timeout(Duration::from_millis(100), stream.readable()).await;
-    assert!(waited.is_err(), "it is neither answered nor closed");
+    assert!(waited.is_err(), "no response and no close");
     server.tester.checker.gate.add_permits(1);
-    let answer = to_end(&mut stream).await;
-    assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+    let response = to_end(&mut stream).await;
+    assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
 }
 
 #[tokio::test]
@@ -281,13 +287,13 @@ async fn connections_are_bounded() {
     .await;
     let mut first = server.connect().await;
     first.write_all(post("").as_bytes()).await.unwrap();
-    answers(&mut first, 1).await;
+    responses(&mut first, 1).await;
     let mut second = server.connect().await;
     second.write_all(post("").as_bytes()).await.unwrap();
     let waited = timeout(Duration::from_millis(100), second.readable()).await;
-    assert!(waited.is_err(), "there is room for one");
+    assert!(waited.is_err(), "only one connection is allowed");
     drop(first);
-    answers(&mut second, 1).await;
+    responses(&mut second, 1).await;
 }
 
 #[test]
@@ -312,9 +318,9 @@ fn random_bytes_break_nothing() {
             _ => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         };
         sent.extend_from_slice(&bytes);
-        let answer = runtime.block_on(async {
+        let response = runtime.block_on(async {
             let mut stream = server.connect().await;
-            // Any of these may fail once the server has had enough.
+            // These fail if the server has already closed the connection.
             drop(stream.write_all(&sent).await);
             drop(stream.shutdown().await);
             let mut read = Vec::new();
@@ -323,9 +329,9 @@ fn random_bytes_break_nothing() {
             read
         });
         prop_assert!(
-            !answer.starts_with(b"HTTP/1.1 5"),
+            !response.starts_with(b"HTTP/1.1 5"),
             "{}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
         Ok(())
     });
@@ -333,7 +339,7 @@ fn random_bytes_break_nothing() {
     let alive = runtime.block_on(async {
         let mut stream = server.connect().await;
         stream.write_all(post("").as_bytes()).await.unwrap();
-        answers(&mut stream, 1).await
+        responses(&mut stream, 1).await
     });
     assert!(alive.starts_with("HTTP/1.1 200 OK"));
 }

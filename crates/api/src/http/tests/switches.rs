@@ -1,4 +1,4 @@
-//! The switches: what sets them, and what does not.
+//! Setting the kill and shadow switches.
 
 use http::{Method, Request, header};
 use http_body_util::Full;
@@ -7,13 +7,13 @@ use serde_json::json;
 use super::Tester;
 use crate::operator::Switches;
 
-fn stands(tester: &Tester) -> (bool, bool) {
+fn switch_states(tester: &Tester) -> (bool, bool) {
     let Switches { kill, shadow } = *tester.operator.switches.lock().unwrap();
     (kill, shadow)
 }
 
 #[tokio::test]
-async fn each_is_set_by_itself_and_both_are_told() {
+async fn each_switch_is_set_separately_and_both_are_reported() {
     let tester = Tester::new();
     for (path, on, both) in [
         ("/v1/switches/kill", true, (true, false)),
@@ -23,14 +23,14 @@ async fn each_is_set_by_itself_and_both_are_told() {
         ("/v1/switches/kill", false, (false, true)),
         ("/v1/switches/shadow", false, (false, false)),
     ] {
-        let answer = tester.put(path, json!({"on": on}).to_string()).await;
-        assert_eq!(answer.status, 200, "{}", answer.text);
-        assert_eq!(answer.header("content-type"), Some("application/json"));
-        let told = json!({"kill": both.0, "shadow": both.1});
-        assert_eq!(answer.json(), told, "{path} {on}");
-        assert_eq!(stands(&tester), both, "{path} {on}");
+        let response = tester.put(path, json!({"on": on}).to_string()).await;
+        assert_eq!(response.status, 200, "{}", response.text);
+        assert_eq!(response.header("content-type"), Some("application/json"));
+        let reported = json!({"kill": both.0, "shadow": both.1});
+        assert_eq!(response.json(), reported, "{path} {on}");
+        assert_eq!(switch_states(&tester), both, "{path} {on}");
         let cluster = tester.get("/v1/cluster").await.json();
-        assert_eq!(cluster["switches"], told);
+        assert_eq!(cluster["switches"], reported);
     }
 }
 
@@ -51,9 +51,9 @@ async fn a_wrong_body_sets_nothing() {
         ("{\"on\": true, \"off\": false}", "off"),
     ] {
         for path in ["/v1/switches/kill", "/v1/switches/shadow"] {
-            let answer = tester.put(path, body).await;
-            assert_eq!(answer.status, 400, "{body}: {}", answer.text);
-            assert_eq!(answer.json()["field"], field, "{body}");
+            let response = tester.put(path, body).await;
+            assert_eq!(response.status, 400, "{body}: {}", response.text);
+            assert_eq!(response.json()["field"], field, "{body}");
         }
     }
     let form = Request::builder()
@@ -65,5 +65,5 @@ async fn a_wrong_body_sets_nothing() {
     assert_eq!(tester.send(form).await.status, 415);
     let large = format!("{{\"on\": true, \"x\": \"{}\"}}", "x".repeat(1 << 20));
     assert_eq!(tester.put("/v1/switches/kill", large).await.status, 413);
-    assert_eq!(stands(&tester), (false, false));
+    assert_eq!(switch_states(&tester), (false, false));
 }

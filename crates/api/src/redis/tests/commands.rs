@@ -36,7 +36,9 @@ async fn throttle_replies_with_five_integers() {
         ("fast 9 5000 1", ":0|:10|:9|:-1|:1"),
         ("slow 0 1 316224000", ":0|:1|:0|:-1|:316224000"),
     ] {
-        let reply = server.ask(&format!("cl.Throttle {arguments}\r\n")).await;
+        let reply = server
+            .exchange(&format!("cl.Throttle {arguments}\r\n"))
+            .await;
         assert_eq!(reply, format!("*5|{expected}|"), "{arguments}");
     }
 }
@@ -67,7 +69,7 @@ async fn an_error_names_its_cause_and_keeps_the_connection() {
         ("EXEC", "EXEC without MULTI"),
     ] {
         let reply = server
-            .ask(&format!("{command}\r\nCLIENT GETNAME\r\n"))
+            .exchange(&format!("{command}\r\nCLIENT GETNAME\r\n"))
             .await;
         let (error, rest) = reply.split_once('|').unwrap();
         assert!(error.starts_with('-') && error.contains(cause), "{error}");
@@ -81,7 +83,7 @@ async fn a_pipeline_is_one_call_and_keeps_its_order() {
     let server = Server::new();
     assert_eq!(
         server
-            .ask("ECHO a\nCL.THROTTLE k 0 1 9\n\nPING\nCL.THROTTLE k 0 1 9\nQUIT\nPING\n")
+            .exchange("ECHO a\nCL.THROTTLE k 0 1 9\n\nPING\nCL.THROTTLE k 0 1 9\nQUIT\nPING\n")
             .await,
         "$1|a|*5|:0|:1|:0|:-1|:9|+PONG|*5|:1|:1|:0|:9|:9|+OK|"
     );
@@ -93,7 +95,7 @@ async fn hello_switches_the_encoding_of_maps_and_null() {
     let server = Server::new();
     for (version, start, end) in [(2, "*14|", "|$-1|*0|"), (3, "%7|", "|_|%0|")] {
         let reply = server
-            .ask(&format!("HELLO {version}\nCLIENT GETNAME\nCOMMAND DOCS\n"))
+            .exchange(&format!("HELLO {version}\nCLIENT GETNAME\nCOMMAND DOCS\n"))
             .await;
         assert!(reply.starts_with(start) && reply.ends_with(end), "{reply}");
     }
@@ -114,18 +116,18 @@ async fn a_transaction_runs_only_at_a_successful_exec() {
         ("PING\n".repeat(1000) + "EXEC\n", "+QUEUED -ERR -EXECABORT"),
         (large.repeat(18) + "EXEC\n", "+QUEUED -ERR -EXECABORT"),
     ] {
-        let reply = kinds(&server.ask(&format!("{begin}{rest}")).await);
+        let reply = kinds(&server.exchange(&format!("{begin}{rest}")).await);
         assert!(reply.ends_with(end), "{reply}");
     }
     let reply = server
-        .ask(&format!("{begin}MULTI\nSELECT 1\nEXEC\nPING\n"))
+        .exchange(&format!("{begin}MULTI\nSELECT 1\nEXEC\nPING\n"))
         .await;
     assert_eq!(
         kinds(&reply),
         "+OK +QUEUED -ERR +QUEUED *2 *5 :0 :1 :0 :-1 :9 -ERR +PONG"
     );
     let reply = server
-        .ask(&format!("MULTI\n{}PING\nEXEC\n", large.repeat(3)))
+        .exchange(&format!("MULTI\n{}PING\nEXEC\n", large.repeat(3)))
         .await;
     assert!(reply.ends_with("x|+PONG|"));
 }
@@ -140,12 +142,12 @@ async fn nothing_runs_without_the_token() {
         ("HELLO 3 AUTH default wrong", "-WRONGPASS"),
         (&format!("AUTH admin {TOKEN}"), "-WRONGPASS"),
     ] {
-        let reply = server.ask(&format!("{login}\n{attempts}")).await;
+        let reply = server.exchange(&format!("{login}\n{attempts}")).await;
         assert_eq!(kinds(&reply), format!("{error}{}", " -NOAUTH".repeat(4)));
     }
     assert_eq!(server.limiter_calls(), 0);
     for login in ["AUTH", "AUTH default", "HELLO 3 SETNAME n AUTH default"] {
-        let reply = server.ask(&format!("{login} {TOKEN}\nPING\n")).await;
+        let reply = server.exchange(&format!("{login} {TOKEN}\nPING\n")).await;
         assert!(reply.ends_with("|+PONG|"), "{reply}");
     }
 }
@@ -161,7 +163,7 @@ async fn refunds_need_a_trusted_caller() {
         let mut server = Server::with(config, FakeLimiter::default());
         server.origin = origin.unwrap_or(server.origin);
         let reply = server
-            .ask(&format!("AUTH {TOKEN}\nCL.THROTTLE k 1 1 1 -1\n"))
+            .exchange(&format!("AUTH {TOKEN}\nCL.THROTTLE k 1 1 1 -1\n"))
             .await;
         assert_eq!(server.limiter.refunds.load(Ordering::Relaxed), refunds);
         assert_eq!(reply.contains("-NOPERM"), refunds == 0, "{reply}");
@@ -175,7 +177,7 @@ async fn throttle_obeys_inline_limits_and_the_shadow_switch() {
         ..FakeLimiter::default()
     };
     let server = Server::with(RedisConfig::default(), limiter);
-    let reply = server.ask("CL.THROTTLE k 0 1 9\n").await;
+    let reply = server.exchange("CL.THROTTLE k 0 1 9\n").await;
     assert!(reply.starts_with("-NOPERM") && reply.contains("inline_limits"));
     assert_eq!(server.limiter_calls(), 0);
 
@@ -184,6 +186,6 @@ async fn throttle_obeys_inline_limits_and_the_shadow_switch() {
         ..FakeLimiter::default()
     };
     let server = Server::with(RedisConfig::default(), limiter);
-    let reply = server.ask(&"CL.THROTTLE k 0 1 9\n".repeat(2)).await;
+    let reply = server.exchange(&"CL.THROTTLE k 0 1 9\n".repeat(2)).await;
     assert_eq!(reply, "*5|:0|:1|:0|:-1|:9|".repeat(2));
 }

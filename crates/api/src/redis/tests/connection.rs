@@ -39,7 +39,7 @@ async fn http_requests_and_truncated_commands_count_nothing() {
         "host: example\r\n\r\nCL.THROTTLE k 1 1 1\r\n",
         "CL.THROTTLE k 1 1 1",
     ] {
-        assert_eq!(server.ask(input).await, "");
+        assert_eq!(server.exchange(input).await, "");
     }
     assert_eq!(server.limiter_calls(), 0);
 }

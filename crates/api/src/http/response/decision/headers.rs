@@ -1,9 +1,11 @@
-//! Body and header values of an answer, written into one buffer and cut out of it.
+//! Writes the rate limit headers of a decision, usually without allocating their values.
 //!
-//! Each thread keeps its buffer: the answers before have left by the time that it is full, so that as a
-//! rule nothing is allocated. Headers are copied from those of an answer of the same families, which
-//! costs a fraction of what a map that is filled name by name does; the values are then put in their
-//! places.
+//! The body and all header values are written into one thread-local buffer and then sliced out of
+//! it. Earlier responses have normally been sent by the time it is full, so its memory is reused.
+//! The header map is cloned from a template for the policy's families, which is much faster than
+//! inserting each name.
+//!
+//! Times are rounded up to whole seconds, so a client that waits that long has waited long enough.
 
 use std::{cell::RefCell, ptr, sync::LazyLock};
 
@@ -18,9 +20,8 @@ use crate::{
     limiter::Checker,
 };
 
-/// Bytes that the usual answer fits in, header values included.
+/// Enough for a typical response, including its header values.
 const USUAL_LENGTH: usize = 768;
-/// Bytes of a thread's buffer.
 const BUFFER_LENGTH: usize = 8 * USUAL_LENGTH;
 
 static X_RATE_LIMIT: [HeaderName; 3] = [
@@ -38,14 +39,14 @@ static DRAFT_6: [HeaderName; 4] = [
     HeaderName::from_static("ratelimit-reset"),
 ];
 
-/// Of revision 7 and of all later ones.
+/// The header names of revision 7 and later.
 static DRAFT_7: [HeaderName; 2] = [DRAFT_POLICY, HeaderName::from_static("ratelimit")];
 
 thread_local! {
     static BUFFER: RefCell<BytesMut> = RefCell::new(BytesMut::with_capacity(BUFFER_LENGTH));
 }
 
-/// The headers of an answer, by its families, with `Content-Type` alone filled in.
+/// A header map for each set of families. Only `Content-Type` has a value.
 static TEMPLATES: LazyLock<[HeaderMap; HeaderFamilies::SETS]> =
     LazyLock::new(|| HeaderFamilies::all().map(template));
 
@@ -62,7 +63,7 @@ fn template(families: HeaderFamilies) -> HeaderMap {
     headers
 }
 
-/// The headers of a family, in the order that their values are written in.
+/// The header names of a family, in the order in which their values are written.
 fn names_of(family: Family) -> &'static [HeaderName] {
     match family {
         Family::XRateLimit => &X_RATE_LIMIT,
@@ -71,24 +72,27 @@ fn names_of(family: Family) -> &'static [HeaderName] {
     }
 }
 
-/// Lets `write` write the pieces of an answer: its body, then the header values of its families, in
-/// their order. Gives body and headers.
-pub(super) fn cut(families: HeaderFamilies, write: impl FnOnce(&mut Cuts)) -> (Bytes, HeaderMap) {
-    let mut cuts = Cuts {
+/// Builds a response's body and headers. `write` must write the body and then one segment for each
+/// header of `families`, in order.
+pub(super) fn assemble(
+    families: HeaderFamilies,
+    write: impl FnOnce(&mut Segments),
+) -> (Bytes, HeaderMap) {
+    let mut segments = Segments {
         buffer: BUFFER.take(),
-        ends: [0; Cuts::MAX_PIECES],
+        ends: [0; Segments::MAX_SEGMENTS],
         count: 0,
     };
-    cuts.buffer.reserve(USUAL_LENGTH);
-    write(&mut cuts);
-    let bytes = cuts.buffer.split().freeze();
-    BUFFER.set(cuts.buffer);
+    segments.buffer.reserve(USUAL_LENGTH);
+    write(&mut segments);
+    let bytes = segments.buffer.split().freeze();
+    BUFFER.set(segments.buffer);
     let mut headers = TEMPLATES[families.index()].clone();
-    let mut start = cuts.ends[0];
+    let mut start = segments.ends[0];
     let body = bytes.slice(..start);
-    // `Content-Type` stands first.
+    // Skip `Content-Type`, the first header.
     let values = headers.values_mut().skip(1);
-    let ends = cuts.ends.iter().take(cuts.count).skip(1);
+    let ends = segments.ends.iter().take(segments.count).skip(1);
     debug_assert_eq!(values.size_hint().0, ends.len(), "a value for each name");
     let mut has_empty_value = false;
     for (value, end) in values.zip(ends) {
@@ -106,20 +110,20 @@ pub(super) fn cut(families: HeaderFamilies, write: impl FnOnce(&mut Cuts)) -> (B
     (body, headers)
 }
 
-/// One buffer with the body first, then one header value after the other.
-pub(super) struct Cuts {
+/// A buffer that holds the body, followed by each header value.
+pub(super) struct Segments {
     pub(super) buffer: BytesMut,
-    /// Where each piece ends; the first is the body.
-    ends: [usize; Self::MAX_PIECES],
+    /// The end offset of each segment. The first segment is the body.
+    ends: [usize; Self::MAX_SEGMENTS],
     count: usize,
 }
 
-impl Cuts {
+impl Segments {
     /// The body, and the header values of the largest set of families.
-    const MAX_PIECES: usize = 8;
+    const MAX_SEGMENTS: usize = 8;
 
-    /// Ends a piece.
-    pub(super) fn end(&mut self) {
+    /// Ends the current segment.
+    pub(super) fn end_segment(&mut self) {
         if let Some(end) = self.ends.get_mut(self.count) {
             *end = self.buffer.len();
             self.count = self.count.saturating_add(1);
@@ -129,51 +133,60 @@ impl Cuts {
 
 /// The largest integer of a structured field: 15 digits.
 const MAX_INTEGER: u64 = 999_999_999_999_999;
-/// The shortest window that is told; the draft knows whole seconds only.
+/// Shorter windows are omitted, because the draft has only whole seconds.
 const MIN_WINDOW: Nanos = Nanos::from_millis(1000);
-/// Added to an instant before it is cut to whole seconds, so that it is rounded up.
+/// Added before truncating to whole seconds, to round up.
 const ALMOST_A_SECOND: Nanos = Nanos::new(999_999_999);
 
-/// `X-RateLimit-*`, of the limit that makes the headline.
+/// `X-RateLimit-*`, for the headline (most restrictive) limit.
 pub(super) fn write_x_rate_limit<C: Checker>(
-    cuts: &mut Cuts,
+    segments: &mut Segments,
     headline: &LimitDecision,
     checker: &C,
     now: Nanos,
 ) {
-    number(&mut cuts.buffer, headline.rule.capacity());
-    cuts.end();
-    number(&mut cuts.buffer, headline.verdict.remaining);
-    cuts.end();
+    number(&mut segments.buffer, headline.rule.capacity());
+    segments.end_segment();
+    number(&mut segments.buffer, headline.verdict.remaining);
+    segments.end_segment();
     let reset = now.saturating_add(headline.verdict.reset_after);
     let reset = checker.wall_seconds(reset.saturating_add(ALMOST_A_SECOND));
-    number(&mut cuts.buffer, reset);
-    cuts.end();
+    number(&mut segments.buffer, reset);
+    segments.end_segment();
 }
 
-/// Revision 6: `RateLimit-Policy` of each limit, then `RateLimit-Limit`, `-Remaining` and `-Reset` of the
-/// one that makes the headline.
-pub(super) fn write_draft_6(cuts: &mut Cuts, limits: &[LimitDecision], headline: &LimitDecision) {
-    write_unnamed_policies(cuts, limits, headline);
-    for value in old_numbers(headline) {
-        number(&mut cuts.buffer, value);
-        cuts.end();
+/// Revision 6: `RateLimit-Policy` for each limit, then `RateLimit-Limit`, `-Remaining` and `-Reset`
+/// for the headline limit.
+pub(super) fn write_draft_6(
+    segments: &mut Segments,
+    limits: &[LimitDecision],
+    headline: &LimitDecision,
+) {
+    write_unnamed_policies(segments, limits, headline);
+    for value in headline_numbers(headline) {
+        number(&mut segments.buffer, value);
+        segments.end_segment();
     }
 }
 
-/// Revision 7: `RateLimit-Policy` of each limit, and `RateLimit` of the one that makes the headline.
-pub(super) fn write_draft_7(cuts: &mut Cuts, limits: &[LimitDecision], headline: &LimitDecision) {
-    write_unnamed_policies(cuts, limits, headline);
+/// Revision 7: `RateLimit-Policy` for each limit, and `RateLimit` for the headline limit.
+pub(super) fn write_draft_7(
+    segments: &mut Segments,
+    limits: &[LimitDecision],
+    headline: &LimitDecision,
+) {
+    write_unnamed_policies(segments, limits, headline);
     let names: [&[u8]; 3] = [b"limit=", b", remaining=", b", reset="];
-    for (name, value) in names.into_iter().zip(old_numbers(headline)) {
-        cuts.buffer.extend_from_slice(name);
-        number(&mut cuts.buffer, value);
+    for (name, value) in names.into_iter().zip(headline_numbers(headline)) {
+        segments.buffer.extend_from_slice(name);
+        number(&mut segments.buffer, value);
     }
-    cuts.end();
+    segments.end_segment();
 }
 
-/// Limit, remaining and reset. The reset of a refusal is that of `Retry-After`, which must not be earlier.
-fn old_numbers(headline: &LimitDecision) -> [u64; 3] {
+/// Limit, remaining and reset. For a refusal, reset equals `Retry-After`, which must not be earlier
+/// than it.
+fn headline_numbers(headline: &LimitDecision) -> [u64; 3] {
     let wait = Refusal::of(headline).and_then(|refusal| refusal.seconds());
     let reset = wait.unwrap_or_else(|| headline.verdict.reset_after.ceil_seconds());
     [headline.rule.capacity(), headline.verdict.remaining, reset]
@@ -181,56 +194,64 @@ fn old_numbers(headline: &LimitDecision) -> [u64; 3] {
 }
 
 /// `10;w=60, 1000;w=86400`. Revisions 6 and 7 require `w` and forbid two members with the same quota.
-fn write_unnamed_policies(cuts: &mut Cuts, limits: &[LimitDecision], headline: &LimitDecision) {
+fn write_unnamed_policies(
+    segments: &mut Segments,
+    limits: &[LimitDecision],
+    headline: &LimitDecision,
+) {
     let windowed = enforced(limits).filter(|limit| window_seconds(limit).is_some());
     let members = distinct(windowed, headline, |a, b| quota(a) == quota(b));
-    for (place, limit) in members.enumerate() {
-        if place > 0 {
-            cuts.buffer.extend_from_slice(b", ");
+    for (index, limit) in members.enumerate() {
+        if index > 0 {
+            segments.buffer.extend_from_slice(b", ");
         }
-        number(&mut cuts.buffer, quota(limit));
-        write_parameter(&mut cuts.buffer, b'w', window_seconds(limit));
+        number(&mut segments.buffer, quota(limit));
+        write_parameter(&mut segments.buffer, b'w', window_seconds(limit));
     }
-    cuts.end();
+    segments.end_segment();
 }
 
 /// Revision 10: `RateLimit-Policy` and `RateLimit`, one member for each limit.
-pub(super) fn write_draft_10(cuts: &mut Cuts, limits: &[LimitDecision]) {
-    write_named(cuts, enforced(limits), b'r', b't');
+pub(super) fn write_draft_10(segments: &mut Segments, limits: &[LimitDecision]) {
+    write_named(segments, enforced(limits), b'r', b't');
 }
 
 /// Revision 12 renames two parameters of revision 10 and forbids names that differ only in case.
-pub(super) fn write_draft_12(cuts: &mut Cuts, limits: &[LimitDecision], headline: &LimitDecision) {
+pub(super) fn write_draft_12(
+    segments: &mut Segments,
+    limits: &[LimitDecision],
+    headline: &LimitDecision,
+) {
     let members = distinct(enforced(limits), headline, |a, b| {
         a.limit.name().eq_ignore_ascii_case(b.limit.name())
     });
-    write_named(cuts, members, b'a', b'w');
+    write_named(segments, members, b'a', b'w');
 }
 
 fn write_named<'a>(
-    cuts: &mut Cuts,
+    segments: &mut Segments,
     limits: impl Iterator<Item = &'a LimitDecision> + Clone,
     remaining_key: u8,
     seconds_key: u8,
 ) {
-    for (place, limit) in limits.clone().enumerate() {
-        let out = &mut cuts.buffer;
-        write_name(out, place, limit);
+    for (index, limit) in limits.clone().enumerate() {
+        let out = &mut segments.buffer;
+        write_name(out, index, limit);
         write_parameter(out, b'q', Some(quota(limit)));
         if matches!(limit.rule.algorithm, Algorithm::Concurrency(_)) {
             out.extend_from_slice(b";qu=\"concurrent-requests\"");
         }
         write_parameter(out, b'w', window_seconds(limit));
     }
-    cuts.end();
-    for (place, limit) in limits.enumerate() {
-        let out = &mut cuts.buffer;
-        write_name(out, place, limit);
+    segments.end_segment();
+    for (index, limit) in limits.enumerate() {
+        let out = &mut segments.buffer;
+        write_name(out, index, limit);
         let remaining = limit.verdict.remaining.min(MAX_INTEGER);
         write_parameter(out, remaining_key, Some(remaining));
         write_parameter(out, seconds_key, seconds_until_more(limit));
     }
-    cuts.end();
+    segments.end_segment();
 }
 
 /// Shadow limits cannot refuse a request, so they appear in no header.
@@ -238,7 +259,7 @@ fn enforced(limits: &[LimitDecision]) -> impl Iterator<Item = &LimitDecision> + 
     limits.iter().filter(|limit| limit.rule.is_enforced())
 }
 
-/// Of limits that a client could not tell apart, keeps the headline limit, or else the first.
+/// Among limits that a client could not distinguish, keeps the headline limit, or else the first.
 fn distinct<'a>(
     limits: impl Iterator<Item = &'a LimitDecision> + Clone,
     headline: &'a LimitDecision,
@@ -269,7 +290,8 @@ fn write_parameter(out: &mut BytesMut, key: u8, value: Option<u64>) {
     }
 }
 
-/// Of a refusal the same as `Retry-After`; of a full quota nothing, since no more will come.
+/// Seconds until more quota is available. Equals `Retry-After` for a refusal, and is `None` for a
+/// full quota.
 fn seconds_until_more(limit: &LimitDecision) -> Option<u64> {
     match Refusal::of(limit) {
         Some(refusal) => refusal.seconds(),
@@ -278,8 +300,8 @@ fn seconds_until_more(limit: &LimitDecision) -> Option<u64> {
     }
 }
 
-fn write_name(out: &mut BytesMut, place: usize, limit: &LimitDecision) {
-    out.extend_from_slice(if place == 0 { b"\"" } else { b", \"" });
+fn write_name(out: &mut BytesMut, index: usize, limit: &LimitDecision) {
+    out.extend_from_slice(if index == 0 { b"\"" } else { b", \"" });
     out.extend_from_slice(limit.limit.name().as_bytes());
     out.extend_from_slice(b"\"");
 }

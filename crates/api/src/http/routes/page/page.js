@@ -1,5 +1,5 @@
-// Shows what `/v1/cluster` and `/v1/traffic` tell, each second. All text from there is set as text, never as HTML:
-// clients choose the names of keys.
+// Polls `/v1/cluster` and `/v1/traffic` every second. Their strings are inserted as text, never as HTML,
+// because clients choose the names of keys.
 "use strict";
 
 const INTERVAL = 1000;
@@ -12,11 +12,11 @@ let before = null;
 async function call(path, options = {}) {
   const headers = { ...options.headers };
   if (token) headers.authorization = `Bearer ${token}`;
-  const answer = await fetch(path, { ...options, headers, cache: "no-store" });
-  const body = await answer.json();
-  if (answer.ok) return body;
-  const error = new Error(body.detail || `status ${answer.status}`);
-  error.status = answer.status;
+  const response = await fetch(path, { ...options, headers, cache: "no-store" });
+  const body = await response.json();
+  if (response.ok) return body;
+  const error = new Error(body.detail || `status ${response.status}`);
+  error.status = response.status;
   throw error;
 }
 
