@@ -345,7 +345,9 @@ impl Motion {
             self.awaiting.add(member, &new);
         }
         self.early_offers.1.add(member, &slots.without(&taken));
-        self.ask(member, &taken);
+        // An offer often crosses the request. A second request would delay the first response.
+        let requested = self.asked.of(member).common(&self.awaiting.of(member));
+        self.ask(member, &taken.without(&requested));
     }
 
     /// Checks have waited in vain for these slots: those that are still awaited are decided on the copy until

@@ -284,6 +284,13 @@ impl Link {
         Nanos::new(self.round_trip.load(Ordering::Relaxed))
     }
 
+    /// QUIC's estimate of the round trip. Unlike the first pings, it excludes connection setup.
+    pub(crate) fn path_round_trip(&self) -> Nanos {
+        let state = self.state.lock();
+        let connection = state.connection.as_ref();
+        connection.map_or(Nanos::ZERO, |it| it.rtt().into())
+    }
+
     /// The tunnel for relayed packets, if the peer is connected and supports it.
     pub(crate) fn tunnel(&self) -> Option<Tunnel> {
         let mut state = self.state.lock();

@@ -65,7 +65,11 @@ impl Motion {
         }
         let awaited = sources.all();
         self.open(&new.without(&awaited));
-        self.show_unless_passed(&awaited, Shown::Awaiting);
+        // Relaying a check of a slot that is on its way back would cross the final delta.
+        for passed in self.passed.values_mut() {
+            passed.relayed.subtract(&awaited);
+        }
+        self.queue.show(&awaited, Shown::Awaiting);
         for (source, slots) in sources.iter() {
             self.awaiting.add(source, slots);
             self.ask(source, slots);

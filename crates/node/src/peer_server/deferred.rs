@@ -101,7 +101,7 @@ impl DeferredCheck {
     /// Waits for as long as a response can still reach the caller. Returns whether the handoff ended.
     async fn await_handoff(&self) -> bool {
         let link = self.server.routes.load().link_to(&self.peer).cloned();
-        let round_trip = link.map_or(Nanos::ZERO, |link| link.round_trip());
+        let round_trip = link.map_or(Nanos::ZERO, |link| link.path_round_trip());
         let until = self
             .deadline
             .saturating_sub(round_trip)

@@ -83,7 +83,8 @@ fn id(seat: u8) -> NodeId {
 
 #[test]
 fn the_scheduler_profile_holds() {
-    for seed in 0..2 {
+    // In seed 5 a check waits on a new link. In 47 a slot returns to a node that has just handed it off.
+    for seed in [0, 5, 47] {
         let report = shipped::run_profile(seed, Profile::Scheduler);
         assert!(
             report.checks > 100 && report.is_good(),
