@@ -27,9 +27,10 @@
 
 mod adjustment;
 mod check;
+mod handoff;
 mod health;
 mod membership;
-mod motion;
+
 mod placement;
 mod replication;
 pub mod sabotage;
@@ -56,6 +57,7 @@ pub use self::{
         provisional::{PROVISIONAL_FOR, ProvisionalCharges},
         retry::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in},
     },
+    handoff::{FORGET_AFTER, Hold, Motion, MotionAction, MotionView, RETRY, SlotStates},
     health::{
         breaker::{Breaker, Opening, PING_INTERVAL, TIMEOUTS_IN_A_ROW, Turn},
         local::LocalHealth,
@@ -66,7 +68,6 @@ pub use self::{
         joining::{JOIN_TIMEOUT, JoinNews, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT},
         quorum::{MINORITY_TIMEOUT, Quorum},
     },
-    motion::{FORGET_AFTER, Hold, Motion, MotionAction, MotionView, RETRY, SlotStates},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
         receiver::{TakenIn, take_in},

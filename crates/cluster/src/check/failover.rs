@@ -14,7 +14,7 @@ use tollgate_limit::{Nanos, NodeId};
 
 use crate::{
     check::retry::LEAST_TIME_TO_ASK,
-    motion::Hold,
+    handoff::Hold,
     sabotage::{self, Sabotage},
 };
 
@@ -156,7 +156,7 @@ mod tests {
     use tollgate_limit::{Nanos, NodeId};
 
     use super::{AskedAs, Behind, Course};
-    use crate::motion::Hold;
+    use crate::handoff::Hold;
 
     const ALL: [AskedAs; 3] = [AskedAs::Owner, AskedAs::Standby, AskedAs::Relayed];
 

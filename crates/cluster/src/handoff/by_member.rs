@@ -1,6 +1,4 @@
-//! Slots by member: what is asked of whom, and the like.
-//!
-//! Knows nothing of what it means. Invariant: no set in it is empty.
+//! A map from members to sets of slots.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +6,11 @@ use tollgate_limit::{NodeId, SlotId, SlotSet};
 
 use crate::placement::{MemberIndex, Placement};
 
-/// A set of slots for each of some members.
+/// A set of slots for each member. Empty sets are not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ByMember(BTreeMap<NodeId, SlotSet>);
+pub(super) struct SlotsByMember(BTreeMap<NodeId, SlotSet>);
 
-impl ByMember {
+impl SlotsByMember {
     /// Groups slots by a member of a placement, and leaves out those that have none.
     pub(super) fn group(
         placement: &Placement,
@@ -46,8 +44,7 @@ impl ByMember {
         }
     }
 
-    /// Takes slots out of what one member has.
-    pub(super) fn take_of(&mut self, member: &NodeId, slots: &SlotSet) {
+    pub(super) fn remove_slots_of(&mut self, member: &NodeId, slots: &SlotSet) {
         if let Some(known) = self.0.get_mut(member) {
             known.subtract(slots);
             if known.is_empty() {
@@ -56,16 +53,14 @@ impl ByMember {
         }
     }
 
-    /// Takes slots out of what each member has.
-    pub(super) fn take(&mut self, slots: &SlotSet) {
+    pub(super) fn remove_slots(&mut self, slots: &SlotSet) {
         self.0.retain(|_, known| {
             known.subtract(slots);
             !known.is_empty()
         });
     }
 
-    /// Keeps only these slots, of each member.
-    pub(super) fn keep(&mut self, slots: &SlotSet) {
+    pub(super) fn retain_slots(&mut self, slots: &SlotSet) {
         self.0.retain(|_, known| {
             known.intersect(slots);
             !known.is_empty()

@@ -1,4 +1,4 @@
-//! Tests of slots in motion, over several nodes.
+//! Tests of handoff between several nodes.
 
 mod world;
 
@@ -10,7 +10,7 @@ use self::world::{World, name};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Hear(usize),
+    Gossip(usize),
     Connect(usize),
     Deliver(usize),
     Disconnect(usize),
@@ -22,7 +22,7 @@ enum Step {
     Leave(usize),
     Depart(usize),
     Crash(usize),
-    Accuse(usize),
+    DeclareDown(usize),
 }
 
 /// The most nodes.
@@ -36,7 +36,7 @@ fn apply(world: &mut World, step: Step) {
         node.filter(|node| node.phase == phase).is_some()
     };
     match step {
-        Step::Hear(which) => drop(world.hear(which)),
+        Step::Gossip(which) => drop(world.gossip(which)),
         Step::Connect(which) => drop(world.connect(which)),
         Step::Deliver(which) => drop(world.deliver(which)),
         Step::Disconnect(which) => world.disconnect(which),
@@ -56,7 +56,7 @@ fn apply(world: &mut World, step: Step) {
         }
         Step::Activate(which) => {
             let node = name(which % NODES);
-            let is_warm = world.nodes.get(&node).is_some_and(|n| n.motion.is_warm());
+            let is_warm = world.nodes.get(&node).is_some_and(|n| n.machine.is_warm());
             if in_phase(world, which, Phase::Joining) && is_warm {
                 world.set_phase(&node, Phase::Active);
             }
@@ -67,23 +67,25 @@ fn apply(world: &mut World, step: Step) {
         Step::Depart(which) => {
             let node = name(which % NODES);
             let is_drained = world.nodes.get(&node);
-            let is_drained = is_drained.is_some_and(|n| n.motion.is_drained());
+            let is_drained = is_drained.is_some_and(|n| n.machine.is_drained());
             if in_phase(world, which, Phase::Leaving) && is_drained {
                 world.depart(&node);
             }
         }
         Step::Crash(which) if world.nodes.len() > 1 => world.crash(&name(which % NODES)),
-        // The last one too: then all are joining.
-        Step::Accuse(which) if world.nodes.len() > 1 && in_phase(world, which, Phase::Active) => {
-            world.accuse(&name(which % NODES));
+        // This may hit the last active node, so that all are joining.
+        Step::DeclareDown(which)
+            if world.nodes.len() > 1 && in_phase(world, which, Phase::Active) =>
+        {
+            world.declare_down(&name(which % NODES));
         }
-        Step::Leave(_) | Step::Crash(_) | Step::Accuse(_) => {}
+        Step::Leave(_) | Step::Crash(_) | Step::DeclareDown(_) => {}
     }
 }
 
 fn planned() -> impl Strategy<Value = Step> {
     prop_oneof![
-        12 => any::<usize>().prop_map(Step::Hear),
+        12 => any::<usize>().prop_map(Step::Gossip),
         6 => any::<usize>().prop_map(Step::Connect),
         30 => any::<usize>().prop_map(Step::Deliver),
         1 => any::<usize>().prop_map(Step::Disconnect),
@@ -101,30 +103,30 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         20 => planned(),
         1 => any::<usize>().prop_map(Step::Crash),
-        1 => any::<usize>().prop_map(Step::Accuse),
+        1 => any::<usize>().prop_map(Step::DeclareDown),
     ]
 }
 
-/// Lets all nodes come to rest in a phase that lasts.
+/// Lets all joining nodes become active, and all leaving nodes stop.
 fn end(world: &mut World) {
     for _phase in 0..2 {
-        world.calm();
+        world.settle();
         for number in 0..NODES {
             apply(world, Step::Activate(number));
             apply(world, Step::Depart(number));
         }
     }
-    // Whoever cannot become warm, since the owner is no more, does not wait for ever.
+    // A node whose source has gone never becomes warm, and activates after a timeout.
     let nodes: Vec<_> = world.nodes.keys().cloned().collect();
     for node in nodes {
         if world.nodes[&node].phase == Phase::Joining {
             world.set_phase(&node, Phase::Active);
         }
     }
-    world.calm();
+    world.settle();
 }
 
-/// Fewer than usual: each case is a day in the life of five nodes.
+/// Fewer cases than usual, because each runs five nodes for up to 250 steps.
 fn config() -> ProptestConfig {
     let usual = ProptestConfig::default();
     ProptestConfig {
@@ -143,32 +145,32 @@ proptest! {
             apply(&mut world, step);
         }
         // Planned moves are exact.
-        prop_assert_eq!(world.doubles, 0);
+        prop_assert_eq!(world.held_twice, 0);
         end(&mut world);
-        world.assert_rest();
+        world.assert_settled();
     }
 
     #[test]
-    fn it_comes_to_rest_after_faults(steps in prop::collection::vec(any_step(), 0..250)) {
+    fn the_cluster_settles_after_faults(steps in prop::collection::vec(any_step(), 0..250)) {
         let mut world = World::new();
         for step in steps {
             apply(&mut world, step);
         }
         end(&mut world);
-        world.assert_rest();
+        world.assert_settled();
         world.wait(20_000);
-        world.assert_rest();
+        world.assert_settled();
     }
 }
 
-/// So many nodes that have joined one after the other.
+/// A cluster whose nodes have joined one after the other.
 fn active(nodes: usize) -> World {
     let mut world = World::new();
     for number in 1..nodes {
         world.join(&name(number));
-        world.calm();
+        world.settle();
         world.set_phase(&name(number), Phase::Active);
-        world.calm();
+        world.settle();
     }
     world
 }
@@ -178,60 +180,59 @@ fn a_node_alone_holds_all() {
     let world = World::new();
     let node = &world.nodes[&name(0)];
     assert_eq!(node.held, SlotSet::all());
-    assert!(node.motion.states().holds(SlotId::new(0)));
-    assert_eq!(node.motion.poll_timeout(), None::<Nanos>);
+    assert!(node.machine.states().holds(SlotId::new(0)));
+    assert_eq!(node.machine.poll_timeout(), None::<Nanos>);
 }
 
-/// A node joins and is to get its slots, but the stream breaks with the last word in it.
-fn lose_the_last_word() -> World {
+/// A node joins, and the stream breaks while the final delta is in flight.
+fn lose_the_final_delta() -> World {
     let mut world = World::new();
     world.join(&name(1));
-    world.calm();
+    world.settle();
     for which in 0..512 {
         world.check(which);
     }
     world.set_phase(&name(1), Phase::Active);
-    // The order to hand over comes, and nothing after it.
+    // Deliver the `Take`, and nothing after it.
     while world.nodes[&name(0)].held == SlotSet::all() {
         assert!(world.deliver(0));
     }
     assert!(world.nodes[&name(1)].held.is_empty());
     world.disconnect(0);
     world.disconnect(0);
-    world.calm();
+    world.settle();
     world
 }
 
 #[test]
-fn what_is_not_acknowledged_is_given_again() {
-    lose_the_last_word().assert_rest();
+fn an_unacknowledged_transfer_is_repeated() {
+    lose_the_final_delta().assert_settled();
 }
 
-/// What one gave another comes back with more counts while the other's acknowledgement is on its way: that frees the
-/// counts which the other had been given, and not those.
+/// More counters of a slot arrive while the recipient's acknowledgement is in flight.
 #[test]
-fn an_acknowledgement_is_of_what_was_given_before() {
+fn an_acknowledgement_covers_only_the_counters_that_were_sent() {
     let mut world = active(3);
-    world.assert_rest();
+    world.assert_settled();
     let given = world.nodes[&name(1)].held.clone();
     let now = world.now;
-    let motion = &mut world.nodes.get_mut(&name(0)).unwrap().motion;
-    let lately: SlotSet = given.common(&motion.passed[&name(1)].slots);
-    assert!(!lately.is_empty());
-    motion.handle_final(now, &name(2), &lately);
-    motion.handle_acked(now, &name(1), &lately);
-    assert_eq!(motion.astray(), lately);
-    // Handed over again, it is free.
-    motion.handle_take(now, &name(1), &lately);
-    motion.handle_acked(now, &name(1), &lately);
-    assert!(motion.astray().is_empty());
+    let machine = &mut world.nodes.get_mut(&name(0)).unwrap().machine;
+    let recent: SlotSet = given.common(&machine.transfer_to(&name(1)).unwrap().slots);
+    assert!(!recent.is_empty());
+    machine.handle_final(now, &name(2), &recent);
+    machine.handle_acked(now, &name(1), &recent);
+    assert_eq!(machine.outgoing(), recent);
+    // A second transfer releases them.
+    machine.handle_take(now, &name(1), &recent);
+    machine.handle_acked(now, &name(1), &recent);
+    assert!(machine.outgoing().is_empty());
 }
 
 #[cfg(feature = "sabotage")]
 #[test]
 fn a_source_that_forgets_too_early_is_noticed() {
     crate::sabotage::set(Some(crate::sabotage::Sabotage::DeleteBeforeAck));
-    let lost = std::panic::catch_unwind(|| lose_the_last_word().assert_rest());
+    let lost = std::panic::catch_unwind(|| lose_the_final_delta().assert_settled());
     crate::sabotage::set(None);
     lost.unwrap_err();
 }
@@ -242,112 +243,113 @@ fn a_joining_node_that_decides_is_noticed() {
     let join = || {
         let mut world = World::new();
         world.join(&name(1));
-        world.calm();
-        world.doubles
+        world.settle();
+        world.held_twice
     };
     assert_eq!(join(), 0);
     crate::sabotage::set(Some(crate::sabotage::Sabotage::JoiningNodeOwns));
-    let doubles = join();
+    let held_twice = join();
     crate::sabotage::set(None);
-    assert!(doubles > 0);
+    assert!(held_twice > 0);
 }
 
-/// The whole life of a slot, step by step: copied, ordered, given, opened, acknowledged, forgotten.
+/// A slot is copied, requested, sent, opened and acknowledged.
 #[test]
-fn counts_go_before_whoever_decides_by_them() {
+fn counters_arrive_before_the_new_owner_decides() {
     let mut world = World::new();
     world.join(&name(1));
-    world.calm();
+    world.settle();
     let joiner = &world.nodes[&name(1)];
-    assert!(joiner.motion.is_warm());
+    assert!(joiner.machine.is_warm());
     assert!(joiner.held.is_empty(), "it owns nothing yet");
     world.set_phase(&name(1), Phase::Active);
-    world.calm();
-    world.assert_rest();
-    assert_eq!(world.doubles, 0);
+    world.settle();
+    world.assert_settled();
+    assert_eq!(world.held_twice, 0);
     world.set_phase(&name(0), Phase::Leaving);
-    assert!(!world.nodes[&name(0)].motion.is_drained());
-    world.calm();
-    assert!(world.nodes[&name(0)].motion.is_drained());
+    assert!(!world.nodes[&name(0)].machine.is_drained());
+    world.settle();
+    assert!(world.nodes[&name(0)].machine.is_drained());
     world.depart(&name(0));
-    world.calm();
-    world.assert_rest();
+    world.settle();
+    world.assert_settled();
     assert_eq!(world.nodes[&name(1)].held, SlotSet::all());
-    assert_eq!(world.doubles, 0);
+    assert_eq!(world.held_twice, 0);
 }
 
-/// All have put down what they held, as after a common standstill: who takes it up first has the others' counts before it
-/// decides by them.
+/// All nodes rejoin after a pause of the whole cluster.
 #[test]
-fn after_all_were_joining_the_first_one_waits_for_what_others_counted() {
+fn after_all_rejoin_the_first_active_node_awaits_the_counters_of_the_others() {
     let mut world = World::new();
     world.join(&name(1));
-    world.calm();
+    world.settle();
     world.set_phase(&name(1), Phase::Active);
-    world.calm();
+    world.settle();
     let others = world.nodes[&name(1)].held.clone();
     for number in 0..2 {
         world.set_phase(&name(number), Phase::Joining);
     }
-    world.calm();
+    world.settle();
     assert!(world.nodes.values().all(|node| node.held.is_empty()));
     world.set_phase(&name(0), Phase::Active);
     let first = &world.nodes[&name(0)];
     assert_eq!(first.held, SlotSet::all().without(&others));
-    world.calm();
+    world.settle();
     assert_eq!(world.nodes[&name(0)].held, SlotSet::all());
     world.set_phase(&name(1), Phase::Active);
-    world.calm();
-    world.assert_rest();
-    assert_eq!(world.doubles, 0);
+    world.settle();
+    world.assert_settled();
+    assert_eq!(world.held_twice, 0);
 }
 
-/// Of what the dead one owned, the others are asked who have its copies.
 #[test]
-fn after_all_were_joining_a_dead_one_s_counts_come_from_its_standbys() {
+fn after_all_rejoin_the_counters_of_a_crashed_node_come_from_its_standbys() {
     let mut world = active(3);
     for number in 0..3 {
         world.set_phase(&name(number), Phase::Joining);
     }
-    world.calm();
+    world.settle();
     world.crash(&name(2));
-    world.calm();
+    world.settle();
     world.set_phase(&name(0), Phase::Active);
     let left = world.placement(vec![name(0), name(1)]);
     let own = SlotSet::which(|slot| left.owner(slot) == left.index_of(&name(0)));
     assert_eq!(world.nodes[&name(0)].held, own);
-    world.calm();
+    world.settle();
     assert_eq!(world.nodes[&name(0)].held, SlotSet::all());
 }
 
-/// Who waits in vain decides on its copy, and stops when it turns out that the slots are another's.
 #[test]
-fn what_is_overdue_is_open_until_it_is_another_s() {
+fn an_overdue_slot_is_open_until_it_has_another_owner() {
     let mut world = World::new();
     world.join(&name(1));
-    world.calm();
+    world.settle();
     world.set_phase(&name(1), Phase::Active);
     let overdue = world.overdue(&name(1));
-    assert!(overdue.len() > 10_000, "half of all is to come");
+    assert!(overdue.len() > 10_000, "half of the slots are awaited");
     assert_eq!(world.nodes[&name(1)].open, overdue);
-    assert_eq!(world.overdue(&name(1)), SlotSet::new(), "said once");
+    assert_eq!(
+        world.overdue(&name(1)),
+        SlotSet::new(),
+        "a slot becomes overdue once"
+    );
     world.set_phase(&name(1), Phase::Leaving);
     assert_eq!(world.nodes[&name(1)].open, SlotSet::new());
-    world.calm();
-    world.assert_rest();
+    world.settle();
+    world.assert_settled();
 }
 
-/// With three nodes, who is neither owner nor standby forgets, and not before its time.
+/// A node drops the slots of which it is neither owner nor standby.
 #[test]
 fn slots_of_others_are_forgotten_after_a_while() {
     let mut world = active(4);
     let begun = world.now;
-    world.assert_rest();
+    world.assert_settled();
     let forgot = |world: &World| world.nodes[&name(0)].forgot;
     let before = forgot(&world);
     world.wait(12_000);
     assert!(world.now > begun);
     assert!(forgot(&world) > before.max(10_000));
-    world.calm();
-    world.assert_rest();
+    world.settle();
+    world.assert_settled();
 }

@@ -1,10 +1,7 @@
-//! Several nodes that hand slots to each other over streams that may break, with views that differ.
+//! A model cluster whose nodes hand off slots over streams that may break, with views that differ.
 //!
-//! A stream is two queues, in order each; a broken one loses what is in both. News of a member reach each node
-//! in order, news of two members in any order. What a node has counted is a set of numbers for each of some
-//! slots, so that merging is a union.
-
-mod rest;
+//! A stream is two ordered queues, and loses both when it breaks. Gossip about one member arrives in order, and
+//! gossip about different members in any order. A slot's counters are a set of check numbers, so merging is a union.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -15,7 +12,7 @@ use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use crate::{
-    motion::{Motion, MotionAction, MotionView},
+    handoff::{Motion, MotionAction, MotionView},
     placement::Placement,
 };
 
@@ -25,8 +22,8 @@ type Counts = BTreeMap<SlotId, BTreeSet<u64>>;
 /// Slots in which checks are counted.
 const COUNTED: u16 = 512;
 
-/// Every one of them is this far from the next.
-const APART: u16 = 128;
+/// The distance between two of those slots.
+const STRIDE: u16 = 128;
 
 #[derive(Debug)]
 enum Order {
@@ -50,16 +47,15 @@ struct Stream {
 
 #[derive(Debug)]
 pub(super) struct Node {
-    pub(super) motion: Motion,
+    pub(super) machine: Motion,
     boot: BootId,
     pub(super) phase: Phase,
-    /// What it knows of the others.
+    /// Its view of the other members.
     pub(super) seen: BTreeMap<NodeId, Member>,
-    /// Where its store would decide.
+    /// The slots that are open in its store.
     pub(super) open: SlotSet,
-    /// Where it says that it decides.
     pub(super) counts: Counts,
-    /// What it said that it decides in, once for each look.
+    /// The slots that it last published as held.
     pub(super) held: SlotSet,
     pub(super) forgot: usize,
 }
@@ -70,15 +66,15 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<NodeId, Node>,
     /// By follower and source.
     streams: BTreeMap<(NodeId, NodeId), Stream>,
-    /// By whom it is told and of whom.
+    /// Undelivered gossip, by recipient and subject.
     news: BTreeMap<(NodeId, NodeId), VecDeque<Option<Member>>>,
     placements: BTreeMap<Vec<NodeId>, Arc<Placement>>,
     boots: u64,
     checks: u64,
-    /// What was counted in each slot and must not be lost.
+    /// The checks that must not be lost.
     pub(super) counted: Counts,
     /// The largest number of slots that two nodes held at once.
-    pub(super) doubles: usize,
+    pub(super) held_twice: usize,
 }
 
 pub(super) fn name(number: usize) -> NodeId {
@@ -94,7 +90,7 @@ impl World {
         world
     }
 
-    /// A node starts, knowing what another one knows.
+    /// Starts a node with a copy of another node's view.
     pub(super) fn join(&mut self, node: &NodeId) {
         self.boots += 1;
         let member = (BootId(self.boots), Phase::Joining);
@@ -112,7 +108,7 @@ impl World {
         }
         let others: Vec<_> = self.nodes.keys().cloned().collect();
         let started = Node {
-            motion: Motion::new(),
+            machine: Motion::new(),
             boot: member.0,
             phase: member.1,
             seen,
@@ -122,14 +118,14 @@ impl World {
             forgot: 0,
         };
         self.nodes.insert(node.clone(), started);
-        self.tell(node, Some(member));
+        self.announce(node, Some(member));
         for other in others {
             self.streams
                 .insert((node.clone(), other.clone()), Stream::default());
             self.streams
                 .insert((other, node.clone()), Stream::default());
         }
-        self.look(node);
+        self.update_view(node);
     }
 
     pub(super) fn set_phase(&mut self, node: &NodeId, phase: Phase) {
@@ -138,11 +134,11 @@ impl World {
         };
         known.phase = phase;
         let member = (known.boot, phase);
-        self.tell(node, Some(member));
-        self.look(node);
+        self.announce(node, Some(member));
+        self.update_view(node);
     }
 
-    /// A node ends without a word; what only it had counted may be lost.
+    /// Crashes a node. The checks that it knew may be lost.
     pub(super) fn crash(&mut self, node: &NodeId) {
         let Some(gone) = self.nodes.remove(node) else {
             return;
@@ -155,7 +151,7 @@ impl World {
         self.end(node);
     }
 
-    /// A node ends that has handed over all.
+    /// Stops a node that has handed off all its slots.
     pub(super) fn depart(&mut self, node: &NodeId) {
         self.nodes.remove(node);
         self.end(node);
@@ -169,24 +165,24 @@ impl World {
             self.streams.remove(&stream);
         }
         self.news.retain(|(to, _), _| to != node);
-        self.tell(node, None);
+        self.announce(node, None);
     }
 
-    /// All others are told that a node is gone, which is not so; it hears of that and joins again.
-    pub(super) fn accuse(&mut self, node: &NodeId) {
-        self.tell(node, None);
+    /// Falsely declares a node down, which makes it join again.
+    pub(super) fn declare_down(&mut self, node: &NodeId) {
+        self.announce(node, None);
         self.set_phase(node, Phase::Joining);
     }
 
-    fn tell(&mut self, of: &NodeId, member: Option<Member>) {
+    fn announce(&mut self, of: &NodeId, member: Option<Member>) {
         for to in self.nodes.keys().filter(|to| *to != of) {
             let news = self.news.entry((to.clone(), of.clone())).or_default();
             news.push_back(member);
         }
     }
 
-    /// A node hears the next of some news.
-    pub(super) fn hear(&mut self, which: usize) -> bool {
+    /// Delivers one piece of gossip.
+    pub(super) fn gossip(&mut self, which: usize) -> bool {
         let waiting = self.news.iter().filter(|(_, news)| !news.is_empty());
         let waiting: Vec<_> = waiting.map(|(between, _)| between.clone()).collect();
         let Some((to, of)) = pick(&waiting, which) else {
@@ -199,7 +195,7 @@ impl World {
             Some(member) => node.seen.insert(of, member),
             None => node.seen.remove(&of),
         };
-        self.look(&to);
+        self.update_view(&to);
         true
     }
 
@@ -214,10 +210,10 @@ impl World {
         self.streams.get_mut(&key).unwrap().is_up = true;
         let (from, to) = (self.nodes[&follower].boot, self.nodes[&source].boot);
         let now = self.now;
-        self.motion(&source).handle_followed(now, &follower, from);
-        self.act(&source);
-        self.motion(&follower).handle_connected(now, &source, to);
-        self.act(&follower);
+        self.machine(&source).handle_followed(now, &follower, from);
+        self.execute(&source);
+        self.machine(&follower).handle_connected(now, &source, to);
+        self.execute(&follower);
         true
     }
 
@@ -235,12 +231,12 @@ impl World {
         let (follower, source) = stream;
         if was.is_some_and(|was| was.is_up) && self.nodes.contains_key(follower) {
             let now = self.now;
-            self.motion(follower).handle_disconnected(now, source);
-            self.act(follower);
+            self.machine(follower).handle_disconnected(now, source);
+            self.execute(follower);
         }
     }
 
-    /// The next message of some stream comes.
+    /// Delivers the next message of a stream.
     pub(super) fn deliver(&mut self, which: usize) -> bool {
         let mut waiting = Vec::new();
         for (between, stream) in &self.streams {
@@ -261,46 +257,45 @@ impl World {
             let delivery = stream.deliveries.pop_front().unwrap();
             let node = self.nodes.get_mut(&follower).unwrap();
             match delivery {
-                Delivery::Copied(slots) => node.motion.handle_copied(now, &source, &slots),
+                Delivery::Copied(slots) => node.machine.handle_copied(now, &source, &slots),
                 Delivery::Final(slots, counts) => {
                     for (slot, numbers) in counts {
                         node.counts.entry(slot).or_default().extend(numbers);
                     }
-                    node.motion.handle_final(now, &source, &slots);
+                    node.machine.handle_final(now, &source, &slots);
                 }
             }
-            self.act(&follower);
+            self.execute(&follower);
         } else {
             let order = stream.orders.pop_front().unwrap();
-            let motion = self.motion(&source);
+            let machine = self.machine(&source);
             match order {
-                Order::Take(slots) => motion.handle_take(now, &follower, &slots),
-                Order::Acked(slots) => motion.handle_acked(now, &follower, &slots),
-                Order::Offer(slots) => motion.handle_offer(now, &follower, &slots),
+                Order::Take(slots) => machine.handle_take(now, &follower, &slots),
+                Order::Acked(slots) => machine.handle_acked(now, &follower, &slots),
+                Order::Offer(slots) => machine.handle_offer(now, &follower, &slots),
             }
-            self.act(&source);
+            self.execute(&source);
         }
         true
     }
 
-    /// Time passes.
     pub(super) fn wait(&mut self, millis: u64) {
         self.now = self.now.saturating_add(Nanos::from_millis(millis));
         let nodes: Vec<_> = self.nodes.keys().cloned().collect();
         for node in nodes {
-            if self.nodes[&node].motion.poll_timeout() <= Some(self.now) {
+            if self.nodes[&node].machine.poll_timeout() <= Some(self.now) {
                 let now = self.now;
-                self.motion(&node).handle_timeout(now);
-                self.act(&node);
+                self.machine(&node).handle_timeout(now);
+                self.execute(&node);
             }
         }
     }
 
     /// A node that holds the slot counts a check.
     pub(super) fn check(&mut self, which: usize) {
-        let slot = SlotId::new(u16::try_from(which % usize::from(COUNTED)).unwrap() * APART);
+        let slot = SlotId::new(u16::try_from(which % usize::from(COUNTED)).unwrap() * STRIDE);
         let holders = self.nodes.values_mut();
-        let holder = holders.filter(|node| node.motion.states().holds(slot));
+        let holder = holders.filter(|node| node.machine.states().holds(slot));
         if let Some(node) = holder.last() {
             self.checks += 1;
             node.counts.entry(slot).or_default().insert(self.checks);
@@ -308,19 +303,19 @@ impl World {
         }
     }
 
-    /// Checks at a node have waited in vain for all slots that it awaits: which they were.
+    /// Makes all slots that a node awaits overdue, and returns them.
     pub(super) fn overdue(&mut self, name: &NodeId) -> SlotSet {
-        let overdue = self.motion(name).handle_overdue(&SlotSet::all());
-        self.act(name);
+        let overdue = self.machine(name).handle_overdue(&SlotSet::all());
+        self.execute(name);
         overdue
     }
 
-    fn motion(&mut self, node: &NodeId) -> &mut Motion {
-        &mut self.nodes.get_mut(node).unwrap().motion
+    fn machine(&mut self, node: &NodeId) -> &mut Motion {
+        &mut self.nodes.get_mut(node).unwrap().machine
     }
 
-    /// A node sees its view.
-    fn look(&mut self, node: &NodeId) {
+    /// Passes a node's view to its state machine.
+    fn update_view(&mut self, node: &NodeId) {
         let known = &self.nodes[node];
         let active = known.seen.iter().filter(|(_, m)| m.1 == Phase::Active);
         let mut active: Vec<_> = active.map(|(node, _)| node.clone()).collect();
@@ -342,8 +337,8 @@ impl World {
         view.own = view.placement.index_of(node);
         view.prospective = prospective.map(|members| self.placement(members));
         let now = self.now;
-        self.motion(node).handle_view(now, &view);
-        self.act(node);
+        self.machine(node).handle_view(now, &view);
+        self.execute(node);
     }
 
     pub(super) fn placement(&mut self, mut members: Vec<NodeId>) -> Arc<Placement> {
@@ -353,10 +348,10 @@ impl World {
         Arc::clone(made.or_insert_with(|| Arc::new(Placement::new(&placed))))
     }
 
-    /// Carries out what a node wants done.
-    fn act(&mut self, name: &NodeId) {
+    /// Executes a node's actions.
+    fn execute(&mut self, name: &NodeId) {
         let mut has_acted = false;
-        while let Some(action) = self.motion(name).poll_action() {
+        while let Some(action) = self.machine(name).poll_action() {
             has_acted |= !matches!(action, MotionAction::Take(..) | MotionAction::Offer(..));
             let node = self.nodes.get_mut(name).unwrap();
             match action {
@@ -382,16 +377,16 @@ impl World {
                     let counts = counts.filter(|(slot, _)| slots.contains(**slot));
                     let counts = counts.map(|(slot, numbers)| (*slot, numbers.clone()));
                     let counts = counts.collect();
-                    let last_word = Delivery::Final(slots, counts);
+                    let final_delta = Delivery::Final(slots, counts);
                     let stream = self.streams.get_mut(&(follower, name.clone()));
                     if let Some(stream) = stream.filter(|stream| stream.is_up) {
-                        stream.deliveries.push_back(last_word);
+                        stream.deliveries.push_back(final_delta);
                     }
                 }
             }
         }
         if has_acted {
-            self.watch(name);
+            self.observe(name);
         }
     }
 
@@ -402,19 +397,59 @@ impl World {
         }
     }
 
-    /// Looks where a node decides now: what it says is what its store does, and who else does.
-    fn watch(&mut self, name: &NodeId) {
+    /// Checks that a node's published states match its store, and records slots with two holders.
+    fn observe(&mut self, name: &NodeId) {
         let node = self.nodes.get_mut(name).unwrap();
-        let states = node.motion.states();
+        let states = node.machine.states();
         let slots = (0..=u16::MAX).map(SlotId::new);
         node.held = slots.filter(|slot| states.holds(*slot)).collect();
         let mut decides = states.overdue();
         decides.extend(&node.held);
-        assert_eq!(node.open, decides, "open or closed is not what is shown");
+        assert_eq!(
+            node.open, decides,
+            "the store and the published states differ"
+        );
         let held = node.held.clone();
         for (other, node) in &self.nodes {
             if other != name {
-                self.doubles = self.doubles.max(held.common(&node.held).len());
+                self.held_twice = self.held_twice.max(held.common(&node.held).len());
+            }
+        }
+    }
+
+    /// Connects all streams and delivers everything for six seconds.
+    pub(super) fn settle(&mut self) {
+        for _round in 0..60 {
+            while self.gossip(0) || self.connect(0) || self.deliver(0) {}
+            self.wait(100);
+        }
+        while self.gossip(0) || self.connect(0) || self.deliver(0) {}
+    }
+
+    /// Only its owner holds each slot, and has counted all its checks.
+    pub(super) fn assert_settled(&mut self) {
+        let active = self.nodes.iter().filter(|(_, n)| n.phase == Phase::Active);
+        let active: Vec<_> = active.map(|(name, _)| name.clone()).collect();
+        let placement = self.placement(active.clone());
+        for (name, node) in &self.nodes {
+            let own = placement.index_of(name);
+            let slots = (0..=u16::MAX).map(SlotId::new);
+            let own: SlotSet = slots
+                .filter(|slot| own.is_some() && placement.owner(*slot) == own)
+                .collect();
+            let missing = own.without(&node.held).len();
+            let extra = node.held.without(&own).len();
+            assert_eq!(
+                (missing, extra),
+                (0, 0),
+                "{name} of {active:?}: {:?}",
+                node.seen
+            );
+            assert_eq!(node.machine.moving(), (0, 0), "{name}");
+            for (slot, numbers) in self.counted.iter().filter(|(slot, _)| own.contains(**slot)) {
+                let known = node.counts.get(slot).cloned().unwrap_or_default();
+                let lost: Vec<_> = numbers.difference(&known).collect();
+                assert!(lost.is_empty(), "{name} lost {lost:?} of {slot:?}");
             }
         }
     }

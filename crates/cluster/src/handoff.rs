@@ -1,0 +1,54 @@
+//! Handoff: how a slot and its counters move from one node to another.
+//!
+//! The placement names each slot's *owner*. The node that currently decides its checks is the *holder*. When the
+//! two differ, the slot is handed off over the replication stream, on which the holder is the *source* and the
+//! owner is the *follower*:
+//!
+//! 1. The owner sends `Take` to the holder. A holder that sees the new placement first prompts it with `Offer`.
+//! 2. The holder closes the slot, sends the final delta (`Final`), and relays later checks to the owner.
+//! 3. The owner opens the slot and sends `Acked`. Only then may the old holder drop its counters.
+//!
+//! Every message is idempotent, and is repeated until it is answered. If the holder has gone, the owner asks the
+//! next member that may have the counters, and finally opens the slot on its own replica.
+//!
+//! Each slot is in one [`Hold`] state:
+//!
+//! | State | Event | Next state | Action |
+//! | --- | --- | --- | --- |
+//! | `No`, `Given` | the view makes this node the owner, and a member has the counters | `Awaiting` | `Take` |
+//! | `No`, `Given` | the view makes this node the owner, and no member has them | `Yes` | `Open` |
+//! | `Awaiting` | a check reaches its deadline | `Overdue` | `Open` |
+//! | `Awaiting`, `Overdue` | `Final` arrives | `Yes` | `Open`, `Acked` |
+//! | `Awaiting`, `Overdue` | the source has gone | the same, or `Yes` if no source is left | `Take`, or `Open` |
+//! | `Awaiting`, `Overdue` | the view names another owner | `No` | `Close` |
+//! | `Yes` | the view names another owner | `Yes` | `Offer` |
+//! | `Yes` | `Take` arrives | `Given` | `Give` |
+//! | `Yes` | this node is declared down and joins again | `No` | `Close` |
+//! | `No` | `Take` arrives from the owner, and no other member seems to hold the slot | `Given` | `Give` |
+//! | `Given` | the transfer is acknowledged, the view agrees, and a second has passed | `No` | |
+//! | `Given` | the recipient has gone | `Yes` if this node is the owner, else `No` | `Open`, or `Offer` |
+//!
+//! While no member is active, the leaving members keep deciding. Each offers its slots to all members, which
+//! forward checks to it. The first member to become active takes the slots from them.
+//!
+//! INV-ONE-HOLDER: the old holder stops before the new one starts. Two nodes hold a slot only while their views
+//! differ, or if one of them wrongly considers the other down.
+//!
+//! INV-ACK-BEFORE-FORGET: a node drops the counters of a slot that it held only after another node has
+//! acknowledged them.
+
+mod by_member;
+mod machine;
+mod replicas;
+mod slot_states;
+#[cfg(test)]
+mod tests;
+mod transfers;
+mod view;
+
+pub use self::{
+    machine::{Motion, MotionAction, RETRY},
+    replicas::FORGET_AFTER,
+    slot_states::{Hold, SlotStates},
+    view::MotionView,
+};

@@ -1,0 +1,154 @@
+//! The replicas that this node keeps: its subscriptions, and when it drops counters that it no longer needs.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use tollgate_limit::{Nanos, NodeId, SlotSet};
+use tollgate_wire::identity::BootId;
+
+use super::{by_member::SlotsByMember, slot_states::SlotStates};
+
+/// How long a node keeps the counters of a slot that it no longer holds or replicates.
+pub const FORGET_AFTER: Nanos = Nanos::from_millis(10_000);
+
+/// The most deadlines of a [`Retention`]. Further slots join the last deadline and postpone it.
+const MAX_DEADLINES: usize = 64;
+
+/// The slots that this node subscribes to, and those of which it has a complete replica.
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    /// The subscription that each source was sent on its current stream.
+    sent: SlotsByMember,
+    /// The sources whose subscription may be out of date.
+    stale: BTreeSet<NodeId>,
+    /// The complete replicas, and the process that each came from.
+    complete: BTreeMap<NodeId, (BootId, SlotSet)>,
+}
+
+impl Subscriptions {
+    /// Any subscription may be out of date, because the view has changed.
+    pub(super) fn invalidate<'a>(&mut self, connected: impl Iterator<Item = &'a NodeId>) {
+        self.stale.extend(connected.cloned());
+        self.stale.extend(self.complete.keys().cloned());
+    }
+
+    pub(super) fn handle_connected(&mut self, states: &SlotStates, source: &NodeId, boot: BootId) {
+        self.discard_if(states, source, |from| from != boot);
+        self.sent.remove(source);
+        self.stale.insert(source.clone());
+    }
+
+    pub(super) fn handle_disconnected(&mut self, source: &NodeId) {
+        self.sent.remove(source);
+    }
+
+    pub(super) fn handle_copied(
+        &mut self,
+        states: &SlotStates,
+        source: &NodeId,
+        boot: BootId,
+        slots: &SlotSet,
+    ) {
+        let slots = slots.common(&self.sent.of(source));
+        states.set_replica(&slots, source, boot);
+        let entry = self.complete.entry(source.clone());
+        let (_, complete) = entry.or_insert_with(|| (boot, SlotSet::new()));
+        complete.extend(&slots);
+    }
+
+    /// Stops treating the replicas from `source` as complete if they came from a process that `has_ended`.
+    pub(super) fn discard_if(
+        &mut self,
+        states: &SlotStates,
+        source: &NodeId,
+        has_ended: impl Fn(BootId) -> bool,
+    ) {
+        if self.complete.get(source).is_some_and(|it| has_ended(it.0))
+            && let Some((_, slots)) = self.complete.remove(source)
+        {
+            states.clear_replica(&slots);
+        }
+    }
+
+    /// The slots of which this node has a complete replica from that process.
+    pub(super) fn complete(&self, source: &NodeId, boot: BootId) -> Option<&SlotSet> {
+        let (from, slots) = self.complete.get(source)?;
+        (*from == boot).then_some(slots)
+    }
+
+    /// Subscribes to the `assigned` and the `awaited` slots. Returns the subscriptions to send.
+    pub(super) fn update(
+        &mut self,
+        states: &SlotStates,
+        assigned: &SlotsByMember,
+        awaited: &SlotsByMember,
+        connected: &BTreeMap<NodeId, BootId>,
+    ) -> Vec<(NodeId, SlotSet)> {
+        // Any event can end the wait for a source, so the awaited sources are visited again next time.
+        let sources = awaited.iter().map(|(source, _)| source.clone());
+        let stale = std::mem::replace(&mut self.stale, sources.collect());
+        let mut changed = Vec::new();
+        for source in stale.union(&self.stale) {
+            let mut desired = assigned.of(source);
+            desired.extend(&awaited.of(source));
+            let is_connected = connected.contains_key(source);
+            if is_connected && desired == self.sent.of(source) {
+                continue;
+            }
+            if let Some((_, complete)) = self.complete.get_mut(source) {
+                let obsolete = complete.without(&desired);
+                complete.subtract(&obsolete);
+                states.clear_replica(&obsolete);
+            }
+            if is_connected {
+                self.sent.remove(source);
+                self.sent.add(source, &desired);
+                changed.push((source.clone(), desired));
+            }
+        }
+        changed
+    }
+}
+
+/// Expires a slot [`FORGET_AFTER`] after it was last needed. A slot that is needed never expires.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    needed: SlotSet,
+    /// Disjoint sets, in the order of their deadlines.
+    expiring: VecDeque<(Nanos, SlotSet)>,
+}
+
+impl Retention {
+    pub(super) fn set_needed(&mut self, now: Nanos, needed: SlotSet) {
+        if needed == self.needed {
+            return;
+        }
+        let (idle, added) = (self.needed.without(&needed), needed.without(&self.needed));
+        self.needed = needed;
+        for (_, slots) in &mut self.expiring {
+            slots.subtract(&added);
+        }
+        self.expiring.retain(|(_, slots)| !slots.is_empty());
+        if idle.is_empty() {
+            return;
+        }
+        let deadline = now.saturating_add(FORGET_AFTER);
+        if self.expiring.len() < MAX_DEADLINES {
+            self.expiring.push_back((deadline, idle));
+        } else if let Some((last, slots)) = self.expiring.back_mut() {
+            *last = deadline;
+            slots.extend(&idle);
+        }
+    }
+
+    pub(super) fn take_expired(&mut self, now: Nanos) -> SlotSet {
+        let mut expired = SlotSet::new();
+        while let Some((_, slots)) = self.expiring.pop_front_if(|(at, _)| *at <= now) {
+            expired.extend(&slots);
+        }
+        expired
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        self.expiring.front().map(|(at, _)| *at)
+    }
+}

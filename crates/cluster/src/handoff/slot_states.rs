@@ -1,0 +1,294 @@
+//! The handoff state of every slot, which each check reads with one atomic load.
+//!
+//! A slot's word packs its [`Hold`] state, the member that it was given to, and the member from which this node has
+//! a complete replica. Members are stored as indices into a [`PeerTable`].
+
+use std::sync::{
+    PoisonError, RwLock,
+    atomic::{AtomicU32, Ordering},
+};
+
+use tollgate_limit::{NodeId, SLOT_COUNT, SlotId, SlotSet};
+use tollgate_wire::identity::BootId;
+
+use crate::placement::MAX_MEMBERS;
+
+/// The handoff state of a slot on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Hold {
+    /// This node holds the slot and decides its checks.
+    Yes,
+    /// Checks go to the owner that the placement names.
+    No,
+    /// This node owns the slot and awaits its counters. A check waits as long as its deadline allows.
+    Awaiting,
+    /// The counters are late. This node decides on its replica, and marks the responses degraded.
+    Overdue,
+    /// Checks are relayed to this member, which holds the slot.
+    Given(NodeId),
+}
+
+/// The state of every slot. All threads read it, and only [`Motion`](crate::Motion) writes it.
+///
+/// A slot becomes held only after the store has opened it.
+pub struct SlotStates {
+    words: Box<[AtomicU32]>,
+    peers: PeerTable,
+}
+
+/// A [`Hold`] to publish. `Given` also names the process, so that the state can be cleared when it ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum NewState {
+    Yes,
+    No,
+    Awaiting,
+    Overdue,
+    Given(NodeId, BootId),
+}
+
+impl SlotStates {
+    /// Whether this node holds a slot. Costs one atomic load.
+    #[must_use]
+    pub fn holds(&self, slot: SlotId) -> bool {
+        self.word(slot) & STATE == YES
+    }
+
+    /// The state of a slot.
+    #[must_use]
+    pub fn hold(&self, slot: SlotId) -> Hold {
+        let word = self.word(slot);
+        match word & STATE {
+            YES => Hold::Yes,
+            AWAITING => Hold::Awaiting,
+            OVERDUE => Hold::Overdue,
+            GIVEN => {
+                let to = self
+                    .peers
+                    .node(PeerIndex::from_bits(word >> RECIPIENT_SHIFT));
+                to.map_or(Hold::No, Hold::Given)
+            }
+            _no => Hold::No,
+        }
+    }
+
+    /// Whether this node has a complete replica of a slot from that process of its owner.
+    #[must_use]
+    pub fn has_copy(&self, slot: SlotId, owner: BootId) -> bool {
+        let source = PeerIndex::from_bits(self.word(slot) >> SOURCE_SHIFT);
+        self.peers.boot(source) == Some(owner)
+    }
+
+    /// Sets the state of slots. An overdue slot does not return to `Awaiting`.
+    pub(super) fn set(&self, slots: &SlotSet, state: &NewState) {
+        let (bits, to) = match state {
+            NewState::Yes => (YES, PeerIndex::NONE),
+            NewState::No => (NO, PeerIndex::NONE),
+            NewState::Awaiting => (AWAITING, PeerIndex::NONE),
+            NewState::Overdue => (OVERDUE, PeerIndex::NONE),
+            NewState::Given(node, boot) => match self.peers.insert(node, *boot) {
+                // The peer table is full, so checks get `NotOwner` instead of being relayed.
+                PeerIndex::NONE => (NO, PeerIndex::NONE),
+                to => (GIVEN, to),
+            },
+        };
+        self.update(slots, |word| {
+            let stays = bits == AWAITING && word & STATE == OVERDUE;
+            if stays {
+                return word;
+            }
+            word & !(STATE | PEER << RECIPIENT_SHIFT) | bits | to.bits() << RECIPIENT_SHIFT
+        });
+    }
+
+    /// Records that the replicas of `slots` from that process are complete.
+    pub(super) fn set_replica(&self, slots: &SlotSet, node: &NodeId, boot: BootId) {
+        let source = self.peers.insert(node, boot);
+        self.update(slots, |word| {
+            word & !(PEER << SOURCE_SHIFT) | source.bits() << SOURCE_SHIFT
+        });
+    }
+
+    pub(super) fn clear_replica(&self, slots: &SlotSet) {
+        self.update(slots, |word| word & !(PEER << SOURCE_SHIFT));
+    }
+
+    /// Clears every reference to a process, and frees its index.
+    pub(super) fn remove_peer(&self, node: &NodeId, boot: BootId) {
+        let Some(peer) = self.peers.find(node, boot) else {
+            return;
+        };
+        for word in &self.words {
+            let clear = |mut word: u32| {
+                if word & STATE == GIVEN && PeerIndex::from_bits(word >> RECIPIENT_SHIFT) == peer {
+                    word &= !(STATE | PEER << RECIPIENT_SHIFT);
+                }
+                if PeerIndex::from_bits(word >> SOURCE_SHIFT) == peer {
+                    word &= !(PEER << SOURCE_SHIFT);
+                }
+                word
+            };
+            change(word, clear);
+        }
+        self.peers.remove(peer);
+    }
+
+    #[cfg(test)]
+    pub(super) fn overdue(&self) -> SlotSet {
+        let slots = (0..=u16::MAX).map(SlotId::new);
+        slots
+            .filter(|slot| self.hold(*slot) == Hold::Overdue)
+            .collect()
+    }
+
+    fn word(&self, slot: SlotId) -> u32 {
+        let word = self.words.get(slot.index());
+        word.map_or(NO, |word| word.load(Ordering::Acquire))
+    }
+
+    fn update(&self, slots: &SlotSet, with: impl Fn(u32) -> u32) {
+        for slot in slots.iter() {
+            if let Some(word) = self.words.get(slot.index()) {
+                change(word, &with);
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for SlotStates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let held = self
+            .words
+            .iter()
+            .filter(|word| word.load(Ordering::Relaxed) & STATE == YES);
+        write!(f, "SlotStates({} held)", held.count())
+    }
+}
+
+impl Default for SlotStates {
+    fn default() -> Self {
+        Self {
+            words: (0..SLOT_COUNT).map(|_| AtomicU32::new(NO)).collect(),
+            peers: PeerTable::default(),
+        }
+    }
+}
+
+/// Skips the store if nothing changes, which keeps the cache line shared with readers.
+fn change(word: &AtomicU32, with: impl Fn(u32) -> u32) {
+    let old = word.load(Ordering::Acquire);
+    let new = with(old);
+    if new != old {
+        word.store(new, Ordering::Release);
+    }
+}
+
+/// The bits of the [`Hold`] state.
+const STATE: u32 = 0b111;
+const NO: u32 = 0;
+const YES: u32 = 1;
+const AWAITING: u32 = 2;
+const OVERDUE: u32 = 3;
+const GIVEN: u32 = 4;
+
+/// The mask of a peer index, and the positions of the recipient and of the replica's source.
+const PEER: u32 = PeerIndex::MASK;
+const RECIPIENT_SHIFT: u32 = 3;
+const SOURCE_SHIFT: u32 = 16;
+
+/// Room for all current members, and for former ones that have yet to be removed.
+const MAX_PEERS: usize = 4 * MAX_MEMBERS;
+
+/// An index into the [`PeerTable`], starting at 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PeerIndex(u32);
+
+impl PeerIndex {
+    const NONE: Self = Self(0);
+    const MASK: u32 = 0x1fff;
+
+    const fn from_bits(bits: u32) -> Self {
+        Self(bits & Self::MASK)
+    }
+
+    const fn bits(self) -> u32 {
+        self.0
+    }
+
+    fn at(position: usize) -> Self {
+        let number = u32::try_from(position)
+            .ok()
+            .and_then(|at| at.checked_add(1));
+        match number {
+            Some(number) if number <= Self::MASK => Self(number),
+            Some(_) | None => Self::NONE,
+        }
+    }
+
+    fn position(self) -> Option<usize> {
+        usize::try_from(self.0.checked_sub(1)?).ok()
+    }
+}
+
+/// One process of a member.
+type Peer = (NodeId, BootId);
+
+/// The processes that slot words refer to.
+///
+/// An index is reused after its process is removed. A check that races with the reuse may be relayed to the wrong
+/// member, which responds `NotOwner`.
+#[derive(Debug, Default)]
+struct PeerTable {
+    entries: RwLock<Vec<Option<Peer>>>,
+}
+
+impl PeerTable {
+    /// Returns the index of a process and adds it if necessary, or `NONE` if the table is full.
+    fn insert(&self, node: &NodeId, boot: BootId) -> PeerIndex {
+        if let Some(known) = self.find(node, boot) {
+            return known;
+        }
+        let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
+        let free = entries.iter().position(Option::is_none);
+        let free = free.unwrap_or(entries.len());
+        if free >= MAX_PEERS {
+            return PeerIndex::NONE;
+        }
+        let peer = Some((node.clone(), boot));
+        match entries.get_mut(free) {
+            Some(entry) => *entry = peer,
+            None => entries.push(peer),
+        }
+        PeerIndex::at(free)
+    }
+
+    fn find(&self, node: &NodeId, boot: BootId) -> Option<PeerIndex> {
+        let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
+        let matches =
+            |peer: &Option<Peer>| peer.as_ref().is_some_and(|p| p.0 == *node && p.1 == boot);
+        entries.iter().position(matches).map(PeerIndex::at)
+    }
+
+    fn remove(&self, peer: PeerIndex) {
+        let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(entry) = peer
+            .position()
+            .and_then(|position| entries.get_mut(position))
+        {
+            *entry = None;
+        }
+    }
+
+    fn node(&self, peer: PeerIndex) -> Option<NodeId> {
+        let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
+        let (node, _) = entries.get(peer.position()?)?.as_ref()?;
+        Some(node.clone())
+    }
+
+    fn boot(&self, peer: PeerIndex) -> Option<BootId> {
+        let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
+        let (_, boot) = entries.get(peer.position()?)?.as_ref()?;
+        Some(*boot)
+    }
+}
+
+const _: () = assert!(MAX_PEERS < 0x1fff, "every index must fit its field");
