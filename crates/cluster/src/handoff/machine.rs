@@ -482,11 +482,7 @@ impl Motion {
         }
         let awaited = sources.all();
         self.open(&gained.without(&awaited));
-        // Relaying a check of a slot that is on its way back would cross the final delta.
-        for transfer in self.transfers.by_recipient.values_mut() {
-            transfer.relayed.subtract(&awaited);
-        }
-        self.output.publish(&awaited, NewState::Awaiting);
+        self.hold_checks(&awaited);
         self.await_from(&sources);
     }
 
@@ -562,6 +558,14 @@ impl Motion {
         }
     }
 
+    /// Makes checks wait for `slots`. Relaying a check of a slot that is on its way back would cross the final delta.
+    fn hold_checks(&mut self, slots: &SlotSet) {
+        for transfer in self.transfers.by_recipient.values_mut() {
+            transfer.relayed.subtract(slots);
+        }
+        self.output.publish(slots, NewState::Awaiting);
+    }
+
     fn await_from(&mut self, sources: &SlotsByMember) {
         for (source, slots) in sources.iter() {
             self.awaited.add(source, slots);
@@ -587,6 +591,7 @@ impl Motion {
             accepted.extend(&missing);
             missing.subtract(&self.awaited.all());
             self.awaited.add(member, &missing);
+            self.hold_checks(&missing);
         }
         self.early_offers.add(member, &slots.without(&accepted));
         // An offer often crosses the request. A second request would delay the first response.
@@ -657,10 +662,13 @@ impl Motion {
 
     /// Sends the final delta of `slots`, whether or not this node holds them.
     fn give(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
-        if slots.is_empty() {
+        let boot = self.boot_of_follower(follower);
+        // A follower that has begun to leave would not open the slots, so no node would hold them.
+        let is_leaving =
+            |view: &Assignment| view.is_leaving(follower) && view.boot(follower) == Some(boot);
+        if slots.is_empty() || self.view.as_ref().is_some_and(is_leaving) {
             return;
         }
-        let boot = self.boot_of_follower(follower);
         self.output
             .push(MotionAction::Give(follower.clone(), slots.clone()));
         self.output

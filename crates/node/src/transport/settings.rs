@@ -143,7 +143,13 @@ fn connection_id_key(credentials: &Credentials) -> u64 {
         .map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Cubic congestion control whose window never falls below the initial ten packets.
+/// A handoff sends several slot sets of 10 KB in each direction, often on a new connection. If they
+/// filled both congestion windows, checks would wait behind them until a retransmission timer fires.
+const INITIAL_WINDOW: u64 = 64 << 10;
+/// Ten packets.
+const MIN_WINDOW: u64 = 12_000;
+
+/// Cubic congestion control whose window never falls below [`MIN_WINDOW`].
 ///
 /// Loss shrinks Cubic's window to two packets, and light traffic never grows it again. One full packet then
 /// blocks the next until a delayed acknowledgement arrives, which takes longer than a check may wait.
@@ -151,7 +157,9 @@ struct FlooredCubic;
 
 impl ControllerFactory for FlooredCubic {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Floored(Arc::new(CubicConfig::default()).build(now, mtu)))
+        let mut config = CubicConfig::default();
+        config.initial_window(INITIAL_WINDOW);
+        Box::new(Floored(Arc::new(config).build(now, mtu)))
     }
 }
 
@@ -159,7 +167,7 @@ struct Floored(Box<dyn Controller>);
 
 impl Controller for Floored {
     fn window(&self) -> u64 {
-        self.0.window().max(self.0.initial_window())
+        self.0.window().max(MIN_WINDOW)
     }
 
     fn on_ack(

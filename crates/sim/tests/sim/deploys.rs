@@ -83,8 +83,8 @@ fn id(seat: u8) -> NodeId {
 
 #[test]
 fn the_scheduler_profile_holds() {
-    // In seed 5 a check waits on a new link. In 47 a slot returns to a node that has just handed it off.
-    for seed in [0, 5, 47] {
+    // In seed 5 a check waits on a new link. In the others, slots return to a node that has just handed them off.
+    for seed in [5, 47, 171, 272] {
         let report = shipped::run_profile(seed, Profile::Scheduler);
         assert!(
             report.checks > 100 && report.is_good(),
