@@ -1,8 +1,9 @@
-//! Calendar windows: hours, days, weeks, months and years of a time zone, as spans of Unix time.
+//! Calendar windows: the hours, days, weeks, months and years of a time zone, as spans of Unix time.
 //!
-//! Pure: the zone data is bundled, so that all nodes of a build agree whatever machine they run on.
-//! Knows nothing of counters. Invariant (`INV-CALENDAR-PARTITION`): the windows of one unit and zone
-//! follow each other without a gap and without overlap, whatever clocks are put forward or back.
+//! The zone data is bundled, so all nodes of one build agree on any machine.
+//!
+//! Invariant (`INV-CALENDAR-PARTITION`): the windows of one unit and zone have no gaps and no overlaps, even
+//! across clock changes.
 
 use std::{cell::RefCell, sync::LazyLock};
 
@@ -14,7 +15,7 @@ use jiff::{
 
 use crate::units::{Nanos, Window};
 
-/// A part of the calendar.
+/// A calendar period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CalendarUnit {
     /// From one full hour of the local clock to the next.
@@ -23,17 +24,17 @@ pub enum CalendarUnit {
     Day,
     /// From Monday to Monday, as ISO 8601 counts weeks.
     Week,
-    /// From the first to the first.
+    /// From the first day of a month to the first of the next.
     Month,
     /// From 1 January to 1 January.
     Year,
 }
 
 impl CalendarUnit {
-    /// All of them.
+    /// All units, shortest first.
     pub const ALL: [Self; 5] = [Self::Hour, Self::Day, Self::Week, Self::Month, Self::Year];
 
-    /// Its name in files.
+    /// Its name in policy files.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -51,7 +52,7 @@ impl CalendarUnit {
         Self::ALL.into_iter().find(|unit| unit.name() == name)
     }
 
-    /// The length that is told of it: an hour, 24 hours, 7 days, 31 days, 366 days.
+    /// The length reported for it: an hour, 24 hours, 7 days, 31 days or 366 days.
     #[must_use]
     pub const fn nominal(self) -> Window {
         const HOUR: u64 = 3_600_000;
@@ -74,7 +75,7 @@ impl CalendarUnit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Zone(u16);
 
-/// The names of all zones, sorted: a [`Zone`] is a place in it.
+/// The sorted names of all zones. A [`Zone`] is an index into this list.
 static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let database = TimeZoneDatabase::bundled();
     let mut names: Vec<_> = database.available().map(|name| name.to_string()).collect();
@@ -87,8 +88,8 @@ static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
 const UTC: &str = "UTC";
 
 thread_local! {
-    /// The zone that was asked for last on this thread: as a rule all limits are in one zone.
-    static LAST: RefCell<Option<(Zone, TimeZone)>> = const { RefCell::new(None) };
+    /// The zone that this thread used last. Usually all limits share one zone.
+    static CACHED_ZONE: RefCell<Option<(Zone, TimeZone)>> = const { RefCell::new(None) };
 }
 
 impl Zone {
@@ -98,13 +99,13 @@ impl Zone {
         Self::named(UTC).unwrap_or(Self(0))
     }
 
-    /// The zone of this name, whatever the case of its letters; `None` if the bundled data has none.
+    /// Looks up a zone, ignoring case; `None` if the bundled data does not have it.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        let place = NAMES
+        let index = NAMES
             .iter()
             .position(|known| known.eq_ignore_ascii_case(name))?;
-        u16::try_from(place).ok().map(Self)
+        u16::try_from(index).ok().map(Self)
     }
 
     /// Its name.
@@ -113,19 +114,19 @@ impl Zone {
         NAMES.get(usize::from(self.0)).map_or(UTC, String::as_str)
     }
 
-    /// A number for it that is stable while the process runs, and no longer.
+    /// The zone's index, which is stable only within this process.
     pub(crate) const fn number(self) -> u16 {
         self.0
     }
 
-    /// The zone of a number.
+    /// The inverse of [`number`](Self::number).
     pub(crate) fn from_number(number: u64) -> Option<Self> {
         let number = u16::try_from(number).ok()?;
         (usize::from(number) < NAMES.len()).then_some(Self(number))
     }
 
-    fn with<T>(self, read: impl FnOnce(&TimeZone) -> T) -> T {
-        LAST.with_borrow_mut(|last| {
+    fn with_time_zone<T>(self, read: impl FnOnce(&TimeZone) -> T) -> T {
+        CACHED_ZONE.with_borrow_mut(|last| {
             if !matches!(last, Some((zone, _)) if *zone == self) {
                 let zone = TimeZoneDatabase::bundled().get(self.name());
                 *last = Some((self, zone.unwrap_or(TimeZone::UTC)));
@@ -138,20 +139,19 @@ impl Zone {
     }
 }
 
-/// The window of the calendar that an instant lies in: its first instant, and the first of the next,
-/// both in nanoseconds since the epoch.
+/// The start and exclusive end of the calendar window that contains `unix`.
 pub(crate) fn window_at(unit: CalendarUnit, zone: Zone, unix: Nanos) -> (Nanos, Nanos) {
-    let found = zone.with(|zone| match unit {
+    let found = zone.with_time_zone(|zone| match unit {
         CalendarUnit::Hour => hour_at(zone, unix),
         CalendarUnit::Day | CalendarUnit::Week | CalendarUnit::Month | CalendarUnit::Year => {
             dates_at(unit, zone, unix)
         }
     });
-    // Only outside the years that the calendar knows.
+    // The lookup fails only outside the supported range of years.
     found.unwrap_or_else(|| epoch_window_at(unit.nominal(), unix))
 }
 
-/// The window since the epoch that an instant lies in.
+/// The start and exclusive end of the epoch-aligned window that contains `unix`.
 pub(crate) fn epoch_window_at(window: Window, unix: Nanos) -> (Nanos, Nanos) {
     let span = window.span();
     let within = unix
@@ -162,7 +162,7 @@ pub(crate) fn epoch_window_at(window: Window, unix: Nanos) -> (Nanos, Nanos) {
     (start, start.saturating_add(span))
 }
 
-/// Hours end early where the local clock is changed within one, so that each is of one local hour.
+/// A clock change splits an hour, so that each window lies within one local hour.
 fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
     let at = timestamp(unix)?;
     let local = zone.to_datetime(at).time();
@@ -170,10 +170,10 @@ fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
     let seconds = u64::try_from(local.second()).ok()?;
     let nanos = u64::try_from(local.subsec_nanosecond()).ok()?;
     let seconds = minutes.saturating_mul(60).saturating_add(seconds);
-    let passed = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
-    let mut start = unix.saturating_sub(Nanos::new(passed));
+    let elapsed = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
+    let mut start = unix.saturating_sub(Nanos::new(elapsed));
     let mut end = start.saturating_add(CalendarUnit::Hour.nominal().span());
-    // `preceding` is exclusive: one after now also finds a change that is now.
+    // `preceding` is exclusive, so add a nanosecond to find a change at exactly this instant.
     let after = timestamp(unix.saturating_add(Nanos::new(1)))?;
     if let Some(change) = zone.preceding(after).next() {
         start = start.max(unix_nanos(change.timestamp()).unwrap_or(start));
@@ -187,7 +187,7 @@ fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
 fn dates_at(unit: CalendarUnit, zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
     let today = zone.to_datetime(timestamp(unix)?).date();
     let first = first_of(unit, today)?;
-    // The last window that nanoseconds can tell has no end.
+    // The last representable window never ends.
     let next = next_of(unit, first).and_then(|next| start_of(zone, next));
     Some((start_of(zone, first)?, next.unwrap_or(Nanos::MAX)))
 }
@@ -222,7 +222,7 @@ fn next_of(unit: CalendarUnit, first: Date) -> Option<Date> {
     }
 }
 
-/// The first instant of a date: where midnight comes twice the first, where it is skipped what follows.
+/// The first instant of a date: the first midnight if there are two, or the end of the gap if there is none.
 fn start_of(zone: &TimeZone, date: Date) -> Option<Nanos> {
     let midnight = DateTime::from_parts(date, Time::midnight());
     let start = zone.to_ambiguous_timestamp(midnight).compatible().ok()?;

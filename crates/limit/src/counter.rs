@@ -1,17 +1,19 @@
-//! One counter under a rule: read it, decide, charge, give back, whatever the algorithm.
+//! Operations on one counter: read, decide, charge and refund.
 //!
-//! The only place that goes from a rule to the words of its algorithm. Pure functions on borrowed words.
-//! What goes back is in `counter::back`. Knows nothing of keys, tables, locks or clocks. Invariant: a refusal
-//! and a peek write nothing (P4).
+//! This module dispatches from a [`Rule`] to its algorithm, and [`merge`] does the same for replication. The
+//! store passes in the counter's words and the time.
+//!
+//! Invariants: a refusal or a peek writes nothing (P4). A refund never exceeds the charges that still count,
+//! so it cannot cause admissions beyond the algorithm's guarantee.
 
 pub(crate) mod merge;
 
 use crate::{
     algorithm::{
         admission::{self, Admission},
-        bucket::{self, Numbers},
+        bucket::{self, BucketParams},
         fixed_window,
-        log::{self, Which},
+        log::{self, Locator},
         sliding_window,
     },
     rule::{Algorithm, LeakyBucket, Rule, TokenBucket},
@@ -19,11 +21,11 @@ use crate::{
     verdict::{Mode, Outcome, Verdict},
 };
 
-/// An instant of the monotonic clock, and what turns it into Unix time.
+/// The monotonic time, and the offset that converts it to Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Moment {
     pub(crate) now: Nanos,
-    /// Unix time of the clock's origin.
+    /// The Unix time of the monotonic clock's origin.
     pub(crate) unix_origin: Nanos,
 }
 
@@ -33,18 +35,18 @@ impl Moment {
     }
 }
 
-/// A counter to read: its words, and what its cell remembers beside them.
+/// Read access to a counter's state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CounterRef<'a> {
-    /// What it noted of the rule that it saw last, [`Rule::recorded_capacity`].
+    /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
     pub(crate) seen: u64,
-    /// The last charge.
+    /// The time of the last charge.
     pub(crate) latest: Nanos,
     pub(crate) words: &'a [u64],
 }
 
 impl CounterRef<'_> {
-    /// A counter in which nothing was ever counted.
+    /// A counter that has never been charged.
     pub(crate) const fn empty(rule: &Rule, now: Nanos) -> Self {
         Self {
             seen: rule.recorded_capacity(),
@@ -54,12 +56,12 @@ impl CounterRef<'_> {
     }
 }
 
-/// A counter to write.
+/// Write access to a counter's state.
 #[derive(Debug)]
 pub(crate) struct CounterMut<'a> {
-    /// What it noted of the rule that it saw last, [`Rule::recorded_capacity`].
+    /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
     pub(crate) seen: u64,
-    /// The last charge.
+    /// The time of the last charge.
     pub(crate) latest: &'a mut Nanos,
     pub(crate) words: &'a mut [u64],
 }
@@ -74,7 +76,7 @@ impl CounterMut<'_> {
     }
 }
 
-/// Words of a new counter.
+/// The number of words in a new counter.
 pub(crate) fn word_count(algorithm: &Algorithm) -> usize {
     match algorithm {
         Algorithm::SlidingWindow(rule) => usize::from(rule.slices).saturating_add(1),
@@ -84,50 +86,49 @@ pub(crate) fn word_count(algorithm: &Algorithm) -> usize {
     }
 }
 
-/// A counter as it stands at an instant.
+/// The usage of a counter of any algorithm at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CounterUsage<'a> {
     Window(sliding_window::WindowUsage<'a>),
-    Entries(log::LogUsage<'a>),
+    Log(log::LogUsage<'a>),
     Fixed(fixed_window::FixedUsage),
     Bucket(bucket::BucketUsage),
 }
 
 impl<'a> CounterUsage<'a> {
-    /// Reads a counter.
-    pub(crate) fn at(rule: &'a Rule, held: CounterRef<'a>, at: Moment) -> Self {
+    pub(crate) fn at(rule: &'a Rule, counter: CounterRef<'a>, at: Moment) -> Self {
         let CounterRef {
             seen,
             latest,
             words,
-        } = held;
+        } = counter;
         match &rule.algorithm {
             Algorithm::SlidingWindow(rule) => {
                 Self::Window(sliding_window::WindowUsage::at(rule, words, latest, at.now))
             }
             Algorithm::SlidingLog(rule) => {
-                Self::Entries(log::LogUsage::at(words, rule.window, latest, at.now))
+                Self::Log(log::LogUsage::at(words, rule.window, latest, at.now))
             }
             Algorithm::Concurrency(rule) => {
-                Self::Entries(log::LogUsage::at(words, rule.ttl, latest, at.now))
+                Self::Log(log::LogUsage::at(words, rule.ttl, latest, at.now))
             }
             Algorithm::FixedWindow(rule) => {
                 let (latest, now) = (at.unix(latest), at.unix(at.now));
                 Self::Fixed(fixed_window::FixedUsage::at(rule, words, latest, now))
             }
             Algorithm::TokenBucket(bucket) => {
-                let numbers = numbers_of_token_bucket(bucket, rule.ceiling);
+                let params = token_bucket_params(bucket, rule.ceiling);
                 Self::Bucket(bucket::BucketUsage::at(
-                    numbers,
+                    params,
                     words,
                     (seen, latest),
                     at.now,
                 ))
             }
             Algorithm::LeakyBucket(bucket) => {
-                let numbers = numbers_of_leaky_bucket(bucket, rule.ceiling);
+                let params = leaky_bucket_params(bucket, rule.ceiling);
                 Self::Bucket(bucket::BucketUsage::at(
-                    numbers,
+                    params,
                     words,
                     (seen, latest),
                     at.now,
@@ -136,14 +137,14 @@ impl<'a> CounterUsage<'a> {
         }
     }
 
-    /// Whether the next charge needs longer words, and how many if so.
+    /// The number of words that the counter must grow to before the next charge, if any. Only logs grow.
     pub(crate) fn words_to_grow(&self) -> Option<usize> {
         match self {
-            Self::Entries(reading) if reading.is_full() => {
-                let doubled = reading.live().saturating_mul(2);
+            Self::Log(usage) if usage.is_full() => {
+                let doubled = usage.live().saturating_mul(2);
                 Some(log::words_for(doubled))
             }
-            Self::Entries(_) | Self::Window(_) | Self::Fixed(_) | Self::Bucket(_) => None,
+            Self::Log(_) | Self::Window(_) | Self::Fixed(_) | Self::Bucket(_) => None,
         }
     }
 }
@@ -151,91 +152,92 @@ impl<'a> CounterUsage<'a> {
 impl admission::Usage for CounterUsage<'_> {
     fn used(&self) -> u64 {
         match self {
-            Self::Window(reading) => reading.used(),
-            Self::Entries(reading) => reading.used(),
-            Self::Fixed(reading) => reading.used(),
-            Self::Bucket(reading) => reading.used(),
+            Self::Window(usage) => usage.used(),
+            Self::Log(usage) => usage.used(),
+            Self::Fixed(usage) => usage.used(),
+            Self::Bucket(usage) => usage.used(),
         }
     }
 
     fn wait_until_within(&self, room: u64) -> Nanos {
         match self {
-            Self::Window(reading) => reading.wait_until_within(room),
-            Self::Entries(reading) => reading.wait_until_within(room),
-            Self::Fixed(reading) => reading.wait_until_within(room),
-            Self::Bucket(reading) => reading.wait_until_within(room),
+            Self::Window(usage) => usage.wait_until_within(room),
+            Self::Log(usage) => usage.wait_until_within(room),
+            Self::Fixed(usage) => usage.wait_until_within(room),
+            Self::Bucket(usage) => usage.wait_until_within(room),
         }
     }
 
     fn wait_until_empty(&self) -> Nanos {
         match self {
-            Self::Window(reading) => reading.wait_until_empty(),
-            Self::Entries(reading) => reading.wait_until_empty(),
-            Self::Fixed(reading) => reading.wait_until_empty(),
-            Self::Bucket(reading) => reading.wait_until_empty(),
+            Self::Window(usage) => usage.wait_until_empty(),
+            Self::Log(usage) => usage.wait_until_empty(),
+            Self::Fixed(usage) => usage.wait_until_empty(),
+            Self::Bucket(usage) => usage.wait_until_empty(),
         }
     }
 }
 
-/// Whether a check would be admitted if `pending` were charged before: the verdict without its waits.
+/// Like [`peek`], but computes only the outcome.
 pub(crate) fn outcome(
     rule: &Rule,
-    held: CounterRef<'_>,
+    counter: CounterRef<'_>,
     at: Moment,
     (cost, pending): (Cost, Cost),
 ) -> Outcome {
-    let reading = CounterUsage::at(rule, held, at);
-    Admission::of(rule).outcome(&reading, cost, pending)
+    let usage = CounterUsage::at(rule, counter, at);
+    Admission::of(rule).outcome(&usage, cost, pending)
 }
 
-/// What a counter would say if `pending` were charged before; charges nothing.
+/// The verdict on `cost` if `pending` were charged first. Charges nothing.
 pub(crate) fn peek(
     rule: &Rule,
-    held: CounterRef<'_>,
+    counter: CounterRef<'_>,
     at: Moment,
     (cost, pending): (Cost, Cost),
 ) -> Verdict {
-    let reading = CounterUsage::at(rule, held, at);
-    let terms = Admission::of(rule);
-    let outcome = terms.outcome(&reading, cost, pending);
+    let usage = CounterUsage::at(rule, counter, at);
+    let admission = Admission::of(rule);
+    let outcome = admission.outcome(&usage, cost, pending);
     Verdict {
-        delay: delay(rule, &reading, outcome, pending),
-        ..terms.verdict(&reading, outcome, (cost, pending))
+        delay: delay(rule, &usage, outcome, pending),
+        ..admission.verdict(&usage, outcome, (cost, pending))
     }
 }
 
-/// Whether a check with that outcome is counted.
+/// Whether a check with this outcome changes the counter.
 pub(crate) fn should_charge(outcome: Outcome, cost: Cost, mode: Mode) -> bool {
     outcome == Outcome::Allow && mode == Mode::Consume && cost > Cost::ZERO
 }
 
-/// Decides one check, and charges it if it is admitted and consumes. `number` names a permit.
+/// Decides one check, and charges it if it is admitted and not a peek. `number` identifies a permit.
 pub(crate) fn decide(
     rule: &Rule,
-    held: CounterMut<'_>,
+    counter: CounterMut<'_>,
     at: Moment,
     (cost, mode): (Cost, Mode),
     number: u64,
 ) -> Verdict {
-    let terms = Admission::of(rule);
+    let admission = Admission::of(rule);
+    // The default algorithm has a fast path that reads its slices only once.
     if let Algorithm::SlidingWindow(window) = &rule.algorithm {
-        let CounterMut { latest, words, .. } = held;
-        return sliding_window::decide((window, &terms), words, latest, at.now, (cost, mode));
+        let CounterMut { latest, words, .. } = counter;
+        return sliding_window::decide((window, &admission), words, latest, at.now, (cost, mode));
     }
-    let reading = CounterUsage::at(rule, held.view(), at);
-    let outcome = terms.outcome(&reading, cost, Cost::ZERO);
-    let delay = delay(rule, &reading, outcome, Cost::ZERO);
+    let usage = CounterUsage::at(rule, counter.view(), at);
+    let outcome = admission.outcome(&usage, cost, Cost::ZERO);
+    let delay = delay(rule, &usage, outcome, Cost::ZERO);
     if !should_charge(outcome, cost, mode) {
         return Verdict {
             delay,
-            ..terms.verdict(&reading, outcome, (cost, Cost::ZERO))
+            ..admission.verdict(&usage, outcome, (cost, Cost::ZERO))
         };
     }
-    let CounterMut { latest, words, .. } = held;
-    let place = charge(
+    let CounterMut { latest, words, .. } = counter;
+    let position = charge(
         rule,
         CounterMut {
-            seen: held.seen,
+            seen: counter.seen,
             latest,
             words,
         },
@@ -247,19 +249,19 @@ pub(crate) fn decide(
         latest: *latest,
         words,
     };
-    let reading = CounterUsage::at(rule, charged, at);
+    let usage = CounterUsage::at(rule, charged, at);
     Verdict {
         delay,
-        charged_slice: place,
-        ..terms.verdict(&reading, outcome, (cost, Cost::ZERO))
+        charged_slice: position,
+        ..admission.verdict(&usage, outcome, (cost, Cost::ZERO))
     }
 }
 
-/// Counts units without asking whether they fit; `number` names a permit. Returns where they went, as
-/// [`refund_at`] takes it.
+/// Charges `units` without checking the limit. `number` identifies a permit. Returns the charge's position,
+/// for [`refund_at`].
 pub(crate) fn charge(
     rule: &Rule,
-    held: CounterMut<'_>,
+    counter: CounterMut<'_>,
     at: Moment,
     (units, number): (u64, u64),
 ) -> u64 {
@@ -267,7 +269,7 @@ pub(crate) fn charge(
         seen,
         latest,
         words,
-    } = held;
+    } = counter;
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::charge(rule, words, latest, at.now, units)
@@ -281,41 +283,42 @@ pub(crate) fn charge(
         }
         Algorithm::FixedWindow(window) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
-            let reading = fixed_window::FixedUsage::at(window, words, before, now);
+            let usage = fixed_window::FixedUsage::at(window, words, before, now);
             let units = match rule.has_overdraft() {
-                true => units.min(MAX_UNITS.saturating_sub(admission::Usage::used(&reading))),
+                true => units.min(MAX_UNITS.saturating_sub(admission::Usage::used(&usage))),
                 false => units,
             };
-            fixed_window::charge(words, &reading, units);
+            fixed_window::charge(words, &usage, units);
             *latest = at.now.max(*latest);
-            reading.start()
+            usage.start()
         }
         Algorithm::TokenBucket(bucket) => {
-            let numbers = numbers_of_token_bucket(bucket, rule.ceiling);
-            charge_bucket(numbers, (words, latest, seen), at.now, units)
+            let params = token_bucket_params(bucket, rule.ceiling);
+            charge_bucket(params, (words, latest, seen), at.now, units)
         }
         Algorithm::LeakyBucket(bucket) => {
-            let numbers = numbers_of_leaky_bucket(bucket, rule.ceiling);
-            charge_bucket(numbers, (words, latest, seen), at.now, units)
+            let params = leaky_bucket_params(bucket, rule.ceiling);
+            charge_bucket(params, (words, latest, seen), at.now, units)
         }
     }
 }
 
-/// Counts units on a counter that is there, as an amendment does: a bucket keeps the numbers that it saw.
+/// Like [`charge`], for an adjustment of an existing counter. A bucket keeps its stored parameters, because
+/// the adjustment's rule may be outdated.
 pub(crate) fn charge_adjustment(
     rule: &Rule,
-    held: CounterMut<'_>,
+    counter: CounterMut<'_>,
     at: Moment,
     (units, number): (u64, u64),
 ) {
-    let numbers = match &rule.algorithm {
-        Algorithm::TokenBucket(bucket) => numbers_of_token_bucket(bucket, rule.ceiling),
-        Algorithm::LeakyBucket(bucket) => numbers_of_leaky_bucket(bucket, rule.ceiling),
+    let params = match &rule.algorithm {
+        Algorithm::TokenBucket(bucket) => token_bucket_params(bucket, rule.ceiling),
+        Algorithm::LeakyBucket(bucket) => leaky_bucket_params(bucket, rule.ceiling),
         Algorithm::SlidingWindow(_)
         | Algorithm::SlidingLog(_)
         | Algorithm::FixedWindow(_)
         | Algorithm::Concurrency(_) => {
-            charge(rule, held, at, (units, number));
+            charge(rule, counter, at, (units, number));
             return;
         }
     };
@@ -323,64 +326,65 @@ pub(crate) fn charge_adjustment(
         seen,
         latest,
         words,
-    } = held;
-    let numbers = numbers.as_seen(words, seen);
-    charge_bucket(numbers, (words, latest, seen), at.now, units);
+    } = counter;
+    let params = params.as_stored(words, seen);
+    charge_bucket(params, (words, latest, seen), at.now, units);
 }
 
 fn charge_bucket(
-    numbers: Numbers,
+    params: BucketParams,
     (words, latest, seen): (&mut [u64], &mut Nanos, u64),
     now: Nanos,
     units: u64,
 ) -> u64 {
-    let reading = bucket::BucketUsage::at(numbers, words, (seen, *latest), now);
-    let place = bucket::charge(words, &reading, now.max(*latest), units);
+    let usage = bucket::BucketUsage::at(params, words, (seen, *latest), now);
+    let position = bucket::charge(words, &usage, now.max(*latest), units);
     *latest = now.max(*latest);
-    place
+    position
 }
 
-/// Takes units back from where a charge went, at most down to zero. Returns whether a word changed: not
-/// if it is over or was never made. It was charged so long ago, or less.
+/// Refunds the charge at `position`, which is at most `age` old, down to zero. Returns whether the state
+/// changed; it does not if the charge has expired or was never made.
 pub(crate) fn refund_at(
     rule: &Rule,
-    held: CounterMut<'_>,
+    counter: CounterMut<'_>,
     at: Moment,
-    (place, age, cost): (u64, Nanos, Cost),
+    (position, age, cost): (u64, Nanos, Cost),
 ) -> bool {
     let CounterMut {
         seen,
         latest,
         words,
-    } = held;
-    let back = Back::Place(place, age);
+    } = counter;
+    let refund = BucketRefund::Position(position, age);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
-            sliding_window::refund_at(rule, words, *latest, at.now, (place, cost))
+            sliding_window::refund_at(rule, words, *latest, at.now, (position, cost))
         }
-        Algorithm::SlidingLog(_) => log::refund_at(words, Which::Instant(place), cost),
-        Algorithm::Concurrency(_) => log::refund_at(words, Which::Number(place), cost),
+        Algorithm::SlidingLog(_) => log::refund_at(words, Locator::Instant(position), cost),
+        Algorithm::Concurrency(_) => log::refund_at(words, Locator::Number(position), cost),
         Algorithm::FixedWindow(rule) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
-            let reading = fixed_window::FixedUsage::at(rule, words, before, now);
-            fixed_window::refund_at(words, &reading, place, cost)
+            let usage = fixed_window::FixedUsage::at(rule, words, before, now);
+            fixed_window::refund_at(words, &usage, position, cost)
         }
         Algorithm::TokenBucket(bucket) => {
-            let numbers = numbers_of_token_bucket(bucket, rule.ceiling);
-            take_from_bucket(numbers, (words, latest, seen), (back, at.now), cost)
+            let params = token_bucket_params(bucket, rule.ceiling);
+            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
         }
         Algorithm::LeakyBucket(bucket) => {
-            let numbers = numbers_of_leaky_bucket(bucket, rule.ceiling);
-            take_from_bucket(numbers, (words, latest, seen), (back, at.now), cost)
+            let params = leaky_bucket_params(bucket, rule.ceiling);
+            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
         }
     }
 }
 
-/// Takes back what is left of a charge that is so old, the oldest first, at most down to zero. Returns whether a
-/// word changed. Permits are released, never refunded.
+/// Refunds a charge whose position is unknown, from the oldest counts and down to zero. A bucket uses the
+/// charge's `age` instead. Returns whether the state changed. Permits are unaffected: they are released by
+/// number.
 pub(crate) fn refund(
     rule: &Rule,
-    held: CounterMut<'_>,
+    counter: CounterMut<'_>,
     at: Moment,
     (cost, age): (Cost, Nanos),
 ) -> bool {
@@ -388,8 +392,8 @@ pub(crate) fn refund(
         seen,
         latest,
         words,
-    } = held;
-    let back = Back::Age(age);
+    } = counter;
+    let refund = BucketRefund::Age(age);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::refund(rule, words, *latest, at.now, cost)
@@ -398,48 +402,50 @@ pub(crate) fn refund(
         Algorithm::Concurrency(_) => false,
         Algorithm::FixedWindow(rule) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
-            let reading = fixed_window::FixedUsage::at(rule, words, before, now);
-            fixed_window::refund(words, &reading, cost)
+            let usage = fixed_window::FixedUsage::at(rule, words, before, now);
+            fixed_window::refund(words, &usage, cost)
         }
         Algorithm::TokenBucket(bucket) => {
-            let numbers = numbers_of_token_bucket(bucket, rule.ceiling);
-            take_from_bucket(numbers, (words, latest, seen), (back, at.now), cost)
+            let params = token_bucket_params(bucket, rule.ceiling);
+            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
         }
         Algorithm::LeakyBucket(bucket) => {
-            let numbers = numbers_of_leaky_bucket(bucket, rule.ceiling);
-            take_from_bucket(numbers, (words, latest, seen), (back, at.now), cost)
+            let params = leaky_bucket_params(bucket, rule.ceiling);
+            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
         }
     }
 }
 
-/// Which charge of a bucket goes back.
+/// Identifies the bucket charge to refund.
 #[derive(Clone, Copy, Debug)]
-enum Back {
-    /// The one of that place, which is so old at most.
-    Place(u64, Nanos),
-    /// One that is so old.
+enum BucketRefund {
+    /// By its position and maximum age.
+    Position(u64, Nanos),
+    /// By its maximum age alone.
     Age(Nanos),
 }
 
-fn take_from_bucket(
-    numbers: Numbers,
+fn refund_bucket(
+    params: BucketParams,
     (words, latest, seen): (&mut [u64], &mut Nanos, u64),
-    (back, now): (Back, Nanos),
+    (refund, now): (BucketRefund, Nanos),
     cost: Cost,
 ) -> bool {
-    let numbers = numbers.as_seen(words, seen);
-    let reading = bucket::BucketUsage::at(numbers, words, (seen, *latest), now);
-    let wrote = match back {
-        Back::Place(place, age) => bucket::refund_at(words, &reading, now, (place, age, cost)),
-        Back::Age(age) => bucket::refund(words, &reading, now, (cost, age)),
+    let params = params.as_stored(words, seen);
+    let usage = bucket::BucketUsage::at(params, words, (seen, *latest), now);
+    let changed = match refund {
+        BucketRefund::Position(position, age) => {
+            bucket::refund_at(words, &usage, now, (position, age, cost))
+        }
+        BucketRefund::Age(age) => bucket::refund(words, &usage, now, (cost, age)),
     };
-    if wrote {
+    if changed {
         *latest = now.max(*latest);
     }
-    wrote
+    changed
 }
 
-/// What an admitted request must wait so that the outflow is even: what was there before it flows first.
+/// How long a leaky bucket delays an admitted request: until the backlog before it has drained.
 fn delay(rule: &Rule, before: &CounterUsage<'_>, outcome: Outcome, pending: Cost) -> Nanos {
     match (&rule.algorithm, before) {
         (Algorithm::LeakyBucket(_), CounterUsage::Bucket(bucket)) if outcome == Outcome::Allow => {
@@ -449,8 +455,8 @@ fn delay(rule: &Rule, before: &CounterUsage<'_>, outcome: Outcome, pending: Cost
     }
 }
 
-const fn numbers_of_token_bucket(rule: &TokenBucket, ceiling: u64) -> Numbers {
-    Numbers {
+const fn token_bucket_params(rule: &TokenBucket, ceiling: u64) -> BucketParams {
+    BucketParams {
         limit: rule.limit,
         window: rule.window,
         capacity: rule.burst,
@@ -458,8 +464,8 @@ const fn numbers_of_token_bucket(rule: &TokenBucket, ceiling: u64) -> Numbers {
     }
 }
 
-const fn numbers_of_leaky_bucket(rule: &LeakyBucket, ceiling: u64) -> Numbers {
-    Numbers {
+const fn leaky_bucket_params(rule: &LeakyBucket, ceiling: u64) -> BucketParams {
+    BucketParams {
         limit: rule.limit,
         window: rule.window,
         capacity: rule.capacity(),

@@ -1,6 +1,4 @@
-//! The answer to one check: what each limit said, and who decided it.
-//!
-//! Pure merging: which limit makes the headline. Independent of HTTP, frames or peers.
+//! The response to a check: each limit's verdict and decider, and how they combine into one result.
 
 use std::{fmt, sync::Arc};
 
@@ -12,7 +10,7 @@ use crate::{
     verdict::{DecidedBy, Verdict},
 };
 
-/// The name of a node, stable over its restarts: `[A-Za-z0-9._-]{1,64}`.
+/// The name of a node, stable across restarts: `[A-Za-z0-9._-]{1,64}`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(Arc<str>);
 
@@ -41,38 +39,38 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// What one limit said, and who decided it.
+/// One limit's verdict, and the node that gave it.
 #[derive(Clone, Debug)]
 pub struct LimitDecision {
     /// The limit.
     pub limit: Arc<Limit>,
-    /// The counter.
+    /// The counter's key.
     pub key: KeyHash,
-    /// The rule that it was decided by.
+    /// The rule that was applied.
     pub rule: Rule,
-    /// What the check charged to it, as the answer stands: [`Cost::ZERO`] of a refused check.
+    /// The units that remain charged; [`Cost::ZERO`] if the check was refused.
     pub charged: Cost,
-    /// What it said.
+    /// The verdict.
     pub verdict: Verdict,
-    /// Who decided.
+    /// The role of the deciding node.
     pub decided_by: DecidedBy,
     /// The node that decided.
     pub node: NodeId,
-    /// The boot of that node: the counters of another boot do not hold the charge.
+    /// The boot of that node. Only this boot's counters hold the charge.
     pub boot: u64,
-    /// Whether the answer may miss counts that the cluster has.
+    /// Whether the verdict may lack counts that exist elsewhere in the cluster.
     pub degraded: bool,
 }
 
 impl LimitDecision {
-    /// Whether it refuses, and its refusal holds.
+    /// Whether the limit refuses the check and is enforced.
     #[must_use]
     pub const fn refuses(&self) -> bool {
         !self.verdict.is_allowed() && self.rule.is_enforced()
     }
 }
 
-/// The id of a check: the entry node's boot and its running number.
+/// The id of a check: the entry node's boot and a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CheckId {
     /// The boot of the entry node.
@@ -87,12 +85,12 @@ impl fmt::Display for CheckId {
     }
 }
 
-/// The answer to one check.
+/// The response to one check.
 #[derive(Clone, Debug)]
 pub struct Decision {
-    /// Names the check.
+    /// The check's id.
     pub id: CheckId,
-    /// The limits that were asked; empty if none applies.
+    /// The limits that applied, if any.
     pub limits: Vec<LimitDecision>,
 }
 
@@ -103,7 +101,7 @@ impl Decision {
         !self.limits.iter().any(LimitDecision::refuses)
     }
 
-    /// How long the caller should hold the request back: the longest of all limits.
+    /// How long the caller should delay the request: the longest delay of the enforced limits.
     #[must_use]
     pub fn delay(&self) -> Nanos {
         let enforced = self.limits.iter().filter(|limit| limit.rule.is_enforced());
@@ -111,38 +109,39 @@ impl Decision {
         delays.max().unwrap_or(Nanos::ZERO)
     }
 
-    /// The limit whose numbers stand for the whole answer; `None` if none applies that is enforced.
+    /// The limit that represents the whole response; `None` if no enforced limit applies.
     ///
-    /// Of an allowed check the one with the least remaining, of several the one that is empty last. Of
-    /// a refused check the refusing one with the longest wait; waiting for ever is the longest.
+    /// For a refused check, this is the refusing limit with the longest wait, where "never" is longest. For
+    /// an admitted check, it is the limit with the least remaining, and among equals the one that resets
+    /// last.
     #[must_use]
     pub fn headline(&self) -> Option<&LimitDecision> {
-        let enforced = || self.limits.iter().filter(|one| one.rule.is_enforced());
-        let refusing = enforced().filter(|one| one.refuses());
-        let longest = refusing.reduce(|kept, one| {
-            let (kept_wait, wait) = (kept.verdict.retry_after, one.verdict.retry_after);
-            let longer = match (kept_wait, wait) {
+        let enforced = || self.limits.iter().filter(|limit| limit.rule.is_enforced());
+        let refusing = enforced().filter(|limit| limit.refuses());
+        let longest = refusing.reduce(|best, limit| {
+            let (best_wait, wait) = (best.verdict.retry_after, limit.verdict.retry_after);
+            let longer = match (best_wait, wait) {
                 (None, _) => false,
                 (Some(_), None) => true,
-                (Some(kept_wait), Some(wait)) => wait > kept_wait,
+                (Some(best_wait), Some(wait)) => wait > best_wait,
             };
-            if longer { one } else { kept }
+            if longer { limit } else { best }
         });
         longest.or_else(|| {
-            enforced().reduce(|kept, one| {
-                let tighter = one.verdict.remaining < kept.verdict.remaining;
-                let equal = one.verdict.remaining == kept.verdict.remaining;
-                let later = one.verdict.reset_after > kept.verdict.reset_after;
+            enforced().reduce(|best, limit| {
+                let tighter = limit.verdict.remaining < best.verdict.remaining;
+                let equal = limit.verdict.remaining == best.verdict.remaining;
+                let later = limit.verdict.reset_after > best.verdict.reset_after;
                 if tighter || (equal && later) {
-                    one
+                    limit
                 } else {
-                    kept
+                    best
                 }
             })
         })
     }
 
-    /// Whether any of its limits was decided without all counts.
+    /// Whether any limit was decided with counts possibly missing.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
         self.limits.iter().any(|limit| limit.degraded)

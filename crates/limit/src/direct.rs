@@ -20,7 +20,7 @@ const SHOWN_BYTES: usize = 64;
 /// A part of a Redis key with this many bytes may be a credential, whatever precedes it.
 const CREDENTIAL_BYTES: usize = 20;
 
-/// A counter and its current numbers. The window is part of its identity; the other numbers are not.
+/// A counter and its current parameters. The window is part of its identity; the other parameters are not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectCounter<'a> {
     space: KeySpace,
@@ -220,7 +220,7 @@ pub struct CounterState {
     pub retry_after: Option<Nanos>,
     /// Time until the window ends or the bucket is full.
     pub reset_after: Nanos,
-    /// Who decided.
+    /// The source of the verdict.
     pub decided_by: DecidedBy,
     /// Whether counts may be missing.
     pub degraded: bool,

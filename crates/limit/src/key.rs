@@ -1,14 +1,13 @@
-//! Keys: the identity of one counter as a keyed 128-bit hash, and its slot.
+//! Keys: the identity of a counter as a keyed 128-bit hash, and the slot that it belongs to.
 //!
-//! The hash is SipHash-1-3-128 under the cluster's hash key, over length-prefixed parts, so
-//! that two different lists of parts never collide and no client can aim at one owner. Knows nothing
-//! of policies or placement.
+//! The hash is SipHash-1-3-128 under the cluster's hash key, so a client cannot target one owner. Parts are
+//! length-prefixed, so different lists of parts never produce the same input.
 
 use std::hash::Hasher as _;
 
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
-/// Slots of the key space.
+/// The number of slots in the key space.
 pub const SLOT_COUNT: usize = 65_536;
 
 /// The cluster's secret for hashing keys: 128 bits, the same on every node for the cluster's life.
@@ -29,8 +28,8 @@ impl std::fmt::Debug for HashKey {
     }
 }
 
-/// A key of one counter: 128 bits. The high half gives slot and shard, the low half the place in a
-/// table.
+/// The 128-bit key of a counter. The high half selects the slot and shard, and the low half the position in a
+/// hash table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash {
     high: u64,
@@ -44,13 +43,13 @@ impl KeyHash {
         Self { high, low }
     }
 
-    /// The half that slot and shard come from.
+    /// The half that selects the slot and shard.
     #[must_use]
     pub const fn high(self) -> u64 {
         self.high
     }
 
-    /// The half that the place in a table comes from.
+    /// The half that selects the position in a hash table.
     #[must_use]
     pub const fn low(self) -> u64 {
         self.low
@@ -64,7 +63,7 @@ impl KeyHash {
     }
 }
 
-/// One of [`SLOT_COUNT`] shares of the key space.
+/// One of the [`SLOT_COUNT`] partitions of the key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotId(u16);
 
@@ -81,7 +80,7 @@ impl SlotId {
         self.0
     }
 
-    /// Its place in a table of all slots.
+    /// Its index in a table of all slots.
     #[must_use]
     pub fn index(self) -> usize {
         usize::from(self.0)
@@ -99,7 +98,7 @@ impl KeyHasher {
         Self(SipHasher13::new_with_key(&key.0))
     }
 
-    /// Adds one part; its length goes first.
+    /// Adds one part, prefixed with its length.
     pub fn part(&mut self, part: &[u8]) {
         let length = u32::try_from(part.len()).unwrap_or(u32::MAX);
         self.0.write(&length.to_le_bytes());

@@ -1,10 +1,10 @@
-//! How much: units, rules, keys, policies and the counters.
+//! Rate limit policies, algorithms and the counter store.
 //!
-//! Pure. Time comes in as [`Nanos`] of one monotonic clock, answers go out as values. This crate must
-//! not know of clocks, I/O, async or serde, of frames, peers or HTTP.
+//! The crate is pure: callers pass in the time as [`Nanos`] of one monotonic clock. It depends on no clock,
+//! I/O, async runtime or serde, and contains no protocol or cluster code.
 //!
-//! One check: a [`Policy`] selects the limits that apply and hashes their keys, the [`Store`] of
-//! the key's owner decides, a [`Decision`] gathers what was said.
+//! In a check, a [`Policy`] selects the limits that apply and hashes their keys, the [`Store`] of each key's
+//! owner returns a [`Verdict`], and a [`Decision`] combines the verdicts.
 
 #![warn(
     clippy::arithmetic_side_effects,

@@ -1,8 +1,7 @@
-//! Policies: compiled limits, which of them apply to a check, and the keys that they count by.
+//! Policies: named groups of compiled limits, and the selection of those that apply to a check.
 //!
-//! A [`Limit`] is compiled once: its rule checked, its patterns parsed, the key's fixed parts already
-//! hashed, its tally at hand, so that a check looks nothing up by name but its policy. Knows nothing
-//! of files, counters or owners.
+//! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
+//! part of the key is hashed. A check therefore looks up only its policy by name.
 
 mod compile;
 mod field;
@@ -34,16 +33,16 @@ use crate::{
     units::Cost,
 };
 
-/// The most limits of one policy.
+/// The maximum number of limits in a policy.
 pub const MAX_LIMITS_PER_POLICY: usize = 64;
 
-/// Which limits of a policy a question meets.
+/// Which of a policy's limits a question uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Call {
-    /// All but those on concurrency, whose permits nobody would release.
+    /// All except concurrency limits, whose permits the caller would never release.
     #[default]
     Check,
-    /// All of them.
+    /// All limits.
     Acquire,
 }
 
@@ -52,7 +51,7 @@ pub enum Call {
 pub struct Applied {
     /// The limit.
     pub limit: Arc<Limit>,
-    /// The counter.
+    /// The counter's key.
     pub key: KeyHash,
     /// The rule of the check's tier.
     pub rule: Rule,
@@ -61,7 +60,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// What its owner is asked.
+    /// The request for the key's owner.
     #[must_use]
     pub const fn ask(&self) -> Ask {
         Ask {
@@ -90,7 +89,7 @@ impl Policy {
         &self.limits
     }
 
-    /// The attributes that its limits look at, each once, in the order of the file.
+    /// The attributes that its limits use, each once, in the order of the file.
     #[must_use]
     pub fn attributes(&self) -> &[String] {
         &self.attributes
@@ -116,13 +115,12 @@ impl Policy {
         self.rules.extract(&self.attributes, field)
     }
 
-    /// The limits that apply to a question of that cost with these attributes, in the order of the
-    /// file; none where one that exempts matches. A limit of which an attribute is absent that it needs
-    /// is passed by and tallied as skipped.
+    /// The limits that apply to a check, in the order of the file; none if an exemption matches. A limit that
+    /// needs a missing attribute is left out and tallied as skipped.
     ///
     /// # Errors
-    /// [`CheckError`]: the caller's fault, as [`Limit::apply`] says; [`CheckError::OnlyConcurrency`] if a
-    /// check meets no limit but those that it passes by.
+    /// Those of [`Limit::apply`], or [`CheckError::OnlyConcurrency`] if only concurrency limits match a
+    /// [`Call::Check`]. Both are the caller's fault.
     pub fn select(
         &self,
         attributes: &Attributes<'_>,
@@ -130,14 +128,14 @@ impl Policy {
         call: Call,
     ) -> Result<AppliedLimits, CheckError> {
         let mut applied = AppliedLimits::new();
-        // Wherever it stands: what is exempt lacks nothing that another limit needs.
+        // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {
             return Ok(applied);
         }
-        let mut passed_by = false;
+        let mut skipped_concurrency = false;
         for limit in self.limits.iter().filter(|limit| limit.matches(attributes)) {
             if call == Call::Check && limit.is_concurrency() {
-                passed_by = true;
+                skipped_concurrency = true;
                 continue;
             }
             if let Some(Application { key, rule, cost }) = limit.apply(attributes, cost)? {
@@ -149,16 +147,16 @@ impl Policy {
                 });
             }
         }
-        // What a proxied request lacks is no fault of whoever asks for it.
-        let meets_others = || self.limits.iter().any(|limit| !limit.is_concurrency());
-        let is_fault = !attributes.are_proxied() || !meets_others();
-        if passed_by && applied.is_empty() && is_fault {
+        // A proxy is not at fault if a request lacks the attributes of the policy's other limits.
+        let has_rate_limits = || self.limits.iter().any(|limit| !limit.is_concurrency());
+        let is_caller_error = !attributes.are_proxied() || !has_rate_limits();
+        if skipped_concurrency && applied.is_empty() && is_caller_error {
             return Err(CheckError::OnlyConcurrency);
         }
         Ok(applied)
     }
 
-    /// The limit that exempts these attributes from all of the policy, if one does.
+    /// The limit that exempts these attributes from the whole policy, if any.
     #[must_use]
     pub fn exemption(&self, attributes: &Attributes<'_>) -> Option<&Limit> {
         let mut exempting = self.limits.iter().filter(|limit| limit.exempts());
@@ -173,23 +171,23 @@ impl Policy {
     }
 }
 
-/// All policies of a node, immutable once made.
+/// All policies of a node. Immutable once built.
 #[derive(Debug, Default)]
 pub struct Policies {
     policies: HashMap<String, Policy>,
 }
 
 impl Policies {
-    /// No policy.
+    /// An empty set.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a limit to a policy, which is made if it is not there.
+    /// Adds a limit to a policy, creating the policy if necessary.
     ///
     /// # Errors
-    /// [`PolicyError`]: the writer's fault, the limit was not added.
+    /// [`PolicyError`] if the policy is full or the name is taken. The limit is not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
         let policy = self.policies.entry(policy.to_owned()).or_default();
         let Policy {
@@ -213,14 +211,14 @@ impl Policies {
         Ok(())
     }
 
-    /// Goes on with the tallies of the policies that these take the place of, limit by limit.
-    pub fn inherit(&mut self, before: &Self) {
+    /// Carries over the tallies of the `previous` policies, matching limits by name.
+    pub fn inherit(&mut self, previous: &Self) {
         for (name, policy) in &mut self.policies {
-            let Some(before) = before.policies.get(name) else {
+            let Some(previous) = previous.policies.get(name) else {
                 continue;
             };
             for limit in &mut policy.limits {
-                if let Some(known) = before.limit(limit.name())
+                if let Some(known) = previous.limit(limit.name())
                     && let Some(limit) = Arc::get_mut(limit)
                 {
                     limit.inherit(known);
@@ -229,7 +227,7 @@ impl Policies {
         }
     }
 
-    /// A hash of all that decides: equal on nodes whose policies are equal.
+    /// A hash of every setting that affects decisions. Nodes with equal policies have equal fingerprints.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let mut names: Vec<_> = self.policies.keys().collect();
@@ -250,13 +248,13 @@ impl Policies {
         self.policies.get(name)
     }
 
-    /// Whether there is none.
+    /// Whether there are no policies.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.iter().next().is_none()
     }
 
-    /// All policies, by name, in no order.
+    /// All policies with their names, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Policy)> {
         self.policies
             .iter()
@@ -264,19 +262,19 @@ impl Policies {
     }
 }
 
-/// A check that cannot be decided because it is wrong. The caller's fault; nothing was counted.
+/// An invalid check. The caller's fault; nothing was counted.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CheckError {
     /// No such policy is configured.
     #[error("policy `{name}` is not configured")]
     UnknownPolicy {
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
     /// Inline limits are switched off on this node.
     #[error("inline limits are switched off on this node")]
     InlineOff,
-    /// An attribute breaks a bound.
+    /// An attribute is invalid.
     #[error(transparent)]
     Attribute(#[from] AttributeError),
     /// A limit requires an attribute that the check does not have.
@@ -287,7 +285,7 @@ pub enum CheckError {
         /// The attribute.
         attribute: String,
     },
-    /// An attribute that a limit takes its cost from is no cost.
+    /// The attribute that holds a limit's cost is not a valid cost.
     #[error(
         "limit `{limit}` takes its cost from attribute `{attribute}`, which is not a whole number from 0 to 2^53"
     )]
@@ -297,7 +295,7 @@ pub enum CheckError {
         /// The attribute.
         attribute: String,
     },
-    /// All limits that the check meets are on concurrency.
+    /// Only concurrency limits match the check.
     #[error("only concurrency limits match this check")]
     OnlyConcurrency,
     /// An inline limit's key attribute has no value.
@@ -306,15 +304,15 @@ pub enum CheckError {
         /// The attribute.
         attribute: String,
     },
-    /// The inline limit itself is wrong.
+    /// The inline limit is invalid.
     #[error(transparent)]
     Spec(#[from] SpecError),
 }
 
-/// A limit that cannot be added. The writer's fault; nothing was changed.
+/// A limit that cannot be added to a policy. A configuration error; nothing was changed.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PolicyError {
-    /// The policy has a limit of that name.
+    /// The policy already has a limit with this name.
     #[error("two limits of a policy must not have the same name")]
     NameTwice,
     /// The policy is full.

@@ -1,6 +1,4 @@
-//! One check as it is asked, whatever protocol it came by, and why it may be faulty.
-//!
-//! Knows nothing of HTTP or frames: the edges fill a [`Question`] and map a [`CheckError`].
+//! A check request, independent of the protocol that carried it. Front ends build a [`Question`].
 
 use std::{num::NonZeroU64, sync::Arc};
 
@@ -11,32 +9,32 @@ use crate::{
     verdict::Mode,
 };
 
-/// The policy that a check names unless it names one.
+/// The policy of a check that names none.
 pub const DEFAULT_POLICY: &str = "default";
 
 /// One check.
 #[derive(Clone, Debug)]
 pub struct Question<'a> {
-    /// What is asked about.
+    /// The limits to check.
     pub subject: Subject<'a>,
     /// What it costs; with [`Mode::Peek`] what it would cost.
     pub cost: Cost,
-    /// Whether it consumes.
+    /// Whether it charges or only peeks.
     pub mode: Mode,
-    /// Which limits it meets.
+    /// Whether concurrency limits take part.
     pub call: Call,
-    /// The recorded trace that it is part of.
+    /// The sampled trace that the check belongs to.
     pub trace: Option<TraceContext>,
 }
 
-/// What a check asks about.
+/// The limits that a check is decided against.
 #[derive(Clone, Debug)]
 pub enum Subject<'a> {
     /// The limits of a configured policy that match the attributes.
     Policy {
         /// The policy's name.
         name: &'a str,
-        /// What is known of the request.
+        /// The request's attributes.
         attributes: Attributes<'a>,
     },
     /// One limit that came with the request; its key attributes are in `key`.
@@ -48,11 +46,11 @@ pub enum Subject<'a> {
     },
 }
 
-/// A span of a trace that is recorded.
+/// A span of a sampled trace, identified as in W3C Trace Context. It is passed on and affects no decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceContext {
-    /// The trace.
+    /// The trace id.
     pub trace: [u8; 16],
-    /// The span that what is done next belongs to.
+    /// The parent span of the work that follows.
     pub span: NonZeroU64,
 }

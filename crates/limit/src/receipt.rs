@@ -1,7 +1,8 @@
-//! What a check charged: all that is needed to give it back, settle it or report on it.
+//! Receipts, which record what a check charged, and the actions that use them: refund, settle, report and
+//! release.
 //!
-//! A receipt travels as the id of the check, sealed by the cluster's key, so that no node has to remember
-//! the checks that it answered and any node can act on any of them. Plain values; knows nothing of bytes.
+//! A receipt is sealed with the cluster's key and returned as the check's id. No node has to remember the
+//! checks that it answered, and any node can act on any receipt.
 
 use std::sync::Arc;
 
@@ -17,36 +18,35 @@ use crate::{
     verdict::{DecidedBy, Verdict},
 };
 
-/// The longest life of an id.
-const LONGEST_LIFE: Nanos = Nanos::from_millis(3_600_000);
+const MAX_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
-/// A charge, as its counter needs it to be given back.
+/// A charge, with everything needed to refund it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Charge {
-    /// The counter.
+    /// The counter's key.
     pub key: KeyHash,
     /// Its rule.
     pub rule: Rule,
     /// What was charged.
     pub cost: Cost,
-    /// Where it went, on the clock of the node that charged.
+    /// The charge's position on the node that made it; see [`Verdict::charged_slice`].
     pub slice: u64,
-    /// The boot of the node that charged: no other boot's counters hold the charge.
+    /// The boot of the node that made the charge. Only this boot's counters hold it.
     pub boot: u64,
 }
 
-/// Whose counters a charge went to.
+/// The node whose counter holds a charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ChargedAt {
-    /// The owner's.
+    /// The key's owner.
     Owner,
-    /// A standby's: only it can take that out of what it has counted in the owner's stead.
+    /// A standby during failover. Only that standby can remove the charge from its series.
     Standby,
-    /// The local shares of the entry node, in the boot of the receipt's id.
+    /// The entry node's fallback counters, in the boot that the receipt's id names.
     Local,
 }
 
-/// What one limit was charged.
+/// The charge to one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceiptItem {
     /// The limit's name.
@@ -69,22 +69,22 @@ impl ReceiptItem {
     }
 }
 
-/// What was charged to each limit.
+/// The charges of a check, one for each limit.
 pub type ReceiptItems = SmallVec<[ReceiptItem; 2]>;
 
-/// What a check charged.
+/// The record of what a check charged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// Names the check.
+    /// The check's id.
     pub id: CheckId,
-    /// When it was made, in Unix seconds of the entry node.
+    /// When the check was decided, in Unix seconds on the entry node.
     pub made: u64,
     /// What it charged; empty if it was refused or peeked.
     pub items: ReceiptItems,
 }
 
 impl Receipt {
-    /// The receipt of a decision that was made then.
+    /// The receipt for a decision made at Unix second `made`.
     #[must_use]
     pub fn of(decision: &Decision, made: u64) -> Self {
         let charged = decision
@@ -119,33 +119,33 @@ impl Receipt {
         }
     }
 
-    /// How long the id lives: as long as what was charged may count, at most an hour. That is the longest window, or the time
-    /// in which a full bucket drains; of a permit its time to live.
+    /// How long the receipt is valid: as long as any charge may still count, up to one hour. A charge counts
+    /// for its window, its permit's TTL, or the time that a full bucket takes to drain if that is longer.
     #[must_use]
     pub fn life(&self) -> Nanos {
-        let lives = self.items.iter().map(|item| {
+        let lifetimes = self.items.iter().map(|item| {
             let rule = &item.charge.rule;
             rule.algorithm.refill().max(rule.window().span())
         });
-        lives.max().unwrap_or(Nanos::ZERO).min(LONGEST_LIFE)
+        lifetimes.max().unwrap_or(Nanos::ZERO).min(MAX_LIFETIME)
     }
 }
 
-/// What is done with what a check charged. Each receipt is good for one of them, once; but permits may
-/// be released again and again, to no effect.
+/// An action on a receipt. Each receipt allows one action, once. Releases may be repeated and then have no
+/// effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Gives back all that was charged, but for permits.
+    /// Refunds all charges except permits.
     Refund,
-    /// Puts the real cost in the place of the estimate.
+    /// Replaces the estimated cost with the actual one.
     Settle(Settling),
-    /// Tells limits that count failures how it ended.
+    /// Reports the request's result to the limits that count failures.
     Report(Ending),
-    /// Gives back the permits.
+    /// Releases the permits.
     Release,
 }
 
-/// The real costs of a check.
+/// The actual costs of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settling {
     /// For the limits that took the cost of the request.
@@ -154,40 +154,39 @@ pub struct Settling {
     pub attributes: Vec<(String, Cost)>,
 }
 
-/// How what was checked for ended.
+/// The result of the request that a check admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Ending {
-    /// Well: what was charged for it provisionally goes back.
+    /// It succeeded, so the provisional charge is refunded.
     Success,
-    /// Badly: it is counted as a failure.
+    /// It failed and is counted as a failure.
     Failure,
 }
 
-/// One limit after an action.
+/// A limit's state after an action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AmendedLimit {
     /// Its name.
     pub limit: Arc<str>,
     /// Its rule.
     pub rule: Rule,
-    /// What a peek for one unit says now; `None` if the counter's owner has not told in time: it is told
-    /// of the change all the same as soon as it can be reached.
+    /// The verdict of a peek for one unit; `None` if the owner did not respond in time. The adjustment is
+    /// still delivered once the owner is reachable.
     pub now: Option<Verdict>,
-    /// The counter's owner, where one is known.
+    /// The counter's owner, if known.
     pub node: Option<NodeId>,
 }
 
-/// An action that cannot be done. Nothing was changed.
+/// A rejected action. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ActionError {
-    /// Something was done with the receipt before. The caller's fault.
+    /// The receipt has already been used. The caller's fault.
     #[error("the id has already been used")]
     Used,
-    /// The receipt's life is over, or its counters were those of a node that has restarted. The caller's
-    /// fault, or nobody's.
+    /// The receipt has expired, or the node that held its counters has restarted.
     #[error("the id is unknown, or older than one hour or the window of its limits")]
     Unknown,
-    /// Too much waits for owners that cannot be reached. Nobody's fault: the id is good still, ask again.
+    /// The queue for unreachable owners is full. The receipt is still valid; retry later.
     #[error("too many adjustments are queued for unreachable nodes; retry later")]
     Unreachable,
     /// The receipt does not hold what the action needs. The caller's fault.
@@ -209,7 +208,7 @@ mod tests {
         units::{Cost, Nanos, Window},
     };
 
-    /// A reservation must not outlive its id.
+    /// A reservation must not outlive its receipt.
     #[test]
     fn an_id_lives_as_long_as_what_it_charged() {
         for (burst, millis) in [

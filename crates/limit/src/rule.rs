@@ -1,7 +1,7 @@
-//! A rule: the algorithm, its numbers and its terms, all that an owner must know of a limit.
+//! Rules: everything that an owner needs to decide a limit, without its name, key or policy.
 //!
-//! Knows nothing of names, keys or policies. Invariant: a `Rule` that exists can be computed with:
-//! every bound was checked when its parts were made.
+//! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate
+//! them.
 
 use crate::{
     calendar::{CalendarUnit, Zone, epoch_window_at, window_at},
@@ -12,24 +12,24 @@ use crate::{
 /// The ceiling that marks a fixed window with an overdraft. It is above every valid capacity.
 const OVERDRAFT: u64 = u64::MAX;
 
-/// An algorithm with its numbers, and the terms on which it decides.
+/// An algorithm with its parameters, and the settings that apply to any algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Rule {
-    /// How it counts.
+    /// The algorithm and its parameters.
     pub algorithm: Algorithm,
-    /// Units of the capacity that are kept for others than the asker; at most the capacity.
+    /// Units reserved for other callers; at most the capacity.
     pub set_aside: u64,
-    /// Whether a refusal holds.
+    /// Whether refusals are enforced.
     pub enforcement: Enforcement,
-    /// What reported failures lead to; `None` unless the limit counts failures and bans.
+    /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
-    /// The largest capacity of all tiers of the limit, at least that of this one: what a bucket that they
-    /// share may hold. A fixed window uses it only to mark [an overdraft](Self::with_overdraft).
+    /// The largest capacity among the limit's tiers, including this one, and so the most that their shared
+    /// bucket may hold. A fixed window uses it only to mark [an overdraft](Self::with_overdraft).
     pub ceiling: u64,
 }
 
 impl Rule {
-    /// The rule of an algorithm on the usual terms: all of it for the asker, enforced, no ban.
+    /// An enforced rule with nothing set aside and no ban.
     #[must_use]
     pub const fn new(algorithm: Algorithm) -> Self {
         Self {
@@ -99,7 +99,8 @@ impl Rule {
         Some(end.saturating_sub(unix))
     }
 
-    /// What a counter notes of a rule that charged it: of a bucket the ceiling, of others the capacity.
+    /// The value that a counter records when this rule charges it: a bucket's ceiling, or otherwise the
+    /// capacity.
     pub(crate) const fn recorded_capacity(&self) -> u64 {
         match &self.algorithm {
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => self.ceiling,
@@ -116,7 +117,7 @@ impl Rule {
         self.algorithm.capacity()
     }
 
-    /// The most that the limit can ever admit at once of this asker.
+    /// The capacity minus what is set aside for other callers.
     #[must_use]
     pub const fn open_capacity(&self) -> u64 {
         self.capacity().saturating_sub(self.set_aside)
@@ -128,7 +129,7 @@ impl Rule {
         self.algorithm.window()
     }
 
-    /// Whether a refusal holds; if not, the check is admitted all the same.
+    /// Whether refusals are enforced. If not, the check is admitted anyway.
     #[must_use]
     pub const fn is_enforced(&self) -> bool {
         matches!(self.enforcement, Enforcement::Enforced)
@@ -141,30 +142,30 @@ impl From<Algorithm> for Rule {
     }
 }
 
-/// Whether a limit's refusals hold.
+/// Whether a limit's refusals are enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Enforcement {
     /// A refusal refuses the check.
     #[default]
     Enforced,
-    /// Decided and counted as if enforced, told, never denied.
+    /// The limit is evaluated, counted and reported, but never refuses the check.
     Shadow,
 }
 
-/// An algorithm and its numbers, checked.
+/// An algorithm and its validated parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Algorithm {
-    /// Counters of slices of the window.
+    /// A counter for each slice of the window.
     SlidingWindow(SlidingWindow),
     /// One entry for each admitted check.
     SlidingLog(SlidingLog),
-    /// One counter that starts anew with each window.
+    /// One counter that restarts with each window.
     FixedWindow(FixedWindow),
-    /// A level that drains, and a burst that fits on top.
+    /// A level that drains at a steady rate and admits bursts.
     TokenBucket(TokenBucket),
-    /// A queue that drains evenly: admitted with a delay.
+    /// A queue that drains at a steady rate and delays admitted requests.
     LeakyBucket(LeakyBucket),
-    /// Permits that are out until released or until their time is over.
+    /// Permits that are held until they are released or expire.
     Concurrency(Concurrency),
 }
 
@@ -182,7 +183,7 @@ impl Algorithm {
         }
     }
 
-    /// The window; of calendar windows the nominal one, of permits their time to live.
+    /// The window: the nominal length for a calendar window, and the TTL for permits.
     #[must_use]
     pub const fn window(&self) -> Window {
         match self {
@@ -198,9 +199,8 @@ impl Algorithm {
         }
     }
 
-    /// The time in which as much as the capacity flows: the window, but for buckets, whose capacity is not
-    /// their limit. Capacity and this are the rate. Rounded up; of a bucket through which nothing flows the
-    /// window.
+    /// The time to regain the full capacity, rounded up, so that capacity divided by this is the rate. It
+    /// differs from the window only for a bucket with a non-zero limit.
     #[must_use]
     pub fn refill(&self) -> Nanos {
         let window = self.window().span();
@@ -220,7 +220,7 @@ impl Algorithm {
         Nanos::new(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Its name in files, answers and keys.
+    /// Its name in policy files, responses and key hashes.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -234,7 +234,7 @@ impl Algorithm {
     }
 }
 
-/// The numbers of a sliding window.
+/// The parameters of a sliding window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SlidingWindow {
     /// Units for each window, 0 (a block) to [`MAX_UNITS`](crate::MAX_UNITS).
@@ -247,19 +247,20 @@ pub struct SlidingWindow {
     pub oldest: OldestSlice,
 }
 
-/// The most slices of a window.
+/// The maximum number of slices in a window.
 pub const MAX_SLICES: u8 = 60;
 
-/// How the slice counts that lies only partly in the window.
+/// How to count the slice that is only partly inside the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OldestSlice {
-    /// By its remaining part: at most L in any W(1 - 1/slices). `hard = false`.
+    /// By the share still inside (`hard = false`). Admits at most the limit in any span of `window * (1 -
+    /// 1/slices)`.
     Weighted,
-    /// In full: at most L in any W. `hard = true`, needs two slices at least.
+    /// In full (`hard = true`). Admits at most the limit in any window, and needs at least two slices.
     Full,
 }
 
-/// The numbers of a sliding log.
+/// The parameters of a sliding log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SlidingLog {
     /// Units for each window, 0 (a block) to [`MAX_LOG_LIMIT`].
@@ -271,7 +272,7 @@ pub struct SlidingLog {
 /// The largest limit of a sliding log: it keeps an entry for each admitted check.
 pub const MAX_LOG_LIMIT: u64 = 10_000;
 
-/// The numbers of a fixed window.
+/// The parameters of a fixed window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FixedWindow {
     /// Units for each window, 0 (a block) to [`MAX_UNITS`](crate::MAX_UNITS).
@@ -299,30 +300,30 @@ pub enum Alignment {
     Calendar(CalendarUnit, Zone),
 }
 
-/// The numbers of a token bucket: `limit / window` is the rate.
+/// The parameters of a token bucket, which refills at `limit / window`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TokenBucket {
     /// Units for each window, 0 (a block) to [`MAX_UNITS`](crate::MAX_UNITS).
     pub limit: u64,
     /// The window.
     pub window: Window,
-    /// The most at once, at least 1 unless `limit` is 0, to [`MAX_UNITS`](crate::MAX_UNITS).
+    /// The capacity, from 1 (or 0 if `limit` is 0) to [`MAX_UNITS`](crate::MAX_UNITS).
     pub burst: u64,
 }
 
-/// The numbers of a leaky bucket: `limit / window` is the rate of the outflow.
+/// The parameters of a leaky bucket, which drains at `limit / window`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeakyBucket {
     /// Units for each window, 0 (a block) to [`MAX_UNITS`](crate::MAX_UNITS).
     pub limit: u64,
     /// The window.
     pub window: Window,
-    /// Units that may wait beside the one that flows out, below [`MAX_UNITS`](crate::MAX_UNITS).
+    /// Units that may wait behind the one being served; below [`MAX_UNITS`](crate::MAX_UNITS).
     pub queue: u64,
 }
 
 impl LeakyBucket {
-    /// What waits and what flows out; nothing where nothing flows.
+    /// The queue plus the unit being served, or zero if the limit is zero.
     #[must_use]
     pub const fn capacity(&self) -> u64 {
         match self.limit {
@@ -332,23 +333,23 @@ impl LeakyBucket {
     }
 }
 
-/// The numbers of a limit on concurrency.
+/// The parameters of a concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Concurrency {
-    /// Permits out at once, 0 (a block) to [`MAX_LOG_LIMIT`].
+    /// Permits held at once, 0 (a block) to [`MAX_LOG_LIMIT`].
     pub limit: u64,
-    /// When a permit that nobody released ends.
+    /// The time after which an unreleased permit expires.
     pub ttl: Window,
 }
 
-/// What a key is put under whose reported failures have reached the limit.
+/// The ban on a key whose reported failures reach the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Ban {
-    /// How long the first ban is.
+    /// The length of the first ban.
     pub length: Nanos,
-    /// By what each further ban is longer, in thousandths: 1000 to [`MAX_ESCALATION`].
+    /// The factor by which each further ban grows, in thousandths: 1000 to [`MAX_ESCALATION`].
     pub escalation: u32,
-    /// The longest ban, at least `length`, and the time without one after which the level falls.
+    /// The longest ban, at least `length`. The escalation level falls after this long without a ban.
     pub longest: Nanos,
 }
 

@@ -1,113 +1,112 @@
-//! Series: what one writer has counted for one counter, as it goes from store to store.
+//! Series: one writer's contribution to a counter, and the unit of replication, handoff and persistence.
 //!
-//! For each counter there is one series for each writer that has counted, and only that writer writes it and
-//! raises its version with each write. Whoever holds series of a counter keeps the highest version of each,
-//! so that any order and any repetition give the same state. What is counted is the sum.
+//! A counter has one series for each writer. Only that writer changes the series, and it increments the
+//! version each time. Every store keeps the highest version, so reordered and repeated deliveries give the
+//! same state. `counter::merge` combines the series into a total.
 //!
-//! Instants in a series are on its writer's clock; `clock` says what that clock shows now. A receiver so
-//! takes a series for as old as it was when it was sent: counts leave late by the way's time, never early.
-//!
-//! Plain values; knows nothing of stores or bytes.
+//! Times in a series are on its writer's clock, whose current reading is sent along. The receiver preserves
+//! their age, so counts expire late by the delivery delay and never early.
 
 use smallvec::SmallVec;
 
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// Who writes a series: one start of a node, until it has forgotten the slot.
+/// The author of a series: one boot of a node, until it drops the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Writer(u64);
 
 impl Writer {
-    /// The writer of that number.
+    /// The writer with this number.
     #[must_use]
     pub const fn new(number: u64) -> Self {
         Self(number)
     }
 
-    /// Its number.
+    /// The writer's number.
     #[must_use]
     pub const fn number(self) -> u64 {
         self.0
     }
 }
 
-/// Which counter of a key. The numbers of an algorithm are those that the writer saw last; kind, window and
-/// slices tell one counter from the others.
+/// Identifies one of a key's counters, by the algorithm's kind, window and slices. The other parameters are
+/// those that the writer used last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Counter {
-    /// What checks have charged.
+    /// The charges of checks.
     Charges(Algorithm),
-    /// What was reported as failed.
+    /// The reported failures.
     Failures(Algorithm),
     /// The ban of the key.
     Ban,
 }
 
-/// The largest version: of a series that its writer has ended. Nothing newer comes of it.
+/// The version of a writer's final series, which nothing can supersede.
 pub(crate) const LAST_VERSION: u64 = (1 << 48) - 1;
 
-/// The words of a series. Most have twelve at most.
+/// The words of a series. Most have at most twelve.
 pub type SeriesWords = SmallVec<[u64; 12]>;
 
-/// What one writer has counted.
+/// The content of a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// All of it. A count may be negative, as two's complement: what was given back of another's charge.
+    /// All of the writer's counts. A negative count, in two's complement, is a refund of another writer's
+    /// charge.
     Counts {
-        /// What the counter noted of the rule.
+        /// The capacity of the rule that last charged the counter; for a bucket, its ceiling.
         seen: u64,
-        /// The last write of a charge.
+        /// The time of the last charge.
         latest: Nanos,
-        /// As the counter's own words.
+        /// The counts, in the layout of the counter's algorithm.
         words: SeriesWords,
     },
-    /// Nothing of it counts any more: it was reset, or another series has taken it in.
+    /// A tombstone: the series was reset, or compacted into another.
     Void,
 }
 
-/// What one writer has counted for one counter, up to a version.
+/// One version of a writer's contribution to a counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Series {
     /// The key.
     pub key: KeyHash,
-    /// Which counter of it.
+    /// The counter of that key.
     pub counter: Counter,
-    /// Who writes it.
+    /// The only writer that changes this series.
     pub writer: Writer,
-    /// Raised with each write; below 2^48.
+    /// Incremented with each write; below 2^48.
     pub version: u64,
-    /// The writer's clock at the instant of export. Wraps: a writer may have started after this node.
+    /// The writer's clock at the time of export. Arithmetic on it wraps, because either clock may be ahead.
     pub clock: u64,
-    /// What it says.
+    /// The counts, or a tombstone.
     pub body: Body,
 }
 
-/// What became of a series that was merged.
+/// The result of merging a series into a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Merged {
-    /// It is new here, or newer than what was held.
+    /// The series was new, or newer than the stored one.
     Taken,
-    /// As much was held already.
+    /// The store already had this version or a later one.
     Known,
-    /// This store writes it itself.
+    /// The store is the series' writer and ignored it.
     Own,
-    /// It could not be kept: too many series of one counter, or its words are none of its counter's.
+    /// The counter has too many series, or the words are malformed.
     Refused,
 }
 
-/// A series as a store keeps it: its words on its writer's clock.
+/// A borrowed series, with times on its writer's clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SeriesRef<'a> {
     pub(crate) writer: u64,
-    /// The last charge, by the writer's clock.
+    /// The time of the last charge.
     pub(crate) latest: Nanos,
-    /// What is added to an instant of the writer to make it one of this store; wraps.
+    /// The local clock minus the writer's, in two's complement.
     pub(crate) offset: u64,
     pub(crate) words: &'a [u64],
 }
 
 impl<'a> SeriesRef<'a> {
-    /// What a total holds, as if it were a series.
+    /// Treats a local total as a series.
     pub(crate) const fn from_total(latest: Nanos, words: &'a [u64]) -> Self {
         Self {
             writer: SEED,
@@ -117,32 +116,33 @@ impl<'a> SeriesRef<'a> {
         }
     }
 
-    /// An instant of the writer by the clock here, at most `bound`; one before the origin is the origin.
+    /// Converts one of the writer's times to the local clock, clamped between the origin and `bound`.
     pub(crate) fn local_time(&self, instant: u64, bound: Nanos) -> u64 {
         shifted(instant, self.offset).min(bound.as_nanos())
     }
 
-    /// The last charge by the clock here.
+    /// The time of the last charge on the local clock, at most `bound`.
     pub(crate) fn local_latest(&self, bound: Nanos) -> Nanos {
         Nanos::new(self.local_time(self.latest.as_nanos(), bound))
     }
 }
 
-/// Who writes the series of a counter beside those that are held.
+/// The writers of a counter that have no live foreign series in this store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Writers<'a> {
-    /// This store.
+    /// The local writer.
     pub(crate) own: u64,
-    /// Those of which nothing counts any more.
+    /// The writers whose series are tombstones after this merge.
     pub(crate) tombstoned: &'a [u64],
-    /// Those of which nothing was in the total until now.
+    /// The writers whose series were tombstones before it.
     pub(crate) was_tombstoned: &'a [u64],
 }
 
-/// The writer of what was not counted but told: no store has that number, and none sends its series.
+/// The pseudo-writer of a seed: usage that a counter was initialised with, not charged. No store has this
+/// number, and its series is never sent.
 pub(crate) const SEED: u64 = u64::MAX;
 
-/// An instant moved by an offset; one before the origin is the origin.
+/// Adds a two's complement `offset` to an instant, saturating at both ends.
 pub(crate) fn shifted(instant: u64, offset: u64) -> u64 {
     match offset.cast_signed() {
         back @ ..0 => instant.saturating_sub(back.unsigned_abs()),
@@ -150,8 +150,8 @@ pub(crate) fn shifted(instant: u64, offset: u64) -> u64 {
     }
 }
 
-/// The offset of a series that is there at `now`, whose writer's clock showed `clock` when it was sent. What
-/// the writer charged after that, as only a wrong clock says, is taken for charged now.
+/// The [`SeriesRef::offset`] of a series that was sent at `clock` and arrives at `now`. If a faulty clock
+/// dates the last charge after `clock`, that charge is dated `now`.
 pub(crate) fn clock_offset(now: Nanos, clock: u64, latest: Nanos) -> u64 {
     let ahead = latest.as_nanos().wrapping_sub(clock).cast_signed().max(0);
     let clock = clock.wrapping_add(ahead.unsigned_abs());

@@ -64,20 +64,20 @@ impl SlotSet {
 
     /// Adds a slot and returns whether it is new.
     pub fn insert(&mut self, slot: SlotId) -> bool {
-        let (shard, bit) = place(slot);
+        let (shard, bit) = locate(slot);
         self.update(shard, |word| word | bit) & bit == 0
     }
 
     /// Removes a slot and returns whether it was present.
     pub fn remove(&mut self, slot: SlotId) -> bool {
-        let (shard, bit) = place(slot);
+        let (shard, bit) = locate(slot);
         self.update(shard, |word| word & !bit) & bit != 0
     }
 
     /// Whether the set contains a slot.
     #[must_use]
     pub fn contains(&self, slot: SlotId) -> bool {
-        let (shard, bit) = place(slot);
+        let (shard, bit) = locate(slot);
         self.of_shard(shard) & bit != 0
     }
 
@@ -317,7 +317,7 @@ impl FromIterator<SlotId> for SlotSet {
 }
 
 /// The word of a slot, and its bit in it.
-fn place(slot: SlotId) -> (usize, u64) {
+fn locate(slot: SlotId) -> (usize, u64) {
     let bit = u32::from(slot.number()) % u64::BITS;
     (slot.index() / BITS, 1_u64.rotate_left(bit))
 }

@@ -1,11 +1,11 @@
-//! Units: one type for each, so that a span is never taken for a cost.
+//! A type for each unit, so that a duration cannot be mistaken for a cost.
 //!
-//! Knows nothing of algorithms. Invariants: no operator is defined, arithmetic is by named
-//! methods that saturate; a [`Cost`] never exceeds [`MAX_UNITS`], a [`Window`] lies in its bounds.
+//! Invariants: arithmetic uses named, saturating methods instead of operators. A [`Cost`] never exceeds
+//! [`MAX_UNITS`], and a [`Window`] is always within its bounds.
 
 use thiserror::Error;
 
-/// The largest limit and the largest cost: 2^53, what a JSON number holds exactly.
+/// The largest limit or cost: 2^53, up to which JSON numbers are exact.
 pub const MAX_UNITS: u64 = 1 << 53;
 
 /// Nanoseconds: a span, or an instant of a monotonic clock counted from that clock's origin.
@@ -13,9 +13,9 @@ pub const MAX_UNITS: u64 = 1 << 53;
 pub struct Nanos(u64);
 
 impl Nanos {
-    /// No time at all, and the clock's origin.
+    /// The empty span, and the clock's origin.
     pub const ZERO: Self = Self(0);
-    /// The end of time: 584 years.
+    /// The largest value: about 584 years.
     pub const MAX: Self = Self(u64::MAX);
 
     /// A span of `nanos` nanoseconds.
@@ -36,7 +36,7 @@ impl Nanos {
         self.0
     }
 
-    /// Whole milliseconds, rounded up: a wait told in them is never too short.
+    /// Whole milliseconds, rounded up so that a reported wait is never too short.
     #[must_use]
     pub const fn ceil_millis(self) -> u64 {
         self.0.div_ceil(1_000_000)
@@ -78,9 +78,9 @@ impl From<Nanos> for std::time::Duration {
 pub struct Cost(u64);
 
 impl Cost {
-    /// Nothing.
+    /// No cost.
     pub const ZERO: Self = Self(0);
-    /// The default of a check.
+    /// The default cost of a check.
     pub const ONE: Self = Self(1);
 
     /// A cost of `units`.
@@ -105,7 +105,7 @@ impl Cost {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("must be at most {max}")]
 pub struct OutOfRange {
-    /// The largest that is allowed.
+    /// The largest allowed value.
     pub max: u64,
 }
 

@@ -1,11 +1,10 @@
-//! What one limit says to one check.
+//! One limit's verdict on one check. The algorithms produce verdicts, and the other layers pass them on.
 //!
-//! Plain values, made by the algorithms and carried by everything else. Knows nothing of who
-//! decided. Invariant: `remaining <= capacity` of the rule that decided.
+//! Invariant: `remaining` is at most the capacity of the rule that decided.
 
 use crate::units::Nanos;
 
-/// Whether a check consumes or only asks.
+/// Whether a check charges its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
     /// Decide and charge.
@@ -17,7 +16,7 @@ pub enum Mode {
 /// Why a limit refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// The limit is used up for now.
+    /// The limit is currently exhausted.
     LimitExceeded,
     /// The cost is above the capacity: waiting does not help.
     CostExceedsLimit,
@@ -27,14 +26,14 @@ pub enum Reason {
     Undecided,
     /// The queue of a leaky bucket has no room.
     QueueFull,
-    /// What is left is kept for others.
+    /// The remaining capacity is set aside for other callers.
     SetAside,
     /// The key is banned for its failures.
     Banned,
 }
 
 impl Reason {
-    /// All of them.
+    /// All reasons.
     pub const ALL: [Self; 7] = [
         Self::LimitExceeded,
         Self::CostExceedsLimit,
@@ -45,7 +44,7 @@ impl Reason {
         Self::Banned,
     ];
 
-    /// Its name in answers and metrics.
+    /// Its name in responses and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -69,7 +68,7 @@ pub enum Outcome {
     Refuse(Reason),
 }
 
-/// What one limit says to one check, the numbers as they stand after it.
+/// One limit's verdict on one check, with the counter's state after the check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// Admitted or refused.
@@ -79,18 +78,18 @@ pub struct Verdict {
     pub used: u64,
     /// Units that still fit, `0 <= remaining <= capacity`.
     pub remaining: u64,
-    /// Time until the same cost is admitted if nothing else comes; zero if it fits now, `None`
-    /// if waiting does not help.
+    /// Time until the same cost is admitted, assuming no other charges; zero if it fits now, `None` if
+    /// waiting does not help.
     pub retry_after: Option<Nanos>,
     /// Time until at least one more unit is free than now; zero if the counter is empty.
     pub more_after: Nanos,
     /// Time until the counter is empty.
     pub reset_after: Nanos,
-    /// How long the caller should hold the request back; zero for all but `leaky-bucket`.
+    /// How long the caller should delay the request; zero except for `leaky-bucket`.
     pub delay: Nanos,
-    /// Where the charge went, as [`Store::amend`](crate::Store::amend) takes it: a slice of a sliding
-    /// window, the start of a fixed one, the instant of an entry, the mark of a bucket after its charge,
-    /// the number of a permit. Meaningless where nothing was charged.
+    /// The charge's position, which [`Store::amend`](crate::Store::amend) needs for a refund: a sliding
+    /// window's slice, a fixed window's start, a log entry's instant, a bucket's cumulative charges or a
+    /// permit's number. Meaningless if nothing was charged.
     pub charged_slice: u64,
 }
 
@@ -102,14 +101,14 @@ impl Verdict {
     }
 }
 
-/// Who decided.
+/// The source of a verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DecidedBy {
     /// The key's owner.
     Owner,
-    /// Its standby, on its copy.
+    /// The key's standby, from its replica.
     Standby,
-    /// The entry node, from a denial that the owner gave before.
+    /// The entry node, from its negative cache.
     Cached,
     /// The entry node, by the limit's fallback: local share, allow or deny.
     Fallback,
@@ -118,7 +117,7 @@ pub enum DecidedBy {
 }
 
 impl DecidedBy {
-    /// Its name in answers and metrics.
+    /// Its name in responses and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

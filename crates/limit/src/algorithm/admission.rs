@@ -1,7 +1,7 @@
-//! What a counter admits, whatever its algorithm: from what is used to a verdict.
+//! Decides whether a cost fits and computes the verdict, in the same way for every algorithm.
 //!
-//! Pure. Independent of words, cells or keys. Invariants: `0 <= remaining <= capacity`; a
-//! request that fits is admitted (P9); the wait of a refusal is that of the same cost.
+//! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9); `retry_after` is the wait
+//! for a request of the same cost.
 
 use crate::{
     rule::{Algorithm, Rule},
@@ -9,33 +9,32 @@ use crate::{
     verdict::{Outcome, Reason, Verdict},
 };
 
-/// A counter as it stands at an instant.
+/// A counter's usage at one instant. Each algorithm implements this.
 pub(crate) trait Usage {
     /// Units used, rounded up.
     fn used(&self) -> u64;
 
-    /// Time until at most `room` units are used, if nothing is charged: exact, zero if it is so.
+    /// The exact time until at most `room` units are used, assuming no further charges; zero if that is
+    /// already so.
     fn wait_until_within(&self, room: u64) -> Nanos;
 
     /// Time until nothing is used.
     fn wait_until_empty(&self) -> Nanos;
 }
 
-/// The numbers that a rule is judged by.
+/// The parts of a rule that decide admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Admission {
     capacity: u64,
-    /// What the asker may fill.
-    open: u64,
-    /// Why a full counter refuses.
-    full: Reason,
+    /// The capacity minus what is set aside for other callers.
+    open_capacity: u64,
+    reason_when_full: Reason,
     has_overdraft: bool,
 }
 
 impl Admission {
-    /// The terms of a rule.
     pub(crate) const fn of(rule: &Rule) -> Self {
-        let full = match (rule.set_aside, &rule.algorithm) {
+        let reason_when_full = match (rule.set_aside, &rule.algorithm) {
             (0, Algorithm::LeakyBucket(_)) => Reason::QueueFull,
             (
                 0,
@@ -49,14 +48,14 @@ impl Admission {
         };
         Self {
             capacity: rule.capacity(),
-            open: rule.open_capacity(),
-            full,
+            open_capacity: rule.open_capacity(),
+            reason_when_full,
             has_overdraft: rule.has_overdraft(),
         }
     }
 
-    /// Whether `cost` fits on top of what is used and of `pending`, which is about to be charged.
-    pub(crate) fn outcome(&self, reading: &impl Usage, cost: Cost, pending: Cost) -> Outcome {
+    /// Whether `cost` fits on top of the current usage and of `pending`, which is about to be charged.
+    pub(crate) fn outcome(&self, usage: &impl Usage, cost: Cost, pending: Cost) -> Outcome {
         let wanted = cost.units().saturating_add(pending.units());
         if cost == Cost::ZERO || self.has_overdraft {
             Outcome::Allow
@@ -64,17 +63,17 @@ impl Admission {
             Outcome::Refuse(Reason::LimitIsZero)
         } else if wanted > self.capacity {
             Outcome::Refuse(Reason::CostExceedsLimit)
-        } else if reading.used().saturating_add(wanted) > self.open {
-            Outcome::Refuse(self.full)
+        } else if usage.used().saturating_add(wanted) > self.open_capacity {
+            Outcome::Refuse(self.reason_when_full)
         } else {
             Outcome::Allow
         }
     }
 
-    /// The verdict with the numbers as they stand.
+    /// The verdict for `outcome`. After a charge, `usage` must include it.
     pub(crate) fn verdict(
         &self,
-        reading: &impl Usage,
+        usage: &impl Usage,
         outcome: Outcome,
         (cost, pending): (Cost, Cost),
     ) -> Verdict {
@@ -82,18 +81,18 @@ impl Admission {
         let retry_after = if cost == Cost::ZERO {
             Some(Nanos::ZERO)
         } else {
-            let room = self.open.checked_sub(wanted);
-            room.map(|room| reading.wait_until_within(room))
+            let room = self.open_capacity.checked_sub(wanted);
+            room.map(|room| usage.wait_until_within(room))
         };
-        let used = reading.used();
-        let one_less = used.min(self.open).saturating_sub(1);
+        let used = usage.used();
+        let one_less = used.min(self.open_capacity).saturating_sub(1);
         Verdict {
             outcome,
             used,
-            remaining: self.open.saturating_sub(used),
+            remaining: self.open_capacity.saturating_sub(used),
             retry_after,
-            more_after: reading.wait_until_within(one_less),
-            reset_after: reading.wait_until_empty(),
+            more_after: usage.wait_until_within(one_less),
+            reset_after: usage.wait_until_empty(),
             delay: Nanos::ZERO,
             charged_slice: 0,
         }

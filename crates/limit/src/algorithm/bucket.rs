@@ -1,25 +1,24 @@
-//! The bucket: a level that rises by what is admitted and drains at `limit / window`.
+//! Token and leaky buckets: a level that rises with each charge and drains at `limit / window`.
 //!
-//! The token bucket and the leaky bucket are the same level: the first says how much of it may rise at
-//! once, the second how long what is on top must wait to flow out evenly (the two views of the generic
-//! cell rate algorithm, ITU-T I.371). Pure functions on borrowed words: the level in parts of
-//! `1 / window in nanoseconds` of a unit, as a number of 128 bits, the limit and the capacity seen last,
-//! the mark: the units charged so far, from the instant of the first charge on; the units that were charged
-//! here, whatever was given back, the instant from which on that counts, and what was given back here. Behind them
-//! is what was charged lately, by slices of time.
+//! Both use the same level. The token bucket limits its height; the leaky bucket also delays each request
+//! until the level below it has drained (the two forms of the generic cell rate algorithm, ITU-T I.371).
 //!
-//! A charge that goes back leaves the level as high as if it had never been, or higher where that cannot be known. Two
-//! rules tell: what was charged later lies on top, and what flows out was charged first, so that there is left what the
-//! level holds below that; and what [`history`] says, whatever went back of later charges.
+//! The level is measured in parts. One unit is as many parts as the window has nanoseconds, so exactly
+//! `limit` parts drain per nanosecond and nothing is rounded.
 //!
-//! Of two series of one key the one is the level, and what the other was charged that the
-//! one does not know, the growth of its running total, is charged on top, as what it gave back is taken off:
-//! levels that each drained at the whole rate must never be summed.
+//! | Word | Content |
+//! | --- | --- |
+//! | 0, 1 | The level at the last write, as 128 bits |
+//! | 2, 3 | The limit and capacity at the last write |
+//! | 4 | Cumulative charges of all writers, which locate a charge for its refund |
+//! | 5 to 7 | This writer's running totals for [`merge`]: charged, start time, refunded |
+//! | 8 to 17 | The [`history`] of recent charges |
 //!
-//! Knows nothing of keys, tables or locks. Invariants: exact, since a unit is `window` parts and a
-//! nanosecond drains `limit` of them; the state is what was used: a changed limit drains from the last
-//! charge on, a lowered ceiling clamps the level, a debt above the ceiling stays one; after a give-back the
-//! level is at least what was charged after the charge, so that what stands never exceeds the promise.
+//! Invariants:
+//! - The state is what was used. A changed limit applies from the last charge on, a lowered ceiling clamps
+//!   the level, and debt above the ceiling is preserved.
+//! - A refund leaves the level where it would be without the charge, or higher if that cannot be determined.
+//!   It never removes a later charge, so unrefunded admissions stay within the limit.
 
 mod history;
 pub(crate) mod merge;
@@ -29,33 +28,37 @@ use crate::{
     units::{Cost, Nanos, Window},
 };
 
-/// Words of a counter.
+/// The number of words in a bucket.
 pub(crate) const WORDS: usize = history::END;
-/// The word of the mark.
-const MARK: usize = 4;
-/// The word of the units charged here.
+/// The index of the cumulative charges. They start at the time of the first charge, in nanoseconds, which
+/// keeps them above the positions issued by an earlier counter of the same key.
+const CUMULATIVE: usize = 4;
+/// The index of the units that this writer has charged. Refunds do not reduce them.
 const CHARGED: usize = 5;
-/// The word of the instant from which on they count: another one if the counter went and came again.
-const BEGUN: usize = 6;
-/// The word of what was given back here, whoever had charged it, in parts of `1 / GIVEN_PARTS` of a unit.
-const GIVEN: usize = 7;
-/// Of what has flowed out in part, so much of a unit may stay at another store that hears of a give-back.
-const GIVEN_PARTS: u64 = 1024;
+/// The index of the time at which this writer's totals started. It changes if the counter is dropped and
+/// recreated.
+const STARTED_AT: usize = 6;
+/// The index of the amount that this writer has refunded, of any writer's charges.
+const REFUNDED: usize = 7;
+/// Refund totals are counted in `1 / REFUND_SCALE` of a unit, rounded down, so a replica may miss that
+/// fraction of a refund.
+const REFUND_SCALE: u64 = 1024;
 
-/// The numbers of a bucket.
+/// The parameters of a token or leaky bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Numbers {
-    /// Units that drain in a window.
+pub(crate) struct BucketParams {
+    /// Units that drain per window.
     pub(crate) limit: u64,
     pub(crate) window: Window,
     pub(crate) capacity: u64,
-    /// The largest capacity of all that share the bucket.
+    /// The largest capacity among the tiers that share the bucket.
     pub(crate) ceiling: u64,
 }
 
-impl Numbers {
-    /// The numbers that an amendment reads by: what the bucket saw last, for it is no word of a rule.
-    pub(crate) fn as_seen(self, words: &[u64], seen: u64) -> Self {
+impl BucketParams {
+    /// The parameters for an adjustment: those stored in the bucket, because the adjustment's own rule may be
+    /// outdated. `seen` is the stored ceiling.
+    pub(crate) fn as_stored(self, words: &[u64], seen: u64) -> Self {
         Self {
             limit: limit_of(words),
             capacity: capacity_of(words),
@@ -64,26 +67,25 @@ impl Numbers {
         }
     }
 
-    /// Parts of a unit.
-    fn parts(&self) -> u128 {
+    fn parts_per_unit(&self) -> u128 {
         u128::from(self.window.span().as_nanos())
     }
 
-    fn parts_of(&self, units: u64) -> u128 {
-        self.parts().saturating_mul(u128::from(units))
+    fn units_to_parts(&self, units: u64) -> u128 {
+        self.parts_per_unit().saturating_mul(u128::from(units))
     }
 
-    /// Units of which so many parts are, rounded up.
-    fn units_of(&self, parts: u128) -> u64 {
-        u64::try_from(parts.div_ceil(self.parts().max(1))).unwrap_or(u64::MAX)
+    /// Rounds up.
+    fn parts_to_units(&self, parts: u128) -> u64 {
+        u64::try_from(parts.div_ceil(self.parts_per_unit().max(1))).unwrap_or(u64::MAX)
     }
 
-    /// What drains in a time.
+    /// The parts that drain in `time`.
     fn drained(&self, time: Nanos) -> u128 {
         u128::from(self.limit).saturating_mul(u128::from(time.as_nanos()))
     }
 
-    /// The time in which so many parts drain, rounded up; for ever where nothing drains.
+    /// The time for `parts` to drain, rounded up; [`Nanos::MAX`] if the limit is zero.
     fn time_to_drain(&self, parts: u128) -> Nanos {
         if parts == 0 {
             return Nanos::ZERO;
@@ -98,22 +100,22 @@ impl Numbers {
     }
 }
 
-/// A bucket as it stands at an instant.
+/// A bucket's level at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BucketUsage {
-    numbers: Numbers,
-    /// Parts in it.
+    params: BucketParams,
+    /// In parts.
     level: u128,
-    /// The last charge.
+    /// The time of the last charge.
     latest: Nanos,
-    /// How far the clock has gone back behind that.
-    behind: Nanos,
+    /// How far `now` is before `latest`. Added to every wait.
+    clock_regression: Nanos,
 }
 
 impl BucketUsage {
-    /// Reads a bucket that was charged last at `latest`, when its ceiling was `seen`.
+    /// Reads a bucket that was last charged at `latest`, when its ceiling was `seen`.
     pub(crate) fn at(
-        numbers: Numbers,
+        params: BucketParams,
         words: &[u64],
         (seen, latest): (u64, Nanos),
         now: Nanos,
@@ -122,32 +124,32 @@ impl BucketUsage {
             [high, low, ..] => (u128::from(*high).unbounded_shl(u64::BITS)) | u128::from(*low),
             _ => 0,
         };
-        // A lowered ceiling clamps the level; what was a debt stays one.
-        let lowered = seen.saturating_sub(numbers.ceiling);
+        // A lowered ceiling clamps the level, but debt above the old ceiling is preserved.
+        let lowered = seen.saturating_sub(params.ceiling);
         let stored = match lowered {
             0 => stored,
             _ => {
-                let full = numbers.parts_of(numbers.ceiling);
-                let debt = stored.saturating_sub(numbers.parts_of(seen));
+                let full = params.units_to_parts(params.ceiling);
+                let debt = stored.saturating_sub(params.units_to_parts(seen));
                 stored.min(full.saturating_add(debt))
             }
         };
-        let passed = now.saturating_sub(latest);
+        let elapsed = now.saturating_sub(latest);
         Self {
-            numbers,
-            level: stored.saturating_sub(numbers.drained(passed)),
+            params,
+            level: stored.saturating_sub(params.drained(elapsed)),
             latest,
-            behind: latest.saturating_sub(now),
+            clock_regression: latest.saturating_sub(now),
         }
     }
 
-    /// How long it takes until what is in it, and what is pending, has flowed out.
+    /// The time for the level plus `pending` to drain.
     pub(crate) fn backlog(&self, pending: Cost) -> Nanos {
-        let pending = self.numbers.parts_of(pending.units());
+        let pending = self.params.units_to_parts(pending.units());
         let backlog = self.level.saturating_add(pending);
-        self.numbers
+        self.params
             .time_to_drain(backlog)
-            .saturating_add(self.behind)
+            .saturating_add(self.clock_regression)
     }
 
     fn wait_until_parts(&self, parts: u128) -> Nanos {
@@ -155,18 +157,18 @@ impl BucketUsage {
         if surplus == 0 {
             return Nanos::ZERO;
         }
-        let wait = self.numbers.time_to_drain(surplus);
-        wait.saturating_add(self.behind)
+        let wait = self.params.time_to_drain(surplus);
+        wait.saturating_add(self.clock_regression)
     }
 }
 
 impl admission::Usage for BucketUsage {
     fn used(&self) -> u64 {
-        self.numbers.units_of(self.level)
+        self.params.parts_to_units(self.level)
     }
 
     fn wait_until_within(&self, room: u64) -> Nanos {
-        self.wait_until_parts(self.numbers.parts_of(room))
+        self.wait_until_parts(self.params.units_to_parts(room))
     }
 
     fn wait_until_empty(&self) -> Nanos {
@@ -174,140 +176,144 @@ impl admission::Usage for BucketUsage {
     }
 }
 
-/// Adds units at an instant without asking whether they fit. Returns their place.
-pub(crate) fn charge(words: &mut [u64], reading: &BucketUsage, now: Nanos, units: u64) -> u64 {
-    let level = reading
+/// Adds `units` without checking the limit. Returns the charge's position, for [`refund_at`].
+pub(crate) fn charge(words: &mut [u64], usage: &BucketUsage, now: Nanos, units: u64) -> u64 {
+    let level = usage
         .level
-        .saturating_add(reading.numbers.parts_of(units));
-    let slice = history::charge(words, reading, now, units);
-    store(words, reading, level);
-    note_charged(words, now, units);
-    history::place(slice, raise_mark(words, now, units))
+        .saturating_add(usage.params.units_to_parts(units));
+    let slice = history::charge(words, usage, now, units);
+    write_level(words, usage, level);
+    record_charged(words, now, units);
+    history::position(slice, add_cumulative(words, now, units))
 }
 
-/// Counts units as charged here.
-fn note_charged(words: &mut [u64], now: Nanos, units: u64) {
-    if let Some([mark, charged, begun]) = words.get_mut(MARK..=BEGUN) {
-        begin((mark, begun), now);
+/// Adds to this writer's charged total.
+fn record_charged(words: &mut [u64], now: Nanos, units: u64) {
+    if let Some([cumulative, charged, started_at]) = words.get_mut(CUMULATIVE..=STARTED_AT) {
+        start_totals((cumulative, started_at), now);
         *charged = charged.wrapping_add(units);
     }
 }
 
-/// Counts parts of the level as given back here.
-fn note_given(words: &mut [u64], now: Nanos, numbers: &Numbers, parts: u128) {
-    if let Some([mark, _, begun, given]) = words.get_mut(MARK..=GIVEN) {
-        begin((mark, begun), now);
-        let more = parts.saturating_mul(u128::from(GIVEN_PARTS));
-        let more = more.checked_div(numbers.parts()).unwrap_or(0);
-        *given = given.wrapping_add(u64::try_from(more).unwrap_or(u64::MAX));
+/// Adds to this writer's refunded total.
+fn record_refunded(words: &mut [u64], now: Nanos, params: &BucketParams, parts: u128) {
+    if let Some([cumulative, _, started_at, refunded]) = words.get_mut(CUMULATIVE..=REFUNDED) {
+        start_totals((cumulative, started_at), now);
+        let scaled = parts.saturating_mul(u128::from(REFUND_SCALE));
+        let scaled = scaled.checked_div(params.parts_per_unit()).unwrap_or(0);
+        *refunded = refunded.wrapping_add(u64::try_from(scaled).unwrap_or(u64::MAX));
     }
 }
 
-/// Begins to count what is charged and given back here. What others charged may have raised the mark before: a place
-/// of a counter that went must lie below.
-fn begin((mark, begun): (&mut u64, &mut u64), now: Nanos) {
-    if *begun == 0 {
-        *begun = now.as_nanos();
-        *mark = (*mark).max(*begun);
+/// Starts this writer's totals, unless they have started. A merge may already have set the cumulative
+/// charges; they must still be above the positions of an earlier counter of this key.
+fn start_totals((cumulative, started_at): (&mut u64, &mut u64), now: Nanos) {
+    if *started_at == 0 {
+        *started_at = now.as_nanos();
+        *cumulative = (*cumulative).max(*started_at);
     }
 }
 
-/// Puts units on top. Returns the mark.
-fn raise_mark(words: &mut [u64], now: Nanos, units: u64) -> u64 {
-    let Some(mark) = words.get_mut(MARK) else {
+/// Adds to the cumulative charges and returns the new value.
+fn add_cumulative(words: &mut [u64], now: Nanos, units: u64) -> u64 {
+    let Some(cumulative) = words.get_mut(CUMULATIVE) else {
         return 0;
     };
-    if *mark == 0 {
-        // Above the places of a counter of this key that went before.
-        *mark = now.as_nanos();
+    if *cumulative == 0 {
+        // Start above the positions of an earlier counter of this key.
+        *cumulative = now.as_nanos();
     }
-    *mark = mark.wrapping_add(units);
-    *mark
+    *cumulative = cumulative.wrapping_add(units);
+    *cumulative
 }
 
-/// Takes back what a charge still adds to the level, for all that is known. Returns whether a word changed.
+/// Refunds what the charge at `position`, at most `age` old, still contributes to the level. Returns whether
+/// the state changed.
 ///
-/// It lies under what was charged later, and has flowed out for so long at most: each of these, as what was charged
-/// lately, says how much is left at least.
+/// There are three lower bounds on that contribution, and the largest is refunded:
+/// - the level minus all later charges, because older charges drain first;
+/// - the cost minus what can have drained in `age`;
+/// - the level minus the floor that [`history`] computes, which allows for refunds of later charges.
 pub(crate) fn refund_at(
     words: &mut [u64],
-    reading: &BucketUsage,
+    usage: &BucketUsage,
     now: Nanos,
-    (place, age, cost): (u64, Nanos, Cost),
+    (position, age, cost): (u64, Nanos, Cost),
 ) -> bool {
-    let mark = words.get(MARK).copied().unwrap_or(0);
-    let begun = words.get(BEGUN).copied().unwrap_or(0);
-    // A place that was never made is after all: then more lies on top than there is.
-    let charged_after = history::charged_after(place, mark);
-    let on_top = reading.numbers.parts_of(charged_after);
-    let given = reading.numbers.parts_of(cost.units());
-    let mut left = reading.level.saturating_sub(on_top);
-    // A place of a counter that went lies before this one has begun.
-    if begun > 0 && charged_after <= mark.wrapping_sub(begun) {
-        left = left.max(given.saturating_sub(reading.numbers.drained(age)));
-        let which = history::Which::Place(place, age);
-        if let Some(floor) = history::take_out(words, reading, now, (which, cost)) {
-            left = left.max(reading.level.saturating_sub(floor));
+    let cumulative = words.get(CUMULATIVE).copied().unwrap_or(0);
+    let started_at = words.get(STARTED_AT).copied().unwrap_or(0);
+    // For a position beyond the cumulative charges, the difference wraps and exceeds the level.
+    let charged_after = history::charged_after(position, cumulative);
+    let later_charges = usage.params.units_to_parts(charged_after);
+    let requested = usage.params.units_to_parts(cost.units());
+    let mut refundable = usage.level.saturating_sub(later_charges);
+    // A position from before `started_at` belongs to an earlier counter and gets only the first bound.
+    if started_at > 0 && charged_after <= cumulative.wrapping_sub(started_at) {
+        refundable = refundable.max(requested.saturating_sub(usage.params.drained(age)));
+        let locator = history::Locator::Position(position, age);
+        if let Some(floor) = history::remove(words, usage, now, (locator, cost)) {
+            refundable = refundable.max(usage.level.saturating_sub(floor));
         }
     }
     if charged_after == 0
-        && given <= left
-        && let Some(mark) = words.get_mut(MARK)
+        && requested <= refundable
+        && let Some(cumulative) = words.get_mut(CUMULATIVE)
     {
-        // The last charge goes as if it had never been: it must not lie on those before.
-        *mark = mark.wrapping_sub(cost.units());
+        // Undo the newest charge completely, so that it does not count as a later charge for older ones.
+        *cumulative = cumulative.wrapping_sub(cost.units());
     }
-    take(words, reading, now, given.min(left))
+    lower_level(words, usage, now, requested.min(refundable))
 }
 
-/// Takes back what a charge that is so old at most still adds to the level, for all that is known, at most down to
-/// nothing. Returns whether a word changed.
+/// Like [`refund_at`], for a charge known only by its maximum `age`, so the first bound is unavailable.
 pub(crate) fn refund(
     words: &mut [u64],
-    reading: &BucketUsage,
+    usage: &BucketUsage,
     now: Nanos,
     (cost, age): (Cost, Nanos),
 ) -> bool {
-    let given = reading.numbers.parts_of(cost.units());
-    let mut left = given.saturating_sub(reading.numbers.drained(age));
-    if left < given {
-        let which = history::Which::Age(age);
-        if let Some(floor) = history::take_out(words, reading, now, (which, cost)) {
-            left = left.max(reading.level.saturating_sub(floor));
+    let requested = usage.params.units_to_parts(cost.units());
+    let mut refundable = requested.saturating_sub(usage.params.drained(age));
+    if refundable < requested {
+        let locator = history::Locator::Age(age);
+        if let Some(floor) = history::remove(words, usage, now, (locator, cost)) {
+            refundable = refundable.max(usage.level.saturating_sub(floor));
         }
     }
-    take(words, reading, now, given.min(left))
+    lower_level(words, usage, now, requested.min(refundable))
 }
 
-/// The capacity that a bucket saw last.
+/// The capacity at the bucket's last write.
 pub(crate) fn capacity_of(words: &[u64]) -> u64 {
     words.get(3).copied().unwrap_or(0)
 }
 
-/// The limit that a bucket saw last.
+/// The limit at the bucket's last write.
 pub(crate) fn limit_of(words: &[u64]) -> u64 {
     words.get(2).copied().unwrap_or(0)
 }
 
-fn take(words: &mut [u64], reading: &BucketUsage, now: Nanos, parts: u128) -> bool {
-    let level = reading.level.saturating_sub(parts);
-    if level == reading.level {
+/// Lowers the level by up to `parts` and records the refund. Returns whether the level changed.
+fn lower_level(words: &mut [u64], usage: &BucketUsage, now: Nanos, parts: u128) -> bool {
+    let level = usage.level.saturating_sub(parts);
+    if level == usage.level {
         return false;
     }
-    let taken = reading.level.saturating_sub(level);
-    let instants = (reading.latest, now.max(reading.latest));
-    history::note(words, reading.numbers.window, instants, 0);
-    store(words, reading, level);
-    note_given(words, now, &reading.numbers, taken);
+    let taken = usage.level.saturating_sub(level);
+    let instants = (usage.latest, now.max(usage.latest));
+    // The caller advances `latest`, so the history must advance with it.
+    history::record(words, usage.params.window, instants, 0);
+    write_level(words, usage, level);
+    record_refunded(words, now, &usage.params, taken);
     true
 }
 
-fn store(words: &mut [u64], reading: &BucketUsage, parts: u128) {
+fn write_level(words: &mut [u64], usage: &BucketUsage, parts: u128) {
     if let [high, low, limit, capacity, ..] = words {
         *high = u64::try_from(parts >> u64::BITS).unwrap_or(u64::MAX);
         *low = u64::try_from(parts & u128::from(u64::MAX)).unwrap_or(u64::MAX);
-        *limit = reading.numbers.limit;
-        *capacity = reading.numbers.capacity;
+        *limit = usage.params.limit;
+        *capacity = usage.params.capacity;
     }
 }
 

@@ -1,13 +1,10 @@
-//! The fixed window: one counter that starts anew with each window of wall time.
+//! The fixed window: one count that restarts with each window of wall time.
 //!
-//! Pure functions on three borrowed words: the first instant of the window of the last charge, the
-//! first of the next, both in Unix time, and what was used in it. Around an edge up to twice the limit
-//! is admitted: that is what a fixed window promises.
+//! The three words are the start and end of the last charge's window, in Unix time, and the count. By design,
+//! up to twice the limit can be admitted around a boundary.
 //!
-//! Two series of one key are summed where they are of one window, else the later stands.
-//!
-//! It is independent of keys, tables and locks, and reads no clock. A counter stays in its window until that
-//! ends, even if only another node's clock has reached it. `store::wall_clock` handles clock corrections.
+//! A counter stays in its window until that ends, even if only another node's clock has reached its start.
+//! `store::wall_clock` handles clock corrections.
 
 pub(crate) mod merge;
 
@@ -17,35 +14,35 @@ use crate::{
     units::{Cost, Nanos},
 };
 
-/// Words of a counter.
+/// The number of words in a fixed window.
 pub(crate) const WORDS: usize = 3;
 
-/// A counter as it stands at an instant.
+/// A fixed window's usage at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FixedUsage {
-    /// The window of the instant, in Unix time.
+    /// The current window, in Unix time.
     start: Nanos,
     end: Nanos,
-    /// Negative if more was taken back than is known of.
+    /// Negative if a refund was merged before its charge.
     counted: i64,
-    /// The instant, in Unix time.
-    asked: Nanos,
+    /// The caller's Unix time, from which waits are measured.
+    requested: Nanos,
 }
 
 impl FixedUsage {
-    /// Reads a counter at an instant of Unix time, of which the last charge was at `latest`.
-    pub(crate) fn at(rule: &FixedWindow, words: &[u64], latest: Nanos, asked: Nanos) -> Self {
-        let unix = asked.max(latest);
+    /// Reads a counter that was last charged at `latest`. Both times are Unix times.
+    pub(crate) fn at(rule: &FixedWindow, words: &[u64], latest: Nanos, requested: Nanos) -> Self {
+        let unix = requested.max(latest);
         if let [start, end, used] = *words
-            // One that begins later is of a wall clock before this one: it has begun. The last window of
-            // all has no end.
+            // A window that starts in the future came from a clock that is ahead, and counts as current. The
+            // last representable window never ends.
             && (unix.as_nanos() < end || end == u64::MAX)
         {
             return Self {
                 start: Nanos::new(start),
                 end: Nanos::new(end),
                 counted: used.cast_signed(),
-                asked,
+                requested,
             };
         }
         let (start, end) = rule.window_at(unix);
@@ -53,11 +50,11 @@ impl FixedUsage {
             start,
             end,
             counted: 0,
-            asked,
+            requested,
         }
     }
 
-    /// The start of its window, which names it.
+    /// The start of the window, which identifies it in a receipt.
     pub(crate) const fn start(&self) -> u64 {
         self.start.as_nanos()
     }
@@ -72,7 +69,7 @@ impl admission::Usage for FixedUsage {
         if self.used() <= room {
             return Nanos::ZERO;
         }
-        self.end.saturating_sub(self.asked)
+        self.end.saturating_sub(self.requested)
     }
 
     fn wait_until_empty(&self) -> Nanos {
@@ -80,29 +77,30 @@ impl admission::Usage for FixedUsage {
     }
 }
 
-/// Counts units without asking whether they fit.
-pub(crate) fn charge(words: &mut [u64], reading: &FixedUsage, units: u64) {
+/// Adds `units` without checking the limit.
+pub(crate) fn charge(words: &mut [u64], usage: &FixedUsage, units: u64) {
     if let [start, end, used] = words {
-        *start = reading.start.as_nanos();
-        *end = reading.end.as_nanos();
-        let counted = reading.counted.saturating_add_unsigned(units);
+        *start = usage.start.as_nanos();
+        *end = usage.end.as_nanos();
+        let counted = usage.counted.saturating_add_unsigned(units);
         *used = counted.cast_unsigned();
     }
 }
 
-/// Takes units back if that window is still the counter's. Returns whether a word changed.
-pub(crate) fn refund_at(words: &mut [u64], reading: &FixedUsage, start: u64, cost: Cost) -> bool {
-    if reading.start() != start {
+/// Refunds a charge if its window, identified by `start`, is still current. Returns whether the state
+/// changed.
+pub(crate) fn refund_at(words: &mut [u64], usage: &FixedUsage, start: u64, cost: Cost) -> bool {
+    if usage.start() != start {
         return false;
     }
-    refund(words, reading, cost)
+    refund(words, usage, cost)
 }
 
-/// Takes units back from the window of the reading. Returns whether a word changed.
-pub(crate) fn refund(words: &mut [u64], reading: &FixedUsage, cost: Cost) -> bool {
+/// Refunds from the current window, down to zero. Returns whether the state changed.
+pub(crate) fn refund(words: &mut [u64], usage: &FixedUsage, cost: Cost) -> bool {
     match words {
-        [start, _, used] if *start == reading.start() => {
-            let taken = cost.units().min(reading.used());
+        [start, _, used] if *start == usage.start() => {
+            let taken = cost.units().min(usage.used());
             *used = used.wrapping_sub(taken);
             taken > 0
         }

@@ -1,17 +1,15 @@
-//! Entries in order of time, each counted until its time is over: the sliding log, and permits.
+//! A log of timed entries, used by the sliding log and for concurrency permits.
 //!
-//! Pure functions on borrowed words: the place of the first entry and how many there are, the sum of
-//! their costs, then a ring of entries of [`ENTRY_WORDS`] each: instant, cost, number. An entry of
-//! instant `t` counts from `t` until just before `t + window`, so that no window of that length ever
-//! holds more than was admitted in it.
+//! Word 0 packs the ring's length (high half) and head index, and word 1 is the sum of the costs. The ring
+//! follows, with [`ENTRY_WORDS`] words for each entry. An entry made at `t` counts until just before `t +
+//! window`, so no window of that length contains more than the limit.
 //!
-//! Two series of one key are the union of their entries: a number is of one boot, and
-//! entries of one instant without a number add up.
-//!
-//! Knows nothing of keys, tables or locks. Invariants: instants never fall; no entry in the ring
-//! costs nothing, so that what was given back takes no place; the sum is that of all entries, of which those
-//! that cost less than nothing count for nothing; where the ring is full and cannot grow the two oldest entries become one that
-//! ends with the younger: towards refusing (P7).
+//! Invariants:
+//! - Entries are in order of time.
+//! - No entry has a zero cost, so a refunded entry frees its space.
+//! - The sum covers all entries, with negative ones counted as zero.
+//! - If the ring is full and cannot grow, its two oldest entries become one that expires with the younger.
+//!   This errs towards refusing (P7).
 
 pub(crate) mod merge;
 
@@ -20,39 +18,39 @@ use crate::{
     units::{Cost, Nanos, Window},
 };
 
-/// Words before the ring.
-const HEAD_WORDS: usize = 2;
-/// Words of an entry.
+const HEADER_WORDS: usize = 2;
+/// An entry's instant, cost and number.
 pub(crate) const ENTRY_WORDS: usize = 3;
-/// Entries that the smallest ring has room for.
-const FEWEST_ENTRIES: usize = 3;
+/// The capacity of the smallest ring.
+const MIN_ENTRIES: usize = 3;
 
-/// Words of the smallest ring.
-pub(crate) const MIN_WORDS: usize = words_for(FEWEST_ENTRIES);
+/// The number of words in the smallest log.
+pub(crate) const MIN_WORDS: usize = words_for(MIN_ENTRIES);
 
-/// Words of a ring of so many entries.
+/// The number of words in a log with room for `entries`.
 pub(crate) const fn words_for(entries: usize) -> usize {
     entries
         .saturating_mul(ENTRY_WORDS)
-        .saturating_add(HEAD_WORDS)
+        .saturating_add(HEADER_WORDS)
 }
 
-/// One entry.
+/// A charge or a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
     instant: u64,
-    /// Two's complement: negative where more was taken back than is known of.
+    /// In two's complement. Negative for a refund whose charge has not been merged.
     cost: u64,
+    /// The permit's number, or zero in a sliding log.
     number: u64,
 }
 
 impl Entry {
-    /// What it counts for.
+    /// The cost, or zero if it is negative.
     const fn units(&self) -> u64 {
         units_of(self.cost)
     }
 
-    /// A cost with units more.
+    /// The cost plus `units`.
     const fn cost_with(&self, units: u64) -> u64 {
         let sum = self.cost.cast_signed().saturating_add_unsigned(units);
         sum.cast_unsigned()
@@ -63,20 +61,20 @@ const fn units_of(cost: u64) -> u64 {
     if cost.cast_signed() < 0 { 0 } else { cost }
 }
 
-/// The entries as they stand at an instant.
+/// A log's usage at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogUsage<'a> {
     ring: Ring<'a>,
     window: Nanos,
-    /// The instant as it was asked for; waits are told from here.
-    asked: Nanos,
-    /// The first entry that still counts.
+    /// The caller's time, from which waits are measured.
+    requested: Nanos,
+    /// The index of the first unexpired entry.
     first: usize,
     used: u64,
 }
 
 impl<'a> LogUsage<'a> {
-    /// Reads entries of which the last was made at `latest`.
+    /// Reads a log that was last charged at `latest`.
     pub(crate) fn at(words: &'a [u64], window: Window, latest: Nanos, now: Nanos) -> Self {
         let ring = Ring::of(words);
         let window = window.span();
@@ -91,25 +89,25 @@ impl<'a> LogUsage<'a> {
         Self {
             ring,
             window,
-            asked: now,
+            requested: now,
             first,
             used,
         }
     }
 
-    /// Whether the ring has no place for one more entry even without those that are over.
+    /// Whether the ring is full of unexpired entries.
     pub(crate) fn is_full(&self) -> bool {
-        self.first == 0 && self.ring.length() >= self.ring.room()
+        self.first == 0 && self.ring.length() >= self.ring.capacity()
     }
 
-    /// Entries that still count.
+    /// The number of unexpired entries.
     pub(crate) fn live(&self) -> usize {
         self.ring.length().saturating_sub(self.first)
     }
 
     fn wait_for_end_of(&self, entry: Entry) -> Nanos {
         let end = Nanos::new(entry.instant).saturating_add(self.window);
-        end.saturating_sub(self.asked)
+        end.saturating_sub(self.requested)
     }
 }
 
@@ -143,9 +141,9 @@ impl admission::Usage for LogUsage<'_> {
     }
 }
 
-/// Makes an entry of that number without asking whether it fits. Returns its instant.
+/// Drops expired entries and appends one without checking the limit. Returns its instant.
 ///
-/// Entries of one instant without a number become one.
+/// Unnumbered entries of the same instant are combined.
 pub(crate) fn charge(
     words: &mut [u64],
     window: Window,
@@ -154,8 +152,8 @@ pub(crate) fn charge(
     number: u64,
 ) -> Nanos {
     let instant = now.max(*latest);
-    let reading = LogUsage::at(words, window, *latest, now);
-    let (first, used) = (reading.first, reading.used);
+    let usage = LogUsage::at(words, window, *latest, now);
+    let (first, used) = (usage.first, usage.used);
     let mut ring = RingMut::of(words);
     ring.drop_first(first, used);
     *latest = instant;
@@ -170,29 +168,29 @@ pub(crate) fn charge(
     instant
 }
 
-/// Which entry is meant.
+/// Identifies the entry to refund.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Which {
-    /// The one of this instant.
+pub(crate) enum Locator {
+    /// A sliding log's entry, by its instant.
     Instant(u64),
-    /// The one of this number.
+    /// A permit, by its number.
     Number(u64),
 }
 
-/// Takes units back from one entry, at most down to zero. Returns whether a word changed.
-pub(crate) fn refund_at(words: &mut [u64], which: Which, cost: Cost) -> bool {
+/// Refunds from one entry, down to zero. Returns whether the state changed.
+pub(crate) fn refund_at(words: &mut [u64], locator: Locator, cost: Cost) -> bool {
     let mut ring = RingMut::of(words);
     let length = ring.view().length();
     let found = (0..length).find(|at| {
-        ring.view().entry(*at).is_some_and(|entry| match which {
-            Which::Instant(instant) => entry.instant == instant,
-            Which::Number(number) => entry.number == number && number != 0,
+        ring.view().entry(*at).is_some_and(|entry| match locator {
+            Locator::Instant(instant) => entry.instant == instant,
+            Locator::Number(number) => entry.number == number && number != 0,
         })
     });
     found.is_some_and(|at| ring.take_from(at, cost.units()) > 0)
 }
 
-/// Takes units back, from the oldest entries that still count first. Returns whether a word changed.
+/// Refunds from the oldest unexpired entries first. Returns whether the state changed.
 pub(crate) fn refund(
     words: &mut [u64],
     window: Window,
@@ -201,15 +199,15 @@ pub(crate) fn refund(
 ) -> bool {
     let first = LogUsage::at(words, window, latest, now).first;
     let mut ring = RingMut::of(words);
-    let mut left = cost.units();
+    let mut remaining = cost.units();
     let (mut at, entries) = (first, ring.view().length());
     for _ in first..entries {
         let before = ring.view().length();
-        left = left.saturating_sub(ring.take_from(at, left));
-        // An entry of which nothing is left makes place for the next.
+        remaining = remaining.saturating_sub(ring.take_from(at, remaining));
+        // If the entry was removed, the next one now has its index.
         at = at.saturating_add(usize::from(ring.view().length() == before));
     }
-    left < cost.units()
+    remaining < cost.units()
 }
 
 /// Copies the entries into a longer ring.
@@ -224,7 +222,7 @@ pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
     }
 }
 
-/// The ring, to read.
+/// Read access to a log's words.
 #[derive(Clone, Copy, Debug)]
 struct Ring<'a> {
     words: &'a [u64],
@@ -235,9 +233,8 @@ impl<'a> Ring<'a> {
         Self { words }
     }
 
-    /// Entries that there is room for.
-    fn room(&self) -> usize {
-        self.words.len().saturating_sub(HEAD_WORDS) / ENTRY_WORDS
+    fn capacity(&self) -> usize {
+        self.words.len().saturating_sub(HEADER_WORDS) / ENTRY_WORDS
     }
 
     fn head(&self) -> usize {
@@ -254,19 +251,19 @@ impl<'a> Ring<'a> {
         self.words.get(1).copied().unwrap_or(0)
     }
 
-    /// The words of an entry.
-    fn place(&self, at: usize) -> usize {
-        let ring = self.room().max(1);
-        let place = self.head().saturating_add(at).checked_rem(ring);
-        words_for(place.unwrap_or(0))
+    /// The index of the first word of the entry that is `at` places from the head.
+    fn word_index(&self, at: usize) -> usize {
+        let ring = self.capacity().max(1);
+        let index = self.head().saturating_add(at).checked_rem(ring);
+        words_for(index.unwrap_or(0))
     }
 
     fn entry(&self, at: usize) -> Option<Entry> {
         if at >= self.length() {
             return None;
         }
-        let place = self.place(at);
-        match self.words.get(place..place.saturating_add(ENTRY_WORDS))? {
+        let index = self.word_index(at);
+        match self.words.get(index..index.saturating_add(ENTRY_WORDS))? {
             [instant, cost, number] => Some(Entry {
                 instant: *instant,
                 cost: *cost,
@@ -277,7 +274,7 @@ impl<'a> Ring<'a> {
     }
 }
 
-/// The ring, to write.
+/// Write access to a log's words.
 #[derive(Debug)]
 struct RingMut<'a> {
     words: &'a mut [u64],
@@ -292,23 +289,23 @@ impl<'a> RingMut<'a> {
         Ring::of(self.words)
     }
 
-    /// Drops the first entries; what is left sums up to `sum`.
+    /// Drops the oldest entries. `sum` is the cost of the remaining ones.
     fn drop_first(&mut self, dropped: usize, sum: u64) {
         let view = self.view();
         let head = view.head().saturating_add(dropped);
-        let head = head.checked_rem(view.room().max(1)).unwrap_or(0);
+        let head = head.checked_rem(view.capacity().max(1)).unwrap_or(0);
         let length = view.length().saturating_sub(dropped);
-        self.set_head((head, length), sum);
+        self.set_header((head, length), sum);
     }
 
-    fn set_head(&mut self, (head, length): (usize, usize), sum: u64) {
+    fn set_header(&mut self, (head, length): (usize, usize), sum: u64) {
         if let [packed, total, ..] = self.words {
             *packed = to_u64(length).unbounded_shl(u32::BITS) | to_u64(head);
             *total = sum;
         }
     }
 
-    /// Adds to the last entry if it is of that instant and has no number.
+    /// Adds to the last entry if it has the same instant and no number. Returns whether it did.
     fn add_to_last(&mut self, instant: Nanos, units: u64) -> bool {
         let view = self.view();
         let Some(last) = view.length().checked_sub(1) else {
@@ -325,22 +322,22 @@ impl<'a> RingMut<'a> {
     }
 
     fn push(&mut self, entry: Entry) {
-        if self.view().length() >= self.view().room() {
-            self.join_oldest();
+        if self.view().length() >= self.view().capacity() {
+            self.merge_oldest();
         }
         let view = self.view();
         let (head, length) = (view.head(), view.length());
         let sum = view.sum().saturating_add(entry.units());
         self.set(length, entry);
-        self.set_head((head, length.saturating_add(1)), sum);
+        self.set_header((head, length.saturating_add(1)), sum);
     }
 
-    /// Makes one entry of the two oldest, which ends when the younger does.
-    fn join_oldest(&mut self) {
+    /// Frees a place by merging the oldest entry into the next one.
+    fn merge_oldest(&mut self) {
         let view = self.view();
         let (oldest, next) = (view.entry(0), view.entry(1));
         let units = oldest.map_or(0, |oldest| oldest.units());
-        // What is missing from another entry is missing from this one no more: towards refusing.
+        // A negative cost in either entry is discarded, which errs towards refusing.
         if let Some(next) = next.filter(|_| units > 0) {
             self.set_cost(1, next.units().saturating_add(units));
         }
@@ -348,7 +345,7 @@ impl<'a> RingMut<'a> {
         self.drop_first(1, sum);
     }
 
-    /// Takes units from an entry, and the entry out of the ring if none is left; returns how many.
+    /// Refunds up to `units` from an entry and removes it if nothing remains. Returns the units refunded.
     fn take_from(&mut self, at: usize, units: u64) -> u64 {
         let Some(entry) = self.view().entry(at) else {
             return 0;
@@ -361,11 +358,12 @@ impl<'a> RingMut<'a> {
         taken
     }
 
-    /// Takes an entry out that costs nothing: those before it move up. As many as were looked at to find it.
+    /// Removes a zero-cost entry by shifting the older ones, which costs no more than the search that found
+    /// it.
     fn remove(&mut self, at: usize) {
-        for place in (0..at).rev() {
-            if let Some(entry) = self.view().entry(place) {
-                self.set(place.saturating_add(1), entry);
+        for index in (0..at).rev() {
+            if let Some(entry) = self.view().entry(index) {
+                self.set(index.saturating_add(1), entry);
             }
         }
         let sum = self.view().sum();
@@ -373,8 +371,8 @@ impl<'a> RingMut<'a> {
     }
 
     fn set(&mut self, at: usize, entry: Entry) {
-        let place = self.view().place(at);
-        let words = self.words.get_mut(place..place.saturating_add(ENTRY_WORDS));
+        let index = self.view().word_index(at);
+        let words = self.words.get_mut(index..index.saturating_add(ENTRY_WORDS));
         if let Some([instant, cost, number]) = words {
             (*instant, *cost, *number) = (entry.instant, entry.cost, entry.number);
         }
@@ -382,13 +380,13 @@ impl<'a> RingMut<'a> {
 
     fn set_cost(&mut self, at: usize, units: u64) {
         let view = self.view();
-        let place = view.place(at).saturating_add(1);
+        let index = view.word_index(at).saturating_add(1);
         let (head, length, sum) = (view.head(), view.length(), view.sum());
-        if let Some(cost) = self.words.get_mut(place) {
+        if let Some(cost) = self.words.get_mut(index) {
             let sum = sum.saturating_sub(units_of(*cost));
             let sum = sum.saturating_add(units_of(units));
             *cost = units;
-            self.set_head((head, length), sum);
+            self.set_header((head, length), sum);
         }
     }
 }

@@ -1,24 +1,26 @@
-//! The sliding window: counters of slices of time, and what they admit.
+//! The sliding window: a ring of `slices + 1` counters, one for each slice of time.
 //!
-//! Pure functions on borrowed words: `slices + 1` counters and the instant of the last charge. Slice
-//! number = floor(clock / width) with width = ceil(window / slices), so that all keys share one grid;
-//! slice `n` lies at place `n mod (slices + 1)`. The window that ends in slice `s` holds slices
-//! `s - slices + 1 ..= s` in full, and `s - slices` by its remaining part, rounded up
+//! A slice is `ceil(window / slices)` wide, and slice `n` starts at `n * width`, so all keys share one grid.
+//! Its counter is at index `n mod (slices + 1)`. The window that ends in slice `s` contains slices `s -
+//! slices + 1 ..= s` in full. Slice `s - slices` counts by the share still inside the window, rounded up
 //! (`OldestSlice::Weighted`), or in full (`OldestSlice::Full`).
 //!
-//! Two series of one key are summed slice by slice. A sum that is negative, in two's
-//! complement, counts for nothing, and is kept: what it takes back may still come.
+//! A counter can be negative, in two's complement, if a refund was merged before its charge. It counts as
+//! zero and is kept until the charge arrives.
 //!
-//! Knows nothing of keys, tables or locks. Invariants: a refusal and a peek write nothing (P4); the
-//! state is what was used, never what remains; use only falls while nothing is charged, so that the
-//! first instant at which a cost fits has a closed form within each slice; nothing overflows (rule
-//! 9); a clock that goes back stands still at the last charge.
+//! Invariants:
+//! - A refusal or a peek writes nothing (P4).
+//! - The state is what was used, never what remains.
+//! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each
+//!   slice.
+//! - No arithmetic overflows.
+//! - If the clock goes back, time stands still at the last charge.
 
 mod grid;
 pub(crate) mod merge;
 
 pub(crate) use self::grid::to_u64;
-use self::grid::{Place, index_of, kept, units_of};
+use self::grid::{Cursor, index_of, live_counts, units_of};
 use crate::{
     algorithm::admission::{self, Admission},
     rule::SlidingWindow,
@@ -26,48 +28,53 @@ use crate::{
     verdict::{Mode, Outcome, Verdict},
 };
 
-/// Decides one check, and charges it if it is admitted and consumes.
+/// Decides one check, and charges it if it is admitted and not a peek.
 ///
-/// `counters` has `slices + 1` words. `latest` is the instant of the last charge.
+/// `counters` has `slices + 1` words. `latest` is the time of the last charge.
 #[inline]
 pub(crate) fn decide(
-    (rule, terms): (&SlidingWindow, &Admission),
+    (rule, admission): (&SlidingWindow, &Admission),
     counters: &mut [u64],
     latest: &mut Nanos,
     now: Nanos,
     (cost, mode): (Cost, Mode),
 ) -> Verdict {
-    let place = Place::new(rule, *latest, now);
-    let reading = WindowUsage::new(rule, place, counters);
-    let outcome = terms.outcome(&reading, cost, Cost::ZERO);
+    let cursor = Cursor::new(rule, *latest, now);
+    let usage = WindowUsage::new(rule, cursor, counters);
+    let outcome = admission.outcome(&usage, cost, Cost::ZERO);
     if outcome != Outcome::Allow || mode == Mode::Peek || cost == Cost::ZERO {
-        return told(terms, &reading, outcome, cost);
+        return verdict_of(admission, &usage, outcome, cost);
     }
-    // What is charged lies in the slice of now, which counts in full.
-    let (used, total) = (reading.used, reading.total);
-    let place = place.charge(counters, latest, cost.units());
-    let counter = counters.get(index_of(place.slice, counters.len()));
+    // The charge goes to the current slice, which counts in full, so the ring need not be summed again.
+    let (used, total) = (usage.used, usage.total);
+    let cursor = cursor.charge(counters, latest, cost.units());
+    let counter = counters.get(index_of(cursor.slice, counters.len()));
     let counted = units_of(counter.copied().unwrap_or(0)).min(cost.units());
     let (used, total) = (used.saturating_add(counted), total.saturating_add(counted));
     let charged = WindowUsage {
         rule,
-        place,
+        cursor,
         counters,
         total,
         used,
     };
-    told(terms, &charged, outcome, cost)
+    verdict_of(admission, &charged, outcome, cost)
 }
 
 #[inline]
-fn told(terms: &Admission, reading: &WindowUsage<'_>, outcome: Outcome, cost: Cost) -> Verdict {
+fn verdict_of(
+    admission: &Admission,
+    usage: &WindowUsage<'_>,
+    outcome: Outcome,
+    cost: Cost,
+) -> Verdict {
     Verdict {
-        charged_slice: reading.place.slice,
-        ..terms.verdict(reading, outcome, (cost, Cost::ZERO))
+        charged_slice: usage.cursor.slice,
+        ..admission.verdict(usage, outcome, (cost, Cost::ZERO))
     }
 }
 
-/// Counts units in the slice of `now` without asking whether they fit. Returns the slice.
+/// Adds `units` to the current slice without checking the limit. Returns the slice.
 pub(crate) fn charge(
     rule: &SlidingWindow,
     counters: &mut [u64],
@@ -75,36 +82,36 @@ pub(crate) fn charge(
     now: Nanos,
     units: u64,
 ) -> u64 {
-    let place = Place::new(rule, *latest, now).charge(counters, latest, units);
-    place.slice
+    let cursor = Cursor::new(rule, *latest, now).charge(counters, latest, units);
+    cursor.slice
 }
 
-/// The slice of an instant.
+/// The slice that contains `now`, or `latest` if that is later.
 pub(crate) fn slice_at(rule: &SlidingWindow, latest: Nanos, now: Nanos) -> u64 {
-    Place::new(rule, latest, now).slice
+    Cursor::new(rule, latest, now).slice
 }
 
-/// What was counted in one slice.
+/// The charges in one slice.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slice {
     pub(crate) units: u64,
-    /// How long ago the last of it was counted at least.
+    /// The minimum age of those charges.
     pub(crate) ago: Nanos,
 }
 
-/// What was counted in each slice from that one on, the newest first; `None` if it has left the window.
+/// The slices from `slice` onwards, newest first; `None` if `slice` has left the window.
 pub(crate) fn since(
     rule: &SlidingWindow,
     counters: &[u64],
     (latest, now): (Nanos, Nanos),
     slice: u64,
 ) -> Option<impl Iterator<Item = Slice>> {
-    let place = Place::new(rule, latest, now);
-    let oldest = place.slice.saturating_sub(u64::from(rule.slices));
+    let cursor = Cursor::new(rule, latest, now);
+    let oldest = cursor.slice.saturating_sub(u64::from(rule.slices));
     (slice >= oldest).then(|| {
-        (slice..=place.newest).rev().map(move |number| {
+        (slice..=cursor.newest).rev().map(move |number| {
             let counter = counters.get(index_of(number, counters.len()));
-            let end = number.saturating_add(1).saturating_mul(place.width());
+            let end = number.saturating_add(1).saturating_mul(cursor.width());
             Slice {
                 units: units_of(counter.copied().unwrap_or(0)),
                 ago: now.saturating_sub(latest.min(Nanos::new(end))),
@@ -113,8 +120,8 @@ pub(crate) fn since(
     })
 }
 
-/// Takes units back from just that slice, at most down to zero. Returns whether a word changed: not
-/// if the slice has left the window or was never charged.
+/// Refunds from one slice, down to zero. Returns whether the state changed; it does not if the slice is empty
+/// or has left the window.
 pub(crate) fn refund_at(
     rule: &SlidingWindow,
     counters: &mut [u64],
@@ -122,9 +129,9 @@ pub(crate) fn refund_at(
     now: Nanos,
     (slice, cost): (u64, Cost),
 ) -> bool {
-    let place = Place::new(rule, latest, now);
-    let oldest = place.slice.saturating_sub(u64::from(rule.slices));
-    if slice > place.newest || slice < oldest {
+    let cursor = Cursor::new(rule, latest, now);
+    let oldest = cursor.slice.saturating_sub(u64::from(rule.slices));
+    if slice > cursor.newest || slice < oldest {
         return false;
     }
     let Some(counter) = counters.get_mut(index_of(slice, counters.len())) else {
@@ -135,8 +142,7 @@ pub(crate) fn refund_at(
     taken > 0
 }
 
-/// Takes units back, from the oldest slices first, at most down to zero. Returns whether a word
-/// changed.
+/// Refunds from the oldest slices first, down to zero. Returns whether the state changed.
 pub(crate) fn refund(
     rule: &SlidingWindow,
     counters: &mut [u64],
@@ -147,34 +153,35 @@ pub(crate) fn refund(
     refund_since(rule, counters, (latest, now), (0, cost))
 }
 
-/// The same from that slice on.
+/// Like [`refund`], but leaves the slices before `first` alone.
 pub(crate) fn refund_since(
     rule: &SlidingWindow,
     counters: &mut [u64],
     (latest, now): (Nanos, Nanos),
     (first, cost): (u64, Cost),
 ) -> bool {
-    let place = Place::new(rule, latest, now);
-    let oldest = place.slice.saturating_sub(u64::from(rule.slices));
-    let mut left = cost.units();
-    for slice in oldest.max(first)..=place.newest {
+    let cursor = Cursor::new(rule, latest, now);
+    let oldest = cursor.slice.saturating_sub(u64::from(rule.slices));
+    let mut remaining = cost.units();
+    for slice in oldest.max(first)..=cursor.newest {
         if let Some(counter) = counters.get_mut(index_of(slice, counters.len())) {
-            let taken = left.min(units_of(*counter));
+            let taken = remaining.min(units_of(*counter));
             *counter = counter.wrapping_sub(taken);
-            left = left.saturating_sub(taken);
+            remaining = remaining.saturating_sub(taken);
         }
     }
-    left < cost.units()
+    remaining < cost.units()
 }
 
-/// A counter as it stands at an instant. Changes nothing.
+/// A sliding window's usage at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowUsage<'a> {
     rule: &'a SlidingWindow,
-    place: Place,
+    cursor: Cursor,
     counters: &'a [u64],
-    /// All counts that the window still holds, the oldest in full.
+    /// The sum of the window's slices, with the oldest in full.
     total: u64,
+    /// The same sum with the oldest slice weighted as the rule requires.
     used: u64,
 }
 
@@ -186,13 +193,13 @@ impl<'a> WindowUsage<'a> {
         latest: Nanos,
         now: Nanos,
     ) -> Self {
-        Self::new(rule, Place::new(rule, latest, now), counters)
+        Self::new(rule, Cursor::new(rule, latest, now), counters)
     }
 
-    fn new(rule: &'a SlidingWindow, place: Place, counters: &'a [u64]) -> Self {
+    fn new(rule: &'a SlidingWindow, cursor: Cursor, counters: &'a [u64]) -> Self {
         let mut total = 0_u64;
         let mut oldest = None;
-        for counts in kept(counters, place) {
+        for counts in live_counts(counters, cursor) {
             oldest = oldest.or_else(|| counts.first().copied());
             for count in counts {
                 total = total.saturating_add(units_of(*count));
@@ -202,10 +209,10 @@ impl<'a> WindowUsage<'a> {
         let whole = total.saturating_sub(oldest);
         Self {
             rule,
-            place,
+            cursor,
             counters,
             total,
-            used: whole.saturating_add(place.part(oldest, rule.oldest)),
+            used: whole.saturating_add(cursor.oldest_share(oldest, rule.oldest)),
         }
     }
 }
@@ -219,32 +226,33 @@ impl admission::Usage for WindowUsage<'_> {
         if self.used <= room {
             return Nanos::ZERO;
         }
+        // Expire slices from the oldest, until one can shrink to the room that the younger ones leave.
         let mut younger = self.total;
-        let mut ending = self.place.slice;
-        for counts in kept(self.counters, self.place) {
+        let mut expiry_slice = self.cursor.slice;
+        for counts in live_counts(self.counters, self.cursor) {
             for count in counts {
                 let count = units_of(*count);
                 younger = younger.saturating_sub(count);
                 if let Some(room) = room.checked_sub(younger)
-                    && let Some(offset) = self.place.offset_within(count, room, self.rule.oldest)
+                    && let Some(offset) = self.cursor.offset_within(count, room, self.rule.oldest)
                 {
-                    return self.place.wait_until(ending, offset);
+                    return self.cursor.wait_until(expiry_slice, offset);
                 }
-                ending = ending.saturating_add(1);
+                expiry_slice = expiry_slice.saturating_add(1);
             }
         }
         self.wait_until_empty()
     }
 
     fn wait_until_empty(&self) -> Nanos {
-        let [older, younger] = kept(self.counters, self.place);
+        let [older, younger] = live_counts(self.counters, self.cursor);
         let mut from_newest = younger.iter().rev().chain(older.iter().rev());
         let Some(age) = from_newest.position(|count| units_of(*count) > 0) else {
             return Nanos::ZERO;
         };
-        let newest_used = self.place.newest.saturating_sub(to_u64(age));
+        let newest_used = self.cursor.newest.saturating_sub(to_u64(age));
         let span = u64::from(self.rule.slices).saturating_add(1);
-        self.place.wait_until(newest_used.saturating_add(span), 0)
+        self.cursor.wait_until(newest_used.saturating_add(span), 0)
     }
 }
 

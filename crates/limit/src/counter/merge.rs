@@ -1,18 +1,19 @@
-//! Series of one counter made into what decisions are made on, and back: whatever the algorithm.
+//! Converts between a counter's series and its total, for any algorithm (decision 8).
 //!
-//! A total is what its own store has counted and what it knows of others' series. Three rules make all of
-//! it: [`combine`] adds series up, [`local_series`] says what of a total is in none of the others' series, and
-//! [`replace`] is the one after the other, with the newer content of a series in the place of the older.
-//! So any order of any deliveries leads to one state, and what a store counted itself is never lost by one.
+//! Checks are decided on the total: the local writer's counts plus the foreign series that the store holds.
+//! - [`combine`] builds a total from series.
+//! - [`local_series`] recovers the local writer's series: the total minus the foreign series.
+//! - [`replace`] recovers the local series and combines it again, with one foreign series updated.
 //!
-//! An instant of a series lies on its writer's clock; it is moved by the offset to the clock here, and never
-//! behind now. Counts so leave late, by the way's time and in windows by a slice at most, never early.
+//! Any order of deliveries therefore gives the same total, and no delivery loses a local count.
 //!
-//! A count that is negative was taken back by one store from what another had charged. It lowers what was
-//! charged in its place. While nothing is there it is kept and counts for nothing: what it lowers may come yet.
+//! Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
+//! delivery delay, plus at most one slice in a sliding window, but never early.
 //!
-//! Pure functions on borrowed words; knows nothing of keys, tables, versions or locks. Nothing here trusts
-//! words that a peer has sent: what is not of its counter counts for little or nothing, and never panics.
+//! A negative count is one writer's refund of another writer's charge. If it arrives first, it is kept and
+//! counts as zero until the charge follows.
+//!
+//! Words from peers are untrusted. Malformed ones count for little or nothing and never cause a panic.
 
 use super::{CounterMut, CounterRef, Moment, word_count};
 use crate::{
@@ -22,14 +23,14 @@ use crate::{
     units::Nanos,
 };
 
-/// Makes a total, whose words are all zero, of what is held of all series of a counter. Of the writers in `void`
-/// nothing counts any more.
+/// Builds a total from all `series` of a counter. `total` must be zeroed. Counts of `tombstoned` writers are
+/// excluded.
 pub(crate) fn combine(
     rule: &Rule,
     total: CounterMut<'_>,
     at: Moment,
     series: &[SeriesRef<'_>],
-    void: &[u64],
+    tombstoned: &[u64],
 ) {
     let CounterMut { latest, words, .. } = total;
     let (now, all) = (at.now, series.iter().copied());
@@ -38,22 +39,22 @@ pub(crate) fn combine(
             sliding_window::merge::combine(rule, (words, latest), now, all);
         }
         Algorithm::SlidingLog(rule) => {
-            let form = log::merge::Form::Log(rule.window);
-            log::merge::combine(form, (words, latest), now, all);
+            let kind = log::merge::EntryKind::Log(rule.window);
+            log::merge::combine(kind, (words, latest), now, all);
         }
         Algorithm::Concurrency(rule) => {
-            let form = log::merge::Form::Permits(rule.ttl);
-            log::merge::combine(form, (words, latest), now, all);
+            let kind = log::merge::EntryKind::Permits(rule.ttl);
+            log::merge::combine(kind, (words, latest), now, all);
         }
         Algorithm::FixedWindow(_) => fixed_window::merge::combine((words, latest), now, all),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::combine(rule.window(), (words, latest), now, all, void);
+            bucket::merge::combine(rule.window(), (words, latest), now, all, tombstoned);
         }
     }
 }
 
-/// What of a total is of none of these: its writer's own series. Of a bucket the level of all, and how much
-/// of it each writer has charged.
+/// The local writer's series: the total minus the `foreign` series. For a bucket it is the whole level, with
+/// each writer's running totals.
 pub(crate) fn local_series(
     rule: &Rule,
     total: CounterRef<'_>,
@@ -68,12 +69,12 @@ pub(crate) fn local_series(
             sliding_window::merge::local_series(rule, (words, latest), all)
         }
         Algorithm::SlidingLog(rule) => {
-            let form = log::merge::Form::Log(rule.window);
-            log::merge::local_series(form, (words, latest), at.now, all)
+            let kind = log::merge::EntryKind::Log(rule.window);
+            log::merge::local_series(kind, (words, latest), at.now, all)
         }
         Algorithm::Concurrency(rule) => {
-            let form = log::merge::Form::Permits(rule.ttl);
-            log::merge::local_series(form, (words, latest), at.now, all)
+            let kind = log::merge::EntryKind::Permits(rule.ttl);
+            log::merge::local_series(kind, (words, latest), at.now, all)
         }
         Algorithm::FixedWindow(_) => fixed_window::merge::local_series(words, all),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
@@ -82,8 +83,8 @@ pub(crate) fn local_series(
     }
 }
 
-/// Changes a total from holding `old` of one series to holding `new`; `others` are the series of all other
-/// writers that it holds.
+/// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign
+/// series. Returns whether a bucket adopted the parameters of `new`.
 pub(crate) fn replace(
     rule: &Rule,
     total: CounterMut<'_>,
@@ -99,12 +100,12 @@ pub(crate) fn replace(
             sliding_window::merge::replace(rule, (words, latest), now, others, (old, new));
         }
         Algorithm::SlidingLog(rule) => {
-            let form = log::merge::Form::Log(rule.window);
-            log::merge::replace(form, (words, latest), now, others, (old, new));
+            let kind = log::merge::EntryKind::Log(rule.window);
+            log::merge::replace(kind, (words, latest), now, others, (old, new));
         }
         Algorithm::Concurrency(rule) => {
-            let form = log::merge::Form::Permits(rule.ttl);
-            log::merge::replace(form, (words, latest), now, others, (old, new));
+            let kind = log::merge::EntryKind::Permits(rule.ttl);
+            log::merge::replace(kind, (words, latest), now, others, (old, new));
         }
         Algorithm::FixedWindow(_) => {
             fixed_window::merge::replace((words, latest), now, others, (old, new));
@@ -118,7 +119,8 @@ pub(crate) fn replace(
     false
 }
 
-/// Two series made one, of a writer that nobody is: its last charge, and its words on the clock here.
+/// Compacts two series into one for a synthetic writer. Returns its last charge and its words, on the local
+/// clock.
 pub(crate) fn compact(
     rule: &Rule,
     at: Moment,
@@ -163,8 +165,8 @@ pub(crate) fn finalize(series: &mut Series) {
     }
 }
 
-/// Says of all in a new total that another has counted it. For all but buckets a series that says the same is
-/// enough: what is in none of the others' series is one's own.
+/// Attributes a newly seeded total to another writer. Only a bucket records its own charges; for the other
+/// algorithms it is enough to store a foreign series equal to the total.
 pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     match &rule.algorithm {
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
@@ -177,12 +179,12 @@ pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     }
 }
 
-/// Words that a total needs to take these series in beside what it holds: for rings as many as there are
-/// entries, up to a bound, for the other algorithms its usual words.
+/// The words that a total needs in order to merge `series`. Only a log's size varies: it needs room for every
+/// entry, up to a bound.
 pub(crate) fn words_needed(rule: &Rule, total: Option<&[u64]>, series: &[SeriesRef<'_>]) -> usize {
     match &rule.algorithm {
         Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
-            let series = series.iter().map(|kept| kept.words);
+            let series = series.iter().map(|source| source.words);
             log::merge::words_needed(total.into_iter().chain(series))
         }
         Algorithm::SlidingWindow(_)
@@ -192,7 +194,7 @@ pub(crate) fn words_needed(rule: &Rule, total: Option<&[u64]>, series: &[SeriesR
     }
 }
 
-/// How many of the words of a cell are those of its series: a cell may be longer.
+/// The length of the series in a cell, which may be padded.
 pub(crate) fn words_in_use(rule: &Rule, cell: &[u64]) -> usize {
     let most = match &rule.algorithm {
         Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => log::merge::words_in_use(cell),
@@ -204,20 +206,20 @@ pub(crate) fn words_in_use(rule: &Rule, cell: &[u64]) -> usize {
     most.min(cell.len())
 }
 
-/// When nothing of a series counts any more, on the clock here.
-pub(crate) fn expires_at(rule: &Rule, at: Moment, kept: SeriesRef<'_>) -> Nanos {
+/// When a series stops counting, on the local clock.
+pub(crate) fn expires_at(rule: &Rule, at: Moment, source: SeriesRef<'_>) -> Nanos {
     match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => sliding_window::merge::expires_at(rule, kept),
-        Algorithm::SlidingLog(rule) => log::merge::expires_at(rule.window, kept),
-        Algorithm::Concurrency(rule) => log::merge::expires_at(rule.ttl, kept),
-        Algorithm::FixedWindow(_) => fixed_window::merge::expires_at(at.unix_origin, kept.words),
+        Algorithm::SlidingWindow(rule) => sliding_window::merge::expires_at(rule, source),
+        Algorithm::SlidingLog(rule) => log::merge::expires_at(rule.window, source),
+        Algorithm::Concurrency(rule) => log::merge::expires_at(rule.ttl, source),
+        Algorithm::FixedWindow(_) => fixed_window::merge::expires_at(at.unix_origin, source.words),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::expires_at(rule.window(), kept)
+            bucket::merge::expires_at(rule.window(), source)
         }
     }
 }
 
-/// Whether words can be those of a series of such a counter: what a peer has sent is kept only then.
+/// Whether `words` are a well-formed series for `rule`. A peer's series is stored only if they are.
 pub(crate) fn is_valid(rule: &Rule, words: &[u64]) -> bool {
     match &rule.algorithm {
         Algorithm::SlidingWindow(_) => words.len() == word_count(&rule.algorithm),

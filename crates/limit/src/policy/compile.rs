@@ -1,10 +1,10 @@
-//! From what people write to rules that can be computed with: every bound is checked here.
+//! Validates a [`LimitSpec`] and compiles it into rules. Every bound on a spec is checked here.
 //!
-//! Knows nothing of keys or checks. Each fault names the field as people write it.
+//! Errors name fields as they are written in a policy file.
 
 use std::collections::HashSet;
 
-use super::tiers::{Rules, Tiers};
+use super::tiers::{TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
@@ -23,18 +23,18 @@ use crate::{
     units::{MAX_UNITS, Nanos, Window},
 };
 
-/// The most key attributes of a limit.
+/// The maximum number of attributes in a key.
 const MAX_KEY_ATTRIBUTES: usize = 16;
-/// The most values that tiers or a share set aside may name.
+/// The maximum number of values in `limit.values` or `set_aside.values`.
 const MAX_VALUES: usize = 1024;
-/// The longest ban unless told otherwise: 24 hours.
+/// The default of `ban.max`: 24 hours.
 const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
-/// Parts of a share: it is told in millionths.
+/// Shares are stored in millionths.
 const MILLION: u64 = 1_000_000;
 
-/// The rules of a spec, by tier.
+/// Validates a spec and builds the rules of each tier.
 pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers, SpecError> {
-    let compile = Compile {
+    let compiler = TierCompiler {
         algorithm: &spec.algorithm,
         ban: spec.ban.as_ref().map(|ban| ban_of(ban, spec)).transpose()?,
         share: spec.set_aside.as_ref().map(share_of).transpose()?,
@@ -44,12 +44,12 @@ pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers
             Enforcement::Enforced
         },
     };
-    check_kind(spec)?;
+    check_options(spec)?;
     match &spec.limit {
-        LimitNumber::One(limit) => Ok(Tiers::One(compile.rules(*limit, "limit")?)),
+        LimitNumber::One(limit) => Ok(Tiers::One(compiler.rules(*limit, "limit")?)),
         LimitNumber::Unlimited => {
-            // Its other numbers are checked all the same: they will be used when it is limited again.
-            compile.rules(1, "limit")?;
+            // Validate the other parameters anyway: they apply again once `unlimited` is removed.
+            compiler.rules(1, "limit")?;
             Ok(Tiers::Exempt)
         }
         LimitNumber::By {
@@ -64,69 +64,69 @@ pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers
                 return Err(error("limit.values", "too many values", "at most 1024"));
             }
             let mut known = HashSet::new();
-            if let Some((twice, _)) = values.iter().find(|(value, _)| !known.insert(value)) {
-                let wrong = format!("{twice:?} appears twice");
+            if let Some((duplicate, _)) = values.iter().find(|(value, _)| !known.insert(value)) {
+                let wrong = format!("{duplicate:?} appears twice");
                 return Err(error("limit.values", wrong, "each value once"));
             }
             let mut tiers = Vec::with_capacity(values.len());
             for (value, number) in values {
-                let rules = compile.tier(*number, &format!("limit.values.{value}"))?;
+                let rules = compiler.tier(*number, &format!("limit.values.{value}"))?;
                 tiers.push((value.clone(), rules));
             }
             Ok(Tiers::by(
                 Field::new(attribute, rules),
                 tiers,
-                compile.tier(*default, "limit.default")?,
+                compiler.tier(*default, "limit.default")?,
             ))
         }
     }
 }
 
-/// What all tiers of a limit share.
-struct Compile<'a> {
+/// Builds a tier's rules from the settings that all tiers of a limit share.
+struct TierCompiler<'a> {
     algorithm: &'a AlgorithmSpec,
     ban: Option<Ban>,
     share: Option<u64>,
     enforcement: Enforcement,
 }
 
-impl Compile<'_> {
-    fn tier(&self, number: TierNumber, field: &str) -> Result<Option<Rules>, SpecError> {
+impl TierCompiler<'_> {
+    fn tier(&self, number: TierNumber, field: &str) -> Result<Option<TierRules>, SpecError> {
         match number {
             TierNumber::Units(limit) => self.rules(limit, field).map(Some),
             TierNumber::Unlimited => Ok(None),
         }
     }
 
-    fn rules(&self, limit: u64, field: &str) -> Result<Rules, SpecError> {
+    fn rules(&self, limit: u64, field: &str) -> Result<TierRules, SpecError> {
         let algorithm = algorithm_of(self.algorithm, limit, field)?;
         let rule = Rule {
             algorithm,
             set_aside: 0,
             enforcement: self.enforcement,
             ban: self.ban,
-            // That of all tiers is known when all are made.
+            // `Tiers::by` raises this to the largest capacity of all tiers.
             ceiling: algorithm.capacity(),
         };
         let set_aside = self
             .share
-            .map_or(0, |share| part_of(rule.capacity(), share));
-        Ok(Rules {
-            named: rule,
+            .map_or(0, |share| set_aside_units(rule.capacity(), share));
+        Ok(TierRules {
+            privileged: rule,
             others: Rule { set_aside, ..rule },
         })
     }
 }
 
 /// A share of the capacity in whole units, rounded up.
-fn part_of(capacity: u64, share: u64) -> u64 {
+fn set_aside_units(capacity: u64, share: u64) -> u64 {
     let product = u128::from(capacity).saturating_mul(u128::from(share));
     let part = product.div_ceil(u128::from(MILLION));
     u64::try_from(part).unwrap_or(u64::MAX).min(capacity)
 }
 
 fn algorithm_of(spec: &AlgorithmSpec, limit: u64, field: &str) -> Result<Algorithm, SpecError> {
-    units(field, limit)?;
+    check_units(field, limit)?;
     Ok(match spec {
         AlgorithmSpec::SlidingWindow {
             window,
@@ -134,7 +134,7 @@ fn algorithm_of(spec: &AlgorithmSpec, limit: u64, field: &str) -> Result<Algorit
             hard,
         } => sliding_window(limit, *window, *slices, *hard)?,
         AlgorithmSpec::SlidingLog { window } => Algorithm::SlidingLog(SlidingLog {
-            limit: few(field, limit, "a sliding log keeps an entry for each check")?,
+            limit: check_log_limit(field, limit, "a sliding log keeps an entry for each check")?,
             window: window_of("window", *window)?,
         }),
         AlgorithmSpec::FixedWindow { window } => Algorithm::FixedWindow(FixedWindow {
@@ -162,7 +162,7 @@ fn algorithm_of(spec: &AlgorithmSpec, limit: u64, field: &str) -> Result<Algorit
             })
         }
         AlgorithmSpec::Concurrency { ttl } => Algorithm::Concurrency(Concurrency {
-            limit: few(field, limit, "each permit is kept")?,
+            limit: check_log_limit(field, limit, "each permit is kept")?,
             ttl: window_of("ttl", *ttl)?,
         }),
     })
@@ -207,7 +207,7 @@ fn token_bucket(limit: u64, window: Nanos, burst: Option<u64>) -> Result<Algorit
         (_, Some(0)) => return Err(error("burst", "is 0", "at least 1; to block set limit = 0")),
         (_, Some(burst)) => burst,
     };
-    units("burst", burst)?;
+    check_units("burst", burst)?;
     Ok(Algorithm::TokenBucket(TokenBucket {
         limit,
         window: window_of("window", window)?,
@@ -225,7 +225,7 @@ fn zone_of(name: Option<&str>) -> Result<Zone, SpecError> {
     })
 }
 
-fn units(field: &str, units: u64) -> Result<(), SpecError> {
+fn check_units(field: &str, units: u64) -> Result<(), SpecError> {
     if units > MAX_UNITS {
         return Err(error(
             field,
@@ -236,7 +236,7 @@ fn units(field: &str, units: u64) -> Result<(), SpecError> {
     Ok(())
 }
 
-fn few(field: &str, limit: u64, why: &str) -> Result<u64, SpecError> {
+fn check_log_limit(field: &str, limit: u64, why: &str) -> Result<u64, SpecError> {
     if limit > MAX_LOG_LIMIT {
         let wrong = format!("{limit} is too large: {why}");
         return Err(error(field, wrong, "at most 10000"));
@@ -251,8 +251,8 @@ fn window_of(field: &str, window: Nanos) -> Result<Window, SpecError> {
     })
 }
 
-/// What fits together only with some algorithms.
-fn check_kind(spec: &LimitSpec) -> Result<(), SpecError> {
+/// Validates the settings that do not depend on the tier, and their combinations.
+fn check_options(spec: &LimitSpec) -> Result<(), SpecError> {
     let is_concurrency = matches!(spec.algorithm, AlgorithmSpec::Concurrency { .. });
     if is_concurrency && spec.count == Counted::Failures {
         let right = "another algorithm, or count = \"requests\"";
@@ -283,7 +283,7 @@ fn check_kind(spec: &LimitSpec) -> Result<(), SpecError> {
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     clippy::float_arithmetic,
-    reason = "a factor that was checked to lie between 1 and 1000 is made a whole number of thousandths"
+    reason = "converts a factor between 1 and 1000 to thousandths"
 )]
 fn ban_of(spec: &BanSpec, limit: &LimitSpec) -> Result<Ban, SpecError> {
     if limit.count == Counted::Requests {
@@ -320,7 +320,7 @@ fn ban_of(spec: &BanSpec, limit: &LimitSpec) -> Result<Ban, SpecError> {
     clippy::cast_precision_loss,
     clippy::cast_sign_loss,
     clippy::float_arithmetic,
-    reason = "a share that was checked to lie between 0 and 1 is made a whole number of millionths"
+    reason = "converts a share between 0 and 1 to millionths"
 )]
 fn share_of(spec: &SetAsideSpec) -> Result<u64, SpecError> {
     if spec.attribute.is_empty() {
@@ -365,11 +365,11 @@ pub(super) fn check_key(key: &[String]) -> Result<(), SpecError> {
             "names of attributes",
         ));
     }
-    let twice = key
+    let duplicate = key
         .iter()
         .enumerate()
         .find(|(at, name)| key.iter().take(*at).any(|k| k == *name));
-    match twice {
+    match duplicate {
         Some((_, name)) => Err(error(
             "key",
             format!("{name:?} appears twice"),

@@ -1,7 +1,8 @@
-//! One compiled limit.
+//! A compiled limit, which maps a check's attributes to a key, a rule and a cost.
 //!
-//! Invariant: the prefix of its key is hashed from its policy, name, algorithm and window only, so that a
-//! changed `limit` or `hard` keeps the counter and a changed window starts a new one.
+//! Invariant: the key's prefix depends only on the limit's origin, policy, name, algorithm and window (with
+//! its slices or calendar). Changing `limit` or `hard` keeps the counter, and changing the window starts a
+//! new one.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -27,39 +28,40 @@ const MIN_LENGTH_FOR_SUFFIX: usize = 20;
 pub struct Limit {
     name: String,
     policy: String,
-    kind: Kind,
+    origin: Origin,
     selector: Selector,
     rules: Arc<AttributeRules>,
     key: Vec<String>,
     key_fields: Vec<Field>,
     ipv6_prefix: u8,
     tiers: Tiers,
-    /// The attribute and the values that a share is set aside for.
+    /// Selects the checks that may use the share that is set aside.
     set_aside: Option<Condition>,
     cost: CostSource,
     counted: Counted,
     fallback: Fallback,
     falls_back_in_minority: bool,
     fingerprint: u64,
+    /// A hasher that has consumed the fixed parts of the key.
     prefix: KeyHasher,
     tally: Arc<Tally>,
 }
 
-/// Where a limit comes from, and so what an absent key attribute means.
+/// Where a limit comes from, which determines what a missing key attribute means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    /// From the policies: it does not apply.
+enum Origin {
+    /// From the policy file. The check skips the limit.
     Configured,
-    /// From the policies, `required`: the check is faulty.
+    /// From the policy file, with `required`. The check is invalid.
     Required,
-    /// From the check itself: the check is faulty.
+    /// From the check itself. The check is invalid.
     Inline,
 }
 
 /// How a limit applies to a check: its counter, its rule, and what the check costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Application {
-    /// The counter.
+    /// The counter's key.
     pub key: KeyHash,
     /// The rule of the check's tier.
     pub rule: Rule,
@@ -86,12 +88,12 @@ impl Limit {
         options: LimitOptions,
         hash_key: &HashKey,
     ) -> Result<Self, SpecError> {
-        let kind = if spec.required {
-            Kind::Required
+        let origin = if spec.required {
+            Origin::Required
         } else {
-            Kind::Configured
+            Origin::Configured
         };
-        Self::compile(policy, kind, spec, options, hash_key)
+        Self::compile(policy, origin, spec, options, hash_key)
     }
 
     /// Compiles a limit that came with a check. It can never touch a configured limit's counter.
@@ -99,18 +101,18 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn inline(spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
-        Self::compile("", Kind::Inline, spec, LimitOptions::default(), hash_key)
+        Self::compile("", Origin::Inline, spec, LimitOptions::default(), hash_key)
     }
 
-    /// Compiles a limit of the node itself. `policy` must be no legal name, so that no other limit can
-    /// touch its counters.
+    /// Compiles a limit that the node uses itself. `policy` must not be a valid policy name, so that no other
+    /// limit can share its counters.
     ///
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn internal(policy: &str, spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
         Self::compile(
             policy,
-            Kind::Inline,
+            Origin::Inline,
             spec,
             LimitOptions::default(),
             hash_key,
@@ -119,7 +121,7 @@ impl Limit {
 
     fn compile(
         policy: &str,
-        kind: Kind,
+        origin: Origin,
         spec: LimitSpec,
         options: LimitOptions,
         hash_key: &HashKey,
@@ -127,7 +129,7 @@ impl Limit {
         compile::check_name("name", &spec.name)?;
         compile::check_key(&spec.key)?;
         let tiers = compile::tiers_of(&spec, &options.rules)?;
-        let mut prefix = prefix_of(policy, kind, &spec.name, &tiers, hash_key);
+        let mut prefix = key_prefix(policy, origin, &spec.name, &tiers, hash_key);
         if let Some(first) = spec.key.first() {
             prefix.part(first.as_bytes());
         }
@@ -137,7 +139,7 @@ impl Limit {
         Ok(Self {
             name: spec.name,
             policy: policy.to_owned(),
-            kind,
+            origin,
             selector,
             key_fields: spec.key.iter().map(|it| Field::new(it, &rules)).collect(),
             key: spec.key,
@@ -172,10 +174,10 @@ impl Limit {
     /// Whether it came with a check.
     #[must_use]
     pub fn is_inline(&self) -> bool {
-        self.kind == Kind::Inline && self.policy.is_empty()
+        self.origin == Origin::Inline && self.policy.is_empty()
     }
 
-    /// Whether what it matches meets no limit of the policy at all.
+    /// Whether a check that it matches is exempt from the whole policy.
     #[must_use]
     pub const fn exempts(&self) -> bool {
         matches!(self.tiers, Tiers::Exempt)
@@ -187,7 +189,7 @@ impl Limit {
         &self.key
     }
 
-    /// The attributes that it looks at, in no order; one may stand twice.
+    /// The attributes that it uses, in arbitrary order and possibly repeated.
     pub fn attributes(&self) -> impl Iterator<Item = &str> {
         let matched = self.selector.attributes();
         let cost = match &self.cost {
@@ -202,14 +204,14 @@ impl Limit {
             .chain(self.key.iter().map(String::as_str))
     }
 
-    /// The rule that holds where no check says which tier: that of the default one. `None` if there is
-    /// none since all is unlimited.
+    /// The rule of the default tier, or of another tier if the default is unlimited. `None` if every tier is
+    /// unlimited.
     #[must_use]
     pub fn usual_rule(&self) -> Option<&Rule> {
-        self.tiers.usual().map(|rules| &rules.named)
+        self.tiers.representative().map(|rules| &rules.privileged)
     }
 
-    /// Whether it is about permits, which checks pass by.
+    /// Whether it is a concurrency limit, which plain checks skip.
     #[must_use]
     pub fn is_concurrency(&self) -> bool {
         let rule = self.usual_rule();
@@ -228,7 +230,7 @@ impl Limit {
         self.counted
     }
 
-    /// What decides when its owner does not answer.
+    /// What to do when neither owner nor standby responds.
     #[must_use]
     pub const fn fallback(&self) -> Fallback {
         self.fallback
@@ -244,18 +246,18 @@ impl Limit {
         &self.rules
     }
 
-    /// A hash of all that it was compiled from.
+    /// A hash of the spec and options that it was compiled from.
     pub(super) const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
 
-    /// What became of its checks on this node.
+    /// The outcomes of its checks on this node.
     #[must_use]
     pub fn tally(&self) -> &Tally {
         &self.tally
     }
 
-    /// Goes on with the tally of the limit that it takes the place of.
+    /// Shares the tally of the limit that this one replaces.
     pub(super) fn inherit(&mut self, before: &Self) {
         self.tally = Arc::clone(&before.tally);
     }
@@ -278,8 +280,8 @@ impl Limit {
         self.selector.mismatch(attributes)
     }
 
-    /// What a value of a key attribute counts as: an address as its network, and anything else as the
-    /// policy's attribute rules say.
+    /// The form in which a value enters the key: an address as its network, and anything else normalised by
+    /// the policy's attribute rules.
     #[must_use]
     pub fn counted_value<'v>(&self, attribute: &str, value: &'v str) -> Cow<'v, str> {
         self.count_as(&Field::new(attribute, &self.rules), value)
@@ -306,7 +308,8 @@ impl Limit {
         })
     }
 
-    /// The end of a long secret, to recognise it by, and a keyed hash, to tell secrets apart.
+    /// Masks a secret. The last characters of a long one help to recognise it, and a keyed hash tells secrets
+    /// apart.
     pub(crate) fn mask(&self, secret: &str) -> String {
         let length = secret.chars().count();
         // The end of Basic credentials is the end of a password.
@@ -325,27 +328,31 @@ impl Limit {
     #[inline]
     fn count_as<'v>(&self, field: &Field, value: &'v str) -> Cow<'v, str> {
         match field.syntax {
-            Syntax::Address => address::bucket(value.trim_ascii(), self.ipv6_prefix),
+            Syntax::Address => address::key_text(value.trim_ascii(), self.ipv6_prefix),
             Syntax::Path | Syntax::Text => field.fold(value),
         }
     }
 
-    /// The rule that holds for these attributes; `None` where all is unlimited.
+    /// The rule for these attributes; `None` if their tier is unlimited.
     #[must_use]
     pub fn rule_of(&self, attributes: &Attributes<'_>) -> Option<Rule> {
         let rules = self.tiers.rules(attributes)?;
-        let is_named = self
+        let is_privileged = self
             .set_aside
             .as_ref()
             .is_none_or(|it| it.certainly_holds(attributes));
-        Some(if is_named { rules.named } else { rules.others })
+        Some(if is_privileged {
+            rules.privileged
+        } else {
+            rules.others
+        })
     }
 
-    /// How the limit applies to a check of that cost with these attributes; `None`, tallied, if it does
-    /// not since an attribute is absent that it needs, and untallied if the check's tier is unlimited.
+    /// The key, rule and cost of a check. `None` if its tier is unlimited, or if a needed attribute is
+    /// missing, which is tallied as skipped.
     ///
     /// # Errors
-    /// [`CheckError`] if the absence, or a cost that is none, is the caller's fault.
+    /// [`CheckError`] if a missing attribute or an invalid cost is the caller's fault.
     pub fn apply(
         &self,
         attributes: &Attributes<'_>,
@@ -364,18 +371,18 @@ impl Limit {
         Ok(cost.map(|cost| Application { key, rule, cost }))
     }
 
-    /// The counter that these attributes belong to; `None`, tallied, if one is absent and the limit
-    /// then does not apply.
+    /// The counter's key for these attributes. `None`, tallied as skipped, if an optional attribute is
+    /// missing.
     ///
     /// # Errors
-    /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the absence is the caller's fault.
+    /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the missing attribute is the caller's fault.
     pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
         let mut hasher = self.prefix.clone();
         for (at, field) in self.key_fields.iter().enumerate() {
             let Some(value) = field.key(attributes) else {
-                return self.without(&field.name);
+                return self.on_missing(&field.name);
             };
-            // The name of the first is the end of the prefix.
+            // The prefix already ends with the first attribute's name.
             if at > 0 {
                 hasher.part(field.name.as_bytes());
             }
@@ -390,13 +397,13 @@ impl Limit {
         attributes: &Attributes<'_>,
     ) -> Result<Option<Cost>, CheckError> {
         let Some(value) = attributes.value(attribute) else {
-            return self.without(attribute);
+            return self.on_missing(attribute);
         };
         let cost = value.parse().ok().and_then(|units| Cost::new(units).ok());
         match cost {
             Some(cost) => Ok(Some(cost)),
-            // Nothing about a proxied request is an error.
-            None if attributes.are_proxied() => self.without(attribute),
+            // An invalid cost in a proxied request is treated as missing.
+            None if attributes.are_proxied() => self.on_missing(attribute),
             None => Err(CheckError::NoCost {
                 limit: self.name.clone(),
                 attribute: attribute.to_owned(),
@@ -404,41 +411,49 @@ impl Limit {
         }
     }
 
-    fn without<T>(&self, attribute: &str) -> Result<Option<T>, CheckError> {
-        match self.kind {
-            Kind::Configured => {
+    /// Skips the limit or rejects the check, depending on the limit's [`Origin`].
+    fn on_missing<T>(&self, attribute: &str) -> Result<Option<T>, CheckError> {
+        match self.origin {
+            Origin::Configured => {
                 self.tally.skip();
                 Ok(None)
             }
-            Kind::Required => Err(CheckError::Required {
+            Origin::Required => Err(CheckError::Required {
                 limit: self.name.clone(),
                 attribute: attribute.to_owned(),
             }),
-            Kind::Inline => Err(CheckError::EmptyKey {
+            Origin::Inline => Err(CheckError::EmptyKey {
                 attribute: attribute.to_owned(),
             }),
         }
     }
 }
 
-/// The fixed parts of a limit's key, hashed: kind, policy, name, and what its counter is made of.
-fn prefix_of(policy: &str, kind: Kind, name: &str, tiers: &Tiers, hash_key: &HashKey) -> KeyHasher {
-    let kind: &[u8] = match kind {
-        Kind::Configured | Kind::Required => b"configured",
-        Kind::Inline => b"inline",
+/// Hashes the fixed parts of a limit's key. Parameters that may change without restarting the counter are
+/// left out.
+fn key_prefix(
+    policy: &str,
+    origin: Origin,
+    name: &str,
+    tiers: &Tiers,
+    hash_key: &HashKey,
+) -> KeyHasher {
+    let origin: &[u8] = match origin {
+        Origin::Configured | Origin::Required => b"configured",
+        Origin::Inline => b"inline",
     };
     let mut hasher = KeyHasher::new(hash_key);
-    hasher.part(kind);
+    hasher.part(origin);
     hasher.part(policy.as_bytes());
     hasher.part(name.as_bytes());
     // All tiers have the same algorithm and window.
-    if let Some(rules) = tiers.usual() {
-        add_algorithm(&mut hasher, &rules.named.algorithm);
+    if let Some(rules) = tiers.representative() {
+        hash_algorithm(&mut hasher, &rules.privileged.algorithm);
     }
     hasher
 }
 
-fn add_algorithm(hasher: &mut KeyHasher, algorithm: &Algorithm) {
+fn hash_algorithm(hasher: &mut KeyHasher, algorithm: &Algorithm) {
     hasher.part(algorithm.name().as_bytes());
     match algorithm {
         Algorithm::SlidingWindow(rule) => {
@@ -461,7 +476,7 @@ fn add_algorithm(hasher: &mut KeyHasher, algorithm: &Algorithm) {
     }
 }
 
-/// The same on every node of one build: the parts are hashed in order, with their lengths.
+/// Equal on all nodes of one build. It hashes `Debug` output, so it changes if a field is added or renamed.
 fn fingerprint_of(spec: &LimitSpec, options: &LimitOptions) -> u64 {
     let mut hasher = KeyHasher::new(&HashKey::new(*b"a limit's fields"));
     hasher.part(format!("{spec:?}").as_bytes());

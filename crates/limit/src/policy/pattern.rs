@@ -1,6 +1,7 @@
-//! Patterns over attribute values: `*` stands for any run of characters, all else for itself.
+//! Wildcard patterns for attribute values: `*` matches any run of characters, and everything else is literal.
 //!
-//! Linear in value times stars, without recursion, so that no pattern is a trap.
+//! Matching does not recurse and takes time proportional to the value's length times the number of stars, so
+//! no pattern can stall a check.
 
 /// A parsed pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,7 +11,7 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// Parses a pattern; every text is one.
+    /// Parses a pattern. Every string is valid.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self {
@@ -27,16 +28,16 @@ impl Pattern {
         let Some((last, middle)) = rest.split_last() else {
             return first == value;
         };
-        let Some(mut open) = value.strip_prefix(first.as_str()) else {
+        let Some(mut unmatched) = value.strip_prefix(first.as_str()) else {
             return false;
         };
         for part in middle {
-            let Some((_, after)) = open.split_once(part.as_str()) else {
+            let Some((_, after)) = unmatched.split_once(part.as_str()) else {
                 return false;
             };
-            open = after;
+            unmatched = after;
         }
-        open.ends_with(last.as_str())
+        unmatched.ends_with(last.as_str())
     }
 }
 

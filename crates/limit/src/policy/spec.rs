@@ -1,7 +1,7 @@
-//! A limit as people write it, before it is checked.
+//! A limit as it is written, before validation.
 //!
-//! Plain: TOML, JSON and bincode each fill it at their own edge. Knows nothing of formats; what is
-//! wrong with a spec is said by [`SpecError`], which names the field.
+//! The TOML, JSON and binary parsers each build a [`LimitSpec`]. Compiling it reports an invalid field as a
+//! [`SpecError`].
 
 use std::sync::Arc;
 
@@ -9,44 +9,44 @@ use thiserror::Error;
 
 use crate::{calendar::CalendarUnit, request::AttributeRules, units::Nanos};
 
-/// Slices of a window unless told otherwise.
+/// The default number of slices in a sliding window.
 pub const DEFAULT_SLICES: u64 = 10;
-/// The length of the prefix that IPv6 addresses are grouped by unless told otherwise.
+/// The default length of the prefix that groups IPv6 addresses.
 pub const DEFAULT_IPV6_PREFIX: u8 = 64;
 
-/// A limit, unchecked. [`Limit::new`](crate::Limit::new) checks it.
+/// An unvalidated limit. [`Limit::new`](crate::Limit::new) validates it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LimitSpec {
     /// `[A-Za-z0-9._-]{1,64}`, unique in its policy.
     pub name: String,
-    /// Attribute and the patterns of which one must match; all attributes must.
+    /// Attributes and their patterns. Every attribute must match one of its patterns.
     pub matches: Vec<(String, Vec<String>)>,
     /// Attributes that the limit counts by, in order.
     pub key: Vec<String>,
     /// The length of the prefix that IPv6 addresses of the key attribute `ip` are grouped by, 1 to 128.
     pub ipv6_prefix: u8,
-    /// How much.
+    /// How many units the limit admits.
     pub limit: LimitNumber,
-    /// The algorithm and its other numbers.
+    /// The algorithm and its other parameters.
     pub algorithm: AlgorithmSpec,
     /// What a check costs on this limit.
     pub cost: CostSource,
     /// What the limit counts.
     pub count: Counted,
-    /// What reported failures lead to; needs [`Counted::Failures`].
+    /// The ban for too many reported failures. Requires [`Counted::Failures`].
     pub ban: Option<BanSpec>,
-    /// A share of the capacity that is kept for some.
+    /// A share of the capacity that is reserved for certain checks.
     pub set_aside: Option<SetAsideSpec>,
-    /// Decided and counted, but never denied.
+    /// Whether the limit is evaluated and counted but not enforced.
     pub shadow: bool,
-    /// What decides when neither owner nor standby answers.
+    /// What to do when neither owner nor standby responds.
     pub fallback: Fallback,
-    /// Whether a check without a key attribute is an error instead of passing by.
+    /// Whether a missing key attribute is an error. Otherwise the check skips the limit.
     pub required: bool,
 }
 
 impl LimitSpec {
-    /// A limit of that name with nothing but an algorithm, as most are.
+    /// A limit with defaults for all other settings.
     #[must_use]
     pub fn new(name: &str, limit: LimitNumber, algorithm: AlgorithmSpec) -> Self {
         Self {
@@ -84,7 +84,7 @@ pub struct LimitOptions {
 /// How much a limit admits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LimitNumber {
-    /// The same for all.
+    /// The same number for all checks.
     One(u64),
     /// By the value of an attribute: `{ by = "plan", values = { free = 60 }, default = 60 }`.
     By {
@@ -95,27 +95,27 @@ pub enum LimitNumber {
         /// For any other value, and where the attribute is absent.
         default: TierNumber,
     },
-    /// `unlimited = true`: a check that the limit matches meets no limit of the policy at all.
+    /// `unlimited = true`: a matching check is exempt from the whole policy.
     Unlimited,
 }
 
 /// How much one tier admits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TierNumber {
-    /// So many.
+    /// This many units.
     Units(u64),
     /// The limit does not apply to this tier.
     Unlimited,
 }
 
-/// An algorithm and its numbers but for the limit, unchecked.
+/// An algorithm and its parameters other than the limit, before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AlgorithmSpec {
-    /// Counters of slices of the window.
+    /// A counter for each slice of the window.
     SlidingWindow {
         /// The window.
         window: Nanos,
-        /// 1 to 60, [`DEFAULT_SLICES`] unless told otherwise.
+        /// From 1 to 60; [`DEFAULT_SLICES`] by default.
         slices: u64,
         /// Whether the oldest slice counts in full.
         hard: bool,
@@ -125,14 +125,14 @@ pub enum AlgorithmSpec {
         /// The window.
         window: Nanos,
     },
-    /// A counter that starts anew with each window since the epoch.
+    /// A counter that restarts at each multiple of the window since the epoch.
     FixedWindow {
         /// The window.
         window: Nanos,
     },
-    /// A counter that starts anew with the calendar.
+    /// A counter that restarts with each calendar period.
     CalendarWindow {
-        /// The part of the calendar.
+        /// The calendar period.
         unit: CalendarUnit,
         /// The name of a time zone such as `Europe/Berlin`; `None` is UTC.
         time_zone: Option<String>,
@@ -141,19 +141,19 @@ pub enum AlgorithmSpec {
     TokenBucket {
         /// The window.
         window: Nanos,
-        /// The most at once; `None` is the limit.
+        /// The capacity; `None` means the limit.
         burst: Option<u64>,
     },
     /// A queue that drains at limit / window.
     LeakyBucket {
         /// The window.
         window: Nanos,
-        /// What may wait; `None` is the limit less one.
+        /// The units that may wait; `None` means the limit minus one.
         queue: Option<u64>,
     },
-    /// Permits that are out at once.
+    /// A bound on the permits held at once.
     Concurrency {
-        /// When a permit that nobody released ends.
+        /// The time after which an unreleased permit expires.
         ttl: Nanos,
     },
 }
@@ -164,7 +164,7 @@ pub enum CostSource {
     /// The cost of the request.
     #[default]
     Request,
-    /// The value of that attribute, a whole number; where it is absent the limit does not apply.
+    /// The value of this attribute, a whole number. If it is absent, the limit does not apply.
     Attribute(String),
 }
 
@@ -181,9 +181,9 @@ pub enum Counted {
 /// `ban = { for = "1h", escalate = 2.0, max = "24h" }`, unchecked.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BanSpec {
-    /// How long the first ban is: `for`.
+    /// The length of the first ban: `for`.
     pub length: Nanos,
-    /// By what each further ban is longer, 1 to 1000: `escalate`. 1 unless told otherwise.
+    /// The factor by which each further ban grows, from 1 (the default) to 1000: `escalate`.
     pub escalate: f64,
     /// The longest ban: `max`. `None` is 24 hours, or `for` if that is longer.
     pub longest: Option<Nanos>,
@@ -192,18 +192,18 @@ pub struct BanSpec {
 /// `set_aside = { by = "priority", values = ["critical"], share = 0.2 }`, unchecked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SetAsideSpec {
-    /// The attribute that tells for whom: `by`.
+    /// The attribute that selects the privileged checks: `by`.
     pub attribute: String,
-    /// Its values: `values`.
+    /// The values that may use the share: `values`.
     pub values: Vec<String>,
-    /// What is kept for them, above 0 and at most 1: `share`.
+    /// The reserved share, above 0 and at most 1: `share`.
     pub share: f64,
 }
 
-/// What decides for a limit when neither owner nor standby answers.
+/// A limit's behaviour when neither owner nor standby responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Fallback {
-    /// Decide on this node alone, with this share of the limit.
+    /// Decide on this node alone, with the full limit.
     #[default]
     LocalFull,
     /// Decide on this node alone, with the limit divided by the active members.
@@ -214,14 +214,14 @@ pub enum Fallback {
     Deny,
 }
 
-/// What is wrong with a spec, and what is right. The writer's fault; nothing was changed.
+/// An invalid field of a spec, and how to correct it. Nothing was changed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{field}: {wrong}; {right}")]
 pub struct SpecError {
-    /// The field as people write it.
+    /// The field's name in a policy file.
     pub field: String,
     /// What is wrong with it.
     pub wrong: String,
-    /// What would be right.
+    /// What is expected instead.
     pub right: String,
 }

@@ -1,12 +1,12 @@
-//! What became of a limit's checks: counters that a check raises without looking anything up.
+//! Per-limit counts of check outcomes, for metrics. A check updates them without a lookup.
 //!
-//! Relaxed atomics: each is exact, two of them read together may be one check apart.
+//! The atomics are relaxed: each count is exact, but two read together may be one check apart.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::verdict::{DecidedBy, Outcome, Reason, Verdict};
 
-/// The counters of one limit.
+/// The outcome counts of one limit.
 #[derive(Debug, Default)]
 pub struct Tally {
     allowed: [AtomicU64; 5],
@@ -16,48 +16,48 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Counts one answer.
+    /// Counts one verdict.
     pub fn count(&self, verdict: &Verdict, decided_by: DecidedBy) {
         match verdict.outcome {
-            Outcome::Allow => raise(&self.allowed, decider_index(decided_by)),
+            Outcome::Allow => increment(&self.allowed, decider_index(decided_by)),
             Outcome::Refuse(reason) => {
-                raise(&self.refused, decider_index(decided_by));
-                raise(&self.reasons, reason_index(reason));
+                increment(&self.refused, decider_index(decided_by));
+                increment(&self.reasons, reason_index(reason));
             }
         }
     }
 
-    /// Counts one check that the limit did not apply to, since a key attribute was absent.
+    /// Counts a check that skipped the limit because an attribute was missing.
     pub fn skip(&self) {
         self.skipped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Checks that were admitted by that decider.
+    /// The number of checks that `decided_by` admitted.
     #[must_use]
     pub fn allowed(&self, decided_by: DecidedBy) -> u64 {
         read(&self.allowed, decider_index(decided_by))
     }
 
-    /// Checks that were refused by that decider.
+    /// The number of checks that `decided_by` refused.
     #[must_use]
     pub fn refused(&self, decided_by: DecidedBy) -> u64 {
         read(&self.refused, decider_index(decided_by))
     }
 
-    /// Checks that were refused for that reason.
+    /// The number of checks refused for `reason`.
     #[must_use]
     pub fn refused_because(&self, reason: Reason) -> u64 {
         read(&self.reasons, reason_index(reason))
     }
 
-    /// Checks that the limit did not apply to, since a key attribute was absent.
+    /// The number of checks that skipped the limit because an attribute was missing.
     #[must_use]
     pub fn skipped(&self) -> u64 {
         self.skipped.load(Ordering::Relaxed)
     }
 }
 
-fn raise(counters: &[AtomicU64], index: usize) {
+fn increment(counters: &[AtomicU64], index: usize) {
     if let Some(counter) = counters.get(index) {
         counter.fetch_add(1, Ordering::Relaxed);
     }

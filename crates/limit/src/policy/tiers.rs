@@ -1,6 +1,7 @@
-//! Tiers: which rule holds for a check, by the value of an attribute.
+//! Tiers: selects a limit's rule by the value of an attribute.
 //!
-//! Knows nothing of keys: checks of different tiers may share a counter, each judged by its own numbers.
+//! The tier is not part of the key. Checks of different tiers may share a counter, and each is decided by its
+//! own rule.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,28 +18,28 @@ use crate::{
 
 /// The rules of one tier.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
-    /// For those that a share is set aside for, and for all where none is.
-    pub(super) named: Rule,
-    /// For the others.
+pub(super) struct TierRules {
+    /// For the checks that a share is set aside for, and for all checks if there is no such share.
+    pub(super) privileged: Rule,
+    /// For all other checks.
     pub(super) others: Rule,
 }
 
 /// The rules of a limit.
 #[derive(Debug)]
 pub(super) enum Tiers {
-    /// The same for all.
-    One(Rules),
-    /// By an attribute.
+    /// One tier for all checks.
+    One(TierRules),
+    /// Tiers selected by an attribute.
     By {
         field: Field,
         /// `None` is unlimited.
-        values: HashMap<String, Option<Rules>>,
+        values: HashMap<String, Option<TierRules>>,
         /// The values that are networks, longest prefix first.
         networks: Vec<NetworkTiers>,
-        default: Option<Rules>,
+        default: Option<TierRules>,
     },
-    /// None: what matches is exempt from the whole policy.
+    /// No rules: a matching check is exempt from the whole policy.
     Exempt,
 }
 
@@ -46,34 +47,34 @@ pub(super) enum Tiers {
 #[derive(Debug)]
 pub(super) struct NetworkTiers {
     length: u8,
-    tiers: HashMap<IpNet, Option<Rules>>,
+    tiers: HashMap<IpNet, Option<TierRules>>,
 }
 
 impl Tiers {
-    /// The rules by an attribute.
+    /// Builds tiers selected by `field`, and sets every rule's ceiling to the largest capacity.
     pub(super) fn by(
         field: Field,
-        values: Vec<(String, Option<Rules>)>,
-        default: Option<Rules>,
+        values: Vec<(String, Option<TierRules>)>,
+        default: Option<TierRules>,
     ) -> Self {
         let all = values.iter().map(|(_, rules)| rules).chain([&default]);
-        let capacities = all.flatten().map(|rules| rules.named.capacity());
+        let capacities = all.flatten().map(|rules| rules.privileged.capacity());
         let ceiling = capacities.max().unwrap_or(0);
-        let below = |rules: Rules| Rules {
-            named: Rule {
+        let with_ceiling = |rules: TierRules| TierRules {
+            privileged: Rule {
                 ceiling,
-                ..rules.named
+                ..rules.privileged
             },
             others: Rule {
                 ceiling,
                 ..rules.others
             },
         };
-        let default = default.map(below);
+        let default = default.map(with_ceiling);
         let mut by_value = HashMap::new();
         let mut by_length: BTreeMap<u8, HashMap<_, _>> = BTreeMap::new();
         for (value, rules) in values {
-            let rules = rules.map(below);
+            let rules = rules.map(with_ceiling);
             if let Some(network) = parse_network(&value).filter(|_| field.syntax == Syntax::Address)
             {
                 by_length
@@ -96,8 +97,8 @@ impl Tiers {
         }
     }
 
-    /// The rules of a check; `None` where the limit does not apply.
-    pub(super) fn rules(&self, attributes: &Attributes<'_>) -> Option<&Rules> {
+    /// The rules for a check; `None` if its tier is unlimited.
+    pub(super) fn rules(&self, attributes: &Attributes<'_>) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
             Self::By {
@@ -118,6 +119,7 @@ impl Tiers {
                         .get(&*value)
                         .or_else(|| values.get(&*field.alternative(attributes)?)),
                 };
+                // An ambiguous path must not select an unlimited tier.
                 let tier = tier.filter(|tier| tier.is_some() || !field.is_ambiguous(attributes));
                 tier.unwrap_or(default).as_ref()
             }
@@ -125,7 +127,7 @@ impl Tiers {
         }
     }
 
-    /// The attribute that tells the tier.
+    /// The attribute that selects the tier.
     pub(super) fn attribute(&self) -> Option<&str> {
         match self {
             Self::By { field, .. } => Some(&field.name),
@@ -133,8 +135,8 @@ impl Tiers {
         }
     }
 
-    /// The rules of the default tier, or of any: what the limit is told by where there is no check.
-    pub(super) fn usual(&self) -> Option<&Rules> {
+    /// The rules that describe the limit outside a check: those of the default tier, or else of any tier.
+    pub(super) fn representative(&self) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
             Self::By {

@@ -1,16 +1,17 @@
-//! The key attribute `ip`: one bucket for one client, however its address is written.
+//! Client addresses: parsing, grouping for keys, and finding the client in a forwarding header.
 //!
-//! IPv4 in IPv6 is IPv4, ports and zones are cut off, and IPv6 is grouped by a prefix, since a client has
-//! at least a /64 of its own (RFC 6177). What is no address stands for itself. Knows nothing of hashing.
+//! One client gets one counter however its address is written. IPv4-mapped addresses become IPv4, ports and
+//! zones are removed, and IPv6 addresses are grouped by prefix because a client has at least a /64 (RFC
+//! 6177).
 
 use std::{
     borrow::Cow,
     net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
-/// The text that an address counts by.
-pub(crate) fn bucket(value: &str, ipv6_prefix: u8) -> Cow<'_, str> {
-    // IPv4 without a port is as it should be already.
+/// The form in which an address enters a key. A value that is not an address is returned unchanged.
+pub(crate) fn key_text(value: &str, ipv6_prefix: u8) -> Cow<'_, str> {
+    // IPv4 without a port is already canonical.
     if !value.contains(':') {
         return Cow::Borrowed(value);
     }
@@ -24,8 +25,7 @@ pub(crate) fn bucket(value: &str, ipv6_prefix: u8) -> Cow<'_, str> {
     }
 }
 
-/// The address in a text that may have a port, brackets or a zone; IPv4 in IPv6 is IPv4. `None` if it is
-/// no address.
+/// Parses an address that may have a port, brackets or a zone. An IPv4-mapped address becomes IPv4.
 #[must_use]
 pub fn parse_address(value: &str) -> Option<IpAddr> {
     if let Ok(address) = value.parse::<IpAddr>() {
@@ -51,8 +51,11 @@ fn network(address: Ipv6Addr, prefix: u8) -> Ipv6Addr {
 
 /// Returns the right-most hop that is not trusted, or the left-most if all are trusted.
 ///
-/// `Forwarded` is read as in RFC 7239, and any other header as a list of addresses. A hop that is
-/// not an address is untrusted and is returned as written. `None` if there is no hop.
+/// Each proxy appends the address of its own peer. Only the entries that trusted proxies appended are
+/// reliable, so the header is read from the right.
+///
+/// `Forwarded` is read as in RFC 7239, and any other header as a list of addresses. A hop that is not an
+/// address is untrusted and is returned as written. `None` if there is no hop.
 pub fn client_address(
     header: &str,
     lines: impl IntoIterator<Item = impl AsRef<str>, IntoIter: DoubleEndedIterator>,
@@ -93,11 +96,11 @@ fn node<'a>(header: &str, element: &'a str) -> &'a str {
 
 #[cfg(test)]
 mod tests {
-    use super::bucket;
+    use super::key_text;
 
     fn check(prefix: u8, same: &[&str], expected: &str) {
         for value in same {
-            assert_eq!(bucket(value, prefix), expected, "{value}");
+            assert_eq!(key_text(value, prefix), expected, "{value}");
         }
     }
 
@@ -141,7 +144,7 @@ mod tests {
             "1.2.3.4.5:1",
             "%:",
         ] {
-            assert_eq!(bucket(value, 64), value);
+            assert_eq!(key_text(value, 64), value);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Attributes: what a check says of the request, as names and values.
+//! Attributes: the names and values that describe a request in a check.
 //!
-//! Values are UTF-8 without control characters, at most 1 KiB; an empty value is an absent
-//! one. Knows nothing of limits.
+//! Values passed by a caller are UTF-8 without control characters and at most 1 KiB long. An empty value
+//! counts as absent.
 
 use std::borrow::Cow;
 
@@ -10,14 +10,14 @@ use thiserror::Error;
 
 /// The prefix of attributes that are request headers.
 pub(crate) const HEADER: &str = "header.";
-/// The most attributes of a check.
+/// The maximum number of attributes in a check.
 pub const MAX_ATTRIBUTES: usize = 64;
 /// The longest value, in bytes.
 pub const MAX_VALUE_LENGTH: usize = 1024;
 /// The longest attribute name, in bytes.
 pub const MAX_NAME_LENGTH: usize = 128;
 
-/// The attributes of one check, each name once. Borrowed from the request where it can be.
+/// The attributes of one check, with unique names. They borrow from the request where possible.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes<'a> {
     pairs: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 4]>,
@@ -25,13 +25,13 @@ pub struct Attributes<'a> {
 }
 
 impl<'a> Attributes<'a> {
-    /// No attribute.
+    /// An empty set.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// No attribute yet, of a proxied request.
+    /// An empty set for a proxied request.
     pub(crate) fn proxied() -> Self {
         Self {
             proxied: true,
@@ -42,7 +42,7 @@ impl<'a> Attributes<'a> {
     /// Adds an attribute.
     ///
     /// # Errors
-    /// [`AttributeError`] says which bound is broken; the attribute was not added. The caller's fault.
+    /// [`AttributeError`] names the bound that the caller exceeded. The attribute is not added.
     pub fn insert(
         &mut self,
         name: impl Into<Cow<'a, str>>,
@@ -74,8 +74,8 @@ impl<'a> Attributes<'a> {
         Ok(())
     }
 
-    /// Adds what a proxied request has: whatever its value is, it is no error, and `match` sees it as it
-    /// is. What does not fit by name or number is left out, as is a second value of a name.
+    /// Adds an attribute of a proxied request. Any value is accepted, and `match` sees it unchanged. An
+    /// invalid name, a repeated name or an attribute beyond [`MAX_ATTRIBUTES`] is ignored.
     pub fn insert_proxied(
         &mut self,
         name: impl Into<Cow<'a, str>>,
@@ -90,7 +90,7 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// Whether they are those of a proxied request, of which nothing is the asker's fault.
+    /// Whether these come from a proxied request, whose content is not the caller's fault.
     #[must_use]
     pub const fn are_proxied(&self) -> bool {
         self.proxied
@@ -117,7 +117,7 @@ impl<'a> Attributes<'a> {
     }
 }
 
-/// An attribute that cannot be taken. The caller's fault; nothing was changed.
+/// An invalid attribute. The caller's fault; nothing was changed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AttributeError {
     /// The name is empty, too long or has control characters.
@@ -147,7 +147,7 @@ pub enum AttributeError {
 }
 
 impl AttributeError {
-    /// The attribute that is at fault, where it has a name that can be told.
+    /// The name of the invalid attribute, if it has a printable one.
     #[must_use]
     pub fn attribute(&self) -> Option<&str> {
         match self {

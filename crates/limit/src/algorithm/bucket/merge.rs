@@ -1,50 +1,60 @@
-//! Series of one bucket, of which levels that each drained at the whole rate must never be summed.
+//! Merges the series of a bucket. Decision 8 has a worked example.
 //!
-//! A series is the level of all that its writer knew, how much that writer has charged and given back itself,
-//! and whose charges it knew: of each other writer whose series it had taken in how much that had charged and
-//! given back by then. What a series did not know, put on top of its level or taken off, is at least what one
-//! bucket would hold. So the least of these sums is the total.
+//! Levels cannot be added: each includes the charges that its writer has merged, and each has drained at the
+//! full rate. A bucket's series therefore holds a level, its writer's running totals of charges and refunds,
+//! and the totals of the other writers that the level includes.
 //!
-//! Of what a series did not know there is at most left what the series that tells it still holds. Where
-//! writers that knew nothing of each other have each drained by itself, so much is missing; so it is where what
-//! one gave back would have drained before the other charged.
+//! Comparing totals shows which charges and refunds a level has not seen. Applying them gives an upper bound
+//! on the level, and the smallest bound becomes the total; see [`estimate`]. Unseen charges are capped at the
+//! current level of the series that reports them, because the rest has drained.
 //!
-//! Invariant: what is added lies on top of all charges before, so that a give-back takes nothing of it.
+//! The result under-counts by what disconnected writers drained independently. It also under-counts if one
+//! writer refunds a charge that would have drained before another writer's charge.
+//!
+//! Invariant: merged charges count as later than all existing ones, so refunding an existing charge never
+//! removes them.
 
 mod estimate;
-mod progress;
 
 use smallvec::SmallVec;
 
-use self::{
-    estimate::{View, Views},
-    progress::{Known, Told},
-};
-use super::{CHARGED, GIVEN, WORDS, history, raise_mark};
+use self::estimate::{Estimate, Estimates, Included, WriterTotals};
+use super::{CHARGED, REFUNDED, WORDS, add_cumulative, history};
 use crate::{
     series::{SEED, SeriesRef, SeriesWords, Writers},
     units::{MAX_UNITS, Nanos, Window},
 };
 
-/// Other writers that a series tells of at most: all whose series a store that decides may hold.
+/// The most other writers that a series lists. A deciding store holds no more series than this.
 pub(crate) const MAX_OTHER_WRITERS: usize = 8;
-/// The words of each: its number, since when it has charged, how much, and what it has given back.
-const TOLD_WORDS: usize = 4;
+/// The words of one [`WriterTotals`]. The list follows the bucket's own words.
+const TOTALS_WORDS: usize = 4;
 
-/// The words of a series, by name.
+/// The words of a bucket that merging needs.
 #[derive(Clone, Copy, Debug, Default)]
-struct Bucket {
+struct BucketState {
     level: u128,
     limit: u64,
     capacity: u64,
     charged: u64,
-    begun: u64,
-    given: u64,
+    started_at: u64,
+    refunded: u64,
 }
 
-impl Bucket {
+impl BucketState {
     fn of(words: &[u64]) -> Self {
-        let [high, low, limit, capacity, _, charged, begun, given, ..] = *words else {
+        let [
+            high,
+            low,
+            limit,
+            capacity,
+            _,
+            charged,
+            started_at,
+            refunded,
+            ..,
+        ] = *words
+        else {
             return Self::default();
         };
         Self {
@@ -52,53 +62,52 @@ impl Bucket {
             limit,
             capacity,
             charged,
-            begun,
-            given,
+            started_at,
+            refunded,
         }
     }
 
-    const fn has_numbers(self) -> bool {
+    /// False for a bucket that was never charged, such as one created by a refund.
+    const fn has_params(self) -> bool {
         self.limit > 0 || self.capacity > 0
     }
 
-    const fn has_those_of(self, other: Self) -> bool {
+    const fn has_same_params(self, other: Self) -> bool {
         self.limit == other.limit && self.capacity == other.capacity
     }
 
-    /// As it stands when so much time has passed.
-    fn after(self, passed: Nanos) -> Self {
-        let drained = u128::from(self.limit).saturating_mul(u128::from(passed.as_nanos()));
+    fn drained_for(self, elapsed: Nanos) -> Self {
+        let drained = u128::from(self.limit).saturating_mul(u128::from(elapsed.as_nanos()));
         Self {
             level: self.level.saturating_sub(drained),
             ..self
         }
     }
 
-    /// A series as it stands at an instant, drained by no more than that limit.
-    fn at(kept: SeriesRef<'_>, now: Nanos, most: u64) -> Self {
-        let bucket = Self::of(kept.words);
-        let limit = bucket.limit.min(most);
-        Self { limit, ..bucket }.after(now.saturating_sub(kept.local_latest(now)))
+    /// A series drained until `now`, at its own limit or at `max_limit` if that is lower.
+    fn at(source: SeriesRef<'_>, now: Nanos, max_limit: u64) -> Self {
+        let bucket = Self::of(source.words);
+        let limit = bucket.limit.min(max_limit);
+        Self { limit, ..bucket }.drained_for(now.saturating_sub(source.local_latest(now)))
     }
 
-    const fn told_by(self, writer: u64) -> Told {
-        Told {
+    const fn totals_of(self, writer: u64) -> WriterTotals {
+        WriterTotals {
             writer,
-            begun: self.begun,
+            started_at: self.started_at,
             charged: self.charged,
-            given: self.given,
+            refunded: self.refunded,
         }
     }
 }
 
-/// Parts of a unit.
-fn parts(window: Window) -> u128 {
+fn parts_per_unit(window: Window) -> u128 {
     u128::from(window.span().as_nanos()).max(1)
 }
 
-/// Units of which so many parts are, rounded up.
-fn units(parts_in_it: u128, window: Window) -> u64 {
-    u64::try_from(parts_in_it.div_ceil(parts(window))).unwrap_or(u64::MAX)
+/// Rounds up.
+fn parts_to_units(parts: u128, window: Window) -> u64 {
+    u64::try_from(parts.div_ceil(parts_per_unit(window))).unwrap_or(u64::MAX)
 }
 
 fn set_level(words: &mut [u64], level: u128) {
@@ -108,130 +117,142 @@ fn set_level(words: &mut [u64], level: u128) {
     }
 }
 
-fn set_numbers(words: &mut [u64], from: Bucket) {
+fn set_params(words: &mut [u64], from: BucketState) {
     if let [_, _, limit, capacity, ..] = words {
         (*limit, *capacity) = (from.limit, from.capacity);
     }
 }
 
-/// Makes a total of series, with the numbers of the latest that has any. Nothing of it was charged here.
+/// Builds a total from `series`, with the parameters of the [`newest`]. The local writer's totals start at
+/// zero.
 pub(crate) fn combine<'a>(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
-    void: &[u64],
+    tombstoned: &[u64],
 ) {
     words.fill(0);
     let Some(newest) = newest(series.clone(), now) else {
         return;
     };
-    let views = series.clone().map(|kept| {
-        let lowest = lowest_limit_since(series.clone(), kept, now);
-        View::of(kept, now, lowest)
+    let estimates = series.clone().map(|source| {
+        let lowest = lowest_limit_since(series.clone(), source, now);
+        Estimate::of(source, now, lowest)
     });
-    let views = views.collect();
-    let views = Views::new(window, views, void);
-    let level = views.total();
+    let estimates = estimates.collect();
+    let estimates = Estimates::new(window, estimates, tombstoned);
+    let level = estimates.total();
     set_level(words, level);
-    set_numbers(words, Bucket::of(newest.words));
-    // The slices of who knows the most, of all that has been charged.
-    let news_to = |kept: &SeriesRef<'_>| {
-        let View { own, others, .. } = View::of(*kept, now, u64::MAX);
-        views.news_to(Known::of(own, &others))
+    set_params(words, BucketState::of(newest.words));
+    // Take the history from the series that lacks the fewest charges.
+    let unseen_units = |source: &SeriesRef<'_>| {
+        let Estimate { own, others, .. } = Estimate::of(*source, now, u64::MAX);
+        estimates.unseen_units(Included::of(own, &others))
     };
-    let all = series.map(|kept| (news_to(&kept), kept));
-    if let Some((news, base)) = all.min_by_key(|(news, kept)| (*news, kept.writer))
-        && Bucket::of(base.words).limit == Bucket::of(newest.words).limit
+    let all = series.map(|source| (unseen_units(&source), source));
+    if let Some((unseen, base)) = all.min_by_key(|(unseen, source)| (*unseen, source.writer))
+        && BucketState::of(base.words).limit == BucketState::of(newest.words).limit
     {
-        history::adopt(words, window, base, (now, news));
+        history::adopt(words, window, base, (now, unseen));
     }
     *latest = now;
 }
 
-/// The series that was charged last. One that never was has no numbers, and with its limit nothing would drain.
+/// The most recently charged series. Series without parameters come last: their zero limit would stop the
+/// drain.
 pub(crate) fn newest<'a>(
     series: impl Iterator<Item = SeriesRef<'a>>,
     now: Nanos,
 ) -> Option<SeriesRef<'a>> {
-    series.max_by_key(|kept| {
-        let has_numbers = Bucket::of(kept.words).has_numbers();
-        (has_numbers, kept.local_latest(now), kept.writer)
+    series.max_by_key(|source| {
+        let has_params = BucketState::of(source.words).has_params();
+        (has_params, source.local_latest(now), source.writer)
     })
 }
 
-/// What was charged after a series says by which limit that has drained since: the lowest one.
+/// The lowest limit of `source` and all series charged after it. The limit may have changed at any time in
+/// between, so `source` drains at the lowest.
 fn lowest_limit_since<'a>(
     series: impl Iterator<Item = SeriesRef<'a>>,
-    kept: SeriesRef<'_>,
+    source: SeriesRef<'_>,
     now: Nanos,
 ) -> u64 {
-    let since = series.filter(|it| it.local_latest(now) >= kept.local_latest(now));
-    let numbers = since.map(|it| Bucket::of(it.words));
-    let limits = numbers.filter(|it| it.has_numbers()).map(|it| it.limit);
+    let since = series.filter(|it| it.local_latest(now) >= source.local_latest(now));
+    let params = since.map(|it| BucketState::of(it.words));
+    let limits = params.filter(|it| it.has_params()).map(|it| it.limit);
     limits.min().unwrap_or(u64::MAX)
 }
 
-/// The level of all that was counted, what was charged here, and whose series are in it. Also of those of which
-/// nothing counts any more: who wrote one may still count on.
+/// The local writer's series: the total's words without any seed, followed by the totals of the other writers
+/// that it includes.
 pub(crate) fn local_series<'a>(
     (words, latest): (&[u64], Nanos),
     now: Nanos,
     foreign: impl Iterator<Item = SeriesRef<'a>> + Clone,
     writers: Writers<'_>,
 ) -> SeriesWords {
-    let mut own = SeriesWords::from_slice(words);
-    if let Some(seed) = foreign.clone().find(|kept| kept.writer == SEED) {
-        set_level(&mut own, without(seed, Bucket::of(words), latest, now));
+    let mut local = SeriesWords::from_slice(words);
+    if let Some(seed) = foreign.clone().find(|source| source.writer == SEED) {
+        set_level(
+            &mut local,
+            level_above_seed(seed, BucketState::of(words), latest, now),
+        );
     }
-    let mut held: SmallVec<[View; 2]> = foreign
-        .filter(|kept| kept.writer != SEED)
-        .map(|kept| View::of(kept, now, u64::MAX))
+    let mut estimates: SmallVec<[Estimate; 2]> = foreign
+        .filter(|source| source.writer != SEED)
+        .map(|source| Estimate::of(source, now, u64::MAX))
         .collect();
-    if held.len() > MAX_OTHER_WRITERS {
-        held.sort_by_key(|view| std::cmp::Reverse(view.level));
+    if estimates.len() > MAX_OTHER_WRITERS {
+        // Not all writers fit, so list those with the highest levels.
+        estimates.sort_by_key(|estimate| std::cmp::Reverse(estimate.level));
     }
-    let known = known_of(&held, writers.own, writers.tombstoned);
-    let told = known.all().iter().take(MAX_OTHER_WRITERS);
-    own.extend(told.flat_map(|told| told.words()));
-    own
+    let included = included_by(&estimates, writers.own, writers.tombstoned);
+    let totals = included.all().iter().take(MAX_OTHER_WRITERS);
+    local.extend(totals.flat_map(|totals| totals.words()));
+    local
 }
 
-/// What the total of a writer that holds these series knows of all others: also what their writers have told of each
-/// other.
-fn known_of(held: &[View], own: u64, void: &[u64]) -> Known {
-    let mut known = Known::default();
-    for view in held {
-        known.learn(view.own);
+/// The other writers' totals that a level built from `estimates` includes, directly or through a third
+/// writer.
+fn included_by(estimates: &[Estimate], own: u64, tombstoned: &[u64]) -> Included {
+    let mut included = Included::default();
+    for estimate in estimates {
+        included.include(estimate.own);
     }
-    // What a writer has counted since it was void it tells itself.
-    let is_other = |told: &&Told| told.writer != own && !void.contains(&told.writer);
-    for told in held.iter().flat_map(|view| &view.others).filter(is_other) {
-        known.learn(*told);
+    // For a tombstoned writer, second-hand totals may predate the tombstone. Only its own series counts.
+    let is_other =
+        |totals: &&WriterTotals| totals.writer != own && !tombstoned.contains(&totals.writer);
+    for totals in estimates
+        .iter()
+        .flat_map(|estimate| &estimate.others)
+        .filter(is_other)
+    {
+        included.include(*totals);
     }
-    known
+    included
 }
 
-/// The level at the last charge of a bucket in which there is now just what lies on top of a seed: that drains
+/// The level to store at `latest` so that only the part above the seed remains at `now`. The seed drains
 /// first.
-fn without(seed: SeriesRef<'_>, total: Bucket, latest: Nanos, now: Nanos) -> u128 {
-    let total_now = total.after(now.saturating_sub(latest)).level;
-    // Both have drained by the limit of who charged last.
-    let seed = Bucket {
+fn level_above_seed(seed: SeriesRef<'_>, total: BucketState, latest: Nanos, now: Nanos) -> u128 {
+    let total_now = total.drained_for(now.saturating_sub(latest)).level;
+    // The seed drains at the same limit as the total.
+    let seed = BucketState {
         limit: total.limit,
-        ..Bucket::of(seed.words)
+        ..BucketState::of(seed.words)
     }
-    .after(now.saturating_sub(seed.local_latest(now)));
-    let on_top = total_now.saturating_sub(seed.level);
-    if on_top == 0 {
+    .drained_for(now.saturating_sub(seed.local_latest(now)));
+    let above_seed = total_now.saturating_sub(seed.level);
+    if above_seed == 0 {
         return 0;
     }
     let drained = total.level.saturating_sub(total_now);
-    on_top.saturating_add(drained)
+    above_seed.saturating_add(drained)
 }
 
-/// Changes a total from holding `old` of one series to holding `new`, beside those of others. Returns whether it has the
-/// numbers of `new` from now on.
+/// Updates a total when one writer's series changes from `old` to `new`. Returns whether the total adopted
+/// the parameters of `new`.
 pub(crate) fn replace<'a>(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -241,111 +262,126 @@ pub(crate) fn replace<'a>(
     writers: Writers<'_>,
 ) -> bool {
     let now = now.max(*latest);
-    let before: SmallVec<[View; 2]> = others
+    // The writers' totals that the stored level already includes.
+    let before: SmallVec<[Estimate; 2]> = others
         .clone()
         .chain(old)
-        .map(|kept| View::of(kept, now, u64::MAX))
+        .map(|source| Estimate::of(source, now, u64::MAX))
         .collect();
-    let known = known_of(&before, writers.own, writers.was_tombstoned);
-    let total = Bucket::of(words);
-    let is_newer = |new: &SeriesRef<'_>| new.local_latest(now) >= *latest || !total.has_numbers();
-    let numbers = new.filter(is_newer).map(|new| Bucket::of(new.words));
-    let numbers = numbers.filter(|new| new.has_numbers() && !new.has_those_of(total));
-    // All that was there has drained by the lower limit since.
-    let both = total.has_numbers().then_some(total).into_iter();
-    let limits = both.chain(numbers).map(|it| it.limit);
+    let included = included_by(&before, writers.own, writers.was_tombstoned);
+    let stored = BucketState::of(words);
+    // Adopt the parameters of `new` if they differ and it was charged last.
+    let is_newer = |new: &SeriesRef<'_>| new.local_latest(now) >= *latest || !stored.has_params();
+    let new_params = new.filter(is_newer).map(|new| BucketState::of(new.words));
+    let new_params = new_params.filter(|new| new.has_params() && !new.has_same_params(stored));
+    // If the limit has changed, existing levels drain at the lower of the two.
+    let stored_params = stored.has_params().then_some(stored).into_iter();
+    let limits = stored_params.chain(new_params).map(|it| it.limit);
     let lowest = limits.min().unwrap_or(u64::MAX);
-    let total = Bucket {
-        limit: total.limit.min(lowest),
-        ..total
+    let stored = BucketState {
+        limit: stored.limit.min(lowest),
+        ..stored
     }
-    .after(now.saturating_sub(*latest));
-    let home = View {
-        level: total.level,
-        own: total.told_by(writers.own),
-        others: known.all().into(),
+    .drained_for(now.saturating_sub(*latest));
+    // The stored level is one more estimate, beside those of the foreign series.
+    let local = Estimate {
+        level: stored.level,
+        own: stored.totals_of(writers.own),
+        others: included.all().into(),
     };
-    let of_new = if numbers.is_some() { u64::MAX } else { lowest };
-    let views = others.map(|kept| View::of(kept, now, lowest));
-    let views = views.chain(new.map(|kept| View::of(kept, now, of_new)));
-    let views = views.chain([home.clone()]).collect();
-    let views = Views::new(window, views, writers.tombstoned);
-    let level = views.total();
-    // What others have told of lies there already, and comes again with the series of its writer.
-    let mut known = Known::of(home.own, &home.others);
-    let others = before.iter().flat_map(|view| &view.others);
-    for told in others.filter(|told| !writers.was_tombstoned.contains(&told.writer)) {
-        known.learn(*told);
+    let max_limit_of_new = if new_params.is_some() {
+        u64::MAX
+    } else {
+        lowest
+    };
+    let estimates = others.map(|source| Estimate::of(source, now, lowest));
+    let estimates = estimates.chain(new.map(|source| Estimate::of(source, now, max_limit_of_new)));
+    let estimates = estimates.chain([local.clone()]).collect();
+    let estimates = Estimates::new(window, estimates, writers.tombstoned);
+    let level = estimates.total();
+    // Find the charges that are new to the total, for its history and cumulative charges. One that was
+    // included second-hand must not count again when its writer's own series arrives.
+    let mut included = Included::of(local.own, &local.others);
+    let others = before.iter().flat_map(|estimate| &estimate.others);
+    for totals in others.filter(|totals| !writers.was_tombstoned.contains(&totals.writer)) {
+        included.include(*totals);
     }
-    let news = views.news_to(known.clone());
-    let more = views.on_top_of(0, known);
-    let more = more.max(level.saturating_sub(home.level));
-    if more == 0 && level == home.level && news == 0 && numbers.is_none() {
+    let unseen = estimates.unseen_units(included.clone());
+    let added = estimates.bound(0, included);
+    let added = added.max(level.saturating_sub(local.level));
+    if added == 0 && level == local.level && unseen == 0 && new_params.is_none() {
         return false;
     }
-    history::note(words, window, (*latest, now), news);
-    if let Some(new) = numbers {
-        set_numbers(words, new);
+    history::record(words, window, (*latest, now), unseen);
+    if let Some(new) = new_params {
+        set_params(words, new);
     }
     set_level(words, level);
-    if more > 0 {
-        raise_mark(words, now, units(more, window));
+    if added > 0 {
+        // Place the merged charges after all existing ones.
+        add_cumulative(words, now, parts_to_units(added, window));
     }
     *latest = now;
-    numbers.is_some()
+    new_params.is_some()
 }
 
-/// Two series made one, as it stands at the last charge of either: what both have charged and given back, and whose
-/// charges either had in it.
+/// Compacts two series into one, as of the later of their last charges. It has the sum of their totals and
+/// lists the other writers that either included.
 pub(crate) fn compact(
     window: Window,
     now: Nanos,
     both: [SeriesRef<'_>; 2],
     writers: Writers<'_>,
 ) -> (Nanos, SeriesWords) {
-    let last = both.map(|kept| kept.local_latest(now));
+    let last = both.map(|source| source.local_latest(now));
     let mut latest = last.into_iter().max().unwrap_or(now);
     let at = latest;
     let mut words = SeriesWords::from_elem(0, WORDS);
     let all = both.into_iter();
-    // Whoever decides takes off what is void.
+    // Tombstones are applied later, by the store that builds a total.
     combine(window, (&mut words, &mut latest), at, all, &[]);
-    let [one, other] = both.map(|kept| Bucket::of(kept.words));
-    if let Some([charged, begun, given]) = words.get_mut(CHARGED..=GIVEN) {
+    let [one, other] = both.map(|source| BucketState::of(source.words));
+    if let Some([charged, started_at, refunded]) = words.get_mut(CHARGED..=REFUNDED) {
         *charged = one.charged.wrapping_add(other.charged);
-        *begun = one.begun.max(other.begun);
-        *given = one.given.wrapping_add(other.given);
+        *started_at = one.started_at.max(other.started_at);
+        *refunded = one.refunded.wrapping_add(other.refunded);
     }
-    let views = both.map(|kept| View::of(kept, at, u64::MAX));
-    let known = known_of(&views, writers.own, writers.tombstoned);
-    let is_folded = |told: &&Told| both.iter().any(|kept| kept.writer == told.writer);
-    let others = known.all().iter().filter(|told| !is_folded(told));
-    words.extend(others.take(MAX_OTHER_WRITERS).flat_map(|told| told.words()));
+    let estimates = both.map(|source| Estimate::of(source, at, u64::MAX));
+    let included = included_by(&estimates, writers.own, writers.tombstoned);
+    let is_input =
+        |totals: &&WriterTotals| both.iter().any(|source| source.writer == totals.writer);
+    let others = included.all().iter().filter(|totals| !is_input(totals));
+    words.extend(
+        others
+            .take(MAX_OTHER_WRITERS)
+            .flat_map(|totals| totals.words()),
+    );
     (latest, words)
 }
 
-/// Says of a series that ends that just what is left after so long was charged, and nothing given back. One that
-/// knows of others stays: what is left of theirs is in it too.
-pub(crate) fn finalize(window: Window, words: &mut [u64], passed: Nanos) {
+/// Rewrites the totals of a writer's last series: charged becomes the level after `elapsed`, and refunded
+/// zero. A series that lists other writers is left alone, because its level includes their charges.
+pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
     if words.len() != WORDS {
         return;
     }
-    let left = units(Bucket::of(words).after(passed).level, window);
-    if let Some([charged, _, given]) = words.get_mut(CHARGED..=GIVEN) {
-        (*charged, *given) = (left, 0);
+    let remaining = parts_to_units(BucketState::of(words).drained_for(elapsed).level, window);
+    if let Some([charged, _, refunded]) = words.get_mut(CHARGED..=REFUNDED) {
+        (*charged, *refunded) = (remaining, 0);
     }
 }
 
-/// Says of all in a bucket that it was not charged here.
+/// Resets the local writer's totals, so that the level is not attributed to it.
 pub(crate) fn clear_local_charges(words: &mut [u64]) {
-    if let Some(own) = words.get_mut(CHARGED..=GIVEN) {
+    if let Some(own) = words.get_mut(CHARGED..=REFUNDED) {
         own.fill(0);
     }
 }
 
-/// When it is empty, and a window more: until then the growth of its running total says what is new.
-pub(crate) fn expires_at(window: Window, kept: SeriesRef<'_>) -> Nanos {
-    let bucket = Bucket::of(kept.words);
+/// One window after the series has drained. Until then its totals are needed to tell new charges from old
+/// ones.
+pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
+    let bucket = BucketState::of(source.words);
     let drain = match bucket.level {
         0 => 0,
         level => level
@@ -353,23 +389,25 @@ pub(crate) fn expires_at(window: Window, kept: SeriesRef<'_>) -> Nanos {
             .and_then(|level| level.checked_div(u128::from(bucket.limit)))
             .map_or(u64::MAX, |nanos| u64::try_from(nanos).unwrap_or(u64::MAX)),
     };
-    kept.local_latest(Nanos::MAX)
+    source
+        .local_latest(Nanos::MAX)
         .saturating_add(Nanos::new(drain))
         .saturating_add(window.span())
 }
 
-/// How many words of a cell are those of its series: a long cell may have some to spare, fewer than a writer takes.
+/// The length of the series in a cell, which may have fewer than [`TOTALS_WORDS`] words of padding.
 pub(crate) const fn words_in_use(cell: usize) -> usize {
-    let spare = cell.saturating_sub(WORDS) % TOLD_WORDS;
+    let spare = cell.saturating_sub(WORDS) % TOTALS_WORDS;
     cell.saturating_sub(spare)
 }
 
-/// Whether the words are as many as a series may have, with numbers that a rule may have.
+/// Whether a series has a valid length, limit and capacity.
 pub(crate) fn is_valid(words: &[u64]) -> bool {
-    let bucket = Bucket::of(words);
-    let told = words.len().checked_sub(WORDS);
-    let fits = |told: usize| {
-        told.is_multiple_of(TOLD_WORDS) && told <= MAX_OTHER_WRITERS.saturating_mul(TOLD_WORDS)
+    let bucket = BucketState::of(words);
+    let extra_words = words.len().checked_sub(WORDS);
+    let fits = |extra_words: usize| {
+        extra_words.is_multiple_of(TOTALS_WORDS)
+            && extra_words <= MAX_OTHER_WRITERS.saturating_mul(TOTALS_WORDS)
     };
-    told.is_some_and(fits) && bucket.limit <= MAX_UNITS && bucket.capacity <= MAX_UNITS
+    extra_words.is_some_and(fits) && bucket.limit <= MAX_UNITS && bucket.capacity <= MAX_UNITS
 }

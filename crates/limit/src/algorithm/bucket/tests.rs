@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{BucketUsage, Numbers, WORDS, charge, refund, refund_at};
+use super::{BucketParams, BucketUsage, WORDS, charge, refund, refund_at};
 use crate::{
     algorithm::admission::Usage as _,
     units::{Cost, MAX_UNITS, Nanos, Window},
@@ -10,8 +10,8 @@ use crate::{
 
 const SECOND: u64 = 1_000_000_000;
 
-fn numbers(limit: u64, seconds: u64, capacity: u64) -> Numbers {
-    Numbers {
+fn numbers(limit: u64, seconds: u64, capacity: u64) -> BucketParams {
+    BucketParams {
         limit,
         window: Window::new(Nanos::new(seconds * SECOND)).expect("a window in its bounds"),
         capacity,
@@ -25,14 +25,14 @@ fn cost(units: u64) -> Cost {
 
 #[derive(Clone, Debug)]
 struct Bucket {
-    numbers: Numbers,
+    numbers: BucketParams,
     words: [u64; WORDS],
     seen: u64,
     latest: u64,
 }
 
 impl Bucket {
-    fn new(numbers: Numbers) -> Self {
+    fn new(numbers: BucketParams) -> Self {
         Self {
             numbers,
             words: [0; WORDS],
@@ -200,24 +200,24 @@ struct Model {
 }
 
 impl Model {
-    fn drain(&mut self, numbers: Numbers, now: u64) {
+    fn drain(&mut self, numbers: BucketParams, now: u64) {
         let passed = now.saturating_sub(self.at);
         self.parts = (self.parts - i128::from(numbers.limit) * i128::from(passed)).max(0);
         self.at = self.at.max(now);
     }
 
-    fn used(&self, numbers: Numbers) -> u128 {
+    fn used(&self, numbers: BucketParams) -> u128 {
         let unit = u128::from(numbers.window.span().as_nanos());
         self.parts.unsigned_abs().div_ceil(unit)
     }
 }
 
-fn any_numbers() -> impl Strategy<Value = Numbers> {
+fn any_numbers() -> impl Strategy<Value = BucketParams> {
     let limit = prop_oneof![1_u64..100, 1..=MAX_UNITS, Just(MAX_UNITS)];
     let (shortest, longest) = (Window::MIN.as_nanos(), Window::MAX.as_nanos());
     let window = prop_oneof![shortest..=longest, Just(shortest), Just(longest)];
     let capacity = prop_oneof![1_u64..100, 1..=MAX_UNITS, Just(MAX_UNITS)];
-    (limit, window, capacity).prop_map(|(limit, window, capacity)| Numbers {
+    (limit, window, capacity).prop_map(|(limit, window, capacity)| BucketParams {
         limit,
         window: Window::new(Nanos::new(window)).expect("a window in its bounds"),
         capacity,

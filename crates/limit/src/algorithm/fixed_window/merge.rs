@@ -1,7 +1,7 @@
-//! Series of one fixed window added up, and taken apart again.
+//! Merges the series of a fixed window.
 //!
-//! Windows are of wall time, the same for all writers. Of series of different windows the latest stands: the
-//! others are over, or their writers' wall clocks are behind.
+//! Windows are in wall time, so all writers share their boundaries. Counts of the latest window are added.
+//! Earlier windows are ignored: they have ended, or their writer's clock is behind.
 
 use crate::{
     calendar::{CalendarUnit, epoch_window_at},
@@ -10,14 +10,14 @@ use crate::{
     units::Nanos,
 };
 
-/// More than a window of the calendar is longer than its nominal length, by a change of the clocks.
+/// An upper bound on how much a clock change can lengthen a calendar window.
 const CLOCK_CHANGE: Nanos = CalendarUnit::Day.nominal().span();
 
-/// The window of a series that stands: the latest, and all that is counted in it.
+/// The start and end of the latest window in `series`, and the sum of its counts.
 fn sum<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> (u64, u64, i64) {
     let (mut window, mut sum) = ((0, 0), 0_i64);
-    for kept in series {
-        let [start, end, used] = *kept.words else {
+    for source in series {
+        let [start, end, used] = *source.words else {
             continue;
         };
         if (start, end) > window {
@@ -31,13 +31,13 @@ fn sum<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> (u64, u64, i64) {
     (window.0, window.1, sum)
 }
 
-/// Makes a total of series.
+/// Builds a total from `series`.
 pub(crate) fn combine<'a>(
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    let last = series.clone().map(|kept| kept.local_latest(now)).max();
+    let last = series.clone().map(|source| source.local_latest(now)).max();
     *latest = last.unwrap_or(*latest);
     if let [start, end, used] = words {
         let counted;
@@ -46,7 +46,7 @@ pub(crate) fn combine<'a>(
     }
 }
 
-/// What of a total is in none of the series.
+/// The local writer's series: the total minus the `foreign` series of the same window.
 pub(crate) fn local_series<'a>(
     words: &[u64],
     foreign: impl Iterator<Item = SeriesRef<'a>>,
@@ -54,26 +54,26 @@ pub(crate) fn local_series<'a>(
     let [start, end, used] = *words else {
         return SeriesWords::from_slice(words);
     };
-    let here = foreign.filter(|kept| kept.words.get(..2) == Some(&[start, end]));
-    let (_, _, others) = sum(here);
+    let same_window = foreign.filter(|source| source.words.get(..2) == Some(&[start, end]));
+    let (_, _, others) = sum(same_window);
     let own = used.cast_signed().saturating_sub(others);
     SeriesWords::from_slice(&[start, end, own.cast_unsigned()])
 }
 
-/// Changes a total from holding `old` of one series to holding `new`.
+/// Updates a total when one writer's series changes from `old` to `new`.
 pub(crate) fn replace(
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
     others: &[SeriesRef<'_>],
     (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) {
-    let home = local_series(words, others.iter().copied().chain(old));
-    let home = SeriesRef::from_total(*latest, &home);
-    let after = others.iter().copied().chain(new).chain([home]);
-    combine((words, latest), now.max(home.latest), after);
+    let local = local_series(words, others.iter().copied().chain(old));
+    let local = SeriesRef::from_total(*latest, &local);
+    let after = others.iter().copied().chain(new).chain([local]);
+    combine((words, latest), now.max(local.latest), after);
 }
 
-/// The end of its window, by the clock here.
+/// The end of the series' window on the local monotonic clock.
 pub(crate) fn expires_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
     match words.get(1) {
         Some(&u64::MAX) => Nanos::MAX,
@@ -82,7 +82,7 @@ pub(crate) fn expires_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
     }
 }
 
-/// Whether the words are of a window of the rule, or of none.
+/// Whether a series describes a window of `rule`, or is empty.
 pub(crate) fn is_valid(rule: &FixedWindow, words: &[u64]) -> bool {
     let [start, end, _] = *words else {
         return false;
@@ -93,7 +93,7 @@ pub(crate) fn is_valid(rule: &FixedWindow, words: &[u64]) -> bool {
     let (start, end) = (Nanos::new(start), Nanos::new(end));
     match rule.alignment {
         Alignment::Epoch(window) => epoch_window_at(window, start) == (start, end),
-        // Not compared with the calendar here: builds may differ in what they know of time zones.
+        // Only the length is checked, because builds may have different time zone data.
         Alignment::Calendar(unit, _) => {
             let longest = unit.nominal().span().saturating_add(CLOCK_CHANGE);
             start < end && end.saturating_sub(start) <= longest

@@ -1,19 +1,21 @@
-//! Series of one log, or of one limit's permits, added up and taken apart again.
+//! Merges the series of a sliding log or of a limit's permits.
 //!
-//! Entries are moved by the offset of the clocks and put in order of time. In a log those of one instant add
-//! up; a negative one lowers the entry of its instant, else, if its clock is another, the newest before it,
-//! else the oldest after it, within [`NEAR`]. Permits add up by number: one of which nothing is left is out
-//! no more, wherever it was released.
+//! Entries are converted to the local clock and sorted. In a sliding log, entries of the same instant are
+//! added. A negative entry is a refund of another writer's charge and lowers the entry of its instant. If it
+//! came from another clock, it may instead lower the nearest older entries, then the nearest newer ones,
+//! within [`REFUND_TOLERANCE`]. Permits are added by number, so a release on any node cancels its permit.
 //!
-//! Invariants: what is one's own is the difference to the sum of the others, exactly, so that any order of
-//! any deliveries leads to one total; a negative entry that finds nothing to lower stays, and counts for
-//! nothing, until what it lowers comes; a ring that is full makes one of its two oldest entries (P7).
+//! Invariants:
+//! - The local series is exactly the total minus the sum of the foreign series, so the order of deliveries
+//!   does not affect the total.
+//! - An unmatched refund is kept, and counts as zero, until its charge arrives.
+//! - A full ring merges its two oldest entries (P7).
 
 use std::cmp::Ordering;
 
 use smallvec::SmallVec;
 
-use super::{ENTRY_WORDS, Entry, FEWEST_ENTRIES, HEAD_WORDS, Ring, RingMut, units_of, words_for};
+use super::{ENTRY_WORDS, Entry, HEADER_WORDS, MIN_ENTRIES, Ring, RingMut, units_of, words_for};
 use crate::{
     algorithm::sliding_window::to_u64,
     rule::MAX_LOG_LIMIT,
@@ -21,21 +23,21 @@ use crate::{
     units::{Nanos, Window},
 };
 
-/// How far from its place a negative entry still finds what it lowers: the times of two ways differ by less.
-const NEAR: Nanos = Nanos::from_millis(250);
-/// Entries that are looked at for that, before it and after it; if they are used up it is dropped.
-const REACH: usize = 64;
+/// The furthest that a refund can be from its charge. Their delivery delays differ by less than this.
+const REFUND_TOLERANCE: Nanos = Nanos::from_millis(250);
+/// How many entries on each side of a refund are searched for its charge.
+const MAX_SEARCH: usize = 64;
 
-/// What the entries are.
+/// How entries are identified, and how long they count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
-    /// Costs, known by their instant.
+pub(crate) enum EntryKind {
+    /// Charges, identified by their instant.
     Log(Window),
-    /// Permits, known by their number.
+    /// Permits, identified by their number.
     Permits(Window),
 }
 
-impl Form {
+impl EntryKind {
     const fn window(self) -> Nanos {
         match self {
             Self::Log(window) | Self::Permits(window) => window.span(),
@@ -47,130 +49,144 @@ impl Form {
     }
 }
 
-/// An entry on the way from one series to another.
+/// An entry on the local clock, with a signed cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mixed {
+struct LocalEntry {
     instant: u64,
     number: u64,
     cost: i64,
-    /// How far from its instant it finds what it lowers.
-    near: u64,
+    /// For a refund, how many nanoseconds away its charge may be.
+    tolerance: u64,
 }
 
-type Mix = SmallVec<[Mixed; 4]>;
+type Entries = SmallVec<[LocalEntry; 4]>;
 
-/// The entries of words, as they are there.
+/// The entries of a log, on their writer's clock.
 fn entries_of(words: &[u64]) -> impl Iterator<Item = Entry> {
     let ring = Ring::of(words);
-    (0..ring.length().min(ring.room())).filter_map(move |at| ring.entry(at))
+    (0..ring.length().min(ring.capacity())).filter_map(move |at| ring.entry(at))
 }
 
-/// The entries of a series by the clock here.
-fn moved(form: Form, kept: SeriesRef<'_>, bound: Nanos) -> impl Iterator<Item = Mixed> {
-    entries_of(kept.words).map(move |entry| Mixed {
-        instant: kept.local_time(entry.instant, bound),
-        number: if form.is_log() { 0 } else { entry.number },
+/// The entries of a series on the local clock, clamped to `bound`.
+fn to_local(
+    kind: EntryKind,
+    source: SeriesRef<'_>,
+    bound: Nanos,
+) -> impl Iterator<Item = LocalEntry> {
+    entries_of(source.words).map(move |entry| LocalEntry {
+        instant: source.local_time(entry.instant, bound),
+        number: if kind.is_log() { 0 } else { entry.number },
         cost: entry.cost.cast_signed(),
-        near: if kept.offset == 0 { 0 } else { NEAR.as_nanos() },
+        tolerance: if source.offset == 0 {
+            0
+        } else {
+            REFUND_TOLERANCE.as_nanos()
+        },
     })
 }
 
-/// Makes one entry of those that are the same, in order of time; what nothing is left of goes.
-fn add_up(mut mix: Mix) -> Mix {
-    mix.sort_unstable_by_key(|entry| (entry.number, entry.instant));
-    let mut sums = Mix::with_capacity(mix.len());
-    for entry in mix {
+/// Adds up entries with the same identity, drops those that cancel out, and sorts the rest by time.
+fn coalesce(mut entries: Entries) -> Entries {
+    entries.sort_unstable_by_key(|entry| (entry.number, entry.instant));
+    let mut sums = Entries::with_capacity(entries.len());
+    for entry in entries {
         let before = sums.last_mut().filter(|before| {
-            let at_once = entry.number != 0 || before.instant == entry.instant;
-            before.number == entry.number && at_once
+            let is_same_entry = entry.number != 0 || before.instant == entry.instant;
+            before.number == entry.number && is_same_entry
         });
         let Some(before) = before else {
             sums.push(entry);
             continue;
         };
-        // A release may be told later than the permit ends: it must not make it end later.
+        // A release may be dated later than its permit, and must not extend the permit's life.
         if entry.cost > 0 || before.cost < 0 {
             before.instant = entry.instant;
         }
         before.cost = before.cost.saturating_add(entry.cost);
-        before.near = before.near.max(entry.near);
+        before.tolerance = before.tolerance.max(entry.tolerance);
     }
     sums.retain(|entry| entry.cost != 0);
     sums.sort_unstable_by_key(|entry| (entry.instant, entry.number));
     sums
 }
 
-/// Lets negative entries lower what is near, the oldest first.
-fn settle(form: Form, mix: &mut Mix) {
-    if !form.is_log() || mix.iter().all(|entry| entry.cost > 0 || entry.near == 0) {
+/// Cancels refunds against nearby charges, oldest refund first.
+fn match_refunds(kind: EntryKind, entries: &mut Entries) {
+    if !kind.is_log()
+        || entries
+            .iter()
+            .all(|entry| entry.cost > 0 || entry.tolerance == 0)
+    {
         return;
     }
-    for at in 0..mix.len() {
-        let (before, rest) = mix.split_at_mut(at);
-        let Some((lowers, after)) = rest.split_first_mut() else {
+    for at in 0..entries.len() {
+        let (before, rest) = entries.split_at_mut(at);
+        let Some((refund, after)) = rest.split_first_mut() else {
             return;
         };
-        if lowers.cost > 0 || lowers.near == 0 {
+        if refund.cost > 0 || refund.tolerance == 0 {
             continue;
         }
-        let older = before.iter_mut().rev().take(REACH);
-        let newer = after.iter_mut().take(REACH);
+        let older = before.iter_mut().rev().take(MAX_SEARCH);
+        let newer = after.iter_mut().take(MAX_SEARCH);
         for entry in older.chain(newer) {
-            if entry.cost > 0 && entry.instant.abs_diff(lowers.instant) <= lowers.near {
-                let taken = entry.cost.min(lowers.cost.saturating_neg());
+            if entry.cost > 0 && entry.instant.abs_diff(refund.instant) <= refund.tolerance {
+                let taken = entry.cost.min(refund.cost.saturating_neg());
                 entry.cost = entry.cost.saturating_sub(taken);
-                lowers.cost = lowers.cost.saturating_add(taken);
+                refund.cost = refund.cost.saturating_add(taken);
             }
         }
     }
-    mix.retain(|entry| entry.cost != 0);
+    entries.retain(|entry| entry.cost != 0);
 }
 
-/// All that series hold, by the clock here. What is over is not dropped: it may be lowered yet.
-fn sum<'a>(form: Form, bound: Nanos, series: impl Iterator<Item = SeriesRef<'a>>) -> Mix {
-    let mix = series.flat_map(|kept| moved(form, kept, bound)).collect();
-    let mut mix = add_up(mix);
-    settle(form, &mut mix);
-    mix
+/// The sum of `series` on the local clock. Expired entries are kept, because a refund may still match them.
+fn sum<'a>(kind: EntryKind, bound: Nanos, series: impl Iterator<Item = SeriesRef<'a>>) -> Entries {
+    let entries = series
+        .flat_map(|source| to_local(kind, source, bound))
+        .collect();
+    let mut entries = coalesce(entries);
+    match_refunds(kind, &mut entries);
+    entries
 }
 
-fn drop_over(form: Form, now: Nanos, mix: &mut Mix) {
-    let window = form.window().as_nanos();
-    mix.retain(|entry| now.as_nanos().saturating_sub(entry.instant) < window);
+fn drop_expired(kind: EntryKind, now: Nanos, entries: &mut Entries) {
+    let window = kind.window().as_nanos();
+    entries.retain(|entry| now.as_nanos().saturating_sub(entry.instant) < window);
 }
 
-/// Makes a total of series and of what is here already.
-fn fill<'a>(
-    form: Form,
+/// Rewrites a total from the foreign `series` and, if there is one, the `local` series.
+fn rebuild<'a>(
+    kind: EntryKind,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
-    home: Option<Mix>,
+    local: Option<Entries>,
 ) {
-    let last = series.clone().map(|kept| kept.local_latest(now)).max();
-    let before = home.as_ref().map_or(Nanos::ZERO, |_| *latest);
+    let last = series.clone().map(|source| source.local_latest(now)).max();
+    let before = local.as_ref().map_or(Nanos::ZERO, |_| *latest);
     *latest = last.map_or(*latest, |last| last.max(before));
-    let is_exact = series.clone().all(|kept| kept.offset == 0);
-    let mut mix = sum(form, now, series);
-    if let Some(home) = home {
-        // What was taken back here of another's entry finds it where a newer series tells it: its writer may
-        // have worked its instant out of what was taken back, by another clock.
-        mix.extend(home.into_iter().map(|entry| Mixed {
-            near: if entry.cost < 0 && !is_exact {
-                NEAR.as_nanos()
+    let is_exact = series.clone().all(|source| source.offset == 0);
+    let mut entries = sum(kind, now, series);
+    if let Some(local) = local {
+        // A local refund needs the tolerance too. In a newer series its charge may have another instant,
+        // which the writer derived from the refund through a different clock offset.
+        entries.extend(local.into_iter().map(|entry| LocalEntry {
+            tolerance: if entry.cost < 0 && !is_exact {
+                REFUND_TOLERANCE.as_nanos()
             } else {
-                entry.near
+                entry.tolerance
             },
             ..entry
         }));
-        mix = add_up(mix);
-        settle(form, &mut mix);
+        entries = coalesce(entries);
+        match_refunds(kind, &mut entries);
     }
-    drop_over(form, now, &mut mix);
+    drop_expired(kind, now, &mut entries);
     words.fill(0);
     let mut ring = RingMut::of(words);
-    for entry in mix {
-        // A series whose last charge was given back may say that it was before an entry.
+    for entry in entries {
+        // After a refund of its last charge, a series' `latest` may precede one of its entries.
         *latest = (*latest).max(Nanos::new(entry.instant));
         ring.push(Entry {
             instant: entry.instant,
@@ -180,80 +196,80 @@ fn fill<'a>(
     }
 }
 
-/// Makes a total of series.
+/// Builds a total from `series`.
 pub(crate) fn combine<'a>(
-    form: Form,
+    kind: EntryKind,
     total: (&mut [u64], &mut Nanos),
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    fill(form, total, now, series, None);
+    rebuild(kind, total, now, series, None);
 }
 
-/// What of a total is in none of the series, with what is missing of them as negative entries.
+/// The total minus the `foreign` series. Local refunds of foreign charges become negative entries.
 fn difference<'a>(
-    form: Form,
+    kind: EntryKind,
     (words, latest): (&[u64], Nanos),
     now: Nanos,
     foreign: impl Iterator<Item = SeriesRef<'a>>,
-) -> Mix {
+) -> Entries {
     let now = now.max(latest);
-    let others = sum(form, now, foreign);
-    let home = SeriesRef::from_total(latest, words);
-    let mut mix: Mix = moved(form, home, now).collect();
-    mix.extend(others.into_iter().map(|entry| Mixed {
+    let others = sum(kind, now, foreign);
+    let local = SeriesRef::from_total(latest, words);
+    let mut entries: Entries = to_local(kind, local, now).collect();
+    entries.extend(others.into_iter().map(|entry| LocalEntry {
         cost: entry.cost.saturating_neg(),
-        near: 0,
+        tolerance: 0,
         ..entry
     }));
-    let mut mix = add_up(mix);
-    drop_over(form, now, &mut mix);
-    mix
+    let mut entries = coalesce(entries);
+    drop_expired(kind, now, &mut entries);
+    entries
 }
 
-/// What of a total is in none of the series: a ring that begins at its first place, of just its entries.
+/// The local writer's series, as a ring that starts at index zero and has no spare capacity.
 pub(crate) fn local_series<'a>(
-    form: Form,
+    kind: EntryKind,
     total: (&[u64], Nanos),
     now: Nanos,
     foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> SeriesWords {
-    let mix = shortened(difference(form, total, now, foreign));
-    let mut words = SeriesWords::with_capacity(words_for(mix.len()));
-    let sum = mix.iter().fold(0_u64, |sum, entry| {
+    let entries = truncated(difference(kind, total, now, foreign));
+    let mut words = SeriesWords::with_capacity(words_for(entries.len()));
+    let sum = entries.iter().fold(0_u64, |sum, entry| {
         sum.saturating_add(units_of(entry.cost.cast_unsigned()))
     });
-    let length = to_u64(mix.len()).unbounded_shl(u32::BITS);
+    let length = to_u64(entries.len()).unbounded_shl(u32::BITS);
     words.extend([length, sum]);
-    for entry in mix {
+    for entry in entries {
         words.extend([entry.instant, entry.cost.cast_unsigned(), entry.number]);
     }
     words
 }
 
-/// At most as many entries as a series may have: the oldest that are negative go, then the oldest become one.
-fn shortened(mut mix: Mix) -> Mix {
-    let most = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
-    let mut surplus = mix.len().saturating_sub(most);
-    mix.retain(|entry| {
-        let goes = surplus > 0 && entry.cost < 0;
-        surplus = surplus.saturating_sub(usize::from(goes));
-        !goes
+/// Shortens a series to [`MAX_LOG_LIMIT`] entries: drops the oldest refunds, then merges the oldest charges.
+fn truncated(mut entries: Entries) -> Entries {
+    let max_entries = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
+    let mut surplus = entries.len().saturating_sub(max_entries);
+    entries.retain(|entry| {
+        let is_dropped = surplus > 0 && entry.cost < 0;
+        surplus = surplus.saturating_sub(usize::from(is_dropped));
+        !is_dropped
     });
-    let cost = mix
+    let cost = entries
         .iter()
         .take(surplus)
         .fold(0_i64, |sum, entry| sum.saturating_add(entry.cost));
-    mix.drain(..surplus.min(mix.len()));
-    if let Some(oldest) = mix.first_mut() {
+    entries.drain(..surplus.min(entries.len()));
+    if let Some(oldest) = entries.first_mut() {
         oldest.cost = oldest.cost.saturating_add(cost);
     }
-    mix
+    entries
 }
 
-/// Changes a total from holding `old` of one series to holding `new`.
+/// Updates a total when one writer's series changes from `old` to `new`.
 pub(crate) fn replace(
-    form: Form,
+    kind: EntryKind,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
     others: &[SeriesRef<'_>],
@@ -261,77 +277,82 @@ pub(crate) fn replace(
 ) {
     let now = now.max(*latest);
     let before = others.iter().copied().chain(old);
-    let mut home = difference(form, (words, *latest), now, before);
+    let mut local = difference(kind, (words, *latest), now, before);
     if let (Some(old), Some(new)) = (old, new) {
-        follow(form, &mut home, now, (old, new));
+        move_refunds(kind, &mut local, now, (old, new));
     }
     let after = others.iter().copied().chain(new);
-    fill(form, (words, latest), now, after, Some(home));
+    rebuild(kind, (words, latest), now, after, Some(local));
 }
 
-/// What was taken back of entries goes where their newer content lies: else it would come back.
-fn follow(form: Form, home: &mut Mix, now: Nanos, (old, new): (SeriesRef<'_>, SeriesRef<'_>)) {
-    if !form.is_log() || old.offset == new.offset {
+/// Moves local refunds along with the foreign entries that they cancel when the clock offset changes.
+/// Otherwise those entries would count again.
+fn move_refunds(
+    kind: EntryKind,
+    local: &mut Entries,
+    now: Nanos,
+    (old, new): (SeriesRef<'_>, SeriesRef<'_>),
+) {
+    if !kind.is_log() || old.offset == new.offset {
         return;
     }
-    let known = home.len();
+    let sorted_len = local.len();
     let mut after: SmallVec<[Entry; 4]> = entries_of(new.words).collect();
     after.sort_unstable_by_key(|entry| entry.instant);
     for entry in entries_of(old.words) {
-        let was_at = old.local_time(entry.instant, now);
-        let in_home = |mixed: &Mixed| match mixed.instant.cmp(&was_at) {
-            Ordering::Equal => mixed.number.cmp(&0),
+        let old_time = old.local_time(entry.instant, now);
+        let compare = |local_entry: &LocalEntry| match local_entry.instant.cmp(&old_time) {
+            Ordering::Equal => local_entry.number.cmp(&0),
             unequal @ (Ordering::Less | Ordering::Greater) => unequal,
         };
-        let known = home.get_mut(..known).unwrap_or_default();
-        let Ok(at) = known.binary_search_by(in_home) else {
+        let sorted = local.get_mut(..sorted_len).unwrap_or_default();
+        let Ok(at) = sorted.binary_search_by(compare) else {
             continue;
         };
         let newer = after.binary_search_by_key(&entry.instant, |entry| entry.instant);
         let newer = newer.ok().and_then(|at| after.get(at));
-        let (Some(missing), Some(newer)) = (known.get_mut(at), newer) else {
+        let (Some(refund), Some(newer)) = (sorted.get_mut(at), newer) else {
             continue;
         };
         let both = entry.cost.cast_signed().min(newer.cost.cast_signed());
-        let cost = both.min(missing.cost.saturating_neg()).max(0);
-        missing.cost = missing.cost.saturating_add(cost);
-        home.push(Mixed {
+        let cost = both.min(refund.cost.saturating_neg()).max(0);
+        refund.cost = refund.cost.saturating_add(cost);
+        local.push(LocalEntry {
             instant: new.local_time(newer.instant, now),
             number: 0,
             cost: cost.saturating_neg(),
-            near: 0,
+            tolerance: 0,
         });
     }
 }
 
-/// Words of a ring that takes all of these entries, up to as many as a log may have.
+/// The words needed for all entries of `rings`, up to [`MAX_LOG_LIMIT`] entries.
 pub(crate) fn words_needed<'a>(rings: impl Iterator<Item = &'a [u64]>) -> usize {
     let entries = rings.fold(0_usize, |sum, words| {
         sum.saturating_add(entries_of(words).count())
     });
-    let most = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
-    words_for(entries.clamp(FEWEST_ENTRIES, most))
+    let max_entries = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
+    words_for(entries.clamp(MIN_ENTRIES, max_entries))
 }
 
-/// The words up to the last entry of a series.
+/// The length of a series without its cell's padding.
 pub(crate) fn words_in_use(words: &[u64]) -> usize {
     words_for(Ring::of(words).length())
 }
 
-/// When the last entry is over, by the clock here.
-pub(crate) fn expires_at(window: Window, kept: SeriesRef<'_>) -> Nanos {
-    let last = entries_of(kept.words).last();
-    let last = last.map_or(kept.latest.as_nanos(), |entry| entry.instant);
-    Nanos::new(shifted(last, kept.offset)).saturating_add(window.span())
+/// When the last entry expires, on the local clock.
+pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
+    let last = entries_of(source.words).last();
+    let last = last.map_or(source.latest.as_nanos(), |entry| entry.instant);
+    Nanos::new(shifted(last, source.offset)).saturating_add(window.span())
 }
 
-/// Whether the words are a ring that begins at its first place, of entries in order of time that cost
-/// something, with their sum.
+/// Whether a series is a ring that starts at index zero, with sorted non-zero entries and a correct sum.
 pub(crate) fn is_valid(words: &[u64]) -> bool {
     let ring = Ring::of(words);
-    let most = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
-    let fits = words.len() >= HEAD_WORDS && ring.length() <= ring.room().min(most);
-    if !fits || ring.head() != 0 || !is_of_words(words.len(), ring.length()) {
+    let max_entries = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
+    let fits = words.len() >= HEADER_WORDS && ring.length() <= ring.capacity().min(max_entries);
+    if !fits || ring.head() != 0 || !is_valid_length(words.len(), ring.length()) {
         return false;
     }
     let (mut last, mut sum) = (0, 0_u64);
@@ -345,9 +366,9 @@ pub(crate) fn is_valid(words: &[u64]) -> bool {
     sum == ring.sum()
 }
 
-/// Whether a ring of so many entries is as long as it needs to be, in a cell that may be a little longer.
-const fn is_of_words(words: usize, entries: usize) -> bool {
-    words >= words_for(entries) && words <= words_for(entries.saturating_add(FEWEST_ENTRIES))
+/// Whether `words` holds `entries` with no more padding than a cell can add.
+const fn is_valid_length(words: usize, entries: usize) -> bool {
+    words >= words_for(entries) && words <= words_for(entries.saturating_add(MIN_ENTRIES))
 }
 
 const _: () = assert!(ENTRY_WORDS == 3, "an entry is instant, cost, number");

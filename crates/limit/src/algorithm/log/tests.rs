@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{LogUsage, MIN_WORDS, Which, charge, copy_to, refund, refund_at, words_for};
+use super::{Locator, LogUsage, MIN_WORDS, charge, copy_to, refund, refund_at, words_for};
 use crate::{
     algorithm::admission::Usage as _,
     units::{Cost, Nanos, Window},
@@ -55,8 +55,8 @@ impl Log {
         charge(&mut self.words, window(), &mut self.latest, at, number).as_nanos()
     }
 
-    fn refund_at(&mut self, which: Which, units: u64) -> bool {
-        refund_at(&mut self.words, which, cost(units))
+    fn refund_at(&mut self, locator: Locator, units: u64) -> bool {
+        refund_at(&mut self.words, locator, cost(units))
     }
 
     fn refund(&mut self, now: u64, units: u64) -> bool {
@@ -92,9 +92,12 @@ fn charges_of_one_instant_are_one_entry_unless_they_are_numbered() {
     log.charge(5, 1, 8);
     log.charge(5, 1, 9);
     assert_eq!(log.read(5).live(), 3);
-    assert!(log.refund_at(Which::Number(8), 1));
-    assert!(!log.refund_at(Which::Number(8), 1), "once");
-    assert!(!log.refund_at(Which::Number(0), 1), "no number is no name");
+    assert!(log.refund_at(Locator::Number(8), 1));
+    assert!(!log.refund_at(Locator::Number(8), 1), "once");
+    assert!(
+        !log.refund_at(Locator::Number(0), 1),
+        "no number is no name"
+    );
     assert_eq!(log.used(5), 101);
 }
 
@@ -104,7 +107,7 @@ fn what_was_given_back_takes_no_place() {
     log.charge(1, 1, 1);
     for number in 2..10_000 {
         log.charge(number, 1, number);
-        assert!(log.refund_at(Which::Number(number), 1));
+        assert!(log.refund_at(Locator::Number(number), 1));
         assert_eq!((log.used(number), log.read(number).live()), (1, 1));
     }
     assert_eq!(log.words.len(), MIN_WORDS, "the ring never grew");
@@ -130,8 +133,8 @@ fn a_ring_that_cannot_grow_joins_the_two_oldest() {
         (5, 2),
         "later, never earlier"
     );
-    assert!(!log.refund_at(Which::Number(2), 1), "its name is lost");
-    assert!(log.refund_at(Which::Number(3), 1));
+    assert!(!log.refund_at(Locator::Number(2), 1), "its name is lost");
+    assert!(log.refund_at(Locator::Number(3), 1));
     assert_eq!(log.used(5), 4);
     assert!(log.refund(5, 3));
     assert_eq!(log.used(5), 1);
@@ -162,7 +165,7 @@ fn without_words_nothing_is_used() {
         (reading.used(), reading.wait_until_empty()),
         (0, Nanos::ZERO)
     );
-    assert!(!refund_at(&mut [], Which::Number(1), Cost::ONE));
+    assert!(!refund_at(&mut [], Locator::Number(1), Cost::ONE));
     let mut latest = Nanos::ZERO;
     charge(&mut [], window, &mut latest, (Nanos::new(5), 1), 1);
 }
@@ -245,10 +248,10 @@ proptest! {
                     // Without a number it is any of that instant: one of them is meant, in one place.
                     let is_alone = model.entries.iter().filter(|entry| entry.0 == instant).count() == 1;
                     if number > 0 {
-                        log.refund_at(Which::Number(number), units);
+                        log.refund_at(Locator::Number(number), units);
                         model.take(units, |entry| entry.2 == number);
                     } else if is_alone {
-                        log.refund_at(Which::Instant(instant), units);
+                        log.refund_at(Locator::Instant(instant), units);
                         model.take(units, |entry| entry.0 == instant);
                     }
                 }

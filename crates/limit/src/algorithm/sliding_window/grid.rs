@@ -1,7 +1,6 @@
-//! The grid of slices, and where an instant lies in it.
+//! Arithmetic on a sliding window's grid: slice numbers, ring indices and the weight of the oldest slice.
 //!
-//! Knows nothing of limits: how much a slice counts, when it has shrunk so far, which word it is.
-//! Invariant: `now` is never before the last charge, so `newest <= slice`.
+//! Invariant: the effective time is never before the last charge, so `newest <= slice`.
 
 use std::num::NonZeroU64;
 
@@ -10,12 +9,12 @@ use crate::{
     units::Nanos,
 };
 
-/// An instant on the grid of slices, beside that of the last charge.
+/// The current time and the last charge, located on the grid.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
-    /// The instant as it was asked for; waits are told from here.
-    asked: u64,
-    /// The later of `asked` and the last charge.
+pub(super) struct Cursor {
+    /// The caller's time, from which waits are measured.
+    requested: u64,
+    /// The effective time: the later of `requested` and the last charge.
     now: u64,
     width: NonZeroU64,
     /// The slice of `now`.
@@ -24,7 +23,7 @@ pub(super) struct Place {
     pub(super) newest: u64,
 }
 
-impl Place {
+impl Cursor {
     /// The place of `now` and of the last charge in a rule's grid.
     pub(super) fn new(rule: &SlidingWindow, latest: Nanos, now: Nanos) -> Self {
         let span = rule.window.span().as_nanos();
@@ -32,7 +31,7 @@ impl Place {
         let width = NonZeroU64::new(width).unwrap_or(NonZeroU64::MIN);
         let effective = now.as_nanos().max(latest.as_nanos());
         let slice = effective / width;
-        // Most charges come in the slice of the one before: spares a division.
+        // Most charges fall in the same slice as the previous one, which saves a division.
         let start = slice.saturating_mul(width.get());
         let newest = if latest.as_nanos() >= start {
             slice
@@ -40,7 +39,7 @@ impl Place {
             latest.as_nanos() / width
         };
         Self {
-            asked: now.as_nanos(),
+            requested: now.as_nanos(),
             now: effective,
             width,
             slice,
@@ -48,19 +47,19 @@ impl Place {
         }
     }
 
-    /// The width of a slice.
+    /// The width of a slice, in nanoseconds.
     pub(super) const fn width(self) -> u64 {
         self.width.get()
     }
 
-    /// Clears the slices passed since the last charge and adds to that of now.
+    /// Clears the slices that began since the last charge, and adds `units` to the current one.
     pub(super) fn charge(self, counters: &mut [u64], latest: &mut Nanos, units: u64) -> Self {
         let length = counters.len();
         if self.slice.saturating_sub(self.newest) >= to_u64(length) {
             counters.fill(0);
         } else {
-            for passed in self.newest.saturating_add(1)..=self.slice {
-                if let Some(counter) = counters.get_mut(index_of(passed, length)) {
+            for skipped in self.newest.saturating_add(1)..=self.slice {
+                if let Some(counter) = counters.get_mut(index_of(skipped, length)) {
                     *counter = 0;
                 }
             }
@@ -76,14 +75,14 @@ impl Place {
         }
     }
 
-    /// How much of the oldest slice's count the window still holds, rounded up.
-    pub(super) fn part(self, count: u64, oldest: OldestSlice) -> u64 {
+    /// The share of the oldest slice's `count` that is still in the window, rounded up.
+    pub(super) fn oldest_share(self, count: u64, oldest: OldestSlice) -> u64 {
         match oldest {
             OldestSlice::Full => count,
             OldestSlice::Weighted if count == 0 => 0,
             OldestSlice::Weighted => {
-                let passed = self.now % self.width;
-                let remaining = self.width.get().saturating_sub(passed);
+                let elapsed = self.now % self.width;
+                let remaining = self.width.get().saturating_sub(elapsed);
                 scale(count, remaining, self.width, Rounding::Up)
             }
         }
@@ -106,28 +105,28 @@ impl Place {
         }
     }
 
-    /// Time from the instant asked for to an instant of the grid, or to now if that is later.
+    /// The time from `requested` to `offset` within `slice`, or to the effective time if that is later.
     pub(super) fn wait_until(self, slice: u64, offset: u64) -> Nanos {
         let start = slice.saturating_mul(self.width.get());
         let instant = start.saturating_add(offset).max(self.now);
-        Nanos::new(instant.saturating_sub(self.asked))
+        Nanos::new(instant.saturating_sub(self.requested))
     }
 }
 
-/// The counts that the window of now still holds, oldest first: the first is that of slice
-/// `slice - slices`, the last that of `newest`. In two runs, since the places go round.
-pub(super) fn kept(counters: &[u64], place: Place) -> [&[u64]; 2] {
-    let head = index_of(place.newest, counters.len());
+/// The counts still in the window, from slice `slice - slices` to `newest`. They form two runs because the
+/// ring wraps.
+pub(super) fn live_counts(counters: &[u64], cursor: Cursor) -> [&[u64]; 2] {
+    let head = index_of(cursor.newest, counters.len());
     let (younger, older) = match counters.split_at_checked(head.saturating_add(1)) {
         Some(runs) => runs,
         None => (counters, [].as_slice()),
     };
-    let gone = place.slice.saturating_sub(place.newest);
-    let gone = usize::try_from(gone).unwrap_or(usize::MAX);
-    let gone_younger = gone.saturating_sub(older.len());
+    let expired = cursor.slice.saturating_sub(cursor.newest);
+    let expired = usize::try_from(expired).unwrap_or(usize::MAX);
+    let expired_younger = expired.saturating_sub(older.len());
     [
-        older.get(gone..).unwrap_or_default(),
-        younger.get(gone_younger..).unwrap_or_default(),
+        older.get(expired..).unwrap_or_default(),
+        younger.get(expired_younger..).unwrap_or_default(),
     ]
 }
 
@@ -154,7 +153,7 @@ fn scale(value: u64, numerator: u64, denominator: NonZeroU64, rounding: Rounding
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
-/// What a counter counts for: a negative one, of which more was taken back than is known of, for nothing.
+/// A counter's value, or zero if it is negative.
 pub(super) const fn units_of(counter: u64) -> u64 {
     if counter.cast_signed() < 0 {
         0
@@ -163,13 +162,12 @@ pub(super) const fn units_of(counter: u64) -> u64 {
     }
 }
 
-/// The place of a slice among so many counters.
+/// The index of a slice in a ring of `length` counters.
 pub(super) fn index_of(slice: u64, length: usize) -> usize {
     let length = NonZeroU64::new(to_u64(length)).unwrap_or(NonZeroU64::MIN);
     usize::try_from(slice % length).unwrap_or(0)
 }
 
-/// A number of things in memory, as a count.
 pub(crate) fn to_u64(number: usize) -> u64 {
     u64::try_from(number).unwrap_or(u64::MAX)
 }

@@ -1,46 +1,48 @@
-//! Series of one window added up, and taken apart again.
+//! Merges the series of a sliding window, slice by slice.
 //!
-//! Each writer's slices lie on the grid of its own clock. What it charged in one is taken for charged at
-//! the end of it, or at its last charge if that was before, and goes into the slice here that holds this
-//! instant: never early, and at most one slice late. Where the clocks agree so do the grids, and sums are exact.
-//! A negative count lowers the slices here that its own slice touches, the older first: what it was taken
-//! from lies in one of them.
+//! Each writer's slices are on the grid of its own clock. A foreign slice is dated at its end, or at the
+//! writer's last charge if that is earlier, and added to the local slice that contains that instant. Its
+//! count therefore expires at most one slice late and never early. If the clocks agree, so do the grids, and
+//! sums are exact.
 //!
-//! Invariants: what is one's own is the difference to the sum of the others, exactly, so that any order of any
-//! deliveries leads to one total; a sum does not depend on the window that is looked at.
+//! A negative count is a refund of another writer's charge. That charge is in one of the local slices that
+//! the refund's slice overlaps, so the refund lowers those, oldest first.
+//!
+//! Invariants: the local series is exactly the total minus the sum of the foreign series, so the order of
+//! deliveries does not affect the total. A slice's sum does not depend on the frame in which it is read.
 
 use smallvec::SmallVec;
 
-use super::grid::{Place, index_of};
+use super::grid::{Cursor, index_of};
 use crate::{
     rule::SlidingWindow,
     series::{SeriesRef, SeriesWords, shifted},
     units::Nanos,
 };
 
-/// The slices that a window ending in `newest` holds.
+/// The range of local slices that a total's ring holds.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     oldest: u64,
     newest: u64,
     width: u64,
-    /// No instant of a series is after this.
+    /// Foreign times are clamped to this.
     bound: Nanos,
 }
 
 impl Frame {
-    /// The window that ends at an instant.
+    /// The frame of a total that was last charged at `latest`.
     fn ending_at(rule: &SlidingWindow, latest: Nanos, bound: Nanos) -> Self {
-        let place = Place::new(rule, latest, latest);
+        let cursor = Cursor::new(rule, latest, latest);
         Self {
-            oldest: place.slice.saturating_sub(u64::from(rule.slices)),
-            newest: place.slice,
-            width: place.width(),
+            oldest: cursor.slice.saturating_sub(u64::from(rule.slices)),
+            newest: cursor.slice,
+            width: cursor.width(),
             bound,
         }
     }
 
-    fn holds(&self, slice: u64) -> bool {
+    fn contains(&self, slice: u64) -> bool {
         (self.oldest..=self.newest).contains(&slice)
     }
 
@@ -49,43 +51,47 @@ impl Frame {
     }
 }
 
-/// What a series holds in one of its writer's slices, and the slices here that it touches.
+/// One slice of a foreign series, which overlaps the local slices `from..=to`.
 #[derive(Clone, Copy, Debug)]
-struct Part {
-    /// The writer's slice.
+struct MappedSlice {
+    /// The slice number on the writer's grid.
     slice: u64,
     count: i64,
     from: u64,
     to: u64,
 }
 
-/// The parts of a series, the newest first.
-fn parts(rule: &SlidingWindow, frame: Frame, kept: SeriesRef<'_>) -> impl Iterator<Item = Part> {
-    let newest = frame.slice_of(kept.latest.as_nanos());
-    let words = kept.words;
+/// The non-zero slices of a series, newest first.
+fn mapped_slices(
+    rule: &SlidingWindow,
+    frame: Frame,
+    source: SeriesRef<'_>,
+) -> impl Iterator<Item = MappedSlice> {
+    let newest = frame.slice_of(source.latest.as_nanos());
+    let words = source.words;
     (0..=u64::from(rule.slices)).filter_map(move |age| {
         let slice = newest.checked_sub(age)?;
         let word = words.get(index_of(slice, words.len()))?;
         let first = slice.saturating_mul(frame.width);
         let last = first.saturating_add(frame.width.saturating_sub(1));
-        let last = last.min(kept.latest.as_nanos());
-        let part = Part {
+        let last = last.min(source.latest.as_nanos());
+        let mapped = MappedSlice {
             slice,
             count: word.cast_signed(),
-            from: frame.slice_of(kept.local_time(first, frame.bound)),
-            to: frame.slice_of(kept.local_time(last, frame.bound)),
+            from: frame.slice_of(source.local_time(first, frame.bound)),
+            to: frame.slice_of(source.local_time(last, frame.bound)),
         };
-        (part.count != 0).then_some(part)
+        (mapped.count != 0).then_some(mapped)
     })
 }
 
-/// Series added up, whatever window is looked at.
+/// The sum of several series on the local grid, including slices outside the frame.
 #[derive(Clone, Debug, Default)]
 struct Sums {
-    /// What is counted in each slice, in order of time.
+    /// `(slice, count)`, in order of time.
     counts: SmallVec<[(u64, i64); 12]>,
-    /// What was taken back from one of the slices from the first to the second, and nothing of it is there.
-    missing: SmallVec<[(u64, u64, i64); 2]>,
+    /// `(from, to, negative count)` of refunds that found no charge in the slices `from..=to`.
+    unmatched: SmallVec<[(u64, u64, i64); 2]>,
 }
 
 impl Sums {
@@ -95,60 +101,64 @@ impl Sums {
         series: impl Iterator<Item = SeriesRef<'a>>,
     ) -> Self {
         let mut sums = Self::default();
-        for part in series.flat_map(|kept| parts(rule, frame, kept)) {
-            if part.count < 0 {
-                sums.missing.push((part.from, part.to, part.count));
+        for mapped in series.flat_map(|source| mapped_slices(rule, frame, source)) {
+            if mapped.count < 0 {
+                sums.unmatched.push((mapped.from, mapped.to, mapped.count));
             } else {
-                sums.counts.push((part.to, part.count));
+                sums.counts.push((mapped.to, mapped.count));
             }
         }
         sums.counts.sort_unstable();
-        sums.counts.dedup_by(|next, kept| {
-            let is_same = next.0 == kept.0;
+        sums.counts.dedup_by(|next, previous| {
+            let is_same = next.0 == previous.0;
             if is_same {
-                kept.1 = kept.1.saturating_add(next.1);
+                previous.1 = previous.1.saturating_add(next.1);
             }
             is_same
         });
-        // In order of time: that of the series must not matter.
-        sums.missing.sort_unstable();
-        for (from, to, missing) in &mut sums.missing {
+        // Apply refunds in order of time, so that the order of the series does not matter.
+        sums.unmatched.sort_unstable();
+        for (from, to, unmatched) in &mut sums.unmatched {
             let first = sums.counts.partition_point(|(slice, _)| slice < from);
             let touched = sums.counts.iter_mut().skip(first);
             for (_, count) in touched.take_while(|(slice, _)| slice <= to) {
-                let taken = missing.saturating_neg().min(*count);
+                let taken = unmatched.saturating_neg().min(*count);
                 *count = count.saturating_sub(taken);
-                *missing = missing.saturating_add(taken);
+                *unmatched = unmatched.saturating_add(taken);
             }
         }
-        sums.missing.retain(|(_, _, missing)| *missing < 0);
+        sums.unmatched.retain(|(_, _, unmatched)| *unmatched < 0);
         sums
     }
 
-    /// What lies in each slice of the frame. What is missing lies in the first that it may be missing from.
-    fn each(&self, frame: Frame) -> impl Iterator<Item = (u64, i64)> {
-        let missing = self.missing.iter().map(|(from, _, count)| (*from, *count));
-        let all = self.counts.iter().copied().chain(missing);
-        all.filter(move |(slice, _)| frame.holds(*slice))
+    /// The counts within `frame`. An unmatched refund is placed in the first slice that it overlaps.
+    fn in_frame(&self, frame: Frame) -> impl Iterator<Item = (u64, i64)> {
+        let unmatched = self
+            .unmatched
+            .iter()
+            .map(|(from, _, count)| (*from, *count));
+        let all = self.counts.iter().copied().chain(unmatched);
+        all.filter(move |(slice, _)| frame.contains(*slice))
     }
 
     fn add_to(&self, words: &mut [u64], frame: Frame) {
-        for (slice, count) in self.each(frame) {
+        for (slice, count) in self.in_frame(frame) {
             change(words, slice, |word| word.saturating_add(count));
         }
     }
 
-    fn take_from(&self, words: &mut [u64], frame: Frame) {
-        for (slice, count) in self.each(frame) {
+    fn subtract_from(&self, words: &mut [u64], frame: Frame) {
+        for (slice, count) in self.in_frame(frame) {
             change(words, slice, |word| word.saturating_sub(count));
         }
     }
 
-    /// Lets what is missing lower what others than these series have charged.
-    fn settle(&self, words: &mut [u64], frame: Frame) {
+    /// Matches the remaining refunds against local charges: a refund that left its first slice negative moves
+    /// to its second slice, as far as that has charges.
+    fn match_refunds(&self, words: &mut [u64], frame: Frame) {
         let length = words.len();
-        for (from, to, missing) in &self.missing {
-            if from == to || !frame.holds(*from) || !frame.holds(*to) {
+        for (from, to, unmatched) in &self.unmatched {
+            if from == to || !frame.contains(*from) || !frame.contains(*to) {
                 continue;
             }
             let at = |slice: u64| {
@@ -156,15 +166,14 @@ impl Sums {
                     .get(index_of(slice, length))
                     .map_or(0, |word| word.cast_signed())
             };
-            let lacks = at(*from).max(*missing).min(0).saturating_neg();
-            let moved = lacks.min(at(*to).max(0));
+            let deficit = at(*from).max(*unmatched).min(0).saturating_neg();
+            let moved = deficit.min(at(*to).max(0));
             change(words, *from, |word| word.saturating_add(moved));
             change(words, *to, |word| word.saturating_sub(moved));
         }
     }
 }
 
-/// Changes the counter of a slice.
 fn change(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) {
     let length = words.len();
     if let Some(word) = words.get_mut(index_of(slice, length)) {
@@ -172,21 +181,21 @@ fn change(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) {
     }
 }
 
-/// Makes a total of series.
+/// Builds a total from `series`.
 pub(crate) fn combine<'a>(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    let last = series.clone().map(|kept| kept.local_latest(now)).max();
+    let last = series.clone().map(|source| source.local_latest(now)).max();
     *latest = last.unwrap_or(*latest);
     words.fill(0);
     let frame = Frame::ending_at(rule, *latest, now);
     Sums::of(rule, frame, series).add_to(words, frame);
 }
 
-/// What of a total is in none of the series.
+/// The local writer's series: the total minus the `foreign` series.
 pub(crate) fn local_series<'a>(
     rule: &SlidingWindow,
     (words, latest): (&[u64], Nanos),
@@ -196,12 +205,13 @@ pub(crate) fn local_series<'a>(
     let mut foreign = foreign.peekable();
     if foreign.peek().is_some() {
         let frame = Frame::ending_at(rule, latest, latest);
-        Sums::of(rule, frame, foreign).take_from(&mut own, frame);
+        Sums::of(rule, frame, foreign).subtract_from(&mut own, frame);
     }
     own
 }
 
-/// Changes a total from holding `old` of one series to holding `new`.
+/// Updates a total when one writer's series changes from `old` to `new`: subtracts all foreign series,
+/// advances the ring, and adds them again.
 pub(crate) fn replace(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -211,58 +221,63 @@ pub(crate) fn replace(
 ) {
     let bound = now.max(*latest);
     let before = Frame::ending_at(rule, *latest, bound);
-    let held = others.iter().copied().chain(old);
-    Sums::of(rule, before, held).take_from(words, before);
-    let lacking: SmallVec<[i64; 12]> = words.iter().map(|word| word.cast_signed().min(0)).collect();
+    let series = others.iter().copied().chain(old);
+    Sums::of(rule, before, series).subtract_from(words, before);
+    // Only the local series remains. Its negative slices are local refunds of foreign charges.
+    let deficits: SmallVec<[i64; 12]> =
+        words.iter().map(|word| word.cast_signed().min(0)).collect();
     let until = new.map_or(*latest, |new| new.local_latest(bound));
-    Place::new(rule, *latest, until).charge(words, latest, 0);
+    Cursor::new(rule, *latest, until).charge(words, latest, 0);
     let after = Frame::ending_at(rule, *latest, bound);
     if let (Some(old), Some(new)) = (old, new)
-        && lacking.iter().any(|lacks| *lacks < 0)
+        && deficits.iter().any(|deficit| *deficit < 0)
     {
-        follow(rule, (words, lacking), (before, old), (after, new));
+        move_refunds(rule, (words, deficits), (before, old), (after, new));
     }
-    let held = others.iter().copied().chain(new);
-    let sums = Sums::of(rule, after, held);
+    let series = others.iter().copied().chain(new);
+    let sums = Sums::of(rule, after, series);
     sums.add_to(words, after);
-    sums.settle(words, after);
+    sums.match_refunds(words, after);
 }
 
-/// What was taken back of a series goes where its newer content lies: else it would come back. A slice moves
-/// as long as there are charges in it, and with each delivery by the difference of their times.
-fn follow(
+/// Moves local refunds along with the foreign charges that they cancel; otherwise those would count again.
+///
+/// A foreign slice can map to another local slice in `new` than in `old`, because it is dated by its last
+/// charge and each delivery has its own clock offset.
+fn move_refunds(
     rule: &SlidingWindow,
-    (words, mut lacking): (&mut [u64], SmallVec<[i64; 12]>),
+    (words, mut deficits): (&mut [u64], SmallVec<[i64; 12]>),
     (before, old): (Frame, SeriesRef<'_>),
     (after, new): (Frame, SeriesRef<'_>),
 ) {
     let length = words.len();
-    for part in parts(rule, before, old).filter(|part| before.holds(part.to)) {
-        let moved = parts(rule, after, new).find(|moved| moved.slice == part.slice);
-        let Some(moved) = moved.filter(|moved| moved.to != part.to && after.holds(moved.to)) else {
+    for mapped in mapped_slices(rule, before, old).filter(|mapped| before.contains(mapped.to)) {
+        let moved = mapped_slices(rule, after, new).find(|moved| moved.slice == mapped.slice);
+        let Some(moved) = moved.filter(|moved| moved.to != mapped.to && after.contains(moved.to))
+        else {
             continue;
         };
-        let Some(lacks) = lacking.get_mut(index_of(part.to, length)) else {
+        let Some(deficit) = deficits.get_mut(index_of(mapped.to, length)) else {
             continue;
         };
-        let count = part
+        let count = mapped
             .count
             .min(moved.count)
-            .min(lacks.saturating_neg())
+            .min(deficit.saturating_neg())
             .max(0);
-        *lacks = lacks.saturating_add(count);
-        if after.holds(part.to) {
-            change(words, part.to, |word| word.saturating_add(count));
+        *deficit = deficit.saturating_add(count);
+        if after.contains(mapped.to) {
+            change(words, mapped.to, |word| word.saturating_add(count));
         }
         change(words, moved.to, |word| word.saturating_sub(count));
     }
 }
 
 /// When the slice of the last charge has left the window, by the clock here.
-pub(crate) fn expires_at(rule: &SlidingWindow, kept: SeriesRef<'_>) -> Nanos {
-    let latest = Nanos::new(shifted(kept.latest.as_nanos(), kept.offset));
-    let place = Place::new(rule, latest, latest);
+pub(crate) fn expires_at(rule: &SlidingWindow, source: SeriesRef<'_>) -> Nanos {
+    let latest = Nanos::new(shifted(source.latest.as_nanos(), source.offset));
+    let cursor = Cursor::new(rule, latest, latest);
     let slices = u64::from(rule.slices).saturating_add(1);
-    let end = place.slice.saturating_add(slices);
-    Nanos::new(end.saturating_mul(place.width()))
+    let end = cursor.slice.saturating_add(slices);
+    Nanos::new(end.saturating_mul(cursor.width()))
 }

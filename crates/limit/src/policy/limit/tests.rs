@@ -18,11 +18,11 @@ fn key_of(limit: &Limit) -> KeyHash {
 }
 
 fn configured(policy: &str, spec: LimitSpec) -> KeyHash {
-    key_of(&Limit::new(policy, spec, &HASH_KEY).expect("a right spec"))
+    key_of(&Limit::new(policy, spec, &HASH_KEY).expect("a valid spec"))
 }
 
 fn inline(name: &str, key: &[&str]) -> Limit {
-    Limit::inline(spec(name, key), &HASH_KEY).expect("a right spec")
+    Limit::inline(spec(name, key), &HASH_KEY).expect("a valid spec")
 }
 
 fn with(change: impl FnOnce(&mut u64, &mut Nanos, &mut u64, &mut bool)) -> LimitSpec {
@@ -67,7 +67,7 @@ fn a_changed_number_keeps_the_counter_and_a_changed_window_does_not() {
     }
 }
 
-/// What an inline limit counts can never be a configured limit's, whatever its policy's name.
+/// An inline limit never shares a counter with a configured one, whatever the policy's name.
 #[test]
 fn an_inline_limit_has_counters_of_its_own() {
     let inline = inline("login", &["user"]);
@@ -103,16 +103,16 @@ fn a_wrong_spec_names_its_field() {
             with(|_, _, slices, hard| (*slices, *hard) = (1, true)),
         ),
     ] {
-        let error = Limit::new("api", spec.clone(), &HASH_KEY).expect_err("a wrong spec");
+        let error = Limit::new("api", spec.clone(), &HASH_KEY).expect_err("an invalid spec");
         assert_eq!(error.field, field, "{spec:?}");
     }
     let hard = with(|_, _, slices, hard| (*slices, *hard) = (2, true));
     assert!(Limit::new("api", hard, &HASH_KEY).is_ok());
 }
 
-/// What tiers share is clamped to what the largest of them may hold, the unlimited aside.
+/// A shared counter is clamped to the largest capacity among the limited tiers.
 #[test]
-fn all_tiers_know_the_largest() {
+fn all_tiers_share_the_largest_capacity_as_ceiling() {
     let number = |number| TierNumber::Units(number);
     let mut spec = spec("tiers", &["user"]);
     spec.algorithm = AlgorithmSpec::TokenBucket {
@@ -129,11 +129,11 @@ fn all_tiers_know_the_largest() {
         default: number(60),
     };
     let tiers =
-        super::compile::tiers_of(&spec, &crate::AttributeRules::default()).expect("a right spec");
+        super::compile::tiers_of(&spec, &crate::AttributeRules::default()).expect("a valid spec");
     for (plan, capacity) in [("pro", 6000), ("none", 0), ("free", 60)] {
         let rules = tiers.rules(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");
-        for rule in [rules.named, rules.others] {
+        for rule in [rules.privileged, rules.others] {
             assert_eq!((rule.capacity(), rule.ceiling), (capacity, 6000), "{plan}");
         }
     }

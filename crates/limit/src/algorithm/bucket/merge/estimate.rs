@@ -1,108 +1,218 @@
-//! What each series says of a bucket, and what all of them together do.
+//! Computes a bucket's level from the estimates of several writers.
 //!
-//! Plain arithmetic on levels and running totals. Invariant: what a series does not know of lies on top of its level, once.
+//! Invariants: a charge that an estimate has not seen is added to it once, however many other estimates
+//! report it. If a writer's counter was dropped and recreated, the later totals supersede the earlier ones.
 
 use smallvec::SmallVec;
 
-use super::{
-    Bucket, TOLD_WORDS, parts,
-    progress::{Known, News, Told},
-};
+use super::{BucketState, TOTALS_WORDS, parts_per_unit};
 use crate::{
-    algorithm::bucket::{GIVEN_PARTS, WORDS},
+    algorithm::bucket::{REFUND_SCALE, WORDS},
     series::SeriesRef,
     units::{Nanos, Window},
 };
 
-/// A level, and whose charges are in it.
-#[derive(Clone, Debug)]
-pub(super) struct View {
-    pub(super) level: u128,
-    pub(super) own: Told,
-    pub(super) others: SmallVec<[Told; 2]>,
+/// One writer's running totals of charges and refunds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct WriterTotals {
+    pub(super) writer: u64,
+    /// When the totals started. A later time means that the counter was recreated.
+    pub(super) started_at: u64,
+    /// In units.
+    pub(super) charged: u64,
+    /// In `1 / REFUND_SCALE` of a unit.
+    pub(super) refunded: u64,
 }
 
-impl View {
-    /// Drained by no more than that limit.
-    pub(super) fn of(kept: SeriesRef<'_>, now: Nanos, most: u64) -> Self {
-        let bucket = Bucket::at(kept, now, most);
-        let told = kept.words.get(WORDS..).unwrap_or_default();
+/// Charges and refunds that a level has not seen, in the units of [`WriterTotals`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Unseen {
+    pub(super) charged: u64,
+    pub(super) refunded: u64,
+}
+
+impl Unseen {
+    pub(super) const fn plus(self, other: Self) -> Self {
         Self {
-            level: bucket.level,
-            own: bucket.told_by(kept.writer),
-            others: told.chunks_exact(TOLD_WORDS).filter_map(Told::of).collect(),
+            charged: self.charged.saturating_add(other.charged),
+            refunded: self.refunded.saturating_add(other.refunded),
         }
     }
 }
 
-/// All that is known of a bucket.
-pub(super) struct Views<'a> {
-    fullest_first: SmallVec<[View; 2]>,
-    /// Writers of which nothing counts any more.
-    void: &'a [u64],
+impl WriterTotals {
+    pub(super) fn of(words: &[u64]) -> Option<Self> {
+        let [writer, started_at, charged, refunded] = *words else {
+            return None;
+        };
+        Some(Self {
+            writer,
+            started_at,
+            charged,
+            refunded,
+        })
+    }
+
+    pub(super) const fn words(self) -> [u64; 4] {
+        [self.writer, self.started_at, self.charged, self.refunded]
+    }
+
+    /// The charges and refunds since `old`, an earlier state of the same writer.
+    fn growth_since(self, old: Self) -> Unseen {
+        match self.started_at.cmp(&old.started_at) {
+            std::cmp::Ordering::Less => Unseen::default(),
+            std::cmp::Ordering::Equal => Unseen {
+                charged: growth(self.charged, old.charged),
+                refunded: growth(self.refunded, old.refunded),
+            },
+            std::cmp::Ordering::Greater => self.as_unseen(),
+        }
+    }
+
+    /// These totals for a level that has never seen them. Refunds are left out: their charges may be unseen
+    /// too, or may have drained long ago.
+    const fn as_unseen(self) -> Unseen {
+        Unseen {
+            charged: self.charged,
+            refunded: 0,
+        }
+    }
+}
+
+/// The growth of a wrapping total; zero if `new` is the older value.
+fn growth(new: u64, old: u64) -> u64 {
+    new.wrapping_sub(old).cast_signed().max(0).unsigned_abs()
+}
+
+/// The totals that a level includes, one for each writer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Included(SmallVec<[WriterTotals; 4]>);
+
+impl Included {
+    pub(super) fn of(own: WriterTotals, others: &[WriterTotals]) -> Self {
+        let mut included = Self::default();
+        for totals in others.iter().chain([&own]) {
+            included.include(*totals);
+        }
+        included
+    }
+
+    /// In order of first inclusion.
+    pub(super) fn all(&self) -> &[WriterTotals] {
+        &self.0
+    }
+
+    /// Includes a writer's totals and returns the part that was not included before.
+    pub(super) fn include(&mut self, totals: WriterTotals) -> Unseen {
+        let Some(included) = self.0.iter_mut().find(|it| it.writer == totals.writer) else {
+            self.0.push(totals);
+            return totals.as_unseen();
+        };
+        let unseen = totals.growth_since(*included);
+        if unseen != Unseen::default() || totals.started_at > included.started_at {
+            *included = totals;
+        }
+        unseen
+    }
+}
+
+/// One series' estimate of the level, with the totals that it includes.
+#[derive(Clone, Debug)]
+pub(super) struct Estimate {
+    pub(super) level: u128,
+    pub(super) own: WriterTotals,
+    pub(super) others: SmallVec<[WriterTotals; 2]>,
+}
+
+impl Estimate {
+    /// The estimate of `source` at `now`, drained at no more than `max_limit`.
+    pub(super) fn of(source: SeriesRef<'_>, now: Nanos, max_limit: u64) -> Self {
+        let bucket = BucketState::at(source, now, max_limit);
+        let totals = source.words.get(WORDS..).unwrap_or_default();
+        Self {
+            level: bucket.level,
+            own: bucket.totals_of(source.writer),
+            others: totals
+                .chunks_exact(TOTALS_WORDS)
+                .filter_map(WriterTotals::of)
+                .collect(),
+        }
+    }
+}
+
+/// All estimates of one bucket.
+pub(super) struct Estimates<'a> {
+    fullest_first: SmallVec<[Estimate; 2]>,
+    tombstoned: &'a [u64],
     window: Window,
 }
 
-impl<'a> Views<'a> {
-    pub(super) fn new(window: Window, mut views: SmallVec<[View; 2]>, void: &'a [u64]) -> Self {
-        views.sort_by_key(|view| (std::cmp::Reverse(view.level), view.own.writer));
+impl<'a> Estimates<'a> {
+    pub(super) fn new(
+        window: Window,
+        mut estimates: SmallVec<[Estimate; 2]>,
+        tombstoned: &'a [u64],
+    ) -> Self {
+        estimates.sort_by_key(|estimate| (std::cmp::Reverse(estimate.level), estimate.own.writer));
         Self {
-            fullest_first: views,
-            void,
+            fullest_first: estimates,
+            tombstoned,
             window,
         }
     }
 
-    /// Units that were charged, flowed out or not, of which something that knows so much does not know.
-    pub(super) fn news_to(&self, mut known: Known) -> u64 {
+    /// The charged units, drained or not, that `included` lacks.
+    pub(super) fn unseen_units(&self, mut included: Included) -> u64 {
         let all = self
             .fullest_first
             .iter()
-            .map(|view| self.learn(&mut known, view));
-        all.fold(0, |sum, news| sum.saturating_add(news.charged))
+            .map(|estimate| self.include(&mut included, estimate));
+        all.fold(0, |sum, unseen| sum.saturating_add(unseen.charged))
     }
 
-    /// What a view tells beyond what is known.
-    fn learn(&self, known: &mut Known, view: &View) -> News {
-        let mut news = known.learn(view.own);
-        // What a writer has counted since it was void it tells itself.
-        let others = view.others.iter();
-        for other in others.filter(|it| !self.void.contains(&it.writer)) {
-            news = news.and(known.learn(*other));
+    /// Adds an estimate's totals to `included` and returns the part that was new.
+    fn include(&self, included: &mut Included, estimate: &Estimate) -> Unseen {
+        let mut unseen = included.include(estimate.own);
+        // For a tombstoned writer, second-hand totals may predate the tombstone. Only its own series counts.
+        let others = estimate.others.iter();
+        for other in others.filter(|it| !self.tombstoned.contains(&it.writer)) {
+            unseen = unseen.plus(included.include(*other));
         }
-        news
+        unseen
     }
 
-    /// A level with all on top that it does not know of, and without what it does not know to be given back.
-    pub(super) fn on_top_of(&self, level: u128, mut known: Known) -> u128 {
-        let unit = parts(self.window);
-        let (mut charged, mut given, mut left) = (0_u128, 0_u128, 0_u128);
-        for view in &self.fullest_first {
-            let news = self.learn(&mut known, view);
-            let more = unit.saturating_mul(u128::from(news.charged));
-            charged = charged.saturating_add(more);
-            given = given.saturating_add(unit.saturating_mul(u128::from(news.given)));
-            left = left.saturating_add(more.min(view.level));
+    /// An upper bound: `level` plus the charges and minus the refunds that `included` lacks.
+    pub(super) fn bound(&self, level: u128, mut included: Included) -> u128 {
+        let unit = parts_per_unit(self.window);
+        let (mut charged, mut refunded, mut undrained) = (0_u128, 0_u128, 0_u128);
+        for estimate in &self.fullest_first {
+            let unseen = self.include(&mut included, estimate);
+            let unseen_parts = unit.saturating_mul(u128::from(unseen.charged));
+            charged = charged.saturating_add(unseen_parts);
+            refunded = refunded.saturating_add(unit.saturating_mul(u128::from(unseen.refunded)));
+            // No more of these charges can remain than the reporting estimate still holds.
+            undrained = undrained.saturating_add(unseen_parts.min(estimate.level));
         }
-        let given = given.checked_div(u128::from(GIVEN_PARTS)).unwrap_or(0);
-        let all = level.saturating_add(charged).saturating_sub(given);
-        // What was charged and is left was not given back.
-        all.max(left).min(level.saturating_add(left))
+        let refunded = refunded.checked_div(u128::from(REFUND_SCALE)).unwrap_or(0);
+        let net = level.saturating_add(charged).saturating_sub(refunded);
+        // Refunds cannot remove unseen charges that an estimate still holds, and drained charges add nothing.
+        net.max(undrained).min(level.saturating_add(undrained))
     }
 
-    fn on_top_of_view(&self, view: &View) -> u128 {
-        self.on_top_of(view.level, Known::of(view.own, &view.others))
+    fn bound_of(&self, estimate: &Estimate) -> u128 {
+        self.bound(estimate.level, Included::of(estimate.own, &estimate.others))
     }
 
-    /// The least of what each says with all on top that it does not know of.
+    /// The merged level: the smallest of the estimates' upper bounds.
     pub(super) fn total(&self) -> u128 {
-        let views = self.fullest_first.iter();
-        let least = views.map(|view| self.on_top_of_view(view)).min();
-        if self.void.is_empty() {
+        let estimates = self.fullest_first.iter();
+        let least = estimates.map(|estimate| self.bound_of(estimate)).min();
+        if self.tombstoned.is_empty() {
             return least.unwrap_or(0);
         }
-        // A level may still have in it what is void; what each has charged has not.
-        let charged = self.on_top_of(0, Known::default());
+        // A level may still contain a tombstoned writer's charges. The live writers' totals do not, so they
+        // give another bound.
+        let charged = self.bound(0, Included::default());
         least.map_or(charged, |least| least.min(charged))
     }
 }
