@@ -356,7 +356,7 @@ pub(crate) fn refund_at(
         latest,
         words,
     } = counter;
-    let refund = BucketRefund::Position(position, age);
+    let target = BucketRefund::Position(position, age);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::refund_at(rule, words, *latest, at.now, (position, cost))
@@ -370,11 +370,11 @@ pub(crate) fn refund_at(
         }
         Algorithm::TokenBucket(bucket) => {
             let params = token_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
+            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
         }
         Algorithm::LeakyBucket(bucket) => {
             let params = leaky_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
+            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
         }
     }
 }
@@ -393,7 +393,7 @@ pub(crate) fn refund(
         latest,
         words,
     } = counter;
-    let refund = BucketRefund::Age(age);
+    let target = BucketRefund::Age(age);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::refund(rule, words, *latest, at.now, cost)
@@ -407,11 +407,11 @@ pub(crate) fn refund(
         }
         Algorithm::TokenBucket(bucket) => {
             let params = token_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
+            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
         }
         Algorithm::LeakyBucket(bucket) => {
             let params = leaky_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (refund, at.now), cost)
+            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
         }
     }
 }
@@ -428,12 +428,12 @@ enum BucketRefund {
 fn refund_bucket(
     params: BucketParams,
     (words, latest, seen): (&mut [u64], &mut Nanos, u64),
-    (refund, now): (BucketRefund, Nanos),
+    (target, now): (BucketRefund, Nanos),
     cost: Cost,
 ) -> bool {
     let params = params.as_stored(words, seen);
     let usage = bucket::BucketUsage::at(params, words, (seen, *latest), now);
-    let changed = match refund {
+    let changed = match target {
         BucketRefund::Position(position, age) => {
             bucket::refund_at(words, &usage, now, (position, age, cost))
         }

@@ -210,7 +210,7 @@ mod tests {
 
     /// A reservation must not outlive its receipt.
     #[test]
-    fn an_id_lives_as_long_as_what_it_charged() {
+    fn a_receipt_lives_as_long_as_its_charges() {
         for (burst, millis) in [
             (3, 1_000),
             (10, 1_000),
@@ -219,7 +219,7 @@ mod tests {
         ] {
             let rule = Rule::new(Algorithm::TokenBucket(TokenBucket {
                 limit: 10,
-                window: Window::new(Nanos::from_millis(1_000)).expect("a window in its bounds"),
+                window: Window::new(Nanos::from_millis(1_000)).expect("a valid window"),
                 burst,
             }));
             let item = ReceiptItem {

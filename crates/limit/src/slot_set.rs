@@ -347,7 +347,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(
+        fn operations_match_a_btree_set(
             one in overlapping_slots(),
             other in overlapping_slots(),
             slot: u16,
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn all_slots_are_in_the_largest() {
+    fn the_full_set_contains_every_slot() {
         let mut all = SlotSet::all();
         assert_eq!(all.len(), 65_536);
         assert_eq!(all.shards().count(), SHARD_COUNT);

@@ -1,4 +1,4 @@
-//! Tests of the calendar: instants worked out by hand, and the partition for all zones.
+//! Tests of the calendar: known instants, and the partition invariant for all zones.
 
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -210,7 +210,7 @@ proptest! {
         let (start, end) = window_at(unit, zone, at);
         prop_assert!(start <= at && (at < end || end == Nanos::MAX), "{start:?} {end:?}");
         for within in [start, end.saturating_sub(Nanos::new(1))] {
-            // Before 1970 local midnights lie before the epoch, which nothing can be.
+            // A local midnight before the epoch cannot be represented.
             if within > Nanos::ZERO && end < Nanos::MAX {
                 prop_assert_eq!(window_at(unit, zone, within), (start, end));
             }

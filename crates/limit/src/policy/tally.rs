@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn each_answer_is_counted_where_it_belongs() {
+    fn verdicts_are_counted_by_decider_and_reason() {
         let tally = Tally::default();
         let deciders = [
             DecidedBy::Owner,

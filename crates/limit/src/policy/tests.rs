@@ -38,7 +38,7 @@ pub(super) fn attributes<'a>(pairs: &[(&'a str, &'a str)]) -> Attributes<'a> {
 }
 
 fn limit(spec: LimitSpec) -> Limit {
-    Limit::new("api", spec, &HASH_KEY).expect("a right spec")
+    Limit::new("api", spec, &HASH_KEY).expect("a valid spec")
 }
 
 #[test]

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_is_one_bucket() {
+    fn one_client_has_one_key() {
         let v4 = [
             "203.0.113.7",
             "203.0.113.7:1234",
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_stands_for_itself() {
+    fn a_non_address_is_unchanged() {
         for value in [
             "",
             "unknown",

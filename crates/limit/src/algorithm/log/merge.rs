@@ -91,8 +91,8 @@ fn coalesce(mut entries: Entries) -> Entries {
     let mut sums = Entries::with_capacity(entries.len());
     for entry in entries {
         let before = sums.last_mut().filter(|before| {
-            let is_same_entry = entry.number != 0 || before.instant == entry.instant;
-            before.number == entry.number && is_same_entry
+            let time_matches = entry.number != 0 || before.instant == entry.instant;
+            before.number == entry.number && time_matches
         });
         let Some(before) = before else {
             sums.push(entry);
@@ -296,6 +296,7 @@ fn move_refunds(
     if !kind.is_log() || old.offset == new.offset {
         return;
     }
+    // Moved refunds are appended, so only the original entries stay sorted.
     let sorted_len = local.len();
     let mut after: SmallVec<[Entry; 4]> = entries_of(new.words).collect();
     after.sort_unstable_by_key(|entry| entry.instant);

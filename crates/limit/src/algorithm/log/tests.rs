@@ -1,4 +1,4 @@
-//! Tests of entries: figures worked out by hand, and any run of calls against a plain list.
+//! Tests of the log: worked examples, and random calls compared with a plain list.
 
 use proptest::prelude::*;
 
@@ -11,14 +11,14 @@ use crate::{
 const WINDOW: u64 = 10_000_000;
 
 fn window() -> Window {
-    Window::new(Nanos::new(WINDOW)).expect("a window in its bounds")
+    Window::new(Nanos::new(WINDOW)).expect("a valid window")
 }
 
 fn cost(units: u64) -> Cost {
-    Cost::new(units).expect("a cost in its bounds")
+    Cost::new(units).expect("a valid cost")
 }
 
-/// Entries in a ring that grows as the store makes it grow, or stays as it is.
+/// A log whose ring either grows as in the store or keeps its size.
 #[derive(Clone, Debug)]
 struct Log {
     words: Vec<u64>,
@@ -44,9 +44,9 @@ impl Log {
     }
 
     fn charge(&mut self, now: u64, units: u64, number: u64) -> u64 {
-        let reading = self.read(now);
-        let longer = words_for(reading.live() * 2);
-        if reading.is_full() && longer <= self.most_words {
+        let usage = self.read(now);
+        let longer = words_for(usage.live() * 2);
+        if usage.is_full() && longer <= self.most_words {
             let mut words = vec![7; longer];
             copy_to(&self.words, &mut words);
             self.words = words;
@@ -72,14 +72,14 @@ fn an_entry_counts_until_just_before_its_window_is_over() {
     log.charge(7, 2, 0);
     assert_eq!((log.used(7), log.used(4 + WINDOW)), (5, 5));
     assert_eq!((log.used(5 + WINDOW), log.used(7 + WINDOW)), (2, 0));
-    let reading = log.read(7);
-    assert_eq!(reading.wait_until_within(5), Nanos::ZERO);
+    let usage = log.read(7);
+    assert_eq!(usage.wait_until_within(5), Nanos::ZERO);
     for room in [2, 3, 4] {
-        let wait = reading.wait_until_within(room);
+        let wait = usage.wait_until_within(room);
         assert_eq!(wait, Nanos::new(WINDOW - 2), "the first of them goes");
     }
-    assert_eq!(reading.wait_until_within(1), Nanos::new(WINDOW));
-    assert_eq!(reading.wait_until_empty(), Nanos::new(WINDOW));
+    assert_eq!(usage.wait_until_within(1), Nanos::new(WINDOW));
+    assert_eq!(usage.wait_until_empty(), Nanos::new(WINDOW));
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn charges_of_one_instant_are_one_entry_unless_they_are_numbered() {
 }
 
 #[test]
-fn what_was_given_back_takes_no_place() {
+fn a_refunded_entry_frees_its_space() {
     let mut log = Log::new(usize::MAX);
     log.charge(1, 1, 1);
     for number in 2..10_000 {
@@ -119,9 +119,9 @@ fn what_was_given_back_takes_no_place() {
     );
 }
 
-/// P7: towards refusing.
+/// P7: errs towards refusing.
 #[test]
-fn a_ring_that_cannot_grow_joins_the_two_oldest() {
+fn a_ring_that_cannot_grow_merges_the_two_oldest() {
     let mut log = Log::new(MIN_WORDS);
     for instant in 1..=5 {
         log.charge(instant, 1, instant);
@@ -160,17 +160,14 @@ fn a_refund_takes_the_oldest_that_still_counts() {
 #[test]
 fn without_words_nothing_is_used() {
     let window = window();
-    let reading = LogUsage::at(&[], window, Nanos::ZERO, Nanos::new(5));
-    assert_eq!(
-        (reading.used(), reading.wait_until_empty()),
-        (0, Nanos::ZERO)
-    );
+    let usage = LogUsage::at(&[], window, Nanos::ZERO, Nanos::new(5));
+    assert_eq!((usage.used(), usage.wait_until_empty()), (0, Nanos::ZERO));
     assert!(!refund_at(&mut [], Locator::Number(1), Cost::ONE));
     let mut latest = Nanos::ZERO;
     charge(&mut [], window, &mut latest, (Nanos::new(5), 1), 1);
 }
 
-/// Every charge with its number and what is left of it.
+/// Every charge, with its number and remaining cost.
 #[derive(Default)]
 struct Model {
     entries: Vec<(u64, u64, u64)>,
@@ -193,7 +190,7 @@ impl Model {
         self.entries.push((self.latest, units, number));
     }
 
-    /// Takes units from the entries that are meant, the oldest first.
+    /// Refunds from the matching entries, oldest first.
     fn take(&mut self, mut units: u64, meant: impl Fn(&(u64, u64, u64)) -> bool) {
         for entry in self.entries.iter_mut().filter(|entry| meant(entry)) {
             let taken = units.min(entry.1);
@@ -245,7 +242,7 @@ proptest! {
                     let Some((instant, _, number)) = known.map(|at| model.entries[at]) else {
                         continue;
                     };
-                    // Without a number it is any of that instant: one of them is meant, in one place.
+                    // Unnumbered charges of one instant share an entry.
                     let is_alone = model.entries.iter().filter(|entry| entry.0 == instant).count() == 1;
                     if number > 0 {
                         log.refund_at(Locator::Number(number), units);
@@ -272,11 +269,11 @@ proptest! {
                 prop_assert!(model.used(now + wait - 1) > room);
             }
             let live = model.live(now).filter(|entry| entry.1 > 0).count();
-            prop_assert!(log.read(now).live() <= live, "what is gone takes no place");
+            prop_assert!(log.read(now).live() <= live, "a refunded entry frees its space");
         }
     }
 
-    /// A ring that is too small admits later, never earlier, and forgets nothing that counts.
+    /// An undersized ring admits later, never earlier, and loses no live charge.
     #[test]
     fn a_small_ring_errs_towards_refusing(
         charges in prop::collection::vec((1_u64..4, 0..WINDOW / 3), 1..100),

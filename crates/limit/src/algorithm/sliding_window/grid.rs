@@ -24,7 +24,6 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// The place of `now` and of the last charge in a rule's grid.
     pub(super) fn new(rule: &SlidingWindow, latest: Nanos, now: Nanos) -> Self {
         let span = rule.window.span().as_nanos();
         let width = span.div_ceil(u64::from(rule.slices).max(1));

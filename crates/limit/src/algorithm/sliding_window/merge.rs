@@ -201,13 +201,13 @@ pub(crate) fn local_series<'a>(
     (words, latest): (&[u64], Nanos),
     foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> SeriesWords {
-    let mut own = SeriesWords::from_slice(words);
+    let mut local = SeriesWords::from_slice(words);
     let mut foreign = foreign.peekable();
     if foreign.peek().is_some() {
         let frame = Frame::ending_at(rule, latest, latest);
-        Sums::of(rule, frame, foreign).subtract_from(&mut own, frame);
+        Sums::of(rule, frame, foreign).subtract_from(&mut local, frame);
     }
-    own
+    local
 }
 
 /// Updates a total when one writer's series changes from `old` to `new`: subtracts all foreign series,
@@ -273,7 +273,7 @@ fn move_refunds(
     }
 }
 
-/// When the slice of the last charge has left the window, by the clock here.
+/// When the slice of the last charge leaves the window, on the local clock.
 pub(crate) fn expires_at(rule: &SlidingWindow, source: SeriesRef<'_>) -> Nanos {
     let latest = Nanos::new(shifted(source.latest.as_nanos(), source.offset));
     let cursor = Cursor::new(rule, latest, latest);

@@ -1,5 +1,4 @@
-//! Tests of the sliding window: rows of figures worked out by hand. The properties are in
-//! `properties`.
+//! Worked examples of the sliding window. The property tests are in `properties`.
 
 mod properties;
 
@@ -16,13 +15,13 @@ const SECOND: u64 = 1_000_000_000;
 fn rule(limit: u64, window_ns: u64, slices: u8, oldest: OldestSlice) -> SlidingWindow {
     SlidingWindow {
         limit,
-        window: Window::new(Nanos::new(window_ns)).expect("a window in its bounds"),
+        window: Window::new(Nanos::new(window_ns)).expect("a valid window"),
         slices,
         oldest,
     }
 }
 
-/// A counter on its own, with the rule that it is asked by.
+/// A standalone counter and its rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Counter {
     rule: SlidingWindow,
@@ -40,11 +39,11 @@ impl Counter {
     }
 
     fn ask(&mut self, now: u64, cost: u64, mode: Mode) -> Verdict {
-        let cost = Cost::new(cost).expect("a cost in its bounds");
+        let cost = Cost::new(cost).expect("a valid cost");
         let now = Nanos::new(now);
-        let terms = Admission::of(&Rule::new(Algorithm::SlidingWindow(self.rule)));
+        let admission = Admission::of(&Rule::new(Algorithm::SlidingWindow(self.rule)));
         decide(
-            (&self.rule, &terms),
+            (&self.rule, &admission),
             &mut self.words,
             &mut self.latest,
             now,
@@ -73,7 +72,7 @@ impl Counter {
 }
 
 #[test]
-fn a_full_slice_blocks_until_its_part_has_gone() {
+fn a_full_slice_blocks_until_its_share_expires() {
     for (oldest, none_until, first_at) in [
         (OldestSlice::Weighted, 114_059_999_999, 114_060_000_000),
         (OldestSlice::Full, 119_999_999_999, 120_000_000_000),
@@ -114,7 +113,7 @@ fn one_slice_is_the_two_counter_approximation() {
 }
 
 #[test]
-fn what_can_never_fit_is_refused_for_ever_and_writes_nothing() {
+fn an_impossible_cost_has_no_retry_time_and_writes_nothing() {
     for (limit, cost, reason) in [
         (0, 1, Reason::LimitIsZero),
         (0, 1 << 53, Reason::LimitIsZero),
@@ -144,7 +143,7 @@ fn a_cost_of_zero_is_admitted_and_charges_nothing() {
 }
 
 #[test]
-fn the_numbers_are_those_after_the_charge() {
+fn the_verdict_includes_the_charge() {
     let mut counter = Counter::new(rule(10, 10 * SECOND, 10, OldestSlice::Full));
     let first = counter.consume(3 * SECOND, 4);
     assert_eq!((first.used, first.remaining), (4, 6));
@@ -201,12 +200,12 @@ fn a_changed_limit_applies_to_the_next_check() {
 }
 
 #[test]
-fn units_go_back_to_their_slice_and_no_further() {
+fn a_refund_affects_only_its_slice() {
     let mut counter = Counter::new(rule(10, 10 * SECOND, 10, OldestSlice::Full));
     counter.consume(SECOND, 3);
     counter.consume(2 * SECOND, 3);
     let back = |counter: &mut Counter, now: u64, slice, cost| {
-        let cost = Cost::new(cost).expect("a cost in its bounds");
+        let cost = Cost::new(cost).expect("a valid cost");
         let Counter {
             rule,
             words,
@@ -229,7 +228,7 @@ fn units_go_back_to_their_slice_and_no_further() {
 }
 
 #[test]
-fn a_charge_clears_the_slices_that_were_passed_by() {
+fn a_charge_clears_skipped_slices() {
     for pause in 1..30 {
         let mut counter = Counter::new(rule(1000, 10 * SECOND, 10, OldestSlice::Full));
         for second in 0..11 {

@@ -1,9 +1,9 @@
-//! Tests of series: a few stores that hold each other's, against one counter that saw it all.
+//! A test harness for merging: model nodes that exchange the series of one counter.
 
 mod buckets;
+mod examples;
 mod owners;
 mod properties;
-mod rows;
 
 use std::collections::BTreeMap;
 
@@ -21,12 +21,12 @@ use crate::{
 
 const WINDOW: u64 = 40_000_000;
 const SLICE: u64 = WINDOW / 4;
-/// True time begins there: all clocks have run for a while, and all tell the same wall time.
+/// The true time at the start. All clocks have been running and agree on wall time.
 const START: u64 = 1_000_000_000_000;
 const UNIX_ORIGIN: Nanos = Nanos::new((1 << 60) + 7);
 
 fn window() -> Window {
-    Window::new(Nanos::new(WINDOW)).expect("a window in its bounds")
+    Window::new(Nanos::new(WINDOW)).expect("a valid window")
 }
 
 fn sliding(oldest: OldestSlice) -> Rule {
@@ -79,13 +79,13 @@ fn leaky_bucket() -> Rule {
     }))
 }
 
-/// Rules of which all sums are exact where clocks agree.
+/// The rules whose series add up exactly when clocks agree.
 fn summed() -> [Rule; 5] {
     let [soft, hard] = [OldestSlice::Weighted, OldestSlice::Full].map(sliding);
     [soft, hard, log(), fixed(), permits()]
 }
 
-/// A series on its way.
+/// A series in transit.
 #[derive(Clone, Debug)]
 struct Sent {
     writer: usize,
@@ -95,7 +95,7 @@ struct Sent {
     words: SeriesWords,
 }
 
-/// What a store holds of another's series.
+/// A stored series of another writer.
 #[derive(Clone, Debug)]
 struct Foreign {
     writer: usize,
@@ -106,7 +106,7 @@ struct Foreign {
 }
 
 impl Foreign {
-    fn kept(&self) -> SeriesRef<'_> {
+    fn as_series(&self) -> SeriesRef<'_> {
         SeriesRef {
             writer: self.writer as u64,
             latest: self.latest,
@@ -121,19 +121,19 @@ impl Foreign {
 struct Node {
     rule: Rule,
     number: usize,
-    /// What its clock is ahead of true time.
-    ahead: u64,
+    /// How far its clock is ahead of true time.
+    clock_lead: u64,
     version: u64,
     total: Option<(Nanos, Vec<u64>)>,
     foreign: BTreeMap<usize, Foreign>,
 }
 
 impl Node {
-    fn new(rule: Rule, number: usize, ahead: u64) -> Self {
+    fn new(rule: Rule, number: usize, clock_lead: u64) -> Self {
         Self {
             rule,
             number,
-            ahead,
+            clock_lead,
             version: 0,
             total: None,
             foreign: BTreeMap::new(),
@@ -150,41 +150,41 @@ impl Node {
 
     fn at(&self, now: u64) -> Moment {
         Moment {
-            now: Nanos::new(now.wrapping_add(self.ahead)),
-            unix_origin: UNIX_ORIGIN.saturating_sub(Nanos::new(self.ahead)),
+            now: Nanos::new(now.wrapping_add(self.clock_lead)),
+            unix_origin: UNIX_ORIGIN.saturating_sub(Nanos::new(self.clock_lead)),
         }
     }
 
-    /// Works on the total, which is gathered if there is none.
+    /// Changes the total, building it first if necessary.
     fn write<T>(&mut self, now: u64, change: impl FnOnce(CounterMut<'_>, Moment) -> T) -> T {
         let at = self.at(now);
         self.version += 1;
-        let (mut latest, mut words) = self.gathered(now);
-        let held = CounterRef {
+        let (mut latest, mut words) = self.current_total(now);
+        let counter = CounterRef {
             seen: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
-        if let Some(length) = CounterUsage::at(&self.rule, held, at).words_to_grow() {
+        if let Some(length) = CounterUsage::at(&self.rule, counter, at).words_to_grow() {
             let mut longer = vec![0; length];
             log::copy_to(&words, &mut longer);
             words = longer;
         }
-        let held = CounterMut {
+        let counter = CounterMut {
             seen: self.rule.recorded_capacity(),
             latest: &mut latest,
             words: &mut words,
         };
-        let result = change(held, at);
+        let result = change(counter, at);
         self.total = Some((latest, words));
         result
     }
 
-    /// The total, or what it would be.
-    fn gathered(&self, now: u64) -> (Nanos, Vec<u64>) {
+    /// The stored total, or else one built from the foreign series.
+    fn current_total(&self, now: u64) -> (Nanos, Vec<u64>) {
         let at = self.at(now);
         self.total.clone().unwrap_or_else(|| {
-            let series: Vec<_> = self.foreign.values().map(Foreign::kept).collect();
+            let series: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
             let mut words = vec![0; words_needed(&self.rule, None, &series)];
             let mut latest = at.now;
             let total = CounterMut {
@@ -199,31 +199,33 @@ impl Node {
 
     fn charge(&mut self, now: u64, units: u64, number: u64) -> u64 {
         let rule = self.rule;
-        self.write(now, |held, at| charge(&rule, held, at, (units, number)))
+        self.write(now, |counter, at| {
+            charge(&rule, counter, at, (units, number))
+        })
     }
 
-    /// Gives units back; returns how many went.
-    fn refund_at(&mut self, now: u64, place: u64, units: u64) -> i64 {
+    /// Refunds a charge and returns the units removed.
+    fn refund_at(&mut self, now: u64, position: u64, units: u64) -> i64 {
         let (rule, before) = (self.rule, self.own_sum(now));
-        let cost = Cost::new(units).expect("a cost in its bounds");
-        self.write(now, |held, at| {
-            refund_at(&rule, held, at, (place, Nanos::MAX, cost))
+        let cost = Cost::new(units).expect("a valid cost");
+        self.write(now, |counter, at| {
+            refund_at(&rule, counter, at, (position, Nanos::MAX, cost))
         });
         before - self.own_sum(now)
     }
 
     fn own(&self, now: u64) -> SeriesWords {
-        let (latest, words) = self.gathered(now);
-        let held = CounterRef {
+        let (latest, words) = self.current_total(now);
+        let counter = CounterRef {
             seen: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
-        let foreign: Vec<_> = self.foreign.values().map(Foreign::kept).collect();
-        local_series(&self.rule, held, self.at(now), &foreign, self.writers())
+        let foreign: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
+        local_series(&self.rule, counter, self.at(now), &foreign, self.writers())
     }
 
-    /// All that its own series says.
+    /// The sum of its own series.
     fn own_sum(&self, now: u64) -> i64 {
         let own = self.own(now);
         match self.rule.algorithm {
@@ -239,27 +241,27 @@ impl Node {
     }
 
     fn used(&self, now: u64) -> u64 {
-        let (latest, words) = self.gathered(now);
-        let held = CounterRef {
+        let (latest, words) = self.current_total(now);
+        let counter = CounterRef {
             seen: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
-        CounterUsage::at(&self.rule, held, self.at(now)).used()
+        CounterUsage::at(&self.rule, counter, self.at(now)).used()
     }
 
-    /// All that it holds: its own series and those of others.
+    /// Exports the foreign series and then its own.
     fn send(&self, now: u64) -> Vec<Sent> {
         let clock = self.at(now).now.as_nanos();
         let mut sent: Vec<_> = self
             .foreign
             .iter()
-            .map(|(writer, held)| Sent {
+            .map(|(writer, series)| Sent {
                 writer: *writer,
-                version: held.version,
-                latest: held.latest,
-                clock: clock.wrapping_sub(held.offset),
-                words: held.words.clone(),
+                version: series.version,
+                latest: series.latest,
+                clock: clock.wrapping_sub(series.offset),
+                words: series.words.clone(),
             })
             .collect();
         if let Some((latest, _)) = &self.total {
@@ -274,15 +276,15 @@ impl Node {
         sent
     }
 
-    fn take(&mut self, now: u64, sent: &Sent) {
+    fn merge(&mut self, now: u64, sent: &Sent) {
         let at = self.at(now);
         let offset = clock_offset(at.now, sent.clock, sent.latest);
-        self.take_with(now, sent, offset);
+        self.merge_with_offset(now, sent, offset);
     }
 
-    fn take_with(&mut self, now: u64, sent: &Sent, offset: u64) {
+    fn merge_with_offset(&mut self, now: u64, sent: &Sent, offset: u64) {
         assert!(super::is_valid(&self.rule, &sent.words), "{sent:?}");
-        let known = self.foreign.get(&sent.writer).map(|held| held.version);
+        let known = self.foreign.get(&sent.writer).map(|series| series.version);
         if sent.writer == self.number || known >= Some(sent.version) {
             return;
         }
@@ -297,26 +299,26 @@ impl Node {
         let old = self.foreign.remove(&sent.writer);
         let writers = self.writers();
         if let Some((latest, words)) = &mut self.total {
-            let length = words_needed(&self.rule, Some(words), &[new.kept()]);
+            let length = words_needed(&self.rule, Some(words), &[new.as_series()]);
             if length > words.len() {
                 let mut longer = vec![0; length];
                 log::copy_to(words, &mut longer);
                 *words = longer;
             }
-            let others: Vec<_> = self.foreign.values().map(Foreign::kept).collect();
+            let others: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
             let total = CounterMut {
                 seen: self.rule.recorded_capacity(),
                 latest,
                 words,
             };
-            let change = (old.as_ref().map(Foreign::kept), Some(new.kept()));
+            let change = (old.as_ref().map(Foreign::as_series), Some(new.as_series()));
             replace(&self.rule, total, at, &others, change, writers);
         }
         self.foreign.insert(sent.writer, new);
     }
 }
 
-/// Words of a new counter of a rule.
+/// The number of words in a new counter.
 fn length(rule: &Rule) -> usize {
     word_count(&rule.algorithm)
 }

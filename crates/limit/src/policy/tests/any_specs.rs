@@ -1,4 +1,4 @@
-//! Whatever is written: a spec is refused, or it can be computed with.
+//! Every spec is either rejected or compiles to a rule that can decide checks.
 
 use proptest::{prelude::*, test_runner::TestRunner};
 

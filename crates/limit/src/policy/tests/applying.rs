@@ -49,7 +49,7 @@ fn one_client_is_one_counter_whatever_its_port() {
     assert_ne!(of("203.0.113.7:1234"), of("203.0.113.7:1235"));
 }
 
-/// `match` sees the real value, the counter has its hash: no path is too long for its limit.
+/// `match` sees the full value and the key is its hash, so no path is too long to be limited.
 #[test]
 fn a_long_and_strange_value_of_a_proxied_request_is_counted() {
     let mut per_path = spec("per-path", &["path"]);
@@ -80,7 +80,7 @@ fn a_long_and_strange_value_of_a_proxied_request_is_counted() {
 }
 
 #[test]
-fn an_absent_attribute_passes_the_limit_by_or_is_an_error() {
+fn an_absent_attribute_skips_the_limit_or_is_an_error() {
     let per_user = limit(spec("per-user", &["tenant", "user"]));
     assert_eq!(apply(&per_user, &[("tenant", "a")]), None);
     assert_eq!(apply(&per_user, &[("tenant", "a"), ("user", "")]), None);
@@ -140,9 +140,9 @@ fn exempting(name: &str, plan: &str) -> LimitSpec {
     }
 }
 
-/// Wherever the exempting limit stands.
+/// The position of the exempting limit does not matter.
 #[test]
-fn what_is_exempt_meets_no_limit_and_lacks_nothing() {
+fn an_exempt_check_has_no_limits_and_no_required_attributes() {
     for exempting_first in [true, false] {
         let mut required = spec("per-user", &["user"]);
         required.required = true;
@@ -237,7 +237,7 @@ fn a_share_is_set_aside_in_whole_units_rounded_up() {
 }
 
 #[test]
-fn checks_pass_permits_by_and_acquires_do_not() {
+fn only_acquires_use_concurrency_limits() {
     let mut permits = spec("permits", &["user"]);
     permits.algorithm = AlgorithmSpec::Concurrency {
         ttl: Nanos::from_millis(1000),
@@ -265,7 +265,8 @@ fn checks_pass_permits_by_and_acquires_do_not() {
         names("permits", Call::Check),
         Err(CheckError::OnlyConcurrency)
     );
-    // Without its key the other limit does not apply either: a fault of whoever asks, but not of a proxy.
+    // Without its key attribute the other limit is skipped too. That is an error unless the request is
+    // proxied.
     let select = |policy: &str, attributes: &Attributes<'_>| {
         let policy = policies.policy(policy).expect("just made");
         let applied = policy.select(attributes, Cost::ONE, Call::Check)?;

@@ -1,4 +1,4 @@
-//! Which specs are refused, by which field; and what stands for a number that is left out.
+//! Invalid specs and the fields that their errors name; defaults of omitted parameters.
 
 use super::{HASH_KEY, limit, spec};
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     units::{MAX_UNITS, Nanos},
 };
 
-/// A change to a spec that makes it wrong.
+/// A change that makes a spec invalid.
 type Spoil = Box<dyn Fn(&mut LimitSpec)>;
 
 fn set(spoil: impl Fn(&mut LimitSpec) + 'static) -> Spoil {
@@ -58,7 +58,7 @@ fn by(attribute: &'static str, values: Vec<(&'static str, u64)>) -> Spoil {
     })
 }
 
-/// A field, and what makes it wrong.
+/// Fields, each with a change that makes it invalid.
 type Case = (&'static str, Vec<Spoil>);
 
 fn wrong_terms() -> Vec<Case> {
@@ -151,7 +151,7 @@ fn wrong_numbers() -> Vec<Case> {
 }
 
 #[test]
-fn a_spec_that_is_wrong_names_the_field() {
+fn an_invalid_spec_names_the_field() {
     for (field, spoils) in wrong_terms().into_iter().chain(wrong_numbers()) {
         let mut spec = spec("n", &["user"]);
         spoils.iter().for_each(|spoil| spoil(&mut spec));
@@ -162,7 +162,7 @@ fn a_spec_that_is_wrong_names_the_field() {
 }
 
 #[test]
-fn the_numbers_that_are_left_out_are_the_usual_ones() {
+fn omitted_parameters_get_their_defaults() {
     let window = Nanos::from_millis(1000);
     let of = |algorithm| {
         let spec = LimitSpec::new("n", LimitNumber::One(7), algorithm);

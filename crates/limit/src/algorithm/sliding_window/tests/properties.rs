@@ -10,7 +10,7 @@ use crate::{
     verdict::{Mode, Outcome},
 };
 
-/// Every charge, and the definition taken word for word.
+/// A literal implementation of the definition, over a list of all charges.
 #[derive(Default)]
 struct Model {
     charges: Vec<(u64, u64)>,
@@ -55,7 +55,7 @@ fn width_of(rule: &SlidingWindow) -> u64 {
         .div_ceil(u64::from(rule.slices))
 }
 
-/// A step of the clock in parts of a slice or as is, and a cost.
+/// A clock step, in fractions of a slice or in nanoseconds, and a cost.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     step: Step,
@@ -124,7 +124,7 @@ fn any_small_rule() -> impl Strategy<Value = SlidingWindow> {
     ]
 }
 
-/// Runs arrivals and gives back what was admitted and when.
+/// Runs the arrivals and returns the time and cost of each admission.
 fn run(rule: SlidingWindow, arrivals: &[Arrival]) -> Vec<(u64, u64)> {
     let mut counter = Counter::new(rule);
     let mut now = 5_000_000;
@@ -138,7 +138,7 @@ fn run(rule: SlidingWindow, arrivals: &[Arrival]) -> Vec<(u64, u64)> {
     admitted
 }
 
-/// The most that lies in a closed window of that length, ending at any admission.
+/// The largest sum in any closed window of this length that ends at an admission.
 fn most_within(admitted: &[(u64, u64)], length: u64) -> u64 {
     let ends = admitted.iter().map(|(instant, _)| *instant);
     let within = |end: u64| {
@@ -153,7 +153,7 @@ fn most_within(admitted: &[(u64, u64)], length: u64) -> u64 {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// P1: at most L in any window, the closed one of length W included.
+    /// P1: no window contains more than the limit, even a closed one.
     #[test]
     fn hard_never_exceeds_its_limit_in_any_window(
         rule in small_rule(OldestSlice::Full),
@@ -179,7 +179,7 @@ proptest! {
         prop_assert!(most_within(&admitted, window) <= 2 * rule.limit);
     }
 
-    /// P9: what fits is admitted, what does not is not, to the unit; also with a clock that goes back.
+    /// P9: exactly the costs that fit are admitted, even if the clock goes back.
     #[test]
     fn verdicts_are_those_of_the_model(
         rule in any_small_rule(),
@@ -329,8 +329,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100_000))]
 
-    /// Whatever the numbers, nothing overflows and `0 <= remaining <= capacity`. The debug
-    /// build of the tests checks every operator.
+    /// For any parameters, nothing overflows (debug builds check every operator) and `0 <= remaining <=
+    /// capacity`.
     #[test]
     fn any_numbers_work(
         rule in wide_rule(),
@@ -352,7 +352,7 @@ proptest! {
             let never = cost > counter.rule.limit;
             prop_assert_eq!(verdict.retry_after.is_none(), never);
             prop_assert!(!never || verdict.outcome != Outcome::Allow);
-            let cost = Cost::new(cost).expect("a cost in its bounds");
+            let cost = Cost::new(cost).expect("a valid cost");
             counter.rule.limit = limit_later;
             let slice = verdict.charged_slice;
             let Counter { rule, words, latest } = &mut counter;

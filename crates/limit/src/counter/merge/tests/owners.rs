@@ -1,4 +1,4 @@
-//! Buckets that go from owner to owner, or have several at once, against one bucket that saw it all.
+//! Compares buckets with successive or concurrent owners against one bucket that receives every charge.
 
 use proptest::{prelude::*, sample::Index};
 
@@ -9,33 +9,33 @@ use crate::{
     units::{Cost, Nanos},
 };
 
-/// Time in which one unit drains.
+/// The time for one unit to drain.
 const UNIT: u64 = WINDOW / 40;
-/// Writers of which a store that decides holds all series.
-const MOST_WRITERS: usize = 8;
+/// The most series that a deciding store holds without compacting.
+const MAX_WRITERS: usize = 8;
 
 fn cost(units: u64) -> Cost {
-    Cost::new(units).expect("a cost in its bounds")
+    Cost::new(units).expect("a valid cost")
 }
 
-/// Takes units back; returns how many went.
-fn take_back(node: &mut Node, now: u64, units: u64) -> u64 {
+/// Refunds units and returns how many were removed.
+fn refund_units(node: &mut Node, now: u64, units: u64) -> u64 {
     let (rule, before) = (node.rule, node.used(now));
-    node.write(now, |held, at| {
-        refund(&rule, held, at, (cost(units), Nanos::ZERO))
+    node.write(now, |counter, at| {
+        refund(&rule, counter, at, (cost(units), Nanos::ZERO))
     });
     before - node.used(now)
 }
 
-fn take_all(node: &mut Node, now: u64, from: &[Sent], order: &[Index]) {
-    // Any of them in any order and as often as it comes, then each once.
+fn merge_all(node: &mut Node, now: u64, from: &[Sent], order: &[Index]) {
+    // Deliver some in arbitrary order with repeats, then all of them.
     for index in order {
         if !from.is_empty() {
-            node.take(now, index.get(from));
+            node.merge(now, index.get(from));
         }
     }
     for sent in from {
-        node.take(now, sent);
+        node.merge(now, sent);
     }
 }
 
@@ -43,12 +43,12 @@ fn take_all(node: &mut Node, now: u64, from: &[Sent], order: &[Index]) {
 enum Step {
     Charge(u64),
     Refund(u64),
-    /// What was charged last since the last move.
-    GiveBackLast,
-    /// Of what was charged since the last move.
-    GiveBack(Index),
+    /// Refunds the newest charge since the last handoff.
+    RefundLast,
+    /// Refunds any charge since the last handoff.
+    RefundCharge(Index),
     Pass(u64),
-    /// Another decides from now on: one that has its total still, or else a new one.
+    /// Hands off to an earlier owner, which still has its total, or to a new one.
     Move(usize, bool, Vec<Index>),
 }
 
@@ -57,132 +57,143 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (1..9_u64).prop_map(Step::Charge),
         3 => (1..9_u64).prop_map(Step::Refund),
-        3 => Just(Step::GiveBackLast),
-        3 => any::<Index>().prop_map(Step::GiveBack),
+        3 => Just(Step::RefundLast),
+        3 => any::<Index>().prop_map(Step::RefundCharge),
         3 => (0..6 * UNIT).prop_map(Step::Pass),
-        4 => (0..MOST_WRITERS, any::<bool>(), order)
+        4 => (0..MAX_WRITERS, any::<bool>(), order)
             .prop_map(|(to, is_new, order)| Step::Move(to, is_new, order)),
     ]
 }
 
-/// Makes another node the owner, or none new of more than [`MOST_WRITERS`].
-fn copy_to(
+/// Hands off to another node and returns its index. Creates at most [`MAX_WRITERS`] nodes.
+fn hand_off(
     (nodes, owner): (&mut Vec<Node>, usize),
     now: u64,
     (to, is_new, order): (usize, bool, &[Index]),
 ) -> usize {
     let sent = nodes[owner].send(now);
-    let owner = if is_new && nodes.len() < MOST_WRITERS {
+    let owner = if is_new && nodes.len() < MAX_WRITERS {
         let number = nodes.len();
         nodes.push(Node::new(nodes[owner].rule, number, 1000 * number as u64));
         number
     } else {
         to % nodes.len()
     };
-    take_all(&mut nodes[owner], now, &sent, order);
+    merge_all(&mut nodes[owner], now, &sent, order);
     owner
 }
 
-fn give_back_at(node: &mut Node, now: u64, (place, units): (u64, u64)) {
+fn refund_charge(node: &mut Node, now: u64, (position, units): (u64, u64)) {
     let rule = node.rule;
-    node.write(now, |held, at| {
+    node.write(now, |counter, at| {
         refund_at(
             &rule,
-            held,
+            counter,
             at,
-            (place, Nanos::new(now - START), cost(units)),
+            (position, Nanos::new(now - START), cost(units)),
         )
     });
 }
 
 fn check_one_owner_at_a_time(rule: Rule, steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut truth = Node::new(rule, usize::MAX, 0);
+    let mut reference = Node::new(rule, usize::MAX, 0);
     let mut nodes = vec![Node::new(rule, 0, 0)];
-    let (mut now, mut owner, mut made) = (START, 0, Vec::new());
+    let (mut now, mut owner, mut issued) = (START, 0, Vec::new());
     for step in steps {
         match step {
             Step::Charge(units) => {
-                let places = [&mut truth, &mut nodes[owner]].map(|it| it.charge(now, *units, 0));
-                made.push((places, *units));
+                let positions =
+                    [&mut reference, &mut nodes[owner]].map(|it| it.charge(now, *units, 0));
+                issued.push((positions, *units));
             }
             Step::Refund(units) => {
-                for node in [&mut truth, &mut nodes[owner]] {
-                    take_back(node, now, *units);
+                for node in [&mut reference, &mut nodes[owner]] {
+                    refund_units(node, now, *units);
                 }
             }
-            // How much of an older one goes back hangs on what the owner saw of the time before.
-            Step::GiveBackLast | Step::GiveBack(_) => {
-                if let Some((places, units)) = made.pop() {
-                    for (node, place) in [&mut truth, &mut nodes[owner]].into_iter().zip(places) {
-                        give_back_at(node, now, (place, units));
+            // Always refund the newest: the refund of an older charge depends on the owner's history.
+            Step::RefundLast | Step::RefundCharge(_) => {
+                if let Some((positions, units)) = issued.pop() {
+                    for (node, position) in [&mut reference, &mut nodes[owner]]
+                        .into_iter()
+                        .zip(positions)
+                    {
+                        refund_charge(node, now, (position, units));
                     }
                 }
             }
             Step::Pass(nanos) => now += nanos,
             Step::Move(to, is_new, order) => {
-                owner = copy_to((&mut nodes, owner), now, (*to, *is_new, order));
-                made.clear();
+                owner = hand_off((&mut nodes, owner), now, (*to, *is_new, order));
+                issued.clear();
             }
         }
-        prop_assert_eq!(nodes[owner].used(now), truth.used(now), "after {:?}", step);
+        prop_assert_eq!(
+            nodes[owner].used(now),
+            reference.used(now),
+            "after {:?}",
+            step
+        );
     }
     Ok(())
 }
 
-/// What a bucket holds, in the time that it takes to drain, that was only ever charged what stands.
-fn level_of(standing: &[(u64, u64)], now: u64) -> u64 {
+/// The drain time of a bucket that only ever received the `unrefunded` charges.
+fn level_of(unrefunded: &[(u64, u64)], now: u64) -> u64 {
     let (mut level, mut last) = (0_u64, START);
-    for (at, units) in standing {
+    for (at, units) in unrefunded {
         level = level.saturating_sub(at - last) + units * UNIT;
         last = *at;
     }
     level.saturating_sub(now - last)
 }
 
-fn check_what_stands(rule: Rule, steps: &[Step]) -> Result<(), TestCaseError> {
+fn check_unrefunded_charges(rule: Rule, steps: &[Step]) -> Result<(), TestCaseError> {
     let mut nodes = vec![Node::new(rule, 0, 0)];
     let (mut now, mut owner) = (START, 0);
-    // What stands, and what of it may go back; its place where this owner charged it.
-    let (mut standing, mut made) = (Vec::new(), Vec::new());
+    // The unrefunded charges, and the refundable ones with their position if the current owner made them.
+    let (mut unrefunded, mut issued) = (Vec::new(), Vec::new());
     for step in steps {
         let node = &mut nodes[owner];
         match step {
             Step::Charge(units) => {
-                made.push((standing.len(), Some(node.charge(now, *units, 0))));
-                standing.push((now, *units));
+                issued.push((unrefunded.len(), Some(node.charge(now, *units, 0))));
+                unrefunded.push((now, *units));
             }
-            Step::GiveBack(index) if !made.is_empty() => {
-                let (which, place) = made.swap_remove(index.index(made.len()));
-                let (at, units) = standing[which];
-                standing[which].1 = 0;
+            Step::RefundCharge(index) if !issued.is_empty() => {
+                let (which, position) = issued.swap_remove(index.index(issued.len()));
+                let (at, units) = unrefunded[which];
+                unrefunded[which].1 = 0;
                 let age = Nanos::new(now - at);
-                match place {
-                    Some(place) => give_back_at(node, now, (place, units)),
+                match position {
+                    Some(position) => refund_charge(node, now, (position, units)),
                     None => {
-                        node.write(now, |held, at| refund(&rule, held, at, (cost(units), age)));
+                        node.write(now, |counter, at| {
+                            refund(&rule, counter, at, (cost(units), age))
+                        });
                     }
                 }
             }
-            // Says of nothing in particular that it does not stand.
-            Step::Refund(_) | Step::GiveBackLast | Step::GiveBack(_) => {}
+            // These steps name no particular charge.
+            Step::Refund(_) | Step::RefundLast | Step::RefundCharge(_) => {}
             Step::Pass(nanos) => now += nanos,
             Step::Move(to, is_new, order) => {
-                owner = copy_to((&mut nodes, owner), now, (*to, *is_new, order));
-                made.iter_mut().for_each(|(_, place)| *place = None);
+                owner = hand_off((&mut nodes, owner), now, (*to, *is_new, order));
+                issued.iter_mut().for_each(|(_, position)| *position = None);
             }
         }
-        let (used, stands) = (nodes[owner].used(now), level_of(&standing, now));
+        let (used, expected) = (nodes[owner].used(now), level_of(&unrefunded, now));
         prop_assert!(
-            used * UNIT >= stands,
-            "{used} of {stands} ns after {step:?}"
+            used * UNIT >= expected,
+            "{used} of {expected} ns after {step:?}"
         );
     }
     Ok(())
 }
 
-/// A refund where nothing is makes a series of a bucket without numbers, and it may be the newest.
+/// A refund on an empty bucket creates a series without parameters, which may be the newest.
 #[test]
-fn a_bucket_that_was_never_charged_says_nothing_of_how_others_drain() {
+fn an_uncharged_bucket_does_not_set_the_drain_rate() {
     let steps = [
         Step::Move(0, true, vec![]),
         Step::Refund(1),
@@ -198,73 +209,75 @@ fn a_bucket_that_was_never_charged_says_nothing_of_how_others_drain() {
     }
 }
 
-/// As reservations that are settled after a rolling restart, in another order: ten of 4, for 1 each.
+/// Ten reservations of 4 are settled at 1 each after a rolling restart.
 #[test]
-fn the_next_owner_takes_back_what_charges_still_add() {
+fn the_next_owner_refunds_what_charges_still_contribute() {
     let mut nodes = [0, 1].map(|number| Node::new(token_bucket(), number, 1000 * number as u64));
     for _ in 0..10 {
         nodes[0].charge(START, 4, 0);
     }
     let moved = START + 2 * UNIT;
     let sent = nodes[0].send(moved);
-    take_all(&mut nodes[1], moved, &sent, &[]);
+    merge_all(&mut nodes[1], moved, &sent, &[]);
     let now = START + 7 * UNIT;
     let (rule, age) = (nodes[1].rule, Nanos::new(now - START + UNIT));
     for _ in 0..10 {
-        nodes[1].write(now, |held, at| refund(&rule, held, at, (cost(3), age)));
+        nodes[1].write(now, |counter, at| {
+            refund(&rule, counter, at, (cost(3), age))
+        });
     }
-    // Of ten units seven have flowed out, and a seventh of forty may stay, as late as the slices came over.
+    // Seven of the ten units have drained. One slice's drain (40 / 7) may stay, plus one for the handoff.
     let used = nodes[1].used(now);
     assert!((3..=3 + 2 * 6).contains(&used), "{used}");
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Event {
     Charge(u64),
-    /// Of a charge that the node has or knows of, once.
+    /// Refunds a charge that the node has made or merged.
     Refund(Index),
     Send,
     Deliver(Index),
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        4 => (1..9_u64).prop_map(Deed::Charge),
-        2 => any::<Index>().prop_map(Deed::Refund),
-        3 => Just(Deed::Send),
-        5 => any::<Index>().prop_map(Deed::Deliver),
+        4 => (1..9_u64).prop_map(Event::Charge),
+        2 => any::<Index>().prop_map(Event::Refund),
+        3 => Just(Event::Send),
+        5 => any::<Index>().prop_map(Event::Deliver),
     ]
 }
 
-/// A charge that was made and not given back.
+/// An unrefunded charge.
 #[derive(Clone, Copy, Debug)]
-struct Made {
+struct Charged {
     at: u64,
     units: u64,
     writer: usize,
     version: u64,
 }
 
-impl Made {
+impl Charged {
     fn is_known_to(&self, node: &Node) -> bool {
-        let known = node.foreign.get(&self.writer).map(|held| held.version);
+        let known = node.foreign.get(&self.writer).map(|series| series.version);
         node.number == self.writer || known >= Some(self.version)
     }
 
-    /// Takes back what has not flowed out.
-    fn take_back(&self, node: &mut Node, now: u64) {
+    /// Refunds the part that has not drained.
+    fn refund_units(&self, node: &mut Node, now: u64) {
         let (rule, age) = (node.rule, Nanos::new(now - self.at));
-        node.write(now, |held, at| {
-            refund(&rule, held, at, (cost(self.units), age))
+        node.write(now, |counter, at| {
+            refund(&rule, counter, at, (cost(self.units), age))
         });
     }
 }
 
-/// Charges a node and the one that saw it all.
-fn charge_both(node: &mut Node, truth: &mut Node, (now, units): (u64, u64)) -> Made {
+/// Charges a node and the reference bucket.
+fn charge_both(node: &mut Node, reference: &mut Node, (now, units): (u64, u64)) -> Charged {
     node.charge(now, units, 0);
-    truth.charge(now, units, 0);
-    Made {
+    reference.charge(now, units, 0);
+    Charged {
         at: now,
         units,
         writer: node.number,
@@ -272,59 +285,59 @@ fn charge_both(node: &mut Node, truth: &mut Node, (now, units): (u64, u64)) -> M
     }
 }
 
-/// A charge that the node knows of, and that does not go back again.
-fn to_refund(node: &Node, made: &mut Vec<Made>, which: Index) -> Option<Made> {
-    let is_known = !made.is_empty() && which.get(made).is_known_to(node);
-    is_known.then(|| made.swap_remove(which.index(made.len())))
+/// Picks a charge that the node knows and removes it from the refundable ones.
+fn to_refund(node: &Node, issued: &mut Vec<Charged>, which: Index) -> Option<Charged> {
+    let is_known = !issued.is_empty() && which.get(issued).is_known_to(node);
+    is_known.then(|| issued.swap_remove(which.index(issued.len())))
 }
 
-/// Does all that with three owners; returns what each and one more hold when all has arrived, what one bucket of
-/// the rule `truth` holds, and what was given back.
+/// Runs the steps on three owners. Returns the final usage of each and of a new node, the usage of one bucket
+/// with the rule `reference`, and the units refunded.
 fn with_three_owners(
     rule: Rule,
-    steps: &[(usize, Deed, u64)],
-    truth: Rule,
+    steps: &[(usize, Event, u64)],
+    reference: Rule,
 ) -> (Vec<u64>, u64, u64) {
     let mut nodes = [0, 1, 2].map(|number| Node::new(rule, number, 0));
-    let mut truth = Node::new(truth, 3, 0);
+    let mut reference = Node::new(reference, 3, 0);
     let (mut now, mut given) = (START, 0);
-    let (mut under_way, mut made) = (Vec::<Sent>::new(), Vec::new());
-    for (at, deed, pause) in steps {
+    let (mut in_flight, mut issued) = (Vec::<Sent>::new(), Vec::new());
+    for (at, event, pause) in steps {
         now += pause;
         let node = &mut nodes[*at];
-        match deed {
-            Deed::Charge(units) => made.push(charge_both(node, &mut truth, (now, *units))),
-            Deed::Refund(which) => {
-                if let Some(charge) = to_refund(node, &mut made, *which) {
+        match event {
+            Event::Charge(units) => issued.push(charge_both(node, &mut reference, (now, *units))),
+            Event::Refund(which) => {
+                if let Some(charge) = to_refund(node, &mut issued, *which) {
                     let before = node.used(now);
-                    charge.take_back(node, now);
-                    let went = before - node.used(now);
-                    take_back(&mut truth, now, went);
-                    given += went;
+                    charge.refund_units(node, now);
+                    let refunded_units = before - node.used(now);
+                    refund_units(&mut reference, now, refunded_units);
+                    given += refunded_units;
                 }
             }
-            Deed::Send => under_way.extend(node.send(now)),
-            Deed::Deliver(index) if !under_way.is_empty() => {
-                node.take(now, index.get(&under_way));
+            Event::Send => in_flight.extend(node.send(now)),
+            Event::Deliver(index) if !in_flight.is_empty() => {
+                node.merge(now, index.get(&in_flight));
             }
-            Deed::Deliver(_) => {}
+            Event::Deliver(_) => {}
         }
     }
     let last: Vec<_> = nodes.iter().flat_map(|node| node.send(now)).collect();
     let mut nodes = Vec::from(nodes);
     nodes.push(Node::new(rule, 4, 0));
     for node in &mut nodes {
-        last.iter().for_each(|sent| node.take(now, sent));
+        last.iter().for_each(|sent| node.merge(now, sent));
     }
     let used = nodes.iter().map(|node| node.used(now)).collect();
-    (used, truth.used(now), given)
+    (used, reference.used(now), given)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn one_owner_after_the_other_is_one_bucket(
+    fn successive_owners_match_one_bucket(
         steps in prop::collection::vec(step(), 1..50),
     ) {
         for rule in [token_bucket(), leaky_bucket()] {
@@ -332,32 +345,32 @@ proptest! {
         }
     }
 
-    /// Whatever goes back, in any order: never so much that the level is below what the charges that stand make it.
+    /// Refunds in any order never take the level below that of the unrefunded charges.
     #[test]
-    fn what_stands_is_counted_by_one_owner_after_the_other(
+    fn successive_owners_count_all_unrefunded_charges(
         steps in prop::collection::vec(step(), 1..50),
     ) {
         for rule in [token_bucket(), leaky_bucket()] {
-            check_what_stands(rule, &steps)?;
+            check_unrefunded_charges(rule, &steps)?;
         }
     }
 
-    /// Of what several admit at once nothing is lost.
+    /// No charge of concurrent owners is lost.
     #[test]
     fn several_owners_count_no_less_than_one(
-        steps in prop::collection::vec((0..3_usize, deed(), Just(0)), 1..50),
+        steps in prop::collection::vec((0..3_usize, event(), Just(0)), 1..50),
     ) {
         for rule in [token_bucket(), leaky_bucket()] {
-            let (used, truth, _) = with_three_owners(rule, &steps, rule);
-            prop_assert!(used.iter().all(|used| *used >= truth), "{used:?} of {truth}");
+            let (used, reference, _) = with_three_owners(rule, &steps, rule);
+            prop_assert!(used.iter().all(|used| *used >= reference), "{used:?} of {reference}");
         }
     }
 
-    /// Each has drained by itself: all together no more than that, and what one gave back and another did not know of
-    /// when it drained.
+    /// The under-count is at most the owners' independent drains plus the refunds that another owner had not
+    /// seen.
     #[test]
     fn several_owners_lose_no_more_than_each_drains(
-        steps in prop::collection::vec((0..3_usize, deed(), 0..3 * UNIT), 1..50),
+        steps in prop::collection::vec((0..3_usize, event(), 0..3 * UNIT), 1..50),
     ) {
         let rule = token_bucket();
         let faster = Rule::new(Algorithm::TokenBucket(TokenBucket {
@@ -365,43 +378,42 @@ proptest! {
             window: window(),
             burst: 40,
         }));
-        let charges: Vec<_> = steps.iter().filter(|(_, deed, _)| !matches!(deed, Deed::Refund(_))).cloned().collect();
+        let charges: Vec<_> = steps.iter().filter(|(_, event, _)| !matches!(event, Event::Refund(_))).cloned().collect();
         for steps in [steps, charges] {
-            let (used, truth, given) = with_three_owners(rule, &steps, faster);
-            prop_assert!(used.iter().all(|used| *used + given >= truth), "{used:?} of {truth}");
+            let (used, reference, given) = with_three_owners(rule, &steps, faster);
+            prop_assert!(used.iter().all(|used| *used + given >= reference), "{used:?} of {reference}");
         }
     }
 
-    /// Two that each hear of all that the other does at once are one bucket.
     #[test]
-    fn two_owners_that_tell_each_other_at_once_are_one_bucket(
-        steps in prop::collection::vec((0..2_usize, deed(), 0..3 * UNIT), 1..50),
+    fn two_owners_with_instant_replication_match_one_bucket(
+        steps in prop::collection::vec((0..2_usize, event(), 0..3 * UNIT), 1..50),
     ) {
         let rule = token_bucket();
         let mut nodes = [0, 1].map(|number| Node::new(rule, number, 0));
-        let mut truth = Node::new(rule, 3, 0);
-        let (mut now, mut made) = (START, Vec::new());
-        for (at, deed, pause) in &steps {
+        let mut reference = Node::new(rule, 3, 0);
+        let (mut now, mut issued) = (START, Vec::new());
+        for (at, event, pause) in &steps {
             now += pause;
             let node = &mut nodes[*at];
-            match deed {
-                Deed::Charge(units) => made.push(charge_both(node, &mut truth, (now, *units))),
-                Deed::Refund(which) => {
-                    // Of one charge alone as much goes back as the slices of each tell.
-                    if let Some(charge) = to_refund(node, &mut made, *which) {
-                        take_back(node, now, charge.units);
-                        take_back(&mut truth, now, charge.units);
+            match event {
+                Event::Charge(units) => issued.push(charge_both(node, &mut reference, (now, *units))),
+                Event::Refund(which) => {
+                    // Refund by amount, because a refund by charge depends on each node's history.
+                    if let Some(charge) = to_refund(node, &mut issued, *which) {
+                        refund_units(node, now, charge.units);
+                        refund_units(&mut reference, now, charge.units);
                     }
                 }
-                Deed::Deliver(_) | Deed::Send => {}
+                Event::Deliver(_) | Event::Send => {}
             }
             for (from, to) in [(0, 1), (1, 0)] {
                 for sent in nodes[from].send(now) {
-                    nodes[to].take(now, &sent);
+                    nodes[to].merge(now, &sent);
                 }
             }
             for node in &nodes {
-                prop_assert_eq!(node.used(now), truth.used(now), "after {:?}", deed);
+                prop_assert_eq!(node.used(now), reference.used(now), "after {:?}", event);
             }
         }
     }

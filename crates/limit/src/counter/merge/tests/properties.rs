@@ -1,4 +1,4 @@
-//! Whatever is charged, given back and delivered, in whatever order.
+//! Properties of merging under arbitrary charges, refunds and delivery orders.
 
 use proptest::prelude::*;
 
@@ -20,7 +20,7 @@ enum Step {
         node: usize,
         units: u64,
     },
-    GiveBack {
+    RefundCharge {
         node: usize,
         charge: prop::sample::Index,
     },
@@ -41,7 +41,7 @@ fn step() -> impl Strategy<Value = Step> {
     let index = any::<prop::sample::Index>();
     prop_oneof![
         4 => (node.clone(), 1..9_u64).prop_map(|(node, units)| Step::Charge { node, units }),
-        3 => (node.clone(), index).prop_map(|(node, charge)| Step::GiveBack { node, charge }),
+        3 => (node.clone(), index).prop_map(|(node, charge)| Step::RefundCharge { node, charge }),
         3 => node.clone().prop_map(|node| Step::Send { node }),
         6 => (node, any::<prop::sample::Index>())
             .prop_map(|(to, sent)| Step::Deliver { to, sent }),
@@ -49,77 +49,76 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A charge that was made.
 #[derive(Clone, Copy, Debug)]
-struct Made {
+struct Charged {
     at: u64,
     units: u64,
     writer: usize,
     version: u64,
-    place: u64,
-    given_back: bool,
+    position: u64,
+    refunded: bool,
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Three stores whose clocks agree: each ends with what one counter would hold that saw all.
+    /// Three stores with equal clocks converge on the usage of one counter that received everything.
     #[test]
-    fn any_order_of_any_deliveries_is_one_total(
+    fn any_delivery_order_gives_the_same_total(
         steps in prop::collection::vec(step(), 1..60),
         order in prop::collection::vec(any::<(usize, usize)>(), 40),
     ) {
         for rule in summed() {
             let mut nodes = [0, 1, 2].map(|number| Node::new(rule, number, 0));
-            let mut truth = Node::new(rule, 3, 0);
-            let (mut now, mut made, mut under_way) = (START, Vec::<Made>::new(), Vec::<Sent>::new());
+            let mut reference = Node::new(rule, 3, 0);
+            let (mut now, mut issued, mut in_flight) = (START, Vec::<Charged>::new(), Vec::<Sent>::new());
             for step in &steps {
                 match step {
                     Step::Charge { node, units } => {
-                        let number = made.len() as u64 + 1;
-                        let place = nodes[*node].charge(now, *units, number);
-                        prop_assert_eq!(place, truth.charge(now, *units, number));
+                        let number = issued.len() as u64 + 1;
+                        let position = nodes[*node].charge(now, *units, number);
+                        prop_assert_eq!(position, reference.charge(now, *units, number));
                         let version = nodes[*node].version;
                         let (at, units) = (now, *units);
-                        made.push(Made { at, units, writer: *node, version, place, given_back: false });
+                        issued.push(Charged { at, units, writer: *node, version, position, refunded: false });
                     }
-                    Step::GiveBack { node, charge } if !made.is_empty() => {
-                        let charge = charge.index(made.len());
-                        let charge = &mut made[charge];
+                    Step::RefundCharge { node, charge } if !issued.is_empty() => {
+                        let charge = charge.index(issued.len());
+                        let charge = &mut issued[charge];
                         let node = &mut nodes[*node];
-                        let known = node.foreign.get(&charge.writer).map(|held| held.version);
+                        let known = node.foreign.get(&charge.writer).map(|series| series.version);
                         let known = node.number == charge.writer || known >= Some(charge.version);
-                        if known && !charge.given_back {
-                            charge.given_back = true;
-                            let went = node.refund_at(now, charge.place, charge.units);
-                            let went = u64::try_from(went).expect("nothing is charged by it");
-                            truth.refund_at(now, charge.place, went);
+                        if known && !charge.refunded {
+                            charge.refunded = true;
+                            let refunded_units = node.refund_at(now, charge.position, charge.units);
+                            let refunded_units = u64::try_from(refunded_units).expect("a refund never charges");
+                            reference.refund_at(now, charge.position, refunded_units);
                         }
                     }
-                    Step::Send { node } => under_way.extend(nodes[*node].send(now)),
-                    Step::Deliver { to, sent } if !under_way.is_empty() => {
-                        let sent = &under_way[sent.index(under_way.len())];
-                        nodes[*to].take_with(now, sent, 0);
+                    Step::Send { node } => in_flight.extend(nodes[*node].send(now)),
+                    Step::Deliver { to, sent } if !in_flight.is_empty() => {
+                        let sent = &in_flight[sent.index(in_flight.len())];
+                        nodes[*to].merge_with_offset(now, sent, 0);
                     }
                     Step::Pass { nanos } => now += nanos,
-                    Step::GiveBack { .. } | Step::Deliver { .. } => {}
+                    Step::RefundCharge { .. } | Step::Deliver { .. } => {}
                 }
             }
             let last: Vec<_> = nodes.iter().flat_map(|node| node.send(now)).collect();
             for (node, sent) in &order {
                 if !last.is_empty() {
-                    nodes[node % 3].take_with(now, &last[sent % last.len()], 0);
+                    nodes[node % 3].merge_with_offset(now, &last[sent % last.len()], 0);
                 }
             }
             let mut fresh = Node::new(rule, 4, 0);
             for sent in &last {
-                nodes.iter_mut().for_each(|node| node.take_with(now, sent, 0));
-                fresh.take_with(now, sent, 0);
+                nodes.iter_mut().for_each(|node| node.merge_with_offset(now, sent, 0));
+                fresh.merge_with_offset(now, sent, 0);
             }
             for later in 0..12 {
                 let then = now + later * SLICE / 2;
-                let used = truth.used(then);
-                prop_assert_eq!(fresh.used(then), used, "gathered, {:?}", rule);
+                let used = reference.used(then);
+                prop_assert_eq!(fresh.used(then), used, "combined, {:?}", rule);
                 for node in &nodes {
                     prop_assert_eq!(node.used(then), used, "node {}, {:?}", node.number, rule);
                 }
@@ -127,18 +126,17 @@ proptest! {
         }
     }
 
-    /// Clocks that have nothing to do with each other, ways that take any time: whoever holds all series
-    /// counts at least what was charged in the last window, and at most what may be two slices and the ways
-    /// older.
+    /// With unrelated clocks and arbitrary delays, a node with all series counts at least the last window's
+    /// charges, and they expire within two further slices plus the delays.
     #[test]
-    fn nothing_leaves_early(
+    fn counts_never_expire_early(
         steps in prop::collection::vec(step(), 1..50),
-        aheads in prop::array::uniform4(0..1_u64 << 50),
-        ways in prop::collection::vec(0..SLICE, 3),
+        clock_leads in prop::array::uniform4(0..1_u64 << 50),
+        delays in prop::collection::vec(0..SLICE, 3),
     ) {
         for rule in [sliding(OldestSlice::Full), log()] {
-            let mut nodes = [0, 1, 2, 3].map(|number| Node::new(rule, number, aheads[number]));
-            let (mut now, mut made, mut under_way) = (START, Vec::<Made>::new(), Vec::<Sent>::new());
+            let mut nodes = [0, 1, 2, 3].map(|number| Node::new(rule, number, clock_leads[number]));
+            let (mut now, mut issued, mut in_flight) = (START, Vec::<Charged>::new(), Vec::<Sent>::new());
             for step in &steps {
                 match step {
                     Step::Charge { node, units } => {
@@ -146,59 +144,59 @@ proptest! {
                         node.charge(now, *units, 0);
                         let (version, writer) = (node.version, node.number);
                         let (at, units) = (now, *units);
-                        made.push(Made { at, units, writer, version, place: 0, given_back: false });
+                        issued.push(Charged { at, units, writer, version, position: 0, refunded: false });
                     }
-                    Step::Send { node } => under_way.extend(nodes[*node].send(now)),
-                    Step::Deliver { to, sent } if !under_way.is_empty() => {
-                        let sent = &under_way[sent.index(under_way.len())];
-                        nodes[*to].take(now, sent);
+                    Step::Send { node } => in_flight.extend(nodes[*node].send(now)),
+                    Step::Deliver { to, sent } if !in_flight.is_empty() => {
+                        let sent = &in_flight[sent.index(in_flight.len())];
+                        nodes[*to].merge(now, sent);
                     }
                     Step::Pass { nanos } => now += nanos,
-                    Step::GiveBack { .. } | Step::Deliver { .. } => {}
+                    Step::RefundCharge { .. } | Step::Deliver { .. } => {}
                 }
             }
             let last: Vec<_> = nodes[..3].iter().map(|node| node.send(now)).collect();
-            for (sent, way) in last.iter().zip(&ways) {
-                now += way;
-                sent.iter().for_each(|sent| nodes[3].take(now, sent));
+            for (sent, delay) in last.iter().zip(&delays) {
+                now += delay;
+                sent.iter().for_each(|sent| nodes[3].merge(now, sent));
             }
-            let held: u64 = made.iter().map(|made| made.units).sum();
+            let total: u64 = issued.iter().map(|issued| issued.units).sum();
             for later in 0..16 {
                 let then = now + later * SLICE / 2;
                 let within = |age: u64| -> u64 {
-                    made.iter().filter(|made| then - made.at < age).map(|made| made.units).sum()
+                    issued.iter().filter(|issued| then - issued.at < age).map(|issued| issued.units).sum()
                 };
                 let used = nodes[3].used(then);
-                prop_assert!(used >= within(WINDOW), "{used} < {} of {held}", within(WINDOW));
+                prop_assert!(used >= within(WINDOW), "{used} < {} of {total}", within(WINDOW));
             }
-            // Series of a few hops: each took as long as the run at most.
+            // A series may have been relayed, with delays of at most the length of the run.
             let end = now + (now - START) + WINDOW + 3 * SLICE;
             prop_assert_eq!(nodes[3].used(end), 0);
         }
     }
 
-    /// On one way a series gets as late as that takes, and in windows by a slice at most.
+    /// One hop delays expiry by the transit time, and in a sliding window by at most one more slice.
     #[test]
-    fn nothing_leaves_much_later(
+    fn counts_expire_late_by_a_bounded_time(
         charges in prop::collection::vec((1..9_u64, 0..SLICE), 1..9),
-        aheads in prop::array::uniform2(0..1_u64 << 50),
-        way in 0..SLICE,
+        clock_leads in prop::array::uniform2(0..1_u64 << 50),
+        delay in 0..SLICE,
     ) {
         // A window counts its oldest slice in full.
         for (rule, slices) in [(sliding(OldestSlice::Full), 2), (log(), 0)] {
-            let mut writer = Node::new(rule, 0, aheads[0]);
-            let mut other = Node::new(rule, 1, aheads[1]);
+            let mut writer = Node::new(rule, 0, clock_leads[0]);
+            let mut other = Node::new(rule, 1, clock_leads[1]);
             let mut now = START;
             for (units, nanos) in &charges {
                 writer.charge(now, *units, 0);
                 now += nanos;
             }
             let sent = writer.send(now);
-            sent.iter().for_each(|sent| other.take(now + way, sent));
-            for then in (now + way..now + 2 * WINDOW).step_by(SLICE as usize / 3) {
+            sent.iter().for_each(|sent| other.merge(now + delay, sent));
+            for then in (now + delay..now + 2 * WINDOW).step_by(SLICE as usize / 3) {
                 let (mut at, mut most) = (START, 0);
                 for (units, nanos) in &charges {
-                    let is_young = then - at < WINDOW + slices * SLICE + way;
+                    let is_young = then - at < WINDOW + slices * SLICE + delay;
                     most += if is_young { *units } else { 0 };
                     at += nanos;
                 }
@@ -207,53 +205,52 @@ proptest! {
         }
     }
 
-    /// What a store takes back of another's charges is not undone by that one's next series, whatever
-    /// the time of its way.
+    /// A refund of another writer's charges survives that writer's next series, whatever its delay.
     #[test]
-    fn what_was_taken_back_stays_so(
-        aheads in prop::array::uniform2(0..1_u64 << 50),
-        ways in prop::array::uniform3(0..SLICE / 2),
+    fn a_refund_survives_newer_series(
+        clock_leads in prop::array::uniform2(0..1_u64 << 50),
+        delays in prop::array::uniform3(0..SLICE / 2),
         charges in prop::collection::vec((1..9_u64, 0..SLICE / 3), 1..6),
         more in 0..SLICE / 2,
         part in 1..9_u64,
     ) {
         for rule in [sliding(OldestSlice::Full), log()] {
-            let mut writer = Node::new(rule, 0, aheads[0]);
-            let mut other = Node::new(rule, 1, aheads[1]);
+            let mut writer = Node::new(rule, 0, clock_leads[0]);
+            let mut other = Node::new(rule, 1, clock_leads[1]);
             let (mut now, mut sum) = (START, 0);
             for (units, nanos) in &charges {
                 writer.charge(now, *units, 0);
                 (now, sum) = (now + nanos / 4, sum + units);
             }
             let first = writer.send(now);
-            now += ways[0];
-            first.iter().for_each(|sent| other.take(now, sent));
+            now += delays[0];
+            first.iter().for_each(|sent| other.merge(now, sent));
             let back = part.min(sum);
-            let cost = crate::units::Cost::new(back).expect("a cost in its bounds");
-            other.write(now, |held, at| crate::counter::refund(&rule, held, at, (cost, Nanos::ZERO)));
+            let cost = crate::units::Cost::new(back).expect("a valid cost");
+            other.write(now, |counter, at| crate::counter::refund(&rule, counter, at, (cost, Nanos::ZERO)));
             prop_assert_eq!(other.used(now), sum - back);
-            for way in &ways[1..] {
+            for delay in &delays[1..] {
                 writer.charge(now + more, 1, 0);
                 sum += 1;
                 let sent = writer.send(now + more);
-                now += more + way;
-                sent.iter().chain(&first).for_each(|sent| other.take(now, sent));
+                now += more + delay;
+                sent.iter().chain(&first).for_each(|sent| other.merge(now, sent));
                 prop_assert_eq!(other.used(now), sum - back, "{:?}", rule);
             }
         }
     }
 
-    /// Words that a peer made up are refused, or do no harm.
+    /// Forged words are rejected or harmless.
     #[test]
-    fn no_words_do_harm(
-        made_up in prop::collection::vec(any::<(Vec<u64>, u64, u64)>(), 1..4),
+    fn forged_series_are_harmless(
+        forged in prop::collection::vec(any::<(Vec<u64>, u64, u64)>(), 1..4),
         small in any::<bool>(),
         now in any::<u64>(),
     ) {
         let rules: Vec<Rule> = summed().into_iter().chain([token_bucket(), leaky_bucket()]).collect();
         for rule in rules {
             let at = Moment { now: Nanos::new(now), unix_origin: UNIX_ORIGIN };
-            let held: Vec<_> = made_up
+            let foreign: Vec<_> = forged
                 .iter()
                 .enumerate()
                 .map(|(index, (words, latest, offset))| {
@@ -265,33 +262,33 @@ proptest! {
                     words.resize(super::length(&rule), u64::MAX);
                     let _ = merge::is_valid(&rule, &words);
                     if matches!(rule.algorithm, Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)) {
-                        // Of other writers, some of whose series are there.
+                        // Add totals of other writers, some of which have a series here.
                         words.extend([index as u64 + 1, *latest, *offset, now, 1, now, *offset, *latest]);
                     }
                     Foreign { writer: index, version: 0, latest: Nanos::new(*latest), offset: *offset, words }
                 })
                 .collect();
-            let series: Vec<SeriesRef<'_>> = held.iter().map(Foreign::kept).collect();
+            let series: Vec<SeriesRef<'_>> = foreign.iter().map(Foreign::as_series).collect();
             let mut words = vec![0; merge::words_needed(&rule, None, &series)];
             let (seen, mut latest) = (rule.recorded_capacity(), at.now);
-            let held = CounterMut { seen, latest: &mut latest, words: &mut words };
+            let counter = CounterMut { seen, latest: &mut latest, words: &mut words };
             let writers = merge::Writers { own: 1, tombstoned: &[2], was_tombstoned: &[2] };
-            merge::combine(&rule, held, at, &series, writers.tombstoned);
+            merge::combine(&rule, counter, at, &series, writers.tombstoned);
             for change in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
-                let held = CounterMut { seen, latest: &mut latest, words: &mut words };
-                merge::replace(&rule, held, at, &series[1..], change, writers);
+                let counter = CounterMut { seen, latest: &mut latest, words: &mut words };
+                merge::replace(&rule, counter, at, &series[1..], change, writers);
             }
             let two = [series[0], series[series.len() - 1]];
-            let (last, folded) = merge::compact(&rule, at, two, writers);
-            let are_sound = two.iter().all(|kept| merge::is_valid(&rule, kept.words));
+            let (last, compacted) = merge::compact(&rule, at, two, writers);
+            let are_valid = two.iter().all(|source| merge::is_valid(&rule, source.words));
             prop_assert!(last <= at.now);
-            prop_assert!(!are_sound || merge::is_valid(&rule, &folded), "{:?}", folded);
+            prop_assert!(!are_valid || merge::is_valid(&rule, &compacted), "{:?}", compacted);
             let _ = merge::expires_at(&rule, at, series[0]);
             let _ = merge::words_in_use(&rule, series[0].words);
             prop_assert!(latest <= at.now);
-            let held = CounterRef { seen, latest, words: &words };
-            prop_assert!(merge::local_series(&rule, held, at, &series, writers).len() <= 2 + 3 * 10_000);
-            let _ = crate::counter::CounterUsage::at(&rule, held, at).used();
+            let counter = CounterRef { seen, latest, words: &words };
+            prop_assert!(merge::local_series(&rule, counter, at, &series, writers).len() <= 2 + 3 * 10_000);
+            let _ = crate::counter::CounterUsage::at(&rule, counter, at).used();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Figures worked out by hand.
+//! Examples of merging, with expected values worked out in advance.
 
 use super::{
     Foreign, Node, SLICE, START, SeriesRef, UNIX_ORIGIN, WINDOW, fixed, length, log, permits,
@@ -13,19 +13,19 @@ use crate::{
 };
 
 fn cost(units: u64) -> Cost {
-    Cost::new(units).expect("a cost in its bounds")
+    Cost::new(units).expect("a valid cost")
 }
 
-fn take_all(node: &mut Node, now: u64, from: &Node) {
+fn merge_all(node: &mut Node, now: u64, from: &Node) {
     for sent in from.send(now) {
-        node.take(now, &sent);
+        node.merge(now, &sent);
     }
 }
 
-fn take_back(node: &mut Node, now: u64, units: u64) {
+fn refund_units(node: &mut Node, now: u64, units: u64) {
     let rule = node.rule;
-    node.write(now, |held, at| {
-        refund(&rule, held, at, (cost(units), Nanos::ZERO))
+    node.write(now, |counter, at| {
+        refund(&rule, counter, at, (cost(units), Nanos::ZERO))
     });
 }
 
@@ -34,52 +34,52 @@ fn a_refund_by_another_reaches_a_third_whatever_the_clocks() {
     for rule in [sliding(OldestSlice::Full), log()] {
         for [second, third] in [[0, 1], [1, 0], [3, 7], [5, 5], [7, 2], [8, 9]] {
             let [second, third] = [second, third].map(|part| part * SLICE / 10 + SLICE);
-            let mut nodes = [0, second, third].map(|ahead| Node::new(rule, 0, ahead));
+            let mut nodes = [0, second, third].map(|clock_lead| Node::new(rule, 0, clock_lead));
             (nodes[1].number, nodes[2].number) = (1, 2);
-            let [writer, taker, third] = &mut nodes;
+            let [writer, refunder, third] = &mut nodes;
             let charged = START + SLICE / 3;
             writer.charge(charged, 5, 0);
-            take_all(taker, charged + 1000, writer);
-            take_back(taker, charged + 2000, 5);
-            // As far as the third goes the one way took longer than the other.
-            take_all(third, charged + 7000, writer);
+            merge_all(refunder, charged + 1000, writer);
+            refund_units(refunder, charged + 2000, 5);
+            // The third node receives the charge with a longer delay than the refund.
+            merge_all(third, charged + 7000, writer);
             assert_eq!(third.used(charged + 7000), 5);
-            for sent in taker.send(charged + 8000) {
-                third.take(charged + 9000, &sent);
+            for sent in refunder.send(charged + 8000) {
+                third.merge(charged + 9000, &sent);
             }
             assert_eq!(third.used(charged + 9000), 0, "{rule:?}");
-            // It comes home too, before and after the next charge.
-            take_all(writer, charged + 9000, taker);
+            // The refund also reaches the writer, and survives its next charge.
+            merge_all(writer, charged + 9000, refunder);
             assert_eq!(writer.used(charged + 9000), 0, "{rule:?}");
             writer.charge(charged + 10_000, 2, 0);
-            take_all(third, charged + 11_000, writer);
+            merge_all(third, charged + 11_000, writer);
             assert_eq!(third.used(charged + 11_000), 2, "{rule:?}");
             let mut fourth = Node::new(rule, 3, SLICE / 2);
-            take_all(&mut fourth, charged + 12_000, third);
+            merge_all(&mut fourth, charged + 12_000, third);
             assert_eq!(fourth.used(charged + 12_000), 2, "{rule:?}");
         }
     }
 }
 
 #[test]
-fn what_is_taken_back_before_its_charge_is_known_waits_for_it() {
+fn a_refund_that_arrives_first_waits_for_its_charge() {
     for rule in summed() {
         let mut nodes = [0, 1, 2].map(|number| Node::new(rule, number, 0));
-        let [writer, taker, owner] = &mut nodes;
-        let place = writer.charge(START, 5, 7);
+        let [writer, refunder, owner] = &mut nodes;
+        let position = writer.charge(START, 5, 7);
         owner.charge(START + SLICE, 1, 8);
         for sent in writer.send(START) {
-            taker.take_with(START, &sent, 0);
+            refunder.merge_with_offset(START, &sent, 0);
         }
-        assert_eq!(taker.refund_at(START, place, 5), 5);
-        let back = taker.send(START);
-        owner.take_with(START + SLICE, back.last().expect("its own is last"), 0);
-        // A fixed window has one place for all: there it hides a charge so long.
-        let told = u64::from(!matches!(rule.algorithm, Algorithm::FixedWindow(_)));
-        assert_eq!(owner.used(START + SLICE), told, "{rule:?}");
+        assert_eq!(refunder.refund_at(START, position, 5), 5);
+        let back = refunder.send(START);
+        owner.merge_with_offset(START + SLICE, back.last().expect("its own is last"), 0);
+        // A fixed window has a single count, so the early refund hides another charge for now.
+        let visible = u64::from(!matches!(rule.algorithm, Algorithm::FixedWindow(_)));
+        assert_eq!(owner.used(START + SLICE), visible, "{rule:?}");
         let own_before = owner.own_sum(START + SLICE);
         for sent in writer.send(START) {
-            owner.take_with(START + SLICE, &sent, 0);
+            owner.merge_with_offset(START + SLICE, &sent, 0);
         }
         assert_eq!(owner.used(START + SLICE), 1, "{rule:?}");
         assert_eq!(
@@ -91,7 +91,7 @@ fn what_is_taken_back_before_its_charge_is_known_waits_for_it() {
 }
 
 #[test]
-fn a_charge_into_what_is_missing_is_told_as_it_counts() {
+fn a_charge_onto_a_negative_count_reports_the_net_usage() {
     let minus = |units: u64| units.wrapping_neg();
     let slice = START / SLICE % 5;
     let mut slices = vec![0; 5];
@@ -101,33 +101,33 @@ fn a_charge_into_what_is_missing_is_told_as_it_counts() {
         let mut node = Node::new(rule, 0, 0);
         node.total = Some((Nanos::new(START), words));
         assert_eq!(node.used(START), 0);
-        take_back(&mut node, START, 5);
+        refund_units(&mut node, START, 5);
         for (units, used) in [(2, 0), (4, 3), (1, 4)] {
             let asked = (cost(units), Mode::Consume);
-            let verdict = node.write(START, |held, at| decide(&rule, held, at, asked, 0));
+            let verdict = node.write(START, |counter, at| decide(&rule, counter, at, asked, 0));
             assert_eq!((verdict.used, node.used(START)), (used, used), "{rule:?}");
         }
-        take_back(&mut node, START, 5);
+        refund_units(&mut node, START, 5);
         assert_eq!((node.used(START), node.own_sum(START)), (0, 0), "{rule:?}");
     }
 }
 
 #[test]
-fn a_permit_released_elsewhere_stays_released_and_ends_with_its_time() {
+fn a_remote_release_persists_and_expires_with_its_permit() {
     let rule = permits();
     let [mut writer, mut other] = [0, 1].map(|number| Node::new(rule, number, number as u64 * 77));
     for number in 1..=3 {
         writer.charge(START, 1, number);
     }
-    take_all(&mut other, START, &writer);
+    merge_all(&mut other, START, &writer);
     assert_eq!(other.refund_at(START, 2, 1), 1);
     assert_eq!(other.refund_at(START, 2, 1), 0, "it was released");
     for number in 4..=9 {
         writer.charge(START + 1, 1, number);
-        take_all(&mut other, START + 1, &writer);
+        merge_all(&mut other, START + 1, &writer);
     }
     assert_eq!(other.used(START + 1), 8);
-    take_all(&mut writer, START + 2, &other);
+    merge_all(&mut writer, START + 2, &other);
     assert_eq!(writer.used(START + 2), 8);
     assert_eq!(
         other.own(START + 2).as_slice(),
@@ -138,39 +138,39 @@ fn a_permit_released_elsewhere_stays_released_and_ends_with_its_time() {
 }
 
 #[test]
-fn of_fixed_windows_the_latest_stands() {
+fn the_latest_fixed_window_wins() {
     let rule = fixed();
     let edge = (START + UNIX_ORIGIN.as_nanos()).next_multiple_of(WINDOW) - UNIX_ORIGIN.as_nanos();
     let [mut old, mut new, mut other] = [0, 1, 2].map(|number| Node::new(rule, number, 0));
     old.charge(edge - 1, 5, 0);
     new.charge(edge, 3, 0);
     let early = new.send(edge);
-    take_all(&mut other, edge - 1, &old);
+    merge_all(&mut other, edge - 1, &old);
     assert_eq!(other.used(edge - 1), 5);
-    // By the clock of the one it has begun: so it has.
-    early.iter().for_each(|sent| other.take(edge - 1, sent));
+    // The new window has begun on one writer's clock, so it counts as current.
+    early.iter().for_each(|sent| other.merge(edge - 1, sent));
     assert_eq!(other.used(edge - 1), 3);
     other.charge(edge - 1, 1, 0);
     assert_eq!(other.used(edge + WINDOW - 1), 4);
     assert_eq!(other.used(edge + WINDOW), 0);
     assert_eq!(other.own_sum(edge), 1);
-    // An older one that comes late changes nothing.
+    // A late series of the old window changes nothing.
     old.charge(edge - 1, 1, 0);
-    take_all(&mut other, edge, &old);
+    merge_all(&mut other, edge, &old);
     assert_eq!((other.used(edge), other.own_sum(edge)), (4, 1));
 }
 
 #[test]
-fn nothing_counts_after_the_end_that_is_told() {
+fn nothing_counts_after_the_reported_expiry() {
     for rule in summed().into_iter().chain([token_bucket()]) {
-        for ahead in [0, 1, SLICE / 3, 9 * WINDOW + 5] {
-            let mut writer = Node::new(rule, 0, ahead);
+        for clock_lead in [0, 1, SLICE / 3, 9 * WINDOW + 5] {
+            let mut writer = Node::new(rule, 0, clock_lead);
             writer.charge(START + 5, 5, 1);
             writer.charge(START + SLICE, 3, 2);
             let mut other = Node::new(rule, 1, 0);
-            take_all(&mut other, START + SLICE, &writer);
+            merge_all(&mut other, START + SLICE, &writer);
             let at = other.at(START + SLICE);
-            let end = merge::expires_at(&rule, at, other.foreign[&0].kept()).as_nanos();
+            let end = merge::expires_at(&rule, at, other.foreign[&0].as_series()).as_nanos();
             assert!(end > START + SLICE && end <= START + 3 * WINDOW, "{rule:?}");
             assert_eq!(other.used(end), 0, "{rule:?}");
         }
@@ -190,10 +190,10 @@ fn a_full_ring_errs_towards_refusing() {
     let now = START + 2 * MAX_LOG_LIMIT;
     writers
         .iter()
-        .for_each(|writer| take_all(&mut other, now, writer));
+        .for_each(|writer| merge_all(&mut other, now, writer));
     other.charge(now, 1, 0);
     assert_eq!(other.used(now), 2 * MAX_LOG_LIMIT + 1);
-    // The oldest half is counted as long as the youngest of it.
+    // The older half is merged and expires with its youngest entry.
     assert_eq!(
         other.used(START + WINDOW + MAX_LOG_LIMIT / 2),
         2 * MAX_LOG_LIMIT + 1
@@ -204,10 +204,10 @@ fn a_full_ring_errs_towards_refusing() {
 }
 
 #[test]
-fn only_words_of_the_counter_are_sound() {
+fn malformed_series_are_invalid() {
     let window_words = length(&sliding(OldestSlice::Full));
     let (start, span) = (7 * WINDOW, window().span().as_nanos());
-    for (rule, words, sound) in [
+    for (rule, words, valid) in [
         (
             sliding(OldestSlice::Full),
             vec![u64::MAX; window_words],
@@ -236,7 +236,7 @@ fn only_words_of_the_counter_are_sound() {
             false,
         ),
     ] {
-        assert_eq!(merge::is_valid(&rule, &words), sound, "{rule:?} {words:?}");
+        assert_eq!(merge::is_valid(&rule, &words), valid, "{rule:?} {words:?}");
     }
 }
 
@@ -252,32 +252,35 @@ fn a_cell_may_be_longer_than_its_series() {
 }
 
 #[test]
-fn what_a_wrong_clock_charged_later_is_charged_now() {
+fn a_charge_dated_in_the_future_is_dated_now() {
     let now = Nanos::new(START);
     assert_eq!(clock_offset(now, START, Nanos::new(START - 5)), 0);
     assert_eq!(clock_offset(now, 5, Nanos::ZERO), START - 5);
-    // Its clock showed 5 when it had charged at 9.
+    // The writer's clock reads 5, but its last charge is dated 9.
     let offset = clock_offset(now, 5, Nanos::new(9));
     let words = [0, 0];
-    let kept = SeriesRef {
+    let source = SeriesRef {
         writer: 1,
         latest: Nanos::new(9),
         offset,
         words: &words,
     };
-    assert_eq!(kept.local_latest(Nanos::MAX), now);
+    assert_eq!(source.local_latest(Nanos::MAX), now);
     // The writer has run for longer than this store.
-    let kept = Foreign {
+    let source = Foreign {
         writer: 1,
         version: 0,
         latest: Nanos::new(START),
         offset: clock_offset(Nanos::new(3), START + 9, Nanos::new(START)),
         words: words.to_vec().into(),
     };
-    assert_eq!(kept.kept().local_latest(Nanos::MAX), Nanos::ZERO);
+    assert_eq!(source.as_series().local_latest(Nanos::MAX), Nanos::ZERO);
     let at = Moment {
         now: Nanos::new(3),
         unix_origin: Nanos::ZERO,
     };
-    assert_eq!(merge::expires_at(&log(), at, kept.kept()), window().span());
+    assert_eq!(
+        merge::expires_at(&log(), at, source.as_series()),
+        window().span()
+    );
 }
