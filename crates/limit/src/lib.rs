@@ -66,9 +66,9 @@ pub use self::{
         parse_address,
     },
     rule::{
-        Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
-        MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog, SlidingWindow,
-        TokenBucket,
+        Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,
+        LeakyBucket, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog,
+        SlidingWindow, TokenBucket,
     },
     series::{Body, Counter, Merged, Series, SeriesWords, Writer},
     slot_set::SlotSet,

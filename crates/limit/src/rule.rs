@@ -3,6 +3,9 @@
 //! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate
 //! them.
 
+mod algorithm_kind;
+
+pub use self::algorithm_kind::AlgorithmKind;
 use crate::{
     calendar::{CalendarUnit, Zone, epoch_window_at, window_at},
     units::{Cost, Nanos, Window},
@@ -223,13 +226,17 @@ impl Algorithm {
     /// Its name in policy files, responses and key hashes.
     #[must_use]
     pub const fn name(&self) -> &'static str {
+        self.kind().name()
+    }
+
+    const fn kind(&self) -> AlgorithmKind {
         match self {
-            Self::SlidingWindow(_) => "sliding-window",
-            Self::SlidingLog(_) => "sliding-log",
-            Self::FixedWindow(_) => "fixed-window",
-            Self::TokenBucket(_) => "token-bucket",
-            Self::LeakyBucket(_) => "leaky-bucket",
-            Self::Concurrency(_) => "concurrency",
+            Self::SlidingWindow(_) => AlgorithmKind::SlidingWindow,
+            Self::SlidingLog(_) => AlgorithmKind::SlidingLog,
+            Self::FixedWindow(_) => AlgorithmKind::FixedWindow,
+            Self::TokenBucket(_) => AlgorithmKind::TokenBucket,
+            Self::LeakyBucket(_) => AlgorithmKind::LeakyBucket,
+            Self::Concurrency(_) => AlgorithmKind::Concurrency,
         }
     }
 }

@@ -1,75 +1,22 @@
-//! The fields of each algorithm: which belong to it, which it needs.
+//! Parses a limit's algorithm and its fields from the policy file.
 //!
-//! Knows nothing of bounds: those are for `tollgate-limit` to say.
+//! [`AlgorithmKind`] defines which fields each algorithm accepts, and `tollgate-limit` validates their
+//! bounds.
 
-use tollgate_limit::{AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
+use tollgate_limit::{AlgorithmKind, AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
 use toml::Spanned;
 
 use super::raw_limit::{Places, RawLimit};
 use crate::config::{error::ConfigError, raw::Span, source::Source};
 
-/// The window of a limit that is `unlimited` and says none: its counter is never used.
+/// The default window of an `unlimited` limit, whose counter is never used.
 const UNUSED_WINDOW: Nanos = Nanos::from_millis(60_000);
-/// What the end of permits looks like.
+/// The hint for a missing `ttl`.
 const TTL: &str = "write ttl = \"30s\", after which a permit expires";
-/// What a window looks like.
+/// The hint for a missing `window`.
 const WINDOW: &str = "write window = \"1m\"";
 
-/// An algorithm as the file names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    SlidingWindow,
-    SlidingLog,
-    FixedWindow,
-    TokenBucket,
-    LeakyBucket,
-    Concurrency,
-}
-
-impl Kind {
-    const ALL: [Self; 6] = [
-        Self::SlidingWindow,
-        Self::SlidingLog,
-        Self::FixedWindow,
-        Self::TokenBucket,
-        Self::LeakyBucket,
-        Self::Concurrency,
-    ];
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::SlidingWindow => "sliding-window",
-            Self::SlidingLog => "sliding-log",
-            Self::FixedWindow => "fixed-window",
-            Self::TokenBucket => "token-bucket",
-            Self::LeakyBucket => "leaky-bucket",
-            Self::Concurrency => "concurrency",
-        }
-    }
-}
-
-/// The fields that not every algorithm has, and those that have them.
-const FIELDS: [(&str, &[Kind]); 8] = [
-    (
-        "window",
-        &[
-            Kind::SlidingWindow,
-            Kind::SlidingLog,
-            Kind::FixedWindow,
-            Kind::TokenBucket,
-            Kind::LeakyBucket,
-        ],
-    ),
-    ("calendar", &[Kind::FixedWindow]),
-    ("time_zone", &[Kind::FixedWindow]),
-    ("slices", &[Kind::SlidingWindow]),
-    ("hard", &[Kind::SlidingWindow]),
-    ("burst", &[Kind::TokenBucket]),
-    ("queue", &[Kind::LeakyBucket]),
-    ("ttl", &[Kind::Concurrency]),
-];
-
-/// The algorithm of a limit. One that is `unlimited` may leave out what it would count with.
+/// The algorithm of a limit. An `unlimited` limit may omit its window or TTL.
 pub(super) fn algorithm_of(
     source: &Source,
     places: &Places,
@@ -77,27 +24,30 @@ pub(super) fn algorithm_of(
     unlimited: bool,
 ) -> Result<AlgorithmSpec, ConfigError> {
     let kind = kind_of(source, raw.algorithm.as_ref())?;
-    for (field, kinds) in FIELDS {
+    for &field in AlgorithmKind::ALL_FIELDS {
         if let Some(place) = places.written(field)
-            && !kinds.contains(&kind)
+            && !kind.accepts(field)
         {
             let wrong = format!("is not a field of algorithm {:?}", kind.name());
-            let right = if kind == Kind::Concurrency && field == "window" {
+            let right = if kind == AlgorithmKind::Concurrency && field == "window" {
                 TTL.to_owned()
             } else {
-                format!("it is for {}: remove it", names(kinds))
+                format!(
+                    "it is for {}: remove it",
+                    names(|other| other.accepts(field))
+                )
             };
             return Err(source.mistake(place, field, wrong, right));
         }
     }
-    let needed = |field, written: Option<&Spanned<Span>>, right| match written {
+    let required = |field, written: Option<&Spanned<Span>>, right| match written {
         Some(span) => Ok(span.get_ref().0),
         None if unlimited => Ok(UNUSED_WINDOW),
         None => Err(source.mistake(places.place(field), field, "is missing", right)),
     };
-    let window = |right| needed("window", raw.window.as_ref(), right);
+    let window = |right| required("window", raw.window.as_ref(), right);
     Ok(match kind {
-        Kind::SlidingWindow => AlgorithmSpec::SlidingWindow {
+        AlgorithmKind::SlidingWindow => AlgorithmSpec::SlidingWindow {
             window: window(WINDOW)?,
             slices: raw
                 .slices
@@ -105,10 +55,10 @@ pub(super) fn algorithm_of(
                 .map_or(DEFAULT_SLICES, |slices| slices.get_ref().0),
             hard: raw.hard.as_ref().is_some_and(|hard| *hard.get_ref()),
         },
-        Kind::SlidingLog => AlgorithmSpec::SlidingLog {
+        AlgorithmKind::SlidingLog => AlgorithmSpec::SlidingLog {
             window: window(WINDOW)?,
         },
-        Kind::FixedWindow => match calendar_of(source, places, raw)? {
+        AlgorithmKind::FixedWindow => match calendar_of(source, places, raw)? {
             Some(unit) => AlgorithmSpec::CalendarWindow {
                 unit,
                 time_zone: raw.time_zone.as_ref().map(|zone| zone.get_ref().clone()),
@@ -117,34 +67,42 @@ pub(super) fn algorithm_of(
                 window: window("write window = \"1m\", or calendar = \"day\"")?,
             },
         },
-        Kind::TokenBucket => AlgorithmSpec::TokenBucket {
+        AlgorithmKind::TokenBucket => AlgorithmSpec::TokenBucket {
             window: window(WINDOW)?,
             burst: raw.burst.as_ref().map(|burst| burst.get_ref().0),
         },
-        Kind::LeakyBucket => AlgorithmSpec::LeakyBucket {
+        AlgorithmKind::LeakyBucket => AlgorithmSpec::LeakyBucket {
             window: window(WINDOW)?,
             queue: raw.queue.as_ref().map(|queue| queue.get_ref().0),
         },
-        Kind::Concurrency => AlgorithmSpec::Concurrency {
-            ttl: needed("ttl", raw.ttl.as_ref(), TTL)?,
+        AlgorithmKind::Concurrency => AlgorithmSpec::Concurrency {
+            ttl: required("ttl", raw.ttl.as_ref(), TTL)?,
         },
+        _ => {
+            let wrong = format!("{:?} is not supported in policy files", kind.name());
+            return Err(source.mistake(
+                places.place("algorithm"),
+                "algorithm",
+                wrong,
+                "choose another",
+            ));
+        }
     })
 }
 
-fn kind_of(source: &Source, raw: Option<&Spanned<String>>) -> Result<Kind, ConfigError> {
+fn kind_of(source: &Source, raw: Option<&Spanned<String>>) -> Result<AlgorithmKind, ConfigError> {
     let Some(written) = raw else {
-        return Ok(Kind::SlidingWindow);
+        return Ok(AlgorithmKind::default());
     };
     let name = written.get_ref();
-    let known = Kind::ALL.into_iter().find(|kind| kind.name() == name);
-    known.ok_or_else(|| {
+    AlgorithmKind::from_name(name).ok_or_else(|| {
         let wrong = format!("{name:?} is not an algorithm");
-        let right = format!("write {}", names(&Kind::ALL));
+        let right = format!("write {}", names(|_| true));
         source.mistake(&written.span(), "algorithm", wrong, right)
     })
 }
 
-/// The part of the calendar, if the window is one; a time zone is for those alone.
+/// The calendar unit, if the limit has one. `time_zone` requires it, and `window` excludes it.
 fn calendar_of(
     source: &Source,
     places: &Places,
@@ -178,8 +136,10 @@ fn calendar_of(
     unit.map(Some)
 }
 
-fn names(kinds: &[Kind]) -> String {
-    let names: Vec<_> = kinds.iter().map(|kind| kind.name()).collect();
+/// The names of the algorithms that `is_listed` selects.
+fn names(is_listed: impl Fn(&AlgorithmKind) -> bool) -> String {
+    let kinds = AlgorithmKind::ALL.iter().copied().filter(is_listed);
+    let names: Vec<_> = kinds.map(AlgorithmKind::name).collect();
     list(&names)
 }
 
