@@ -166,7 +166,7 @@ impl KeySpace {
     pub const ALL: &[Self] = &[Self::Envoy, Self::Redis];
 
     /// The limit that gives this protocol's counters their name in reports, their tally and their
-    /// fallback. Its numbers are unused: each counter brings its own.
+    /// fallback. Its parameters are unused: each counter brings its own.
     ///
     /// # Errors
     /// [`SpecError`] indicates a bug.

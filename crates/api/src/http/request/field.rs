@@ -99,10 +99,24 @@ pub(super) fn one_of<T: Copy>(
     names: &[(&str, T)],
     expected: &'static str,
 ) -> Result<T, Fault> {
+    let lookup = |text: &str| {
+        names
+            .iter()
+            .find(|(name, _)| *name == text)
+            .map(|(_, it)| *it)
+    };
+    by_name(field, value, lookup, expected)
+}
+
+/// Reads a string that `lookup` recognises.
+pub(super) fn by_name<T>(
+    field: &str,
+    value: &Value<'_>,
+    lookup: impl FnOnce(&str) -> Option<T>,
+    expected: &'static str,
+) -> Result<T, Fault> {
     let Value::Text(text) = value else {
         return Err(Fault::new(field, value.describe(), expected));
     };
-    let named = names.iter().find(|(name, _)| name == text);
-    let named = named.map(|(_, value)| *value);
-    named.ok_or_else(|| Fault::new(field, value.describe(), expected))
+    lookup(text).ok_or_else(|| Fault::new(field, value.describe(), expected))
 }

@@ -8,12 +8,12 @@ mod algorithm;
 use std::borrow::Cow;
 
 use serde::de::{IgnoredAny, MapAccess};
-use tollgate_limit::{CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos};
+use tollgate_limit::{AlgorithmKind, CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos};
 
-use self::algorithm::{ALGORITHM, ALGORITHMS, CALENDAR, CALENDARS, Numbers, SLICES, TTL, WINDOW};
+use self::algorithm::{ALGORITHM, AlgorithmFields, CALENDAR, SLICES, TTL, WINDOW};
 use super::{
     field::{
-        boolean, integer, keep_first_fault, not_an_object, one_of, set_once, text, units,
+        boolean, by_name, integer, keep_first_fault, not_an_object, one_of, set_once, text, units,
         unknown_field,
     },
     json::{Members, Object, Value},
@@ -30,7 +30,7 @@ const FIELDS: &str = "one of `name`, `limit`, `algorithm`, `window`, `calendar`,
 pub(super) struct InlineBody<'a> {
     name: Option<Cow<'a, str>>,
     limit: Option<u64>,
-    numbers: Numbers<'a>,
+    algorithm_fields: AlgorithmFields<'a>,
     shadow: Option<bool>,
     fallback: Option<FallbackName>,
     share: Option<Share>,
@@ -73,7 +73,11 @@ impl<'a> InlineBody<'a> {
             key,
             shadow: self.shadow.unwrap_or(false),
             fallback: fallback_of(self.fallback, self.share)?,
-            ..LimitSpec::new(&name, LimitNumber::One(limit), self.numbers.finish()?)
+            ..LimitSpec::new(
+                &name,
+                LimitNumber::One(limit),
+                self.algorithm_fields.finish()?,
+            )
         })
     }
 
@@ -83,7 +87,7 @@ impl<'a> InlineBody<'a> {
         name: &str,
         map: &mut A,
     ) -> Result<Result<(), Fault>, A::Error> {
-        let numbers = &mut self.numbers;
+        let algorithm_fields = &mut self.algorithm_fields;
         Ok(match name {
             "name" => {
                 let name = text("limit.name", map.next_value()?);
@@ -95,40 +99,45 @@ impl<'a> InlineBody<'a> {
             }
             "algorithm" => {
                 let field = "limit.algorithm";
-                let named = one_of(field, &map.next_value()?, &ALGORITHMS, ALGORITHM);
-                set_once(&mut numbers.algorithm, field, named)
+                let named = by_name(
+                    field,
+                    &map.next_value()?,
+                    AlgorithmKind::from_name,
+                    ALGORITHM,
+                );
+                set_once(&mut algorithm_fields.algorithm, field, named)
             }
             "window" => {
                 let window = parse_duration("limit.window", &map.next_value()?, WINDOW);
-                set_once(&mut numbers.window, "limit.window", window)
+                set_once(&mut algorithm_fields.window, "limit.window", window)
             }
             "calendar" => {
                 let unit = calendar(&map.next_value()?);
-                set_once(&mut numbers.calendar, "limit.calendar", unit)
+                set_once(&mut algorithm_fields.calendar, "limit.calendar", unit)
             }
             "time_zone" => {
                 let zone = text("limit.time_zone", map.next_value()?);
-                set_once(&mut numbers.time_zone, "limit.time_zone", zone)
+                set_once(&mut algorithm_fields.time_zone, "limit.time_zone", zone)
             }
             "slices" => {
                 let slices = integer("limit.slices", &map.next_value()?, SLICES);
-                set_once(&mut numbers.slices, "limit.slices", slices)
+                set_once(&mut algorithm_fields.slices, "limit.slices", slices)
             }
             "hard" => {
                 let hard = boolean("limit.hard", &map.next_value()?);
-                set_once(&mut numbers.hard, "limit.hard", hard)
+                set_once(&mut algorithm_fields.hard, "limit.hard", hard)
             }
             "burst" => {
                 let burst = units("limit.burst", &map.next_value()?);
-                set_once(&mut numbers.burst, "limit.burst", burst)
+                set_once(&mut algorithm_fields.burst, "limit.burst", burst)
             }
             "queue" => {
                 let queue = units("limit.queue", &map.next_value()?);
-                set_once(&mut numbers.queue, "limit.queue", queue)
+                set_once(&mut algorithm_fields.queue, "limit.queue", queue)
             }
             "ttl" => {
                 let ttl = parse_duration("limit.ttl", &map.next_value()?, TTL);
-                set_once(&mut numbers.ttl, "limit.ttl", ttl)
+                set_once(&mut algorithm_fields.ttl, "limit.ttl", ttl)
             }
             other => return self.read_common_member(other, map),
         })
@@ -201,7 +210,7 @@ fn fallback_of(fallback: Option<FallbackName>, share: Option<Share>) -> Result<F
 }
 
 fn calendar(value: &Value<'_>) -> Result<CalendarUnit, Fault> {
-    one_of("limit.calendar", value, &CALENDARS, CALENDAR)
+    by_name("limit.calendar", value, CalendarUnit::from_name, CALENDAR)
 }
 
 fn parse_duration(field: &str, value: &Value<'_>, expected: &'static str) -> Result<Nanos, Fault> {

@@ -1,11 +1,11 @@
-//! Which numbers go with which algorithm.
+//! Parses the algorithm of an inline limit and its fields.
 //!
-//! Invariant: a number that the algorithm has no use for is an error and never ignored: whoever sent it
-//! means something by it.
+//! A field that the algorithm does not accept (see [`AlgorithmKind`]) is an error. Ignoring it would hide the
+//! caller's mistake.
 
 use std::borrow::Cow;
 
-use tollgate_limit::{AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
+use tollgate_limit::{AlgorithmKind, AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
 
 use crate::fault::Fault;
 
@@ -15,38 +15,10 @@ pub(super) const SLICES: &str = "a whole number from 1 to 60";
 pub(super) const ALGORITHM: &str = "\"sliding-window\", \"sliding-log\", \"fixed-window\", \"token-bucket\", \"leaky-bucket\" or \"concurrency\"";
 pub(super) const CALENDAR: &str = "\"hour\", \"day\", \"week\", \"month\" or \"year\"";
 
-pub(super) const ALGORITHMS: [(&str, Algorithm); 6] = [
-    ("sliding-window", Algorithm::SlidingWindow),
-    ("sliding-log", Algorithm::SlidingLog),
-    ("fixed-window", Algorithm::FixedWindow),
-    ("token-bucket", Algorithm::TokenBucket),
-    ("leaky-bucket", Algorithm::LeakyBucket),
-    ("concurrency", Algorithm::Concurrency),
-];
-pub(super) const CALENDARS: [(&str, CalendarUnit); 5] = [
-    ("hour", CalendarUnit::Hour),
-    ("day", CalendarUnit::Day),
-    ("week", CalendarUnit::Week),
-    ("month", CalendarUnit::Month),
-    ("year", CalendarUnit::Year),
-];
-
-/// An algorithm, by name.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Algorithm {
-    #[default]
-    SlidingWindow,
-    SlidingLog,
-    FixedWindow,
-    TokenBucket,
-    LeakyBucket,
-    Concurrency,
-}
-
-/// The algorithm and its numbers, as they come.
+/// The algorithm and its fields, as written in the request.
 #[derive(Debug, Default)]
-pub(super) struct Numbers<'a> {
-    pub(super) algorithm: Option<Algorithm>,
+pub(super) struct AlgorithmFields<'a> {
+    pub(super) algorithm: Option<AlgorithmKind>,
     pub(super) window: Option<Nanos>,
     pub(super) calendar: Option<CalendarUnit>,
     pub(super) time_zone: Option<Cow<'a, str>>,
@@ -57,113 +29,99 @@ pub(super) struct Numbers<'a> {
     pub(super) ttl: Option<Nanos>,
 }
 
-impl Numbers<'_> {
-    /// The algorithm's spec; whether its numbers are in their bounds is not known yet.
+impl AlgorithmFields<'_> {
+    /// Builds the spec. Bounds are validated later, when the limit is compiled.
     pub(super) fn finish(self) -> Result<AlgorithmSpec, Fault> {
         let algorithm = self.algorithm.unwrap_or_default();
         self.check(algorithm)?;
         let window = || self.window.ok_or_else(|| missing("window", WINDOW));
         Ok(match algorithm {
-            Algorithm::SlidingWindow => AlgorithmSpec::SlidingWindow {
+            AlgorithmKind::SlidingWindow => AlgorithmSpec::SlidingWindow {
                 window: window()?,
                 slices: self.slices.unwrap_or(DEFAULT_SLICES),
                 hard: self.hard.unwrap_or(false),
             },
-            Algorithm::SlidingLog => AlgorithmSpec::SlidingLog { window: window()? },
-            Algorithm::FixedWindow => match (self.window, self.calendar) {
+            AlgorithmKind::SlidingLog => AlgorithmSpec::SlidingLog { window: window()? },
+            AlgorithmKind::FixedWindow => match (self.window, self.calendar) {
                 (Some(window), None) => AlgorithmSpec::FixedWindow { window },
                 (None, Some(unit)) => AlgorithmSpec::CalendarWindow {
                     unit,
                     time_zone: self.time_zone.map(Cow::into_owned),
                 },
                 (Some(_), Some(_)) => {
-                    let right = "either `window` or `calendar`";
+                    let expected = "either `window` or `calendar`";
                     return Err(Fault::new(
                         "limit.calendar",
                         "cannot be combined with `window`",
-                        right,
+                        expected,
                     ));
                 }
                 (None, None) => {
-                    let right = "a duration such as \"1h\", or `calendar`: \"hour\", \"day\", \"week\", \"month\" or \"year\"";
-                    return Err(missing("window", right));
+                    let expected = "a duration such as \"1h\", or `calendar`: \"hour\", \"day\", \"week\", \"month\" or \"year\"";
+                    return Err(missing("window", expected));
                 }
             },
-            Algorithm::TokenBucket => AlgorithmSpec::TokenBucket {
+            AlgorithmKind::TokenBucket => AlgorithmSpec::TokenBucket {
                 window: window()?,
                 burst: self.burst,
             },
-            Algorithm::LeakyBucket => AlgorithmSpec::LeakyBucket {
+            AlgorithmKind::LeakyBucket => AlgorithmSpec::LeakyBucket {
                 window: window()?,
                 queue: self.queue,
             },
-            Algorithm::Concurrency => AlgorithmSpec::Concurrency {
+            AlgorithmKind::Concurrency => AlgorithmSpec::Concurrency {
                 ttl: self.ttl.ok_or_else(|| missing("ttl", TTL))?,
             },
+            _ => {
+                return Err(Fault::new(
+                    "limit.algorithm",
+                    "is not supported inline",
+                    ALGORITHM,
+                ));
+            }
         })
     }
 
-    /// Finds a number that does not belong to the algorithm.
-    fn check(&self, algorithm: Algorithm) -> Result<(), Fault> {
-        for (field, is_given, owners, right) in self.given() {
-            if is_given && !owners.contains(&algorithm) {
-                let wrong = format!("is not supported by {:?}", name_of(algorithm));
-                return Err(Fault::new(format!("limit.{field}"), wrong, right));
+    /// Rejects a field that the algorithm does not accept.
+    fn check(&self, algorithm: AlgorithmKind) -> Result<(), Fault> {
+        for (field, is_present, hint) in self.presence() {
+            if is_present && !algorithm.accepts(field) {
+                let problem = format!("is not supported by {:?}", algorithm.name());
+                return Err(Fault::new(format!("limit.{field}"), problem, hint));
             }
         }
         if self.time_zone.is_some() && self.calendar.is_none() {
-            let wrong = "requires `calendar`";
-            return Err(Fault::new("limit.time_zone", wrong, ZONE));
+            let problem = "requires `calendar`";
+            return Err(Fault::new("limit.time_zone", problem, ZONE_HINT));
         }
         Ok(())
     }
 
-    /// Each number: whether it is given, which algorithms it belongs to, and what is right.
-    const fn given(&self) -> [Given; 8] {
-        use Algorithm::{Concurrency, FixedWindow, LeakyBucket, SlidingWindow, TokenBucket};
+    /// Each field's name, whether it is present, and the hint for an algorithm that does not accept it.
+    const fn presence(
+        &self,
+    ) -> [(&'static str, bool, &'static str); AlgorithmKind::ALL_FIELDS.len()] {
         [
-            ("window", self.window.is_some(), &TIMED, NO_WINDOW),
-            (
-                "calendar",
-                self.calendar.is_some(),
-                &[FixedWindow],
-                FIXED_ALONE,
-            ),
-            ("time_zone", self.time_zone.is_some(), &[FixedWindow], ZONE),
-            ("slices", self.slices.is_some(), &[SlidingWindow], SLICED),
-            ("hard", self.hard.is_some(), &[SlidingWindow], SLICED),
-            ("burst", self.burst.is_some(), &[TokenBucket], BURST_ALONE),
-            ("queue", self.queue.is_some(), &[LeakyBucket], QUEUE_ALONE),
-            ("ttl", self.ttl.is_some(), &[Concurrency], TTL_ALONE),
+            ("window", self.window.is_some(), WINDOW_HINT),
+            ("calendar", self.calendar.is_some(), CALENDAR_HINT),
+            ("time_zone", self.time_zone.is_some(), ZONE_HINT),
+            ("slices", self.slices.is_some(), SLICES_HINT),
+            ("hard", self.hard.is_some(), SLICES_HINT),
+            ("burst", self.burst.is_some(), BURST_HINT),
+            ("queue", self.queue.is_some(), QUEUE_HINT),
+            ("ttl", self.ttl.is_some(), TTL_HINT),
         ]
     }
 }
 
-/// A field, whether it is given, the algorithms that have a use for it, and what is right.
-type Given = (&'static str, bool, &'static [Algorithm], &'static str);
+const WINDOW_HINT: &str = "`ttl` for \"concurrency\"";
+const CALENDAR_HINT: &str = "`calendar` only with \"algorithm\": \"fixed-window\"";
+const ZONE_HINT: &str = "`time_zone` only with `calendar` in a \"fixed-window\"";
+const SLICES_HINT: &str = "`slices` and `hard` only with \"algorithm\": \"sliding-window\"";
+const BURST_HINT: &str = "`burst` only with \"algorithm\": \"token-bucket\"";
+const QUEUE_HINT: &str = "`queue` only with \"algorithm\": \"leaky-bucket\"";
+const TTL_HINT: &str = "`ttl` only with \"algorithm\": \"concurrency\"";
 
-/// The algorithms that count over a window.
-const TIMED: [Algorithm; 5] = [
-    Algorithm::SlidingWindow,
-    Algorithm::SlidingLog,
-    Algorithm::FixedWindow,
-    Algorithm::TokenBucket,
-    Algorithm::LeakyBucket,
-];
-const NO_WINDOW: &str = "`ttl` for \"concurrency\"";
-const FIXED_ALONE: &str = "`calendar` only with \"algorithm\": \"fixed-window\"";
-const ZONE: &str = "`time_zone` only with `calendar` in a \"fixed-window\"";
-const SLICED: &str = "`slices` and `hard` only with \"algorithm\": \"sliding-window\"";
-const BURST_ALONE: &str = "`burst` only with \"algorithm\": \"token-bucket\"";
-const QUEUE_ALONE: &str = "`queue` only with \"algorithm\": \"leaky-bucket\"";
-const TTL_ALONE: &str = "`ttl` only with \"algorithm\": \"concurrency\"";
-
-fn missing(field: &str, right: &'static str) -> Fault {
-    Fault::new(format!("limit.{field}"), "missing", right)
-}
-
-fn name_of(algorithm: Algorithm) -> &'static str {
-    let mut names = ALGORITHMS.iter();
-    let named = names.find(|(_, known)| *known == algorithm);
-    named.map_or("", |(name, _)| name)
+fn missing(field: &str, expected: &'static str) -> Fault {
+    Fault::new(format!("limit.{field}"), "missing", expected)
 }
