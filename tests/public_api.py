@@ -7,8 +7,8 @@ lists of exhaustive structs, enums and traits.
 
 An item may move or be renamed if its old path still leads to it, through a re-export or through a type
 alias that passes on its generic parameters. Signatures may then use either name. An alias cannot be
-called or matched as a constructor, so a unit struct or a tuple struct with public fields needs a
-re-export. The check accepts one loss: `use Alias::Variant` does not compile, although `Alias::Variant` does.
+called as a constructor, and `use Alias::Variant` does not compile. So an enum, a unit struct or a tuple
+struct with public fields needs a re-export.
 
 public_api_known.txt lists the breaks that do not fail the check.
 """
@@ -172,6 +172,8 @@ class Release:
         exhaustive = "non_exhaustive" not in item["attrs"]
         if kind == "enum":
             children = closed = item.children(body["variants"])
+            if item == exported:
+                yield path, "has variants that can be imported"
         elif kind == "trait":
             children = item.children(body["items"])
             closed = [it for it in children if not it.body.get("has_body")]

@@ -52,8 +52,8 @@ USER = "pub struct User; impl From<a::Old> for User { fn from(_: a::Old) -> Self
 
 
 class Renames(unittest.TestCase):
-    def test_an_alias_keeps_a_struct_or_an_enum(self):
-        for old in (STRUCT, ENUM, "pub struct Old(u8);"):
+    def test_an_alias_keeps_a_struct(self):
+        for old in (STRUCT, "pub struct Old(u8);"):
             self.assertEqual(breaks(old, renamed(old)), set())
 
     def test_an_alias_may_pass_on_generic_parameters(self):
@@ -85,8 +85,8 @@ class Renames(unittest.TestCase):
             with self.subTest(before=before, after=after):
                 self.assertIn(path, breaks(old, renamed(old.replace(before, after))))
 
-    def test_a_constructor_needs_a_re_export(self):
-        for old in ("pub struct Old;", "pub struct Old(pub u8);"):
+    def test_a_constructor_or_an_enum_needs_a_re_export(self):
+        for old in (ENUM, "pub struct Old;", "pub struct Old(pub u8);"):
             self.assertEqual(breaks(old, renamed(old)), {"a::Old"})
             self.assertEqual(breaks(old, old.replace("Old", "New") + "pub use New as Old;"), set())
 
