@@ -154,7 +154,7 @@ impl Evictor<'_> {
                     scan.disposable.push(handle);
                 }
                 CellUsage::BelowLimit { .. } => {
-                    scan.below_limit.extend(Candidate::new(handle, usage))
+                    scan.below_limit.extend(Candidate::new(handle, usage));
                 }
                 CellUsage::AtLimit { recovers_after } => {
                     let recovers_at = self.at.now.saturating_add(recovers_after);
