@@ -23,7 +23,7 @@ use self::chain::RoleError;
 use tollgate_tls::verify_chain;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// The most certificates in a chain or a CA bundle.
 pub const MAX_CERTIFICATES: usize = 16;
@@ -216,22 +216,6 @@ impl Credentials {
         credentials.check_role()?;
         credentials.check_chain(holder.unix_seconds)?;
         Ok(credentials)
-    }
-
-    /// Skips validation, so that tests can present wrong credentials.
-    #[cfg(test)]
-    pub(crate) fn unchecked(pem: &CredentialPem<'_>, cluster: &ClusterName, node: &NodeId) -> Self {
-        Self {
-            cluster: cluster.clone(),
-            node: node.clone(),
-            lifetime: Lifetime {
-                from_unix_seconds: 0,
-                until_unix_seconds: u64::MAX,
-            },
-            roots: Arc::new(roots(pem.authority).unwrap()),
-            chain: certificates(pem.certificate, Part::Certificate).unwrap(),
-            key: Arc::new(PrivateKeyDer::from_pem_slice(pem.key.as_bytes()).unwrap()),
-        }
     }
 
     /// The cluster.

@@ -1,12 +1,63 @@
-//! Tests of the validation of credentials.
+//! Tests of the validation of credentials, and a CA for the other tests of this crate.
 
-use tollgate_cluster::ClusterName;
-use tollgate_limit::NodeId;
-
-use super::{CredentialPem, Credentials, CredentialsError, Holder, Part, chain::RoleError};
-use crate::certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity};
+use super::{chain::RoleError, *};
+use crate::{
+    certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity},
+    clock::TokioClock,
+};
 
 const NOW: u64 = 1_800_000_000;
+
+/// A CA whose certificates are valid by the system's clock.
+pub(crate) struct TestCa(Authority);
+
+impl TestCa {
+    pub(crate) fn new(name: &str) -> Self {
+        Self(Authority::new(&cluster(name), from_now(AUTHORITY_SPAN)).unwrap())
+    }
+
+    pub(crate) const fn cluster(&self) -> &ClusterName {
+        self.0.cluster()
+    }
+
+    pub(crate) fn issue(&self, name: &str) -> Pem {
+        self.0.issue_node(&node(name), from_now(LEAF_SPAN)).unwrap()
+    }
+
+    pub(crate) fn credentials(&self, name: &str) -> Credentials {
+        self.load(name, &self.issue(name))
+    }
+
+    pub(crate) fn load(&self, name: &str, leaf: &Pem) -> Credentials {
+        let now = TokioClock::system_unix_seconds();
+        read_as(self.cluster(), name, &self.0, leaf, now).unwrap()
+    }
+
+    /// Credentials with a client's certificate, which a node would reject at its start.
+    pub(crate) fn client(&self, name: &str) -> Credentials {
+        let leaf = self.0.issue_client(name, from_now(LEAF_SPAN)).unwrap();
+        self.unchecked(name, &leaf)
+    }
+
+    /// Credentials whose certificate is from this CA but names another cluster.
+    pub(crate) fn in_other_cluster(&self, name: &str, other: &str) -> Credentials {
+        let same_key = Authority::from_pem(&self.0.pem()).unwrap();
+        let leaf = Self(same_key.with_cluster_name(cluster(other))).issue(name);
+        self.unchecked(name, &leaf)
+    }
+
+    fn unchecked(&self, name: &str, leaf: &Pem) -> Credentials {
+        Credentials {
+            chain: certificates(&leaf.certificate, Part::Certificate).unwrap(),
+            key: Arc::new(PrivateKeyDer::from_pem_slice(leaf.key.as_bytes()).unwrap()),
+            ..self.credentials(name)
+        }
+    }
+}
+
+fn from_now(span: Duration) -> Validity {
+    Validity::new(TokioClock::system_unix_seconds(), span)
+}
 
 fn cluster(name: &str) -> ClusterName {
     ClusterName::new(name).unwrap()
@@ -26,7 +77,13 @@ fn issue(authority: &Authority, name: &str) -> Pem {
         .unwrap()
 }
 
-fn read(
+fn read(authority: &Authority, leaf: &Pem, now: u64) -> Result<Credentials, CredentialsError> {
+    read_as(&cluster("prod"), "n1", authority, leaf, now)
+}
+
+fn read_as(
+    cluster: &ClusterName,
+    name: &str,
     authority: &Authority,
     leaf: &Pem,
     unix_seconds: u64,
@@ -37,15 +94,12 @@ fn read(
         certificate: &leaf.certificate,
         key: &leaf.key,
     };
-    let (cluster, node) = (cluster("prod"), node("n1"));
-    Credentials::from_pem(
-        &pem,
-        &Holder {
-            cluster: &cluster,
-            node: &node,
-            unix_seconds,
-        },
-    )
+    let holder = Holder {
+        cluster,
+        node: &node(name),
+        unix_seconds,
+    };
+    Credentials::from_pem(&pem, &holder)
 }
 
 #[test]

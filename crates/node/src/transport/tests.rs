@@ -9,80 +9,34 @@ use std::{
 };
 
 use quinn::{ConnectionError, crypto::rustls::QuicClientConfig};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use tokio::time::timeout;
-use tollgate_cluster::ClusterName;
 use tollgate_limit::NodeId;
 use tollgate_wire::{ALPN_CLIENT, ALPN_PEER, identity::Identity};
 
 use super::{Accepted, DialError, Transport, close::CloseCode};
 use crate::{
-    certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity},
     clock::{Clock as _, TokioClock},
     config::{Clients, Surroundings},
-    credentials::{CredentialPem, Credentials, Holder},
+    credentials::{Credentials, tests::TestCa},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-struct TestCa {
-    cluster: ClusterName,
-    authority: Authority,
-}
-
-impl TestCa {
-    fn new() -> Self {
-        let cluster = ClusterName::new("prod").unwrap();
-        let validity = Validity::new(unix_seconds(), AUTHORITY_SPAN);
-        let authority = Authority::new(&cluster, validity).unwrap();
-        Self { cluster, authority }
-    }
-
-    fn credentials(&self, name: &str) -> Credentials {
-        let node = NodeId::new(name).unwrap();
-        let leaf = self
-            .authority
-            .issue_node(&node, Validity::new(unix_seconds(), LEAF_SPAN));
-        self.read(&node, &leaf.unwrap())
-    }
-
-    fn read(&self, node: &NodeId, leaf: &Pem) -> Credentials {
-        let authority = self.authority.pem().certificate;
-        let pem = CredentialPem {
-            authority: &authority,
-            certificate: &leaf.certificate,
-            key: &leaf.key,
-        };
-        let holder = Holder {
-            cluster: &self.cluster,
-            node,
-            unix_seconds: unix_seconds(),
-        };
-        Credentials::from_pem(&pem, &holder).unwrap()
-    }
-
-    /// A client endpoint without a certificate that offers `protocol`.
-    fn anonymous_client(&self, protocol: &[u8]) -> quinn::Endpoint {
-        let mut roots = RootCertStore::empty();
-        for root in self.credentials("any").roots().roots.iter().cloned() {
-            roots.roots.push(root);
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut tls = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        tls.alpn_protocols = vec![protocol.to_vec()];
-        let tls = QuicClientConfig::try_from(tls).unwrap();
-        let mut endpoint = quinn::Endpoint::client(any_port()).unwrap();
-        endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
-        endpoint
-    }
-}
-
-fn unix_seconds() -> u64 {
-    TokioClock::system_unix_seconds()
+/// A client endpoint without a certificate that offers `protocol`.
+fn anonymous_client(ca: &TestCa, protocol: &[u8]) -> quinn::Endpoint {
+    let roots = Arc::clone(ca.credentials("any").roots());
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut tls = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    tls.alpn_protocols = vec![protocol.to_vec()];
+    let tls = QuicClientConfig::try_from(tls).unwrap();
+    let mut endpoint = quinn::Endpoint::client(any_port()).unwrap();
+    endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
+    endpoint
 }
 
 fn any_port() -> SocketAddr {
@@ -105,16 +59,8 @@ fn start(
 
 fn identity(node: &str, peer: SocketAddr) -> Identity {
     Identity {
-        node: NodeId::new(node).unwrap(),
-        boot: tollgate_wire::identity::BootId(1),
-        generation: 1,
         peer,
-        api: peer,
-        weight: 1,
-        newest_version: 1,
-        oldest_version: 1,
-        phase: tollgate_wire::identity::Phase::Active,
-        tail: Vec::new(),
+        ..crate::gossip::tests::identity(node, 1)
     }
 }
 
@@ -131,7 +77,7 @@ async fn end(endpoint: &quinn::Endpoint, server: &Transport) -> ConnectionError 
 
 #[tokio::test]
 async fn peers_reach_each_other_and_learn_their_names() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
     let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
     let address = n1.local_address().unwrap();
@@ -144,7 +90,7 @@ async fn peers_reach_each_other_and_learn_their_names() {
 
 #[tokio::test]
 async fn a_dial_fails_if_the_node_id_is_not_the_expected_one() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
     let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
     let (twin, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
@@ -168,24 +114,10 @@ async fn a_dial_fails_if_the_node_id_is_not_the_expected_one() {
 
 #[tokio::test]
 async fn a_server_of_another_cluster_or_ca_is_refused() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
-    let foreign = TestCa::new();
-    let other = ClusterName::new("other").unwrap();
-    let pretending = Authority::from_pem(&ca.authority.pem())
-        .unwrap()
-        .with_cluster_name(other);
-    let node = NodeId::new("n2").unwrap();
-    let leaf = pretending
-        .issue_node(&node, Validity::new(unix_seconds(), LEAF_SPAN))
-        .unwrap();
-    let authority = ca.authority.pem().certificate;
-    let pem = CredentialPem {
-        authority: &authority,
-        certificate: &leaf.certificate,
-        key: &leaf.key,
-    };
-    let stray = Credentials::unchecked(&pem, &ca.cluster, &node);
+    let foreign = TestCa::new("prod");
+    let stray = ca.in_other_cluster("n2", "other");
     for credentials in [stray, foreign.credentials("n2")] {
         let (n2, _accepted) = start(&credentials, Clients::Off, any_port());
         let dialled = n1.connect_gossip(n2.local_address().unwrap(), None).await;
@@ -198,7 +130,7 @@ async fn a_server_of_another_cluster_or_ca_is_refused() {
 
 #[tokio::test]
 async fn a_dial_to_a_silent_address_times_out() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
     let silent = std::net::UdpSocket::bind(any_port()).unwrap();
     let dialled = n1.connect_gossip(silent.local_addr().unwrap(), None);
@@ -210,10 +142,10 @@ async fn a_dial_to_a_silent_address_times_out() {
 
 #[tokio::test]
 async fn a_client_without_a_certificate_is_admitted_only_if_clients_are_open() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     for clients in [Clients::Off, Clients::Certificate, Clients::Open] {
         let (n1, mut accepted) = start(&ca.credentials("n1"), clients, any_port());
-        let anonymous_client = ca.anonymous_client(ALPN_CLIENT);
+        let anonymous_client = anonymous_client(&ca, ALPN_CLIENT);
         let connecting = anonymous_client
             .connect(n1.local_address().unwrap(), "prod")
             .unwrap();
@@ -236,25 +168,16 @@ async fn a_client_without_a_certificate_is_admitted_only_if_clients_are_open() {
 
 #[tokio::test]
 async fn open_to_clients_is_not_open_to_peers() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Open, any_port());
-    let end = end(&ca.anonymous_client(ALPN_PEER), &n1).await;
+    let end = end(&anonymous_client(&ca, ALPN_PEER), &n1).await;
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
 }
 
 #[tokio::test]
 async fn a_client_certificate_gives_a_name_and_is_refused_when_clients_are_off() {
-    let ca = TestCa::new();
-    let validity = Validity::new(unix_seconds(), LEAF_SPAN);
-    let leaf = ca.authority.issue_client("billing", validity).unwrap();
-    let authority = ca.authority.pem().certificate;
-    let pem = CredentialPem {
-        authority: &authority,
-        certificate: &leaf.certificate,
-        key: &leaf.key,
-    };
-    let node = NodeId::new("billing").unwrap();
-    let client = Credentials::unchecked(&pem, &ca.cluster, &node);
+    let ca = TestCa::new("prod");
+    let client = ca.client("billing");
     let clock = TokioClock::system();
     let tls = super::tls::client(&client, vec![ALPN_CLIENT.to_vec()], &clock).unwrap();
     let mut endpoint = quinn::Endpoint::client(any_port()).unwrap();
@@ -275,15 +198,15 @@ async fn a_client_certificate_gives_a_name_and_is_refused_when_clients_are_off()
 
 #[tokio::test]
 async fn an_unknown_protocol_is_refused() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Open, any_port());
-    let end = end(&ca.anonymous_client(b"h3"), &n1).await;
+    let end = end(&anonymous_client(&ca, b"h3"), &n1).await;
     assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end}");
 }
 
 #[tokio::test]
 async fn a_shutdown_sends_the_leaving_code() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Off, any_port());
     let (n2, _accepted) = start(&ca.credentials("n2"), Clients::Off, any_port());
     let to = identity("n1", n1.local_address().unwrap());
@@ -297,7 +220,7 @@ async fn a_shutdown_sends_the_leaving_code() {
 
 #[test]
 fn a_restart_is_noticed_by_the_next_packet() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let credentials = ca.credentials("n1");
     let runtime = || tokio::runtime::Runtime::new().unwrap();
     let (first, dialling) = (runtime(), runtime());
@@ -340,7 +263,7 @@ fn a_restart_is_noticed_by_the_next_packet() {
 
 #[tokio::test]
 async fn the_newest_common_version_is_negotiated() {
-    let ca = TestCa::new();
+    let ca = TestCa::new("prod");
     let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Certificate, any_port());
     let endpoint = quinn::Endpoint::client(any_port()).unwrap();
     let dial = |name: &str, versions: &[u8]| {

@@ -20,15 +20,14 @@ use quinn::{
     udp::{RecvMeta, Transmit},
 };
 use tokio::{runtime::Runtime, sync::mpsc::Receiver};
-use tollgate_cluster::ClusterName;
 use tollgate_limit::{HashKey, NodeId};
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
 use crate::{
-    certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity},
+    certificates::Pem,
     clock::{Clock as _, TokioClock},
     config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
-    credentials::{CredentialPem, Credentials, Holder},
+    credentials::{Credentials, tests::TestCa},
     gossip::{Control, ControlStart, first_identity},
     seeds::{Resolve, SystemResolver},
     transport::{ClientConnection, NodeConnection, Transport},
@@ -38,10 +37,9 @@ use crate::{
 /// A maximum connection age that no test reaches.
 const AGE: Duration = Duration::from_secs(3600);
 
-/// A cluster's name and CA.
+/// Starts the nodes of one cluster.
 pub(super) struct TestCluster {
-    pub(super) cluster: ClusterName,
-    pub(super) authority: Authority,
+    pub(super) ca: TestCa,
 }
 
 /// The settings of a node to start.
@@ -98,52 +96,12 @@ async fn report_warm(control: Control) {
     }
 }
 
-pub(super) fn unix_seconds() -> u64 {
-    TokioClock::system_unix_seconds()
-}
-
 impl TestCluster {
     pub(super) fn new(cluster: &str) -> Self {
         capture_log();
-        let cluster = ClusterName::new(cluster).unwrap();
-        let validity = Validity::new(unix_seconds(), AUTHORITY_SPAN);
-        let authority = Authority::new(&cluster, validity).unwrap();
-        Self { cluster, authority }
-    }
-
-    pub(super) fn issue(&self, name: &str) -> Pem {
-        let node = NodeId::new(name).unwrap();
-        let validity = Validity::new(unix_seconds(), LEAF_SPAN);
-        self.authority.issue_node(&node, validity).unwrap()
-    }
-
-    pub(super) fn credentials(&self, name: &str, leaf: &Pem) -> Credentials {
-        let node = NodeId::new(name).unwrap();
-        let authority = self.authority.pem().certificate;
-        let pem = CredentialPem {
-            authority: &authority,
-            certificate: &leaf.certificate,
-            key: &leaf.key,
-        };
-        let unix_seconds = unix_seconds();
-        let holder = Holder {
-            cluster: &self.cluster,
-            node: &node,
-            unix_seconds,
-        };
-        Credentials::from_pem(&pem, &holder).unwrap()
-    }
-
-    /// Credentials that skip validation, so that the leaf may have any role.
-    pub(super) fn unchecked(&self, name: &str, leaf: &Pem) -> Credentials {
-        let node = NodeId::new(name).unwrap();
-        let authority = self.authority.pem().certificate;
-        let pem = CredentialPem {
-            authority: &authority,
-            certificate: &leaf.certificate,
-            key: &leaf.key,
-        };
-        Credentials::unchecked(&pem, &self.cluster, &node)
+        Self {
+            ca: TestCa::new(cluster),
+        }
     }
 
     /// Starts a node. Port 0 selects a free port.
@@ -161,8 +119,11 @@ impl TestCluster {
     }
 
     pub(super) fn run(&self, spec: NodeSpec) -> Member {
-        let pem = spec.pem.clone().unwrap_or_else(|| self.issue(&spec.name));
-        let credentials = self.credentials(&spec.name, &pem);
+        let pem = spec
+            .pem
+            .clone()
+            .unwrap_or_else(|| self.ca.issue(&spec.name));
+        let credentials = self.ca.load(&spec.name, &pem);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -210,7 +171,7 @@ impl TestCluster {
 
     fn config(&self, spec: &NodeSpec, address: SocketAddr) -> NodeConfig {
         NodeConfig {
-            cluster: self.cluster.clone(),
+            cluster: self.ca.cluster().clone(),
             hash_key: HashKey::new(spec.hash_key),
             node: NodeId::new(&spec.name).unwrap(),
             weight: 1,

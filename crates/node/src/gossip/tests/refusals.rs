@@ -5,15 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use foca::Codec as _;
 use tokio::runtime::Runtime;
-use tollgate_cluster::ClusterName;
 use tollgate_wire::identity::Phase;
 
 use super::harness::{
-    Member, NodeSpec, TestCluster, any_port, log_lines, unix_seconds, wait_for, wait_for_agreement,
-    wait_for_line,
+    Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement, wait_for_line,
 };
 use crate::{
-    certificates::{LEAF_SPAN, Validity},
     gossip::{codec::GossipCodec, identity::Gossiped},
     transport::close::CloseCode,
 };
@@ -93,9 +90,7 @@ fn a_client_on_the_protocol_of_peers() {
     let cluster = TestCluster::new("clients");
     let [n1, n2] = two(&cluster);
     let before = [snapshot(&n1), snapshot(&n2)];
-    let validity = Validity::new(unix_seconds(), LEAF_SPAN);
-    let leaf = cluster.authority.issue_client("posing", validity).unwrap();
-    let credentials = cluster.unchecked("posing", &leaf);
+    let credentials = cluster.ca.client("posing");
     let end = runtime().block_on(async {
         let transport = cluster.bare_transport(&credentials);
         let connection = transport.connect_peer(&n1.view().identity).await.unwrap();
@@ -117,13 +112,7 @@ fn a_node_of_another_cluster() {
     let cluster = TestCluster::new("ours");
     let [n1, n2] = two(&cluster);
     let before = [snapshot(&n1), snapshot(&n2)];
-    let other = ClusterName::new("others").unwrap();
-    let pretending = crate::certificates::Authority::from_pem(&cluster.authority.pem()).unwrap();
-    let other = TestCluster {
-        cluster: cluster.cluster.clone(),
-        authority: pretending.with_cluster_name(other),
-    };
-    let credentials = cluster.unchecked("stray", &other.issue("stray"));
+    let credentials = cluster.ca.in_other_cluster("stray", "others");
     let end = runtime().block_on(async {
         let transport = cluster.bare_transport(&credentials);
         let dialled = transport.connect_gossip(n1.address, None).await.unwrap();
@@ -145,7 +134,7 @@ fn a_packet_whose_sender_is_not_the_node_of_the_certificate() {
     let cluster = TestCluster::new("liars");
     let [n1, n2] = two(&cluster);
     let before = [snapshot(&n1), snapshot(&n2)];
-    let credentials = cluster.credentials("liar", &cluster.issue("liar"));
+    let credentials = cluster.ca.credentials("liar");
     // The liar forges a packet in which n2 announces that it is leaving.
     let mut forged = n2.view().identity.clone();
     forged.generation += 1_000;

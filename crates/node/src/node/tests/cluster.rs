@@ -2,19 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tollgate_cluster::ClusterName;
 use tollgate_limit::{
     AlgorithmSpec, Attributes, Call, Cost, Decision, Fallback, HashKey, KeyHash, Limit,
     LimitNumber, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
 };
 
 use crate::{
-    Clients, Clock as _, ControlHost, InlineLimits, Node, NodeConfig, Seed, Surroundings, Timeouts,
-    TokioClock,
-    certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Validity},
-    credentials::{CredentialPem, Credentials, Holder},
-    seeds::SystemResolver,
-    transport::bind,
+    Clients, ControlHost, InlineLimits, Node, NodeConfig, Seed, Surroundings, Timeouts, TokioClock,
+    credentials::tests::TestCa, seeds::SystemResolver, transport::bind,
 };
 
 /// How long a condition may take to come true.
@@ -24,8 +19,7 @@ pub(crate) const HASH_KEY: HashKey = HashKey::new(*b"sixteen of bytes");
 
 /// A test cluster.
 pub(crate) struct Cluster {
-    name: ClusterName,
-    authority: Authority,
+    ca: TestCa,
     timeouts: Timeouts,
     limits: Vec<LimitSpec>,
     pub(crate) nodes: Vec<Arc<Node>>,
@@ -56,10 +50,6 @@ impl Cluster {
 
     /// As [`start`](Self::start), with a maximum connection age.
     pub(crate) async fn start_aging(nodes: usize, limits: Vec<LimitSpec>, age: Duration) -> Self {
-        let name = ClusterName::new("test").unwrap();
-        let clock = TokioClock::system();
-        let unix_seconds = clock.unix_seconds(clock.now());
-        let authority = Authority::new(&name, Validity::new(unix_seconds, AUTHORITY_SPAN)).unwrap();
         let timeouts = Timeouts {
             check_deadline: Duration::from_secs(5),
             forward: Duration::from_secs(4),
@@ -68,8 +58,7 @@ impl Cluster {
             ..Timeouts::default()
         };
         let mut cluster = Self {
-            name,
-            authority,
+            ca: TestCa::new("test"),
             timeouts,
             limits,
             nodes: Vec::new(),
@@ -85,30 +74,12 @@ impl Cluster {
         let node = NodeId::new(id).unwrap();
         let clock = TokioClock::system();
         let socket = bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let unix_seconds = clock.unix_seconds(clock.now());
-        let pem = self
-            .authority
-            .issue_node(&node, Validity::new(unix_seconds, LEAF_SPAN))
-            .unwrap();
-        let authority = self.authority.pem().certificate;
-        let credentials = Credentials::from_pem(
-            &CredentialPem {
-                authority: &authority,
-                certificate: &pem.certificate,
-                key: &pem.key,
-            },
-            &Holder {
-                cluster: &self.name,
-                node: &node,
-                unix_seconds,
-            },
-        );
         let seeds = self
             .nodes
             .first()
             .map(|node| Seed::Address(node.config().peer_address));
         let config = NodeConfig {
-            cluster: self.name.clone(),
+            cluster: self.ca.cluster().clone(),
             hash_key: HASH_KEY,
             node,
             weight: 1,
@@ -131,12 +102,8 @@ impl Cluster {
             resolver: Arc::new(SystemResolver),
             spans: None,
         };
-        let started = Node::start(
-            config,
-            credentials.unwrap(),
-            Arc::new(policies),
-            surroundings,
-        );
+        let credentials = self.ca.credentials(id);
+        let started = Node::start(config, credentials, Arc::new(policies), surroundings);
         self.nodes.push(started.unwrap());
     }
 
@@ -156,6 +123,11 @@ impl Cluster {
         .await;
     }
 
+    fn limit(&self, node: usize, name: &str) -> Arc<Limit> {
+        let policies = self.nodes[node].policies();
+        Arc::clone(policies.policy("default").unwrap().limit(name).unwrap())
+    }
+
     /// Runs a check of cost one with these attributes.
     pub(crate) async fn check(&self, node: usize, keys: &[(&str, &str)]) -> Decision {
         check(&self.nodes[node], keys).await
@@ -163,24 +135,13 @@ impl Cluster {
 
     /// The first value of `attribute` whose key that node owns.
     pub(crate) fn owned_by(&self, node: usize, attribute: &str, from: usize) -> String {
-        let policies = self.nodes[0].policies();
-        let limits = policies.policy("default").unwrap().limits();
-        let limit = limits
-            .iter()
-            .find(|limit| limit.name() == attribute)
-            .unwrap();
-        let routes = self.nodes[node].routes.load();
-        let values = (from..).map(|number| format!("v{number}"));
-        let owned = |value: &String| routes.is_own(key_of(limit, attribute, value).slot());
-        values.into_iter().find(owned).unwrap()
+        let mut values = (from..).map(|number| format!("v{number}"));
+        values.find(|it| self.is_at(node, attribute, it)).unwrap()
     }
 
     /// Whether that node owns the key of a value.
     pub(crate) fn is_at(&self, node: usize, attribute: &str, value: &str) -> bool {
-        let policies = self.nodes[0].policies();
-        let limits = policies.policy("default").unwrap().limits();
-        let mut limits = limits.iter();
-        let limit = limits.find(|limit| limit.name() == attribute).unwrap();
+        let limit = &self.limit(0, attribute);
         let routes = self.nodes[node].routes.load();
         routes.is_own(key_of(limit, attribute, value).slot())
     }
@@ -192,12 +153,7 @@ impl Cluster {
         attribute: &str,
         from: usize,
     ) -> String {
-        let policies = self.nodes[0].policies();
-        let limits = policies.policy("default").unwrap().limits();
-        let limit = limits
-            .iter()
-            .find(|limit| limit.name() == attribute)
-            .unwrap();
+        let limit = &self.limit(0, attribute);
         let view = self.nodes[0].view();
         let of = |node: usize| view.placement.index_of(&self.nodes[node].config().node);
         let values = (from..).map(|number| format!("v{number}"));
@@ -211,12 +167,7 @@ impl Cluster {
 
     /// A key's used units in one node's store.
     pub(crate) fn used(&self, node: usize, attribute: &str, value: &str) -> u64 {
-        let policies = self.nodes[node].policies();
-        let limits = policies.policy("default").unwrap().limits();
-        let limit = limits
-            .iter()
-            .find(|limit| limit.name() == attribute)
-            .unwrap();
+        let limit = &self.limit(node, attribute);
         let node = &self.nodes[node];
         let key = key_of(limit, attribute, value);
         node.owner
