@@ -154,6 +154,13 @@ struct Waiter {
     extended_deadline: Nanos,
 }
 
+impl Waiter {
+    fn respond(self, response: Response) {
+        // The caller may have been cancelled.
+        drop(self.reply_to.send(response));
+    }
+}
+
 /// The limits of one check that one peer decides atomically.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Group<'a> {
@@ -204,21 +211,14 @@ pub(crate) struct AdjustmentRejected(pub(crate) Option<Reservation>);
 impl Link {
     /// Creates a link that is not connected yet; [`run`] connects it.
     pub(crate) fn new(peer: NodeId, boot: BootId, number: u64, context: LinkContext) -> Self {
-        let LinkContext {
-            clock,
-            adjustments,
-            switches,
-            statuses,
-            activity,
-        } = context;
         Self {
             peer,
             number,
-            clock,
-            adjustments,
-            switches,
+            clock: context.clock,
+            adjustments: context.adjustments,
+            switches: context.switches,
             switches_pending: AtomicBool::new(false),
-            statuses,
+            statuses: context.statuses,
             status_pending: AtomicBool::new(false),
             version: AtomicU8::new(0),
             send_queue: SendQueue::default(),
@@ -240,7 +240,7 @@ impl Link {
             usable: AtomicBool::new(false),
             became_usable: Notify::new(),
             timer: Notify::new(),
-            activity,
+            activity: context.activity,
             round_trip: AtomicU64::new(0),
             counters: LinkCounters::default(),
         }
@@ -319,29 +319,18 @@ impl Link {
 
     /// Sends a check. Returns `None` if the breaker is open or a queue is full.
     pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
-        let PeerCheck {
-            group,
-            deadline,
-            extended_deadline,
-            way,
-            repeats,
-            trace,
-        } = check;
-        let Group {
-            asks,
-            mode,
-            is_provisional,
-        } = group;
-        let extended_deadline = extended_deadline
+        let (deadline, asks) = (check.deadline, check.group.asks);
+        let extended_deadline = check
+            .extended_deadline
             .filter(|_| self.supports(PENDING_VERSION))
             .unwrap_or(deadline);
-        let (sent, is_earliest) = self.register(now, deadline, extended_deadline, repeats)?;
+        let (sent, is_earliest) = self.register(now, deadline, extended_deadline, check.repeats)?;
         let head = CheckHead {
             budget_micros: budget_micros(now, extended_deadline),
-            mode,
-            is_provisional,
+            mode: check.group.mode,
+            is_provisional: check.group.is_provisional,
             asks: u8::try_from(asks.len()).ok()?,
-            way,
+            way: check.way,
         };
         let queued = self.send_queue.put(|writer| {
             let mut shaped = SmallVec::<[PeerAsk; 2]>::new();
@@ -349,7 +338,7 @@ impl Link {
                 let shape = writer.shape(&ask.rule)?;
                 shaped.push(PeerAsk::new(shape, ask.key, ask.cost));
             }
-            if let Some(trace) = trace {
+            if let Some(trace) = check.trace {
                 let request = Request::Trace(trace);
                 writer.frame(sent.number, deadline, |body| put_request(body, &request))?;
             }

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{ConnectionError, SendStream};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::Identity;
 
@@ -90,6 +90,15 @@ pub(super) enum Event {
         round: u64,
         progress: Progress,
     },
+}
+
+impl Event {
+    /// Sends the event to the driver, waiting while its queue is full.
+    pub(super) async fn send(self, events: &mpsc::Sender<Self>) {
+        if events.send(self).await.is_err() {
+            tracing::trace!("dropped an event: the control task has stopped");
+        }
+    }
 }
 
 /// A step of a round.

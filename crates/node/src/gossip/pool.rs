@@ -280,9 +280,7 @@ impl Drop for Pool {
 async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Event>) {
     let result = transport.connect_gossip(to.peer, Some(&to.node)).await;
     let node = to.node;
-    if events.send(Event::Dialled { node, result }).await.is_err() {
-        tracing::trace!("dropped an event: the control task has stopped");
-    }
+    Event::Dialled { node, result }.send(&events).await;
 }
 
 /// Turns a connection's datagrams and streams into events, until it or the driver ends. A full event queue
@@ -292,10 +290,8 @@ pub(super) async fn read(
     source: ConnectionRef,
     events: mpsc::Sender<Event>,
 ) {
-    if let Err(error) = read_all(&connection, &source, &events).await
-        && events.send(Event::Closed { source, error }).await.is_err()
-    {
-        tracing::trace!("dropped an event: the control task has stopped");
+    if let Err(error) = read_all(&connection, &source, &events).await {
+        Event::Closed { source, error }.send(&events).await;
     }
 }
 
@@ -337,13 +333,7 @@ async fn forward_request(
                 fingerprint,
                 response,
             };
-            if events
-                .send(Event::MemberListRequest(request))
-                .await
-                .is_err()
-            {
-                tracing::trace!("dropped an event: the control task has stopped");
-            }
+            Event::MemberListRequest(request).send(&events).await;
         }
         Err(error) => {
             tracing::debug!(node_id = %source.node, %error, "cannot read a member list request");

@@ -31,22 +31,18 @@ impl Publisher {
     /// Publishes the first view.
     pub(super) fn new(membership: &Membership) -> (Self, Published) {
         let first = Arc::new(view_of(membership));
-        let views = Arc::new(ArcSwap::new(first.clone()));
-        let (sender, changes) = watch::channel(first);
-        let publisher = Self {
-            views: views.clone(),
-            changes: sender,
+        let (sender, changes) = watch::channel(first.clone());
+        let published = Published {
+            views: Arc::new(ArcSwap::new(first)),
+            changes,
             discovery: Arc::default(),
         };
-        let discovery = Arc::clone(&publisher.discovery);
-        (
-            publisher,
-            Published {
-                views,
-                changes,
-                discovery,
-            },
-        )
+        let publisher = Self {
+            views: Arc::clone(&published.views),
+            changes: sender,
+            discovery: Arc::clone(&published.discovery),
+        };
+        (publisher, published)
     }
 
     pub(super) fn publish_discovery(&self, discovery: Discovery) {

@@ -3,7 +3,7 @@
 //! Invariants: a probe ends before the next begins; a packet fits a QUIC datagram on every path.
 
 use std::{
-    cmp::{Ordering, Reverse},
+    cmp::Reverse,
     collections::BinaryHeap,
     num::{NonZeroU8, NonZeroU32, NonZeroUsize},
     time::Duration,
@@ -104,7 +104,7 @@ pub(super) struct Timers {
     inserted: u64,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PendingTimer {
     at: Nanos,
     timer: Timer<Gossiped>,
@@ -131,21 +131,6 @@ impl Timers {
             return None;
         }
         self.heap.pop().map(|due| due.0.timer)
-    }
-}
-
-impl Ord for PendingTimer {
-    fn cmp(&self, other: &Self) -> Ordering {
-        let by_time = self.at.cmp(&other.at);
-        by_time
-            .then_with(|| self.timer.cmp(&other.timer))
-            .then(self.number.cmp(&other.number))
-    }
-}
-
-impl PartialOrd for PendingTimer {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
     }
 }
 

@@ -28,7 +28,7 @@ use tollgate_wire::{
 };
 use tracing::{debug, info, warn};
 
-use super::{Link, Response, State, send_queue::StreamHandle, timer};
+use super::{Link, Response, send_queue::StreamHandle, timer};
 use crate::{
     adjustment_queue::Reservation,
     clock::Clock as _,
@@ -391,15 +391,10 @@ impl Link {
         self.activity.wake();
         let turn = state.breaker.handle_lost();
         self.update_usable(&state);
-        let State { in_flight, .. } = &mut *state;
-        in_flight.drain(|_number, pending| {
-            // The caller may have been cancelled.
-            drop(
-                pending
-                    .payload
-                    .reply_to
-                    .send(Response::Failed(Failure::ConnectionLost)),
-            );
+        state.in_flight.drain(|_number, pending| {
+            pending
+                .payload
+                .respond(Response::Failed(Failure::ConnectionLost));
         });
         match turn {
             Some(turn) if end == End::Lost => self.handle_breaker_change(&state, turn),

@@ -135,8 +135,7 @@ impl Link {
                 self.counters
                     .latencies
                     .record(now.saturating_sub(pending.sent_at));
-                // The caller may have been cancelled.
-                drop(pending.payload.reply_to.send(response));
+                pending.payload.respond(response);
             }
             None => {
                 let Response::Verdicts(_, said, verdicts) = response else {

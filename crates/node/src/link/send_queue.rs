@@ -90,13 +90,7 @@ impl FrameWriter<'_> {
                     number,
                     rule: *rule,
                 };
-                let Frames { bytes, ends } = &mut self.queue.frames;
-                frame::put(bytes, NO_REPLY_ID, |body| put_request(body, &request))?;
-                let end = bytes.len();
-                ends.push(FrameEnd {
-                    end,
-                    deadline: Nanos::MAX,
-                });
+                self.frame(NO_REPLY_ID, Nanos::MAX, |body| put_request(body, &request))?;
                 Ok(number)
             }
         }

@@ -59,13 +59,7 @@ impl Link {
             } else {
                 turns.extend(breaker.handle_timeout(pending.sent_at, last_heard));
             }
-            // The caller may have been cancelled.
-            drop(
-                pending
-                    .payload
-                    .reply_to
-                    .send(Response::Failed(Failure::Timeout)),
-            );
+            pending.payload.respond(Response::Failed(Failure::Timeout));
         });
         let next = state.in_flight.next_deadline();
         for turn in turns {

@@ -12,7 +12,7 @@ use tollgate_limit::{Nanos, Series};
 use tracing::{debug, warn};
 
 use super::{Node, monitor::Monitor};
-use crate::clock::Clock as _;
+use crate::{clock::Clock as _, telemetry::OnceAMinute};
 
 const MIN_TICK: Nanos = Nanos::from_millis(5);
 const BUSY_TICK: Nanos = Nanos::from_millis(50);
@@ -27,8 +27,6 @@ const SWEEP_MS_PER_SHARD: u64 = 9;
 const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
 /// A node that is paused again within this time is starved, and counts as such for as long.
 const STARVED_FOR: Nanos = Nanos::from_millis(500);
-/// The minimum time between two warnings about pauses.
-const PAUSE_WARNING_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 #[derive(Debug, Default)]
 struct Maintenance {
@@ -142,10 +140,10 @@ impl Maintenance {
     }
 }
 
-/// Aggregates pauses into one warning per [`PAUSE_WARNING_INTERVAL`].
+/// Aggregates pauses into one warning a minute.
 #[derive(Debug, Default)]
 struct PauseLog {
-    warned_at: Option<Nanos>,
+    throttle: OnceAMinute,
     count: u64,
     longest: Nanos,
 }
@@ -167,13 +165,9 @@ impl PauseLog {
     fn add(&mut self, now: Nanos, length: Nanos) -> Option<(u64, Nanos)> {
         self.count = self.count.saturating_add(1);
         self.longest = self.longest.max(length);
-        if self
-            .warned_at
-            .is_some_and(|warned_at| now.saturating_sub(warned_at) < PAUSE_WARNING_INTERVAL)
-        {
+        if !self.throttle.is_due(now) {
             return None;
         }
-        self.warned_at = Some(now);
         let (count, longest) = (self.count, self.longest);
         (self.count, self.longest) = (0, Nanos::default());
         Some((count, longest))

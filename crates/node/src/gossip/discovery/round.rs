@@ -138,8 +138,6 @@ impl Round {
             round: self.number,
             progress,
         };
-        if self.events.send(event).await.is_err() {
-            tracing::trace!("dropped an event: the control task has stopped");
-        }
+        event.send(&self.events).await;
     }
 }

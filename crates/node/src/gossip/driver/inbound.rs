@@ -165,9 +165,7 @@ impl Driver {
                 Ok(from) => member_list::fetch(from, fingerprint).await,
                 Err(error) => Err(error.into()),
             };
-            if events.send(Event::Fetched { node, result }).await.is_err() {
-                tracing::trace!("dropped an event: the control task has stopped");
-            }
+            Event::Fetched { node, result }.send(&events).await;
         });
     }
 
