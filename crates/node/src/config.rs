@@ -1,5 +1,4 @@
-//! A node's validated settings and its injected environment. The binary parses files and arguments into
-//! these.
+//! A node's validated settings and its injected environment. The binary parses files and arguments into these.
 
 pub(crate) mod timeouts;
 

@@ -1,8 +1,6 @@
-//! Decides when a response is `degraded`: another node may be deciding the same key, or counts may be
-//! missing.
+//! Decides when a response is `degraded`: another node may be deciding the same key, or counts may be missing.
 //!
-//! This covers the conditions that apply to owners and standbys alike. On a healthy node it costs four atomic
-//! reads.
+//! This covers the conditions that apply to owners and standbys alike. On a healthy node it costs four atomic reads.
 
 use std::sync::{
     Arc, OnceLock,
@@ -78,8 +76,7 @@ impl Degradation {
         self.minority_of.store(voters, Ordering::Relaxed);
     }
 
-    /// Marks all decisions as degraded until `until`, for example while this node is starved or refused by
-    /// its seeds.
+    /// Marks all decisions as degraded until `until`, for example while this node is starved or refused by its seeds.
     pub(crate) fn set_contested(&self, until: Nanos) {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);

@@ -1,12 +1,10 @@
-//! The control plane: discovers members, detects failures with SWIM gossip and publishes the membership as a
-//! [`View`].
+//! The control plane: discovers members, detects failures with SWIM gossip and publishes the membership as a [`View`].
 //!
 //! One task, the `driver`, owns the gossip library (foca), the membership and the join procedure. Other code
 //! reaches it through [`Control`]. Gossip packets are datagrams on dedicated QUIC connections.
 //!
-//! Invariants: a packet is accepted only if its sender matches the connection's certificate; a node that was
-//! declared down, or was paused for too long, owns no slots until it has rejoined; no check waits for this
-//! module.
+//! Invariants: a packet is accepted only if its sender matches the connection's certificate; a node that was declared
+//! down, or was paused for too long, owns no slots until it has rejoined; no check waits for this module.
 
 mod codec;
 mod discovery;

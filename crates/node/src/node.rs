@@ -140,8 +140,7 @@ impl Node {
     /// would also clear later charges.
     ///
     /// # Errors
-    /// [`CounterUnreachable`] within the check deadline. The reset may or may not have been applied, so retry
-    /// it.
+    /// [`CounterUnreachable`] within the check deadline. The reset may or may not have been applied, so retry it.
     pub async fn reset(
         self: &Arc<Self>,
         key: KeyHash,
@@ -166,8 +165,7 @@ impl Node {
         self.adjuster.read_counter(&routes, deadline, ask).await
     }
 
-    /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other
-    /// owners.
+    /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other owners.
     #[must_use]
     pub fn hot_keys(&self) -> HotReport {
         self.checker.hot.report(self.now())
@@ -339,8 +337,7 @@ impl Node {
         self.checker.switches.registers()
     }
 
-    /// Whether this node holds exactly the slots that the placement assigns to it, with no handoff in
-    /// progress.
+    /// Whether this node holds exactly the slots that the placement assigns to it, with no handoff in progress.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let view = self.view();
@@ -373,8 +370,7 @@ impl Node {
         Some(self.next_authorized_stream().await?.stream)
     }
 
-    /// The next stream of a client of the QUIC protocol, with the client's rights; `None` when the node has
-    /// stopped.
+    /// The next stream of a client of the QUIC protocol, with the client's rights; `None` when the node has stopped.
     pub async fn next_authorized_stream(&self) -> Option<AuthorizedStream> {
         self.clients.lock().await.next().await
     }

@@ -118,8 +118,7 @@ impl StatusBoard {
         })
     }
 
-    /// The members that could not open a new connection to this node, because one side does not
-    /// trust the other's CA.
+    /// The members that could not open a new connection to this node, because one side does not trust the other's CA.
     pub(crate) fn distrusted(&self, view: &View) -> Vec<NodeId> {
         let own = self.own();
         let is_distrusted = |peer: &MemberStatus| {

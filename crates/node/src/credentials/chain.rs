@@ -1,7 +1,6 @@
 //! Reads the role and the lifetime from a certificate chain.
 //!
-//! Nothing here verifies signatures or reads the clock, so the results are trustworthy only for a verified
-//! chain.
+//! Nothing here verifies signatures or reads the clock, so the results are trustworthy only for a verified chain.
 
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;

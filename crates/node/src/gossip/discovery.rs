@@ -412,8 +412,7 @@ impl Joiner {
         }
         if let Some((since, ttl)) = self.awaits_dns_since.zip(self.dns_ttl) {
             let is_fresh = round.has_answer && round.started >= since.saturating_add(ttl);
-            // An answer that lists this node is at least as recent as its start, unless its address was
-            // reused.
+            // An answer that lists this node is at least as recent as its start, unless its address was reused.
             let lists_self = self
                 .seed_addresses
                 .addresses()

@@ -1,5 +1,4 @@
-//! The inputs of the driver: commands from [`Control`](super::Control), and events from the driver's own I/O
-//! tasks.
+//! The inputs of the driver: commands from [`Control`](super::Control), and events from the driver's own I/O tasks.
 
 use std::{
     collections::BTreeSet,

@@ -15,8 +15,7 @@ use crate::{
     config::NodeConfig,
 };
 
-/// The minimum increase of the generation on a rejoin. It exceeds any number of phase changes, which each add
-/// one.
+/// The minimum increase of the generation on a rejoin. It exceeds any number of phase changes, which each add one.
 const GENERATION_STEP: u64 = 1 << 20;
 
 /// The identity with which a node starts, in the joining phase.

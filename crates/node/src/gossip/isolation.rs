@@ -1,9 +1,8 @@
 //! Detects that this node is isolated: it receives no gossip, although it may still be able to send.
 //!
-//! All probes of such a node fail. If it broadcast Down, every healthy peer would have to rejoin under a new
-//! identity. So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down
-//! verdicts to itself. If a known member is heard afterwards, the node concludes that it was isolated and
-//! rejoins (decision 15).
+//! All probes of such a node fail. If it broadcast Down, every healthy peer would have to rejoin under a new identity.
+//! So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down verdicts to itself. If a
+//! known member is heard afterwards, the node concludes that it was isolated and rejoins (decision 15).
 //!
 //! Invariant: an isolated node never broadcasts Down.
 

@@ -1,5 +1,4 @@
-//! The pool of gossip connections: dials on demand, buffers packets during a dial and replaces stale
-//! connections.
+//! The pool of gossip connections: dials on demand, buffers packets during a dial and replaces stale connections.
 //!
 //! Both sides dial, so two nodes may have several connections. All are read, and packets go to the most
 //! recently active one. A connection to a dead process drops datagrams silently until its idle timeout, so a

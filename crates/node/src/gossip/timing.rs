@@ -75,8 +75,7 @@ pub(super) fn config(members: usize) -> Config {
     }
 }
 
-/// How long a suspect has to refute a suspicion. A node that was paused for longer may have been declared
-/// down.
+/// How long a suspect has to refute a suspicion. A node that was paused for longer may have been declared down.
 pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
 }

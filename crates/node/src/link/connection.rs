@@ -1,5 +1,4 @@
-//! Keeps a link connected: dials with backoff, runs the stream's reader and writer, and replaces old
-//! connections.
+//! Keeps a link connected: dials with backoff, runs the stream's reader and writer, and replaces old connections.
 //!
 //! Each node dials the connection for its own requests, so two nodes have two connections. Losing a
 //! connection opens the breaker and fails all requests in flight. A new connection is pinged at once, and the

@@ -141,9 +141,8 @@ pub(crate) struct RequestId {
 
 /// The known charges of a finished check that was sent by several routes.
 ///
-/// An owner deduplicates by [`RequestId`], but reports the same charge on each route: directly and through a
-/// relaying peer. This set ensures that each charge is either kept or rolled back once. It has at most one
-/// entry per route.
+/// An owner deduplicates by [`RequestId`], but reports the same charge on each route: directly and through a relaying
+/// peer. This set ensures that each charge is either kept or rolled back once. It has at most one entry per route.
 #[derive(Debug)]
 pub(crate) struct Charges {
     pub(super) asks: SmallVec<[Ask; 2]>,

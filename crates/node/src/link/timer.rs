@@ -135,8 +135,7 @@ impl Link {
         }
     }
 
-    /// Sends this node's status, if the peer supports that. If the send queue is full, the next tick sends
-    /// it.
+    /// Sends this node's status, if the peer supports that. If the send queue is full, the next tick sends it.
     pub(crate) fn send_status(&self, status: &MemberStatus) {
         if !self.supports(MemberStatus::VERSION) {
             return;

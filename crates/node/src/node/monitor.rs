@@ -197,8 +197,7 @@ impl Monitor {
         stale.len() > max_pings
     }
 
-    /// Fetches the member list of a peer whose placement still differs: this node may have missed some
-    /// gossip.
+    /// Fetches the member list of a peer whose placement still differs: this node may have missed some gossip.
     fn repair_view(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) {
         let placement = |it: Option<Fingerprints>| it.map(|it| it.placement);
         let since = self.stable_from.max(self.next_pull);

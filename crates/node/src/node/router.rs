@@ -67,8 +67,7 @@ impl Router {
         }
     }
 
-    /// Records the slots that have lost every copy in the new view, and sends those and any new identity to
-    /// the peers.
+    /// Records the slots that have lost every copy in the new view, and sends those and any new identity to the peers.
     fn update_status(&self, view: &View) {
         let (owner, last) = (&*self.owner, self.routes.load());
         let (now, lost) = (owner.clock.now(), &owner.degradation.lost);

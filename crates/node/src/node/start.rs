@@ -281,8 +281,7 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
     }
 }
 
-/// Spawns the data plane's tasks. Each holds the node weakly or ends with its input, so dropping the node
-/// stops them.
+/// Spawns the data plane's tasks. Each holds the node weakly or ends with its input, so dropping the node stops them.
 fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection>) {
     let dialler = Dialler {
         replica: node.owner.clone(),

@@ -66,8 +66,7 @@ impl Voters {
             })
         };
         self.quorum.count_listed(now, is_delisted);
-        // With an expired certificate this node cannot connect, so silence does not show that the others are
-        // gone.
+        // With an expired certificate this node cannot connect, so silence does not show that the others are gone.
         if !node.transport.is_expired(&node.clock) {
             self.quorum.shrink(now);
         }

@@ -241,8 +241,7 @@ struct KeyCount {
 
 /// A top-k summary in fixed memory: the Space-Saving algorithm of Metwally, Agrawal and El Abbadi (2005).
 ///
-/// Any key with more than `1 / MAX_KEYS` of the total is present, and no key is overcounted by more than that
-/// share.
+/// Any key with more than `1 / MAX_KEYS` of the total is present, and no key is overcounted by more than that share.
 #[derive(Clone, Debug, Default)]
 struct Sketch {
     keys: Vec<KeyCount>,
@@ -250,8 +249,7 @@ struct Sketch {
 }
 
 impl Sketch {
-    /// Adds to a key's counts. If the sketch is full, a new key replaces the rarest one and inherits its
-    /// checks.
+    /// Adds to a key's counts. If the sketch is full, a new key replaces the rarest one and inherits its checks.
     fn add(&mut self, entry: KeyCount) {
         self.total = self.total.saturating_add(entry.checks);
         let mut known = self.keys.iter_mut();

@@ -1,5 +1,4 @@
-//! Creates the spans of traced checks: one on the entry node, and a child on each node that decides or
-//! relays.
+//! Creates the spans of traced checks: one on the entry node, and a child on each node that decides or relays.
 //!
 //! Invariants: no span is created without an exporter; a slow exporter loses spans and never delays a check.
 

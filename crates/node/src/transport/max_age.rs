@@ -43,8 +43,7 @@ pub(crate) async fn replacement_due(connection: &Connection, age: Duration) {
     drop(timeout(age, requested).await);
 }
 
-/// Asks the dialler to replace an accepted connection at `age`, and closes it if that takes longer than
-/// [`GRACE`].
+/// Asks the dialler to replace an accepted connection at `age`, and closes it if that takes longer than [`GRACE`].
 pub(super) async fn enforce(connection: Connection, age: Duration) {
     if timeout(age, connection.closed()).await.is_ok() {
         return;

@@ -12,8 +12,7 @@ use crate::activity::Activity;
 
 /// The most dials of one kind that run at once.
 pub(crate) const CONCURRENT_DIALS: usize = 4;
-/// A dial gives up its turn after this time plus the node's slack, so that dead peers do not block other
-/// dials.
+/// A dial gives up its turn after this time plus the node's slack, so that dead peers do not block other dials.
 pub(crate) const DIAL_COUNTS_FOR: Nanos = Nanos::from_millis(150);
 
 #[derive(Debug)]

@@ -58,9 +58,8 @@ impl Driver {
         self.announce_if_outdated(&header);
     }
 
-    /// Announces the current identity to a peer that addressed an earlier one, whose packets foca ignores.
-    /// Otherwise two nodes that change identity at the same time would ignore each other until both were
-    /// declared down.
+    /// Announces the current identity to a peer that addressed an earlier one, whose packets foca ignores. Otherwise
+    /// two nodes that change identity at the same time would ignore each other until both were declared down.
     fn announce_if_outdated(&mut self, header: &Header<Gossiped>) {
         let own = self.membership.own();
         let is_outdated = header.dst.0.node == own.node && header.dst.0.generation < own.generation;

@@ -119,8 +119,7 @@ impl Driver {
         self.set_identity(raised);
     }
 
-    /// Stays out of the cluster for as long as the process at `address`, which has this node's id, is
-    /// running.
+    /// Stays out of the cluster for as long as the process at `address`, which has this node's id, is running.
     pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
         if matches!(self.lifecycle, Lifecycle::Member) && !self.joiner.has_duplicate() {
             self.renew(now, "another process has its id");

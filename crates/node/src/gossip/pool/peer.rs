@@ -212,8 +212,7 @@ impl Peer {
         }
     }
 
-    /// Warns once per outage. Failures that are `expected` (transient, or while leaving) are logged at debug
-    /// level.
+    /// Warns once per outage. Failures that are `expected` (transient, or while leaving) are logged at debug level.
     pub(super) fn log_failure(
         &mut self,
         node: &NodeId,

@@ -1,5 +1,4 @@
-//! Tests of refunds, settles, releases and resets over loopback sockets, mostly through a node that is not
-//! the owner.
+//! Tests of refunds, settles, releases and resets over loopback sockets, mostly through a node that is not the owner.
 
 use std::sync::{
     Arc,

@@ -107,8 +107,7 @@ impl Cluster {
         self.nodes.push(started.unwrap());
     }
 
-    /// Waits until all nodes have a placement of `members`, reach each other and have finished their
-    /// handoffs.
+    /// Waits until all nodes have a placement of `members`, reach each other and have finished their handoffs.
     pub(crate) async fn settle(&self, members: usize) {
         await_that("one placement", || {
             self.nodes.iter().all(|node| {
