@@ -131,16 +131,3 @@ impl StatusBoard {
             .collect()
     }
 }
-
-#[cfg(test)]
-pub(crate) mod tests {
-    use super::{Arc, StatusBoard};
-
-    pub(crate) fn board() -> StatusBoard {
-        StatusBoard::new(
-            crate::gossip::tests::identity("n1", 1),
-            None,
-            Arc::default(),
-        )
-    }
-}

@@ -357,7 +357,7 @@ impl Transport {
             accepted: AtomicU64::new(0),
             peers: peers_tx,
             gossip: gossip_tx,
-            client_connections: clients_tx,
+            client_queue: clients_tx,
             http3: Arc::clone(self.tls.http3()),
             log: refusal::RefusalLog::new(clock.clone()),
         };

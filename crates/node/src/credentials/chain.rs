@@ -5,7 +5,7 @@
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
-use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
+use x509_parser::{certificate::X509Certificate, prelude::FromDer as _, time::ASN1Time};
 
 use super::Lifetime;
 
@@ -47,23 +47,18 @@ pub(super) fn lifetime_of(chain: &[CertificateDer<'_>]) -> Result<Lifetime, Role
     if chain.is_empty() {
         return Err(RoleError::NoCertificate);
     }
-    let mut lifetime = Lifetime {
-        from_unix_seconds: 0,
-        until_unix_seconds: u64::MAX,
-    };
+    let (mut from, mut until) = (0, u64::MAX);
     for certificate in chain {
         let (_rest, parsed) =
             X509Certificate::from_der(certificate).map_err(|_error| RoleError::Unparsable)?;
         let validity = parsed.validity();
         // Times before 1970 are clamped to zero.
-        let seconds =
-            |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
-        let Lifetime {
-            from_unix_seconds: from,
-            until_unix_seconds: until,
-        } = &mut lifetime;
-        *from = seconds(validity.not_before).max(*from);
-        *until = seconds(validity.not_after).min(*until);
+        let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+        from = seconds(validity.not_before).max(from);
+        until = seconds(validity.not_after).min(until);
     }
-    Ok(lifetime)
+    Ok(Lifetime {
+        from_unix_seconds: from,
+        until_unix_seconds: until,
+    })
 }

@@ -197,22 +197,15 @@ impl Pool {
         self.peers.get(node)?.connection()
     }
 
-    /// Closes one connection.
-    pub(super) fn close(&self, source: &ConnectionRef, code: CloseCode) {
-        if let Some(peer) = self.peers.get(&source.node) {
-            peer.close(source.id, code);
-        }
+    /// The connection on which an event occurred, unless it has been removed.
+    pub(super) fn find(&self, source: &ConnectionRef) -> Option<&Connection> {
+        self.peers.get(&source.node)?.find(source.id)
     }
 
-    /// Closes one connection with a reason phrase for the remote operator.
-    pub(super) fn close_saying(
-        &self,
-        source: &ConnectionRef,
-        code: CloseCode,
-        reason: &'static str,
-    ) {
-        if let Some(peer) = self.peers.get(&source.node) {
-            peer.close_saying(source.id, code, reason);
+    /// Closes one connection.
+    pub(super) fn close(&self, source: &ConnectionRef, code: CloseCode) {
+        if let Some(connection) = self.find(source) {
+            code.close(connection);
         }
     }
 

@@ -280,7 +280,7 @@ impl Shapes {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tollgate_limit::{Algorithm, Nanos, OldestSlice, SlidingWindow, Window};
     use tollgate_wire::{
         frame::split,
@@ -295,7 +295,7 @@ mod tests {
             .put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)))
     }
 
-    fn ids(mut bytes: &[u8]) -> Vec<u64> {
+    pub(in crate::link) fn ids(mut bytes: &[u8]) -> Vec<u64> {
         let mut ids = Vec::new();
         while let Some((frame, length)) = split(bytes, 1 << 20).unwrap() {
             ids.push(frame.id);

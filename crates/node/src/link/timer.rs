@@ -197,41 +197,37 @@ impl Link {
 mod tests {
     use tollgate_cluster::{Switch, SwitchBoard};
     use tollgate_limit::NodeId;
-    use tollgate_wire::{frame::split, identity::BootId};
+    use tollgate_wire::identity::BootId;
 
     use super::*;
-    use crate::{clock::TokioClock, link::LinkContext};
+    use crate::{
+        clock::TokioClock,
+        link::{
+            LinkContext,
+            send_queue::{StreamHandle, tests::ids},
+        },
+        status::StatusBoard,
+    };
 
     /// Drains the send queue and returns the frame ids.
-    async fn sent(link: &Link, stream: &Arc<super::super::send_queue::StreamHandle>) -> Vec<u64> {
-        let (mut out, mut ids) = (Vec::new(), Vec::new());
+    async fn sent(link: &Link, stream: &Arc<StreamHandle>) -> Vec<u64> {
+        let mut out = Vec::new();
         link.send_queue.take(stream, || Nanos::ZERO, &mut out).await;
-        let mut rest = &*out;
-        while let Some((frame, length)) = split(rest, 1 << 20).unwrap() {
-            ids.push(frame.id);
-            rest = &rest[length..];
-        }
-        ids
+        ids(&out)
     }
 
     #[tokio::test]
     async fn a_switch_update_is_retried_once_the_send_queue_has_room() {
-        let peer = NodeId::new("n2").unwrap();
         let switches = Arc::new(SwitchBoard::default());
-
-        let clock = TokioClock::system();
-        let link = Arc::new(Link::new(
-            peer,
-            BootId(1),
-            1,
-            LinkContext {
-                clock,
-                adjustments: Arc::default(),
-                switches: Arc::clone(&switches),
-                statuses: Arc::new(crate::status::tests::board()),
-                activity: Arc::default(),
-            },
-        ));
+        let identity = crate::gossip::tests::identity("n1", 1);
+        let context = LinkContext {
+            clock: TokioClock::system(),
+            adjustments: Arc::default(),
+            switches: Arc::clone(&switches),
+            statuses: Arc::new(StatusBoard::new(identity, None, Arc::default())),
+            activity: Arc::default(),
+        };
+        let link = Link::new(NodeId::new("n2").unwrap(), BootId(1), 1, context);
         let stream = link.send_queue.connect();
         let fill = || {
             link.send_queue

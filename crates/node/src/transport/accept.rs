@@ -51,7 +51,7 @@ pub(super) struct Acceptor {
     pub(super) accepted: AtomicU64,
     pub(super) peers: mpsc::Sender<NodeConnection>,
     pub(super) gossip: mpsc::Sender<NodeConnection>,
-    pub(super) client_connections: mpsc::Sender<ClientConnection>,
+    pub(super) client_queue: mpsc::Sender<ClientConnection>,
     pub(super) http3: Arc<Http3Queue>,
     pub(super) log: RefusalLog,
 }
@@ -124,16 +124,20 @@ impl Acceptor {
     fn dispatch(&self, connection: Connection) {
         let protocol = protocol_of(&connection);
         let role = role_of_connection(&connection);
+        let handle = connection.clone();
         match self.admit(protocol.as_deref(), role) {
             Ok(Admitted::Peer(node)) => {
                 self.limit_age(&connection);
-                queue(&self.peers, NodeConnection { connection, node });
+                queue(&self.peers, &handle, NodeConnection { connection, node });
             }
-            Ok(Admitted::Gossip(node)) => queue(&self.gossip, NodeConnection { connection, node }),
+            Ok(Admitted::Gossip(node)) => {
+                queue(&self.gossip, &handle, NodeConnection { connection, node });
+            }
             Ok(Admitted::Client(name)) => {
                 self.limit_age(&connection);
                 queue(
-                    &self.client_connections,
+                    &self.client_queue,
+                    &handle,
                     ClientConnection { connection, name },
                 );
             }
@@ -215,26 +219,10 @@ impl Acceptor {
     }
 }
 
-fn queue<T: HasConnection>(queue: &mpsc::Sender<T>, accepted: T) {
-    if let Err(error) = queue.try_send(accepted) {
-        let refused = error.into_inner();
-        tracing::debug!(remote = %refused.connection().remote_address(), "a queue of connections is full");
-        CloseCode::Busy.close(refused.connection());
-    }
-}
-
-trait HasConnection {
-    fn connection(&self) -> &Connection;
-}
-
-impl HasConnection for NodeConnection {
-    fn connection(&self) -> &Connection {
-        &self.connection
-    }
-}
-
-impl HasConnection for ClientConnection {
-    fn connection(&self) -> &Connection {
-        &self.connection
+/// Queues `accepted`, or closes its connection if the queue is full.
+fn queue<T>(queue: &mpsc::Sender<T>, connection: &Connection, accepted: T) {
+    if queue.try_send(accepted).is_err() {
+        tracing::debug!(remote = %connection.remote_address(), "a queue of connections is full");
+        CloseCode::Busy.close(connection);
     }
 }

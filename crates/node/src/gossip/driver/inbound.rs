@@ -133,7 +133,9 @@ impl Driver {
             );
         }
         let reason = "other cluster settings (name, slots or hash key)";
-        self.pool.close_saying(source, CloseCode::Refused, reason);
+        if let Some(connection) = self.pool.find(source) {
+            CloseCode::Refused.close_saying(connection, reason);
+        }
     }
 
     /// Starts fetching a member's list, unless that is already in progress.

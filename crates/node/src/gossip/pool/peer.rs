@@ -194,16 +194,9 @@ impl Peer {
         self.most_active().map(|open| open.connection.clone())
     }
 
-    pub(super) fn close(&self, id: ConnectionId, code: CloseCode) {
-        if let Some(open) = self.connections.iter().find(|open| open.id == id) {
-            code.close(&open.connection);
-        }
-    }
-
-    pub(super) fn close_saying(&self, id: ConnectionId, code: CloseCode, reason: &'static str) {
-        if let Some(open) = self.connections.iter().find(|open| open.id == id) {
-            code.close_saying(&open.connection, reason);
-        }
+    pub(super) fn find(&self, id: ConnectionId) -> Option<&Connection> {
+        let open = self.connections.iter().find(|open| open.id == id)?;
+        Some(&open.connection)
     }
 
     pub(super) fn close_all(&self, code: CloseCode) {

@@ -62,7 +62,7 @@ pub(super) struct Member {
     /// Whether the mock data plane reports every peer as just heard, or none as ever heard.
     pub(super) is_hearing: Arc<AtomicBool>,
     pem: Pem,
-    cut: Arc<FaultySocket>,
+    socket: Arc<FaultySocket>,
     runtime: Runtime,
     /// Keeps the unused accept queues open.
     _accepted: (Receiver<NodeConnection>, Receiver<ClientConnection>),
@@ -130,7 +130,7 @@ impl TestCluster {
             .build()
             .unwrap();
         let entered = runtime.enter();
-        let (surroundings, cut) = surroundings(spec.address);
+        let (surroundings, socket) = surroundings(spec.address);
         let clock = surroundings.clock.clone();
         let (transport, accepted) =
             Transport::start(&credentials, (Clients::Certificate, AGE), &surroundings).unwrap();
@@ -163,7 +163,7 @@ impl TestCluster {
             identity,
             pem,
             is_hearing,
-            cut,
+            socket,
             runtime,
             _accepted: kept,
         }
@@ -211,16 +211,16 @@ impl Member {
 
     /// Drops all packets to and from the node.
     pub(super) fn cut_off(&self) {
-        self.cut.cut();
+        self.socket.is_cut.store(true, Ordering::SeqCst);
     }
 
     pub(super) fn reconnect(&self) {
-        self.cut.restore();
+        self.socket.is_cut.store(false, Ordering::SeqCst);
     }
 
     /// Stops the node without notifying its peers, like SIGKILL.
     pub(super) fn kill(self) -> Killed {
-        self.cut.cut();
+        self.socket.is_cut.store(true, Ordering::SeqCst);
         drop((self.control, self.transport));
         self.runtime.shutdown_timeout(Duration::from_secs(5));
         let name = self.identity.node.as_str().to_owned();
@@ -269,18 +269,18 @@ fn surroundings(address: SocketAddr) -> (Surroundings, Arc<FaultySocket>) {
         bound.borrow().is_some()
     });
     let bound = bound.into_inner();
-    let cut = Arc::new(FaultySocket::new(bound.unwrap()));
-    let seed = u64::from(cut.port()) << 32 | u64::from(std::process::id());
+    let socket = Arc::new(FaultySocket::new(bound.unwrap()));
+    let seed = u64::from(socket.port()) << 32 | u64::from(std::process::id());
     let surroundings = Surroundings {
         clock: TokioClock::system(),
-        socket: cut.clone(),
+        socket: socket.clone(),
         runtime: Arc::new(quinn::TokioRuntime),
         seed,
         control: ControlHost::OwnThread,
         resolver: Arc::new(SystemResolver),
         spans: None,
     };
-    (surroundings, cut)
+    (surroundings, socket)
 }
 
 /// A socket that can drop all packets.
@@ -296,14 +296,6 @@ impl FaultySocket {
             inner,
             is_cut: AtomicBool::new(false),
         }
-    }
-
-    fn cut(&self) {
-        self.is_cut.store(true, Ordering::SeqCst);
-    }
-
-    fn restore(&self) {
-        self.is_cut.store(false, Ordering::SeqCst);
     }
 
     fn port(&self) -> u16 {

@@ -187,8 +187,7 @@ async fn reports_ban_and_a_reset_lifts_the_ban_everywhere() {
         let outcome = ask(node, &user, 1).await.0.limits[0].verdict.outcome;
         assert_eq!(outcome, Outcome::Refuse(Reason::Banned));
     }
-    let policies = cluster.nodes[0].policies();
-    let limit = policies.policy("default").unwrap().limit("user").unwrap();
+    let limit = &cluster.limit(0, "user");
     let key = key_of(limit, "user", &user);
     let rule = *limit.usual_rule().unwrap();
     cluster.nodes[2].reset(key, rule).await.unwrap();
@@ -247,8 +246,7 @@ async fn receipt_claims_are_not_tallied_or_cached() {
 
 /// An adjustment of the user's counter.
 fn amendment(cluster: &Cluster, user: &str, change: Change) -> Amendment {
-    let policies = cluster.nodes[0].policies();
-    let limit = policies.policy("default").unwrap().limit("user").unwrap();
+    let limit = &cluster.limit(0, "user");
     let ask = Ask {
         key: key_of(limit, "user", user),
         rule: *limit.usual_rule().unwrap(),

@@ -8,8 +8,8 @@ use tollgate_limit::{
 };
 
 use crate::{
-    Clients, ControlHost, InlineLimits, Node, NodeConfig, Seed, Surroundings, Timeouts, TokioClock,
-    credentials::tests::TestCa, seeds::SystemResolver, transport::bind,
+    Clients, ControlHost, InlineLimits, Node, NodeConfig, Seed, Surroundings, Timeouts,
+    credentials::tests::TestCa,
 };
 
 /// How long a condition may take to come true.
@@ -72,8 +72,9 @@ impl Cluster {
 
     pub(crate) fn join(&mut self, id: &str) {
         let node = NodeId::new(id).unwrap();
-        let clock = TokioClock::system();
-        let socket = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let seed = u64::try_from(self.nodes.len()).unwrap();
+        let mut surroundings = Surroundings::system("127.0.0.1:0".parse().unwrap(), seed).unwrap();
+        surroundings.control = ControlHost::Shared;
         let seeds = self
             .nodes
             .first()
@@ -83,7 +84,7 @@ impl Cluster {
             hash_key: HASH_KEY,
             node,
             weight: 1,
-            peer_address: socket.local_addr().unwrap(),
+            peer_address: surroundings.socket.local_addr().unwrap(),
             api_address: "127.0.0.1:1".parse().unwrap(),
             seeds: seeds.into_iter().collect(),
             last_generation: 0,
@@ -93,15 +94,6 @@ impl Cluster {
             timeouts: self.timeouts,
         };
         let policies = policies(&self.limits);
-        let surroundings = Surroundings {
-            clock,
-            socket,
-            runtime: Arc::new(quinn::TokioRuntime),
-            seed: u64::try_from(self.nodes.len()).unwrap(),
-            control: ControlHost::Shared,
-            resolver: Arc::new(SystemResolver),
-            spans: None,
-        };
         let credentials = self.ca.credentials(id);
         let started = Node::start(config, credentials, Arc::new(policies), surroundings);
         self.nodes.push(started.unwrap());
@@ -122,7 +114,7 @@ impl Cluster {
         .await;
     }
 
-    fn limit(&self, node: usize, name: &str) -> Arc<Limit> {
+    pub(crate) fn limit(&self, node: usize, name: &str) -> Arc<Limit> {
         let policies = self.nodes[node].policies();
         Arc::clone(policies.policy("default").unwrap().limit(name).unwrap())
     }
