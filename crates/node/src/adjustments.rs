@@ -15,13 +15,14 @@ use std::sync::{Arc, Weak};
 
 use thiserror::Error;
 use tollgate_cluster::{Amendment, Hold, Returned};
-use tollgate_limit::{Ask, Cost, Nanos, NodeId, Outcome, Reason, Rule, SlotId, Verdict};
+use tollgate_limit::{Ask, Cost, Nanos, NodeId, Rule, SlotId, Verdict};
 use tollgate_wire::identity::{BootId, Phase};
 use tracing::debug;
 
 pub(crate) use self::actions::Actions;
 use crate::{
     adjustment_queue::{Adjustment, AdjustmentQueue, RETRY_INTERVAL, Rejection, Reservation},
+    check::empty_verdict,
     clock::Clock as _,
     gossip::Control,
     link::{AdjustmentRejected, Response},
@@ -303,23 +304,5 @@ impl Adjuster {
                 reservation,
             }),
         }
-    }
-}
-
-/// The verdict of a counter that has no charges.
-pub(crate) const fn empty_verdict(rule: &Rule) -> Verdict {
-    let (outcome, retry_after) = match rule.open_capacity() {
-        0 => (Outcome::Refuse(Reason::LimitIsZero), None),
-        _ => (Outcome::Allow, Some(Nanos::ZERO)),
-    };
-    Verdict {
-        outcome,
-        used: 0,
-        remaining: rule.open_capacity(),
-        retry_after,
-        more_after: Nanos::ZERO,
-        reset_after: Nanos::ZERO,
-        delay: Nanos::ZERO,
-        charged_slice: 0,
     }
 }

@@ -22,7 +22,7 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 pub use self::pipeline::Checked;
-pub(crate) use self::{forward::Forwarder, pipeline::Pipeline};
+pub(crate) use self::{forward::Forwarder, local::empty_verdict, pipeline::Pipeline};
 use crate::{
     clock::{Clock as _, TokioClock},
     link::Group,

@@ -19,8 +19,8 @@ use tollgate_limit::{
 };
 
 use crate::{
-    adjustments::{Adjuster, empty_verdict},
-    check::{Checked, Checker, DirectCheck},
+    adjustments::Adjuster,
+    check::{Checked, Checker, DirectCheck, empty_verdict},
     clock::Clock as _,
     config::NodeConfig,
     routes::Target,

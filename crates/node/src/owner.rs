@@ -20,7 +20,7 @@ mod unreported;
 use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::timeout_at;
-use tollgate_cluster::{Amendment, Hold, PauseWatch, ProvisionalCharges, SlotStates};
+use tollgate_cluster::{Amendment, Hold, Motion, PauseWatch, ProvisionalCharges, SlotStates};
 use tollgate_limit::{
     Ask, DecidedBy, MIN_REPLICATED_WINDOW, Mode, Nanos, NodeId, SlotId, SlotSet, Store,
     StoreConfig, Verdict,
@@ -94,6 +94,12 @@ impl Owner {
             .handle_view(&self.store, self.clock.now(), view);
     }
 
+    /// Applies an event to the handoff state machine at the current time, and executes its actions.
+    pub(crate) fn handoff_event(&self, event: impl FnOnce(&mut Motion, Nanos)) {
+        let (handoff, now) = (&self.handoff, self.clock.now());
+        handoff.handle(&self.store, now, |machine| event(machine, now));
+    }
+
     /// The combined state of the slots of these keys. Costs one atomic read for each held slot.
     pub(crate) fn hold(&self, asks: &[Ask]) -> Hold {
         if asks.iter().all(|ask| self.states.holds(ask.key.slot())) {
@@ -116,8 +122,11 @@ impl Owner {
                 .await
                 .is_err()
             {
-                self.handoff
-                    .handle_overdue(&self.store, self.clock.now(), &slots);
+                // The charges must be reported if another node turns out to hold the slots.
+                self.handoff_event(|machine, _| {
+                    let overdue = machine.handle_overdue(&slots);
+                    self.unreported.record_replica_charges(overdue.iter());
+                });
                 return false;
             }
         }
@@ -257,14 +266,6 @@ impl Owner {
             degraded,
             repeated: false,
             provisional: false,
-        }
-    }
-
-    /// Attributes an earlier decision to this node, in response to a duplicate request.
-    pub(crate) fn said_again(&self, by: DecidedBy, degraded: bool) -> Said {
-        Said {
-            repeated: true,
-            ..self.said(by, degraded)
         }
     }
 

@@ -31,10 +31,7 @@ use tollgate_wire::{
 };
 
 pub(crate) use self::dedup::Callers;
-use self::{
-    dedup::Caller,
-    stream::{Stream, StreamKind},
-};
+use self::stream::{Stream, StreamKind};
 use crate::{
     clock::Clock as _,
     gossip::Introductions,
@@ -127,7 +124,7 @@ async fn serve_stream(
     let mut stream: Option<Stream> = None;
     let mut out = Vec::new();
     loop {
-        let filled = match stream.as_ref().and_then(Stream::outbox) {
+        let filled = match stream.as_ref().and_then(|it| it.outbox.clone()) {
             None => frames.fill().await?,
             Some(outbox) => tokio::select! {
                 biased;
@@ -158,7 +155,7 @@ async fn serve_stream(
             StreamKind::Requests => {}
             StreamKind::Replication => {
                 let (owner, peer, boot) =
-                    (Arc::clone(&server.owner), peer.clone(), stream.boot_id());
+                    (Arc::clone(&server.owner), peer.clone(), stream.caller.boot);
                 // Replication runs on one thread, so that its events are ordered with the pump's.
                 let serving = server.main.spawn(async move {
                     replication::serve_follower(&owner, send, frames, &peer, boot, protocol).await
@@ -181,16 +178,7 @@ fn read_hello(
     match read_request(&mut body) {
         Ok(Request::Hello(hello)) => {
             check_hello(server, &hello, peer)?;
-            let caller = Caller {
-                boot: hello.boot,
-                link: hello.link,
-            };
-            Ok(Some(Stream::new(
-                peer.clone(),
-                caller,
-                server.callers.history(caller),
-                protocol,
-            )))
+            Ok(Some(Stream::new(server, peer.clone(), &hello, protocol)))
         }
         Ok(_) => Err(StreamError::Malformed(
             "the first frame is not a hello".to_owned(),

@@ -73,13 +73,15 @@ impl Pump {
     }
 
     /// Ends a waiting period of the fallback shares, so that the oldest become due for reporting.
-    pub(crate) fn release_shares(&self, now: Nanos) {
+    pub(crate) fn release_shares(&self) {
         let owner = &*self.owner;
         if !owner.degradation.is_minority() {
             owner.unreported.release_minority_shares();
         }
         owner.unreported.advance_period();
-        owner.handoff.pin_unreported(&owner.store, now);
+        if let Some(pinned) = owner.unreported.poll_pinned() {
+            owner.handoff_event(|machine, now| machine.handle_owed(now, &pinned));
+        }
     }
 
     /// Fires the timeouts of the handoff state machine until the pump is dropped.
@@ -95,9 +97,8 @@ impl Pump {
             tokio::select! {
                 biased;
                 () = sleep_until(owner.clock.instant(wake)) => {
-                    let now = owner.clock.now();
-                    if due.is_some_and(|due| due <= now) {
-                        owner.handoff.handle(&owner.store, now, |it| it.handle_timeout(now));
+                    if due.is_some_and(|due| due <= owner.clock.now()) {
+                        owner.handoff_event(|machine, now| machine.handle_timeout(now));
                     }
                 }
                 () = owner.handoff.timer_woken() => {}
@@ -129,5 +130,14 @@ impl Pump {
         if view.phase() == Phase::Joining && self.owner.handoff.is_warm_for(&view) && is_known() {
             self.control.warm(&view);
         }
+    }
+}
+
+/// Runs a closure when it is dropped: when a stream ends, or its task is cancelled.
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
     }
 }

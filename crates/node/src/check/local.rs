@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
-use tollgate_limit::{DecidedBy, Nanos, Verdict};
+use tollgate_limit::{DecidedBy, Nanos, Reason, Rule, Verdict};
 
 use super::Outcome;
 use crate::{link::Group, owner::Owner, routes::Routes};
@@ -69,5 +69,23 @@ pub(super) fn answer(
         node: owner.node.clone(),
         boot: owner.boot.0,
         degraded,
+    }
+}
+
+/// The verdict of a counter that has no charges.
+pub(crate) const fn empty_verdict(rule: &Rule) -> Verdict {
+    let (outcome, retry_after) = match rule.open_capacity() {
+        0 => (tollgate_limit::Outcome::Refuse(Reason::LimitIsZero), None),
+        _ => (tollgate_limit::Outcome::Allow, Some(Nanos::ZERO)),
+    };
+    Verdict {
+        outcome,
+        used: 0,
+        remaining: rule.open_capacity(),
+        retry_after,
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: 0,
     }
 }

@@ -566,12 +566,7 @@ const fn midpoint(from: Nanos, to: Nanos) -> Nanos {
 fn admitted(applied: &Applied) -> Verdict {
     Verdict {
         outcome: tollgate_limit::Outcome::Allow,
-        used: 0,
-        remaining: applied.rule.open_capacity(),
         retry_after: Some(Nanos::ZERO),
-        more_after: Nanos::ZERO,
-        reset_after: Nanos::ZERO,
-        delay: Nanos::ZERO,
-        charged_slice: 0,
+        ..local::empty_verdict(&applied.rule)
     }
 }

@@ -99,7 +99,7 @@ impl Maintenance {
     fn replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
         if now >= self.next_shares {
             self.next_shares = now.saturating_add(SHARES_INTERVAL);
-            node.pump.release_shares(now);
+            node.pump.release_shares();
         }
         let has_changed = node.owner.activity.take();
         let is_restoring = node

@@ -16,11 +16,7 @@ use tollgate_wire::{
 };
 use tracing::debug;
 
-use super::{
-    orders::OrderQueue,
-    replicator::{Follower, Replicator},
-    unreported::Unreported,
-};
+use super::{replicator::Replicator, unreported::Unreported};
 use crate::view::{View, ViewStamp};
 
 /// How often a leaving node polls for acknowledged reports, which cause no handoff event.
@@ -70,20 +66,19 @@ impl HandoffDriver {
     }
 
     /// Applies an event to the state machine and executes the resulting actions.
-    pub(crate) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Motion)) {
+    pub(super) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Motion)) {
         self.update(store, now, |state| event(&mut state.machine));
     }
 
-    fn update<T>(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut State) -> T) -> T {
+    fn update(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
-        let result = event(&mut state);
+        event(&mut state);
         while let Some(action) = state.machine.poll_action() {
             self.execute(store, now, action);
         }
         drop(state);
         self.changed.notify_waiters();
         self.timer.notify_one();
-        result
     }
 
     fn execute(&self, store: &Store, now: Nanos, action: MotionAction) {
@@ -119,87 +114,6 @@ impl HandoffDriver {
             state.machine.handle_view(now, &machine_view);
             state.view = ViewStamp::of(view);
             state.prospective = machine_view.prospective;
-        });
-    }
-
-    /// Checks have timed out waiting for these slots. Until the final delta arrives, this node
-    /// decides them on its replica, and must report the charges if another node turns out to hold them.
-    pub(super) fn handle_overdue(&self, store: &Store, now: Nanos, slots: &SlotSet) {
-        self.handle(store, now, |machine| {
-            let overdue = machine.handle_overdue(slots);
-            self.unreported.record_replica_charges(overdue.iter());
-        });
-    }
-
-    /// Keeps the state machine from dropping replicas that have unreported counts.
-    pub(crate) fn pin_unreported(&self, store: &Store, now: Nanos) {
-        if let Some(slots) = self.unreported.poll_pinned() {
-            self.handle(store, now, |machine| machine.handle_owed(now, &slots));
-        }
-    }
-
-    /// Registers a stream on which this node follows `source`. It replaces any older one.
-    pub(crate) fn connect_source(
-        &self,
-        store: &Store,
-        now: Nanos,
-        source: &NodeId,
-        boot: BootId,
-    ) -> Arc<OrderQueue> {
-        let orders = Arc::<OrderQueue>::default();
-        let has_replaced = self.replicator.add_source(source, &orders);
-        self.unreported.reports().handle_disconnected(source);
-        self.handle(store, now, |machine| {
-            if has_replaced {
-                machine.handle_disconnected(now, source);
-            }
-            machine.handle_connected(now, source, boot);
-        });
-        orders
-    }
-
-    /// Removes a stream to a source, unless a newer one has replaced it.
-    pub(crate) fn disconnect_source(
-        &self,
-        store: &Store,
-        now: Nanos,
-        source: &NodeId,
-        orders: &Arc<OrderQueue>,
-    ) {
-        if self.replicator.remove_source(source, orders) {
-            self.unreported.reports().handle_disconnected(source);
-            self.handle(store, now, |it| it.handle_disconnected(now, source));
-        }
-    }
-
-    /// Registers a stream on which `peer` follows this node.
-    pub(crate) fn connect_follower(
-        &self,
-        store: &Store,
-        now: Nanos,
-        peer: &NodeId,
-        boot: BootId,
-    ) -> Arc<Follower> {
-        // One critical section, so that the machine's next final delta goes to this stream.
-        self.update(store, now, |state| {
-            let follower = self.replicator.add_follower(peer, boot);
-            state.machine.handle_followed(now, peer, boot);
-            follower
-        })
-    }
-
-    /// Removes a follower's stream. If an older one takes over, final deltas are sent again on it.
-    pub(crate) fn disconnect_follower(
-        &self,
-        store: &Store,
-        now: Nanos,
-        peer: &NodeId,
-        follower: &Follower,
-    ) {
-        self.handle(store, now, |machine| {
-            if let Some(boot) = self.replicator.remove_follower(peer, follower) {
-                machine.handle_followed(now, peer, boot);
-            }
         });
     }
 

@@ -143,12 +143,12 @@ impl Replicator {
         forgotten
     }
 
-    pub(super) fn add_follower(&self, peer: &NodeId, boot: BootId) -> Arc<Follower> {
-        self.followers.lock().add(peer, boot)
+    pub(crate) fn add_follower(&self, peer: &NodeId, boot: BootId, follower: &Arc<Follower>) {
+        self.followers.lock().insert(peer, boot, follower);
     }
 
     /// See [`Followers::remove`].
-    pub(super) fn remove_follower(&self, peer: &NodeId, follower: &Follower) -> Option<BootId> {
+    pub(crate) fn remove_follower(&self, peer: &NodeId, follower: &Follower) -> Option<BootId> {
         self.followers.lock().remove(peer, follower)
     }
 
@@ -177,13 +177,13 @@ impl Replicator {
     }
 
     /// Registers the stream to a source. Returns whether it replaced an older one.
-    pub(super) fn add_source(&self, source: &NodeId, orders: &Arc<OrderQueue>) -> bool {
+    pub(crate) fn add_source(&self, source: &NodeId, orders: &Arc<OrderQueue>) -> bool {
         let mut sources = self.sources.lock();
         sources.insert(source.clone(), Arc::clone(orders)).is_some()
     }
 
     /// Removes the stream to a source. Returns false if a newer one has replaced it.
-    pub(super) fn remove_source(&self, source: &NodeId, orders: &Arc<OrderQueue>) -> bool {
+    pub(crate) fn remove_source(&self, source: &NodeId, orders: &Arc<OrderQueue>) -> bool {
         let mut sources = self.sources.lock();
         let is_latest = sources
             .get(source)
@@ -231,20 +231,18 @@ struct Stream {
 
 impl Followers {
     /// Registers a new stream from this boot of a peer.
-    fn add(&mut self, peer: &NodeId, boot: BootId) -> Arc<Follower> {
+    fn insert(&mut self, peer: &NodeId, boot: BootId, follower: &Arc<Follower>) {
         let streams = self.0.iter().enumerate();
         let mut own = streams.filter(|(_, stream)| stream.peer == *peer);
         if let Some((oldest, _)) = own.nth_back(MAX_STREAMS - 1) {
             self.0.remove(oldest);
         }
-        let follower = Arc::<Follower>::default();
         self.0.push(Stream {
             peer: peer.clone(),
             boot,
-            follower: Arc::clone(&follower),
+            follower: Arc::clone(follower),
             subscribed: ShardSet::default(),
         });
-        follower
     }
 
     /// Removes a stream. If that makes an older one the latest, returns that one's boot.
@@ -313,15 +311,21 @@ mod tests {
     use tollgate_limit::{NodeId, SlotId};
     use tollgate_wire::identity::BootId;
 
-    use super::{Followers, MAX_STREAMS};
+    use super::{Follower, Followers, MAX_STREAMS};
+
+    fn add(followers: &mut Followers, peer: &NodeId, boot: BootId) -> Arc<Follower> {
+        let follower = Arc::default();
+        followers.insert(peer, boot, &follower);
+        follower
+    }
 
     #[test]
     fn an_open_stream_takes_over_when_the_latest_ends() {
         let peer = NodeId::new("n1").unwrap();
         let mut followers = Followers::default();
-        let open = followers.add(&peer, BootId(2));
+        let open = add(&mut followers, &peer, BootId(2));
         // Opened first, but arrives second.
-        let ending = followers.add(&peer, BootId(1));
+        let ending = add(&mut followers, &peer, BootId(1));
         assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &ending));
         assert_eq!(followers.remove(&peer, &ending), Some(BootId(2)));
         assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &open));
@@ -335,8 +339,8 @@ mod tests {
     fn the_end_of_an_older_stream_changes_nothing() {
         let peer = NodeId::new("n1").unwrap();
         let mut followers = Followers::default();
-        let old = followers.add(&peer, BootId(1));
-        let new = followers.add(&peer, BootId(1));
+        let old = add(&mut followers, &peer, BootId(1));
+        let new = add(&mut followers, &peer, BootId(1));
         assert_eq!(followers.all().count(), 2);
         assert_eq!(followers.remove(&peer, &old), None);
         assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &new));
@@ -345,7 +349,7 @@ mod tests {
     #[test]
     fn a_change_reaches_only_the_current_subscribers_of_its_shard() {
         let mut followers = Followers::default();
-        let [a, b] = ["a", "b"].map(|it| followers.add(&NodeId::new(it).unwrap(), BootId(1)));
+        let [a, b] = ["a", "b"].map(|it| add(&mut followers, &NodeId::new(it).unwrap(), BootId(1)));
         for (follower, slots) in [(&a, [64, 65]), (&a, [63, 9_000]), (&b, [9_000, 65_535])] {
             followers.subscribe(follower, &slots.into_iter().map(SlotId::new).collect());
         }
@@ -366,7 +370,7 @@ mod tests {
         let peer = NodeId::new("n1").unwrap();
         let mut followers = Followers::default();
         for boot in 0..100 {
-            followers.add(&peer, BootId(boot));
+            add(&mut followers, &peer, BootId(boot));
         }
         assert_eq!(followers.all().count(), MAX_STREAMS);
     }

@@ -135,7 +135,7 @@ impl Unreported {
     }
 
     /// Pins exactly the `due` slots, and returns them if that is a change.
-    pub(super) fn poll_pinned(&self) -> Option<SlotSet> {
+    pub(crate) fn poll_pinned(&self) -> Option<SlotSet> {
         let due = self.reports().owed_slots();
         let mut slots = self.slots.lock();
         (slots.pinned != due).then(|| {

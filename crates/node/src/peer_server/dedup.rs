@@ -54,10 +54,10 @@ pub(super) struct CallerHistory {
     adjustments: Arc<Mutex<AmendWindow>>,
 }
 
-/// How a check's verdicts came about.
-struct Recorded {
-    is_duplicate: bool,
-    is_degraded: bool,
+/// The result of [`CallerHistory::decide_once`].
+enum Decided {
+    Now { is_degraded: bool },
+    Earlier { is_degraded: bool },
 }
 
 impl CallerHistory {
@@ -72,21 +72,21 @@ impl CallerHistory {
         verdicts: &mut V,
     ) -> Result<Option<Said>, Undecided> {
         let (now, asks) = (arrival.now, group.asks);
-        let Recorded {
-            is_duplicate,
-            is_degraded,
-        } = self.decide_once(owner, arrival, verdicts, |verdicts| {
+        let decided = self.decide_once(owner, arrival, verdicts, |verdicts| {
             // Read first: counts that arrive after the decision do not make it exact.
             let is_degraded = owner.is_degraded(now, asks);
             let is_decided = owner.try_decide(now, group, verdicts);
             is_decided.then_some(is_degraded)
         })?;
-        if is_duplicate {
-            owner.counters.repeated.increment();
-            return Ok(Some(owner.said_again(DecidedBy::Owner, is_degraded)));
-        }
-        owner.counters.decided_for_peers.increment();
-        Ok(owner.said_as_owner(now, is_degraded, asks, verdicts.as_ref()))
+        Ok(match decided {
+            Decided::Now { is_degraded } => {
+                owner.counters.decided_for_peers.increment();
+                owner.said_as_owner(now, is_degraded, asks, verdicts.as_ref())
+            }
+            Decided::Earlier { is_degraded } => {
+                Some(repeated(owner, DecidedBy::Owner, is_degraded))
+            }
+        })
     }
 
     /// As [`decide_as_owner`](Self::decide_as_owner), but on this node's replica.
@@ -98,12 +98,12 @@ impl CallerHistory {
         is_degraded: bool,
         verdicts: &mut V,
     ) -> Result<Said, Undecided> {
-        let recorded = self.decide_once(owner, arrival, verdicts, |verdicts| {
+        let decided = self.decide_once(owner, arrival, verdicts, |verdicts| {
             owner.decide_on_replica(arrival.now, group.asks, group.mode, verdicts);
             Some(is_degraded)
         })?;
         Ok(Said {
-            repeated: recorded.is_duplicate,
+            repeated: matches!(decided, Decided::Earlier { .. }),
             ..owner.said(DecidedBy::Standby, is_degraded)
         })
     }
@@ -114,22 +114,16 @@ impl CallerHistory {
     fn decide_once<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
         owner: &Owner,
-        Arrival {
-            now,
-            number,
-            is_late,
-        }: Arrival,
+        arrival: Arrival,
         verdicts: &mut V,
         decide: impl FnOnce(&mut V) -> Option<bool>,
-    ) -> Result<Recorded, Undecided> {
+    ) -> Result<Decided, Undecided> {
+        let Arrival { now, number, .. } = arrival;
         let mut checks = self.checks.lock();
         if let Some(is_degraded) = look_up(&checks, number, verdicts) {
-            return Ok(Recorded {
-                is_duplicate: true,
-                is_degraded,
-            });
+            return Ok(Decided::Earlier { is_degraded });
         }
-        if checks.is_too_late(now, number, is_late) {
+        if checks.is_too_late(now, number, arrival.is_late) {
             owner.counters.too_late.increment();
             return Err(Undecided::TooLate);
         }
@@ -138,10 +132,7 @@ impl CallerHistory {
         if is_degraded {
             checks.mark_degraded(number);
         }
-        Ok(Recorded {
-            is_duplicate: false,
-            is_degraded,
-        })
+        Ok(Decided::Now { is_degraded })
     }
 
     /// Repeats the verdicts of a check that was decided here before its slots moved away, and returns
@@ -154,8 +145,7 @@ impl CallerHistory {
         verdicts: &mut impl Extend<Verdict>,
     ) -> Option<Said> {
         let is_degraded = look_up(&self.checks.lock(), number, verdicts)?;
-        owner.counters.repeated.increment();
-        Some(owner.said_again(by, is_degraded || by == DecidedBy::Standby))
+        Some(repeated(owner, by, is_degraded || by == DecidedBy::Standby))
     }
 
     /// Records a check as too late, so that it is not charged if it arrives again by another route.
@@ -169,13 +159,10 @@ impl CallerHistory {
     pub(super) fn adjust_once(
         &self,
         server: &PeerServer,
-        Arrival {
-            now,
-            number,
-            is_late,
-        }: Arrival,
+        arrival: Arrival,
         amendment: &Amendment,
     ) -> Reply {
+        let Arrival { now, number, .. } = arrival;
         let (owner, Amendment { ask, change }) = (&server.owner, amendment);
         let hold = owner.hold(std::slice::from_ref(ask));
         // An overdue slot lacks its final delta, so only this node's own charges can be adjusted.
@@ -187,10 +174,10 @@ impl CallerHistory {
             && owner.unreported.has_replica_charges(ask.key.slot());
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut adjustments = self.adjustments.lock();
-        if is_late || !(holds || is_for_replica) {
+        if arrival.is_late || !(holds || is_for_replica) {
             return match adjustments.refuse(number) {
                 Acceptance::Repeated | Acceptance::TooOld | Acceptance::Fresh => Reply::Done,
-                Acceptance::Refused if is_late => Reply::TooLate,
+                Acceptance::Refused if arrival.is_late => Reply::TooLate,
                 Acceptance::Refused => server.not_owner(),
             };
         }
@@ -212,6 +199,15 @@ impl CallerHistory {
             owner.counters.given_back.increment();
         }
         Reply::Done
+    }
+}
+
+/// Counts a duplicate request, and attributes its earlier decision to this node.
+fn repeated(owner: &Owner, by: DecidedBy, is_degraded: bool) -> Said {
+    owner.counters.repeated.increment();
+    Said {
+        repeated: true,
+        ..owner.said(by, is_degraded)
     }
 }
 

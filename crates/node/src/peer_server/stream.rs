@@ -9,9 +9,8 @@ use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Rule, TraceContext, Verdict}
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
-    identity::BootId,
     peer::{
-        Amend, CheckHead, MemberStatus, PENDING_VERSION, PeerAsk, Reply, Request, Said, Way,
+        Amend, CheckHead, Hello, MemberStatus, PENDING_VERSION, PeerAsk, Reply, Request, Said, Way,
         is_unknown_request, put_pending, put_reply, put_verdicts, read_ask, read_request,
         shape_number,
     },
@@ -34,12 +33,12 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Stream {
     peer: NodeId,
-    caller: Caller,
+    pub(super) caller: Caller,
     history: Arc<CallerHistory>,
     /// The original caller of the last relayed or failed-over check, cached to avoid a lookup.
     relayed: Option<(Caller, Arc<CallerHistory>)>,
     /// Created when the first check is deferred.
-    outbox: Option<Arc<Outbox>>,
+    pub(super) outbox: Option<Arc<Outbox>>,
     protocol: Protocol,
     /// Interned rules by number; `None` for an unsupported one.
     rules: Vec<Option<Rule>>,
@@ -91,16 +90,18 @@ impl Batch<'_> {
 
 impl Stream {
     pub(super) fn new(
+        server: &PeerServer,
         peer: NodeId,
-        caller: Caller,
-        history: Arc<CallerHistory>,
+        hello: &Hello,
         protocol: Protocol,
     ) -> Self {
+        let Hello { boot, link, .. } = *hello;
+        let caller = Caller { boot, link };
         Self {
             peer,
             protocol,
             caller,
-            history,
+            history: server.callers.history(caller),
             relayed: None,
             outbox: None,
             rules: Vec::new(),
@@ -108,16 +109,6 @@ impl Stream {
             asks: Vec::new(),
             verdicts: SmallVec::new(),
         }
-    }
-
-    /// The caller's boot.
-    pub(super) const fn boot_id(&self) -> BootId {
-        self.caller.boot
-    }
-
-    /// The responses to deferred checks; `None` if no check has been deferred.
-    pub(super) fn outbox(&self) -> Option<Arc<Outbox>> {
-        self.outbox.clone()
     }
 
     /// Handles all complete frames that were read, and appends the responses to `out`.
@@ -195,14 +186,11 @@ impl Stream {
             Request::Ping => {
                 let placement = server.view.load().placement.fingerprint();
                 let policies = server.policies_fingerprint.load(Ordering::Relaxed);
-                write_reply(
-                    out,
-                    id,
-                    &Reply::Pong {
-                        placement,
-                        policies,
-                    },
-                )?;
+                let pong = Reply::Pong {
+                    placement,
+                    policies,
+                };
+                write_reply(out, id, &pong)?;
             }
             Request::Switches(switches) => {
                 if server.switches.merge(&switches) {

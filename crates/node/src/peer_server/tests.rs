@@ -181,21 +181,11 @@ async fn an_unknown_version_and_a_foreign_key_get_error_replies() {
     let owner = &cluster.nodes[1];
     let mut unknown_version = request(&Request::Ping);
     unknown_version[HEADER_LENGTH - 9] = 99;
-    let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
-        limit: 5,
-        window: Window::new(Nanos::from_millis(1000)).unwrap(),
-        slices: 1,
-        oldest: OldestSlice::Weighted,
-    }));
-    let foreign_key = (0_u64..)
-        .map(|high| KeyHash::from_halves(high << 48, 1))
-        .find(|key| !owner.routes.load().is_own(key.slot()))
-        .unwrap();
-    let ask = PeerAsk::new(0, foreign_key, Cost::ONE);
+    let ask = PeerAsk::new(0, key(owner, false), Cost::ONE);
     let bytes = [
         request(&Request::Hello(hello(&cluster))),
         unknown_version,
-        request(&Request::Shape { number: 0, rule }),
+        shape(),
         request(&Request::Read(ask)),
     ];
     let Received::Replies(replies) = send(&cluster, &bytes.concat(), 2).await else {
@@ -275,16 +265,21 @@ fn routed_check(way: Way, number: u64, key: KeyHash) -> Vec<u8> {
     bytes
 }
 
-fn rollback(sequence: u64, key: KeyHash, slice: u64) -> Vec<u8> {
-    let ask = PeerAsk::new(0, key, Cost::ONE);
+fn adjustment(sequence: u64, key: KeyHash, change: Change) -> Vec<u8> {
     request(&Request::Amend(Amend {
         sequence,
-        ask,
-        change: Change::GiveBack {
-            slice,
-            age: Nanos::MAX,
-        },
+        ask: PeerAsk::new(0, key, Cost::ONE),
+        change,
     }))
+}
+
+fn rollback(sequence: u64, key: KeyHash, slice: u64) -> Vec<u8> {
+    let age = Nanos::MAX;
+    adjustment(sequence, key, Change::GiveBack { slice, age })
+}
+
+fn charge(sequence: u64, key: KeyHash) -> Vec<u8> {
+    adjustment(sequence, key, Change::Charge)
 }
 
 fn shape() -> Vec<u8> {
@@ -422,13 +417,6 @@ async fn inv_one_owner_an_adjustment_of_a_foreign_key_is_rejected_each_time() {
     let cluster = Cluster::start(2, Vec::new()).await;
     let owner = &cluster.nodes[1];
     let foreign_key = key(owner, false);
-    let charge = |sequence, key| {
-        request(&Request::Amend(Amend {
-            sequence,
-            ask: PeerAsk::new(0, key, Cost::ONE),
-            change: Change::Charge,
-        }))
-    };
     let placement = owner.view().placement.fingerprint();
     let refused = Reply::NotOwner { placement };
     let twice = [charge(0, foreign_key), charge(0, foreign_key)];
@@ -455,12 +443,7 @@ async fn inv_late_counts_nothing_requests_that_waited_through_a_pause_are_reject
         .owner
         .pause
         .beat(now.saturating_add(Nanos::from_millis(10_000)));
-    let charge = request(&Request::Amend(Amend {
-        sequence: 0,
-        ask: PeerAsk::new(0, key, Cost::ONE),
-        change: Change::Charge,
-    }));
-    let replies = send_on_link(&cluster, 99, &[numbered_check(1, key), charge], 2).await;
+    let replies = send_on_link(&cluster, 99, &[numbered_check(1, key), charge(0, key)], 2).await;
     assert_eq!(reply(&replies[0]), Reply::TooLate);
     assert_eq!(reply(&replies[1]), Reply::TooLate);
     assert_eq!(used(owner, key), 0);

@@ -17,6 +17,7 @@ use tollgate_wire::{
 };
 use tracing::{debug, warn};
 
+use super::OnDrop;
 use crate::{
     clock::Clock as _,
     link::Replicate,
@@ -77,38 +78,30 @@ async fn open(connection: &Connection, hello: &Hello) -> Option<(SendStream, Rec
     Some((send, receive))
 }
 
-/// Disconnects the source from the handoff driver when the stream ends or its task is cancelled.
-struct Registration<'a> {
-    owner: &'a Owner,
-    source: &'a NodeId,
-    orders: Arc<OrderQueue>,
-}
-
-impl Drop for Registration<'_> {
-    fn drop(&mut self) {
-        let Owner { handoff, store, .. } = self.owner;
-        let now = self.owner.clock.now();
-        handoff.disconnect_source(store, now, self.source, &self.orders);
-    }
-}
-
+/// Registers a stream to a source, replacing any older one, and serves it until it ends.
 async fn run_stream(
     owner: &Owner,
     (send, receive): (SendStream, RecvStream),
     (source, boot): (&NodeId, BootId),
 ) {
-    let now = owner.clock.now();
-    let orders = owner
-        .handoff
-        .connect_source(&owner.store, now, source, boot);
-    let registration = Registration {
-        owner,
-        source,
-        orders,
-    };
+    let orders = Arc::<OrderQueue>::default();
+    let has_replaced = owner.replicator.add_source(source, &orders);
+    owner.unreported.reports().handle_disconnected(source);
+    owner.handoff_event(|machine, now| {
+        if has_replaced {
+            machine.handle_disconnected(now, source);
+        }
+        machine.handle_connected(now, source, boot);
+    });
+    let _disconnect = OnDrop(|| {
+        if owner.replicator.remove_source(source, &orders) {
+            owner.unreported.reports().handle_disconnected(source);
+            owner.handoff_event(|machine, now| machine.handle_disconnected(now, source));
+        }
+    });
     tokio::select! {
         biased;
-        () = write_orders(&registration.orders, send, owner.boot.0 ^ boot.0) => {}
+        () = write_orders(&orders, send, owner.boot.0 ^ boot.0) => {}
         () = read_deliveries(owner, (source, boot), receive) => {}
     }
 }
@@ -182,16 +175,16 @@ fn handle_status(owner: &Owner, source: &NodeId, status: Status) {
 }
 
 fn handle_delivery(owner: &Owner, source: &NodeId, delivery: Delivery) {
-    let (handoff, store, now) = (&owner.handoff, &owner.store, owner.clock.now());
     match delivery {
         Delivery::Batch(series) => {
-            owner.replicator.merge(store, now, series);
+            let now = owner.clock.now();
+            owner.replicator.merge(&owner.store, now, series);
         }
         Delivery::Copied(slots) => {
-            handoff.handle(store, now, |it| it.handle_copied(now, source, &slots));
+            owner.handoff_event(|it, now| it.handle_copied(now, source, &slots));
         }
         Delivery::Final(slots) => {
-            handoff.handle(store, now, |it| it.handle_final(now, source, &slots));
+            owner.handoff_event(|it, now| it.handle_final(now, source, &slots));
         }
         Delivery::Reported(number) => owner.unreported.reports().handle_reported(source, number),
     }

@@ -21,26 +21,12 @@ use tollgate_wire::{
     version::Protocol,
 };
 
+use super::OnDrop;
 use crate::{
     clock::Clock as _,
     owner::{Follower, Owner},
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
 };
-
-/// Disconnects the follower from the handoff driver when the stream ends or its task is cancelled.
-struct Registration<'a> {
-    owner: &'a Owner,
-    peer: &'a NodeId,
-    follower: Arc<Follower>,
-}
-
-impl Drop for Registration<'_> {
-    fn drop(&mut self) {
-        let Owner { handoff, store, .. } = self.owner;
-        let now = self.owner.clock.now();
-        handoff.disconnect_follower(store, now, self.peer, &self.follower);
-    }
-}
 
 /// Serves a follower's stream until it ends.
 pub(crate) async fn serve_follower(
@@ -51,24 +37,27 @@ pub(crate) async fn serve_follower(
     boot: BootId,
     protocol: Protocol,
 ) -> Result<(), StreamError> {
-    let now = owner.clock.now();
-    let registration = Registration {
-        owner,
-        peer,
-        follower: owner
-            .handoff
-            .connect_follower(&owner.store, now, peer, boot),
-    };
-    let persistence = owner
-        .replicator
-        .persistence
-        .get()
-        .filter(|_| protocol.newest() >= STATUS_VERSION);
+    let follower = Arc::<Follower>::default();
+    // Both steps are under the handoff lock, so that the next final delta goes to this stream.
+    owner.handoff_event(|machine, now| {
+        owner.replicator.add_follower(peer, boot, &follower);
+        machine.handle_followed(now, peer, boot);
+    });
+    let _disconnect = OnDrop(|| {
+        owner.handoff_event(|machine, now| {
+            // If an older stream takes over, final deltas are sent again on it.
+            if let Some(boot) = owner.replicator.remove_follower(peer, &follower) {
+                machine.handle_followed(now, peer, boot);
+            }
+        });
+    });
+    let persistence = owner.replicator.persistence.get();
+    let persistence = persistence.filter(|_| protocol.newest() >= STATUS_VERSION);
     let status = persistence.map(|it| it.exchange.own.subscribe());
     tokio::select! {
         biased;
-        ended = read_orders(owner, frames, peer, &registration.follower) => ended,
-        ended = write_deliveries(owner, send, &registration.follower, status) => ended,
+        ended = read_orders(owner, frames, peer, &follower) => ended,
+        ended = write_deliveries(owner, send, &follower, status) => ended,
     }
 }
 
@@ -140,22 +129,15 @@ async fn read_orders(
 }
 
 fn handle_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order) {
-    let (handoff, store, now) = (&owner.handoff, &owner.store, owner.clock.now());
     let replicator = &owner.replicator;
     match order {
         Order::Subscribe(slots) => replicator.subscribe(follower, &slots),
-        Order::Take(slots) => {
-            handoff.handle(store, now, |it| it.handle_take(now, peer, &slots));
-        }
-        Order::Acked(slots) => {
-            handoff.handle(store, now, |it| it.handle_acked(now, peer, &slots));
-        }
-        Order::Offer(slots) => {
-            handoff.handle(store, now, |it| it.handle_offer(now, peer, &slots));
-        }
+        Order::Take(slots) => owner.handoff_event(|it, now| it.handle_take(now, peer, &slots)),
+        Order::Acked(slots) => owner.handoff_event(|it, now| it.handle_acked(now, peer, &slots)),
+        Order::Offer(slots) => owner.handoff_event(|it, now| it.handle_offer(now, peer, &slots)),
         Order::Report { number, series } => {
             let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
-            let new = replicator.merge(store, now, series);
+            let new = replicator.merge(&owner.store, owner.clock.now(), series);
             add(&replicator.counters.reconciled, new);
             // Only the holder acknowledges. Otherwise the report times out and goes to the new holder.
             if slots.iter().all(|slot| owner.states.holds(slot)) {
@@ -167,6 +149,5 @@ fn handle_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order)
 }
 
 fn add(counter: &AtomicU64, number: usize) {
-    let number = u64::try_from(number).unwrap_or(u64::MAX);
-    counter.fetch_add(number, Ordering::Relaxed);
+    counter.fetch_add(number as u64, Ordering::Relaxed);
 }
