@@ -12,9 +12,7 @@ use crate::{
     algorithm::{
         admission::{self, Admission},
         bucket::{self, BucketParams},
-        fixed_window,
-        log::{self, Locator},
-        sliding_window,
+        fixed_window, log, sliding_window,
     },
     rule::{Algorithm, LeakyBucket, Rule, TokenBucket},
     units::{Cost, MAX_UNITS, Nanos},
@@ -97,11 +95,7 @@ pub(crate) enum CounterUsage<'a> {
 
 impl<'a> CounterUsage<'a> {
     pub(crate) fn at(rule: &'a Rule, counter: CounterRef<'a>, at: Moment) -> Self {
-        let CounterRef {
-            seen,
-            latest,
-            words,
-        } = counter;
+        let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
         match &rule.algorithm {
             Algorithm::SlidingWindow(rule) => {
                 Self::Window(sliding_window::WindowUsage::at(rule, words, latest, at.now))
@@ -265,11 +259,7 @@ pub(crate) fn charge(
     at: Moment,
     (units, number): (u64, u64),
 ) -> u64 {
-    let CounterMut {
-        seen,
-        latest,
-        words,
-    } = counter;
+    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::charge(rule, words, latest, at.now, units)
@@ -322,11 +312,7 @@ pub(crate) fn charge_adjustment(
             return;
         }
     };
-    let CounterMut {
-        seen,
-        latest,
-        words,
-    } = counter;
+    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
     let params = params.as_stored(words, seen);
     charge_bucket(params, (words, latest, seen), at.now, units);
 }
@@ -351,18 +337,14 @@ pub(crate) fn refund_at(
     at: Moment,
     (position, age, cost): (u64, Nanos, Cost),
 ) -> bool {
-    let CounterMut {
-        seen,
-        latest,
-        words,
-    } = counter;
-    let target = BucketRefund::Position(position, age);
+    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
+    let target = bucket::Locator::Position(position, age);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::refund_at(rule, words, *latest, at.now, (position, cost))
         }
-        Algorithm::SlidingLog(_) => log::refund_at(words, Locator::Instant(position), cost),
-        Algorithm::Concurrency(_) => log::refund_at(words, Locator::Number(position), cost),
+        Algorithm::SlidingLog(_) => log::refund_at(words, log::Locator::Instant(position), cost),
+        Algorithm::Concurrency(_) => log::refund_at(words, log::Locator::Number(position), cost),
         Algorithm::FixedWindow(rule) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
             let usage = fixed_window::FixedUsage::at(rule, words, before, now);
@@ -388,12 +370,8 @@ pub(crate) fn refund(
     at: Moment,
     (cost, age): (Cost, Nanos),
 ) -> bool {
-    let CounterMut {
-        seen,
-        latest,
-        words,
-    } = counter;
-    let target = BucketRefund::Age(age);
+    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
+    let target = bucket::Locator::Age(age);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::refund(rule, words, *latest, at.now, cost)
@@ -416,28 +394,19 @@ pub(crate) fn refund(
     }
 }
 
-/// Identifies the bucket charge to refund.
-#[derive(Clone, Copy, Debug)]
-enum BucketRefund {
-    /// By its position and maximum age.
-    Position(u64, Nanos),
-    /// By its maximum age alone.
-    Age(Nanos),
-}
-
 fn refund_bucket(
     params: BucketParams,
     (words, latest, seen): (&mut [u64], &mut Nanos, u64),
-    (target, now): (BucketRefund, Nanos),
+    (target, now): (bucket::Locator, Nanos),
     cost: Cost,
 ) -> bool {
     let params = params.as_stored(words, seen);
     let usage = bucket::BucketUsage::at(params, words, (seen, *latest), now);
     let changed = match target {
-        BucketRefund::Position(position, age) => {
+        bucket::Locator::Position(position, age) => {
             bucket::refund_at(words, &usage, now, (position, age, cost))
         }
-        BucketRefund::Age(age) => bucket::refund(words, &usage, now, (cost, age)),
+        bucket::Locator::Age(age) => bucket::refund(words, &usage, now, (cost, age)),
     };
     if changed {
         *latest = now.max(*latest);

@@ -23,6 +23,7 @@
 mod history;
 pub(crate) mod merge;
 
+pub(crate) use self::history::Locator;
 use crate::{
     algorithm::admission,
     units::{Cost, Nanos, Window},
@@ -250,7 +251,7 @@ pub(crate) fn refund_at(
     // A position from before `started_at` belongs to an earlier counter and gets only the first bound.
     if started_at > 0 && charged_after <= cumulative.wrapping_sub(started_at) {
         refundable = refundable.max(requested.saturating_sub(usage.params.drained(age)));
-        let locator = history::Locator::Position(position, age);
+        let locator = Locator::Position(position, age);
         if let Some(floor) = history::remove(words, usage, now, (locator, cost)) {
             refundable = refundable.max(usage.level.saturating_sub(floor));
         }
@@ -275,7 +276,7 @@ pub(crate) fn refund(
     let requested = usage.params.units_to_parts(cost.units());
     let mut refundable = requested.saturating_sub(usage.params.drained(age));
     if refundable < requested {
-        let locator = history::Locator::Age(age);
+        let locator = Locator::Age(age);
         if let Some(floor) = history::remove(words, usage, now, (locator, cost)) {
             refundable = refundable.max(usage.level.saturating_sub(floor));
         }

@@ -17,7 +17,11 @@
 
 use super::{CounterMut, CounterRef, Moment, word_count};
 use crate::{
-    algorithm::{bucket, fixed_window, log, sliding_window},
+    algorithm::{
+        bucket, fixed_window,
+        log::{self, merge::EntryKind},
+        sliding_window,
+    },
     rule::{Algorithm, Rule},
     series::{Body, Counter, LAST_VERSION, Series, SeriesRef, SeriesWords, Writers},
     units::Nanos,
@@ -39,12 +43,10 @@ pub(crate) fn combine(
             sliding_window::merge::combine(rule, (words, latest), now, all);
         }
         Algorithm::SlidingLog(rule) => {
-            let kind = log::merge::EntryKind::Log(rule.window);
-            log::merge::combine(kind, (words, latest), now, all);
+            log::merge::combine(EntryKind::Log(rule.window), (words, latest), now, all);
         }
         Algorithm::Concurrency(rule) => {
-            let kind = log::merge::EntryKind::Permits(rule.ttl);
-            log::merge::combine(kind, (words, latest), now, all);
+            log::merge::combine(EntryKind::Permits(rule.ttl), (words, latest), now, all);
         }
         Algorithm::FixedWindow(_) => fixed_window::merge::combine((words, latest), now, all),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
@@ -69,12 +71,10 @@ pub(crate) fn local_series(
             sliding_window::merge::local_series(rule, (words, latest), all)
         }
         Algorithm::SlidingLog(rule) => {
-            let kind = log::merge::EntryKind::Log(rule.window);
-            log::merge::local_series(kind, (words, latest), at.now, all)
+            log::merge::local_series(EntryKind::Log(rule.window), (words, latest), at.now, all)
         }
         Algorithm::Concurrency(rule) => {
-            let kind = log::merge::EntryKind::Permits(rule.ttl);
-            log::merge::local_series(kind, (words, latest), at.now, all)
+            log::merge::local_series(EntryKind::Permits(rule.ttl), (words, latest), at.now, all)
         }
         Algorithm::FixedWindow(_) => fixed_window::merge::local_series(words, all),
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
@@ -100,12 +100,22 @@ pub(crate) fn replace(
             sliding_window::merge::replace(rule, (words, latest), now, others, (old, new));
         }
         Algorithm::SlidingLog(rule) => {
-            let kind = log::merge::EntryKind::Log(rule.window);
-            log::merge::replace(kind, (words, latest), now, others, (old, new));
+            log::merge::replace(
+                EntryKind::Log(rule.window),
+                (words, latest),
+                now,
+                others,
+                (old, new),
+            );
         }
         Algorithm::Concurrency(rule) => {
-            let kind = log::merge::EntryKind::Permits(rule.ttl);
-            log::merge::replace(kind, (words, latest), now, others, (old, new));
+            log::merge::replace(
+                EntryKind::Permits(rule.ttl),
+                (words, latest),
+                now,
+                others,
+                (old, new),
+            );
         }
         Algorithm::FixedWindow(_) => {
             fixed_window::merge::replace((words, latest), now, others, (old, new));

@@ -262,10 +262,6 @@ fn check_options(spec: &LimitSpec) -> Result<(), SpecError> {
             right,
         ));
     }
-    if spec.ban.is_some() && spec.count == Counted::Requests {
-        let right = "set count = \"failures\"";
-        return Err(error("ban", "requires a limit that counts failures", right));
-    }
     if let CostSource::Attribute(name) = &spec.cost
         && name.is_empty()
     {

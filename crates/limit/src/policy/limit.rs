@@ -101,7 +101,7 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn inline(spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
-        Self::compile("", Origin::Inline, spec, LimitOptions::default(), hash_key)
+        Self::internal("", spec, hash_key)
     }
 
     /// Compiles a limit that the node uses itself. `policy` must not be a valid policy name, so that no other
@@ -110,13 +110,8 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn internal(policy: &str, spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
-        Self::compile(
-            policy,
-            Origin::Inline,
-            spec,
-            LimitOptions::default(),
-            hash_key,
-        )
+        let options = LimitOptions::default();
+        Self::compile(policy, Origin::Inline, spec, options, hash_key)
     }
 
     fn compile(

@@ -22,8 +22,10 @@ use crate::{
     units::{Cost, Nanos, Window},
 };
 
-/// The index of the span. The next word is the time since which the slices are complete.
+/// The index of the span.
 const SPAN: usize = REFUNDED + 1;
+/// The index of the time since which the slices are complete.
+const STARTED_AT: usize = SPAN + 1;
 const FIRST_SLICE: usize = SPAN + 2;
 /// Seven slices for the span, and the current one.
 const SLICES: usize = 8;
@@ -54,7 +56,7 @@ pub(super) const fn charged_after(position: u64, cumulative: u64) -> u64 {
 
 /// Identifies the charge to refund.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Locator {
+pub(crate) enum Locator {
     /// By its position and maximum age.
     Position(u64, Nanos),
     /// By its maximum age alone.
@@ -96,7 +98,7 @@ pub(super) fn remove(
     now: Nanos,
     (locator, cost): (Locator, Cost),
 ) -> Option<u128> {
-    let started_at = Nanos::new(words.get(SPAN.saturating_add(1)).copied().unwrap_or(0));
+    let started_at = Nanos::new(words.get(STARTED_AT).copied().unwrap_or(0));
     let (grid, slices) = split_words(words);
     let instants = (usage.latest, now);
     let slice = match locator {
@@ -150,11 +152,7 @@ pub(super) fn adopt(
 ) {
     let mut copy: SmallVec<[u64; END]> = source.words.iter().copied().take(END).collect();
     let (grid, slices) = split_words(&mut copy);
-    let started_at = source
-        .words
-        .get(SPAN.saturating_add(1))
-        .copied()
-        .unwrap_or(0);
+    let started_at = source.words.get(STARTED_AT).copied().unwrap_or(0);
     let started_at = Nanos::new(source.local_time(started_at, now));
     reset(words, grid.window.span().as_nanos(), started_at);
     let last = sliding_window::slice_at(&grid, source.latest, source.latest);

@@ -43,18 +43,10 @@ struct BucketState {
 
 impl BucketState {
     fn of(words: &[u64]) -> Self {
-        let [
-            high,
-            low,
-            limit,
-            capacity,
-            _,
-            charged,
-            started_at,
-            refunded,
-            ..,
-        ] = *words
-        else {
+        let [high, low, limit, capacity, _, ref totals @ ..] = *words else {
+            return Self::default();
+        };
+        let [charged, started_at, refunded, ..] = *totals else {
             return Self::default();
         };
         Self {
@@ -194,10 +186,8 @@ pub(crate) fn local_series<'a>(
 ) -> SeriesWords {
     let mut local = SeriesWords::from_slice(words);
     if let Some(seed) = foreign.clone().find(|source| source.writer == SEED) {
-        set_level(
-            &mut local,
-            level_above_seed(seed, BucketState::of(words), latest, now),
-        );
+        let level = level_above_seed(seed, BucketState::of(words), latest, now);
+        set_level(&mut local, level);
     }
     let mut estimates: SmallVec<[Estimate; 2]> = foreign
         .filter(|source| source.writer != SEED)
@@ -223,11 +213,8 @@ fn included_by(estimates: &[Estimate], own: u64, tombstoned: &[u64]) -> Included
     // For a tombstoned writer, second-hand totals may predate the tombstone. Only its own series counts.
     let is_other =
         |totals: &&WriterTotals| totals.writer != own && !tombstoned.contains(&totals.writer);
-    for totals in estimates
-        .iter()
-        .flat_map(|estimate| &estimate.others)
-        .filter(is_other)
-    {
+    let second_hand = estimates.iter().flat_map(|estimate| &estimate.others);
+    for totals in second_hand.filter(is_other) {
         included.include(*totals);
     }
     included
@@ -351,11 +338,7 @@ pub(crate) fn compact(
     let is_input =
         |totals: &&WriterTotals| both.iter().any(|source| source.writer == totals.writer);
     let others = included.all().iter().filter(|totals| !is_input(totals));
-    words.extend(
-        others
-            .take(MAX_OTHER_WRITERS)
-            .flat_map(|totals| totals.words()),
-    );
+    words.extend(others.take(MAX_OTHER_WRITERS).flat_map(|it| it.words()));
     (latest, words)
 }
 

@@ -77,10 +77,9 @@ fn to_local(
         instant: source.local_time(entry.instant, bound),
         number: if kind.is_log() { 0 } else { entry.number },
         cost: entry.cost.cast_signed(),
-        tolerance: if source.offset == 0 {
-            0
-        } else {
-            REFUND_TOLERANCE.as_nanos()
+        tolerance: match source.offset {
+            0 => 0,
+            _ => REFUND_TOLERANCE.as_nanos(),
         },
     })
 }
@@ -112,11 +111,7 @@ fn coalesce(mut entries: Entries) -> Entries {
 
 /// Cancels refunds against nearby charges, oldest refund first.
 fn match_refunds(kind: EntryKind, entries: &mut Entries) {
-    if !kind.is_log()
-        || entries
-            .iter()
-            .all(|entry| entry.cost > 0 || entry.tolerance == 0)
-    {
+    if !kind.is_log() || entries.iter().all(|it| it.cost > 0 || it.tolerance == 0) {
         return;
     }
     for at in 0..entries.len() {

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use super::{SeriesRef, Writers, combine, local_series, replace, words_needed};
 use crate::{
     algorithm::{admission::Usage as _, log},
-    counter::{CounterMut, CounterRef, CounterUsage, Moment, charge, refund_at, word_count},
+    counter::{
+        CounterMut, CounterRef, CounterUsage, Moment, charge, refund, refund_at, word_count,
+    },
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
@@ -21,6 +23,9 @@ use crate::{
 
 const WINDOW: u64 = 40_000_000;
 const SLICE: u64 = WINDOW / 4;
+/// The time for one unit to drain from a bucket.
+const UNIT: u64 = WINDOW / 40;
+
 /// The true time at the start. All clocks have been running and agree on wall time.
 const START: u64 = 1_000_000_000_000;
 const UNIX_ORIGIN: Nanos = Nanos::new((1 << 60) + 7);
@@ -207,11 +212,19 @@ impl Node {
     /// Refunds a charge and returns the units removed.
     fn refund_at(&mut self, now: u64, position: u64, units: u64) -> i64 {
         let (rule, before) = (self.rule, self.own_sum(now));
-        let cost = Cost::new(units).expect("a valid cost");
         self.write(now, |counter, at| {
-            refund_at(&rule, counter, at, (position, Nanos::MAX, cost))
+            refund_at(&rule, counter, at, (position, Nanos::MAX, cost(units)))
         });
         before - self.own_sum(now)
+    }
+
+    /// Refunds a charge that is at most `age` old and returns how far the usage fell.
+    fn refund(&mut self, now: u64, units: u64, age: Nanos) -> u64 {
+        let (rule, before) = (self.rule, self.used(now));
+        self.write(now, |counter, at| {
+            refund(&rule, counter, at, (cost(units), age))
+        });
+        before - self.used(now)
     }
 
     fn own(&self, now: u64) -> SeriesWords {
@@ -315,6 +328,16 @@ impl Node {
             replace(&self.rule, total, at, &others, change, writers);
         }
         self.foreign.insert(sent.writer, new);
+    }
+}
+
+fn cost(units: u64) -> Cost {
+    Cost::new(units).expect("a valid cost")
+}
+
+fn merge_all(node: &mut Node, now: u64, from: &Node) {
+    for sent in from.send(now) {
+        node.merge(now, &sent);
     }
 }
 

@@ -1,23 +1,14 @@
 //! Examples of merging buckets.
 
-use super::{Foreign, Node, START, WINDOW, leaky_bucket, token_bucket};
+use super::{Foreign, Node, START, UNIT, cost, leaky_bucket, merge_all, token_bucket};
 use crate::{
-    counter::{merge, refund},
+    counter::{merge, refund_at},
     rule::Rule,
-    units::{Cost, Nanos},
+    units::Nanos,
 };
-
-/// The time for one unit to drain.
-const UNIT: u64 = WINDOW / 40;
 
 fn nodes(rule: Rule) -> [Node; 3] {
     [0, 1, 2].map(|number| Node::new(rule, number, 1000 * number as u64))
-}
-
-fn merge_all(node: &mut Node, now: u64, from: &Node) {
-    for sent in from.send(now) {
-        node.merge(now, &sent);
-    }
 }
 
 /// The worked example of decision 8, with [`UNIT`] as its second.
@@ -34,9 +25,7 @@ fn a_healed_partition_matches_the_documented_example() {
         b.charge(apart, 4, 0);
         reference.charge(apart, 6 + 4, 0);
         for node in [&mut b, &mut reference] {
-            node.write(apart, |counter, at| {
-                refund(&rule, counter, at, (Cost::ONE, Nanos::ZERO))
-            });
+            node.refund(apart, 1, Nanos::ZERO);
         }
         assert_eq!([a.used(apart), b.used(apart)], [14, 11]);
 
@@ -107,17 +96,13 @@ fn a_refund_survives_a_merge_and_spares_merged_charges() {
     other.charge(START, 10, 0);
     merge_all(&mut owner, START, &other);
     let position = owner.charge(START, 10, 0);
-    let cost = Cost::new(12).expect("a valid cost");
-    owner.write(START, |counter, at| {
-        refund(&rule, counter, at, (cost, Nanos::ZERO))
-    });
+    owner.refund(START, 12, Nanos::ZERO);
     assert_eq!(owner.used(START), 8);
     other.charge(START, 5, 0);
     merge_all(&mut owner, START, &other);
     assert_eq!(owner.used(START), 13);
-    let cost = Cost::new(10).expect("a valid cost");
     owner.write(START, |counter, at| {
-        crate::counter::refund_at(&rule, counter, at, (position, Nanos::MAX, cost))
+        refund_at(&rule, counter, at, (position, Nanos::MAX, cost(10)))
     });
     assert_eq!(owner.used(START), 5);
 }
@@ -131,10 +116,7 @@ fn concurrent_refunds_both_apply() {
     other.charge(START, 10, 0);
     merge_all(&mut one, START, &other);
     for (node, units) in [(&mut one, 5), (&mut other, 7)] {
-        let cost = Cost::new(units).expect("a valid cost");
-        node.write(START, |counter, at| {
-            refund(&rule, counter, at, (cost, Nanos::ZERO))
-        });
+        node.refund(START, units, Nanos::ZERO);
     }
     let sent = [one.send(START), other.send(START)].concat();
     for node in [&mut one, &mut other, &mut copy] {

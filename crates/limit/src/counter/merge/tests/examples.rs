@@ -1,33 +1,16 @@
 //! Examples of merging, with expected values worked out in advance.
 
 use super::{
-    Foreign, Node, SLICE, START, SeriesRef, UNIX_ORIGIN, WINDOW, fixed, length, log, permits,
-    sliding, summed, token_bucket, window,
+    Foreign, Node, SLICE, START, SeriesRef, UNIX_ORIGIN, WINDOW, cost, fixed, length, log,
+    merge_all, permits, sliding, summed, token_bucket, window,
 };
 use crate::{
-    counter::{Moment, decide, merge, refund},
+    counter::{Moment, decide, merge},
     rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice},
     series::clock_offset,
-    units::{Cost, Nanos},
+    units::Nanos,
     verdict::Mode,
 };
-
-fn cost(units: u64) -> Cost {
-    Cost::new(units).expect("a valid cost")
-}
-
-fn merge_all(node: &mut Node, now: u64, from: &Node) {
-    for sent in from.send(now) {
-        node.merge(now, &sent);
-    }
-}
-
-fn refund_units(node: &mut Node, now: u64, units: u64) {
-    let rule = node.rule;
-    node.write(now, |counter, at| {
-        refund(&rule, counter, at, (cost(units), Nanos::ZERO))
-    });
-}
 
 #[test]
 fn a_refund_by_another_reaches_a_third_whatever_the_clocks() {
@@ -40,7 +23,7 @@ fn a_refund_by_another_reaches_a_third_whatever_the_clocks() {
             let charged = START + SLICE / 3;
             writer.charge(charged, 5, 0);
             merge_all(refunder, charged + 1000, writer);
-            refund_units(refunder, charged + 2000, 5);
+            refunder.refund(charged + 2000, 5, Nanos::ZERO);
             // The third node receives the charge with a longer delay than the refund.
             merge_all(third, charged + 7000, writer);
             assert_eq!(third.used(charged + 7000), 5);
@@ -101,13 +84,13 @@ fn a_charge_onto_a_negative_count_reports_the_net_usage() {
         let mut node = Node::new(rule, 0, 0);
         node.total = Some((Nanos::new(START), words));
         assert_eq!(node.used(START), 0);
-        refund_units(&mut node, START, 5);
+        node.refund(START, 5, Nanos::ZERO);
         for (units, used) in [(2, 0), (4, 3), (1, 4)] {
             let asked = (cost(units), Mode::Consume);
             let verdict = node.write(START, |counter, at| decide(&rule, counter, at, asked, 0));
             assert_eq!((verdict.used, node.used(START)), (used, used), "{rule:?}");
         }
-        refund_units(&mut node, START, 5);
+        node.refund(START, 5, Nanos::ZERO);
         assert_eq!((node.used(START), node.own_sum(START)), (0, 0), "{rule:?}");
     }
 }

@@ -2,30 +2,15 @@
 
 use proptest::{prelude::*, sample::Index};
 
-use super::{Node, START, Sent, WINDOW, leaky_bucket, token_bucket, window};
+use super::{Node, START, Sent, UNIT, cost, leaky_bucket, token_bucket, window};
 use crate::{
-    counter::{refund, refund_at},
+    counter::refund_at,
     rule::{Algorithm, Rule, TokenBucket},
-    units::{Cost, Nanos},
+    units::Nanos,
 };
 
-/// The time for one unit to drain.
-const UNIT: u64 = WINDOW / 40;
 /// The most series that a deciding store holds without compacting.
 const MAX_WRITERS: usize = 8;
-
-fn cost(units: u64) -> Cost {
-    Cost::new(units).expect("a valid cost")
-}
-
-/// Refunds units and returns how many were removed.
-fn refund_units(node: &mut Node, now: u64, units: u64) -> u64 {
-    let (rule, before) = (node.rule, node.used(now));
-    node.write(now, |counter, at| {
-        refund(&rule, counter, at, (cost(units), Nanos::ZERO))
-    });
-    before - node.used(now)
-}
 
 fn merge_all(node: &mut Node, now: u64, from: &[Sent], order: &[Index]) {
     // Deliver some in arbitrary order with repeats, then all of them.
@@ -84,14 +69,9 @@ fn hand_off(
 }
 
 fn refund_charge(node: &mut Node, now: u64, (position, units): (u64, u64)) {
-    let rule = node.rule;
+    let (rule, age) = (node.rule, Nanos::new(now - START));
     node.write(now, |counter, at| {
-        refund_at(
-            &rule,
-            counter,
-            at,
-            (position, Nanos::new(now - START), cost(units)),
-        )
+        refund_at(&rule, counter, at, (position, age, cost(units)))
     });
 }
 
@@ -108,7 +88,7 @@ fn check_one_owner_at_a_time(rule: Rule, steps: &[Step]) -> Result<(), TestCaseE
             }
             Step::Refund(units) => {
                 for node in [&mut reference, &mut nodes[owner]] {
-                    refund_units(node, now, *units);
+                    node.refund(now, *units, Nanos::ZERO);
                 }
             }
             // Always refund the newest: the refund of an older charge depends on the owner's history.
@@ -168,9 +148,7 @@ fn check_unrefunded_charges(rule: Rule, steps: &[Step]) -> Result<(), TestCaseEr
                 match position {
                     Some(position) => refund_charge(node, now, (position, units)),
                     None => {
-                        node.write(now, |counter, at| {
-                            refund(&rule, counter, at, (cost(units), age))
-                        });
+                        node.refund(now, units, age);
                     }
                 }
             }
@@ -220,11 +198,9 @@ fn the_next_owner_refunds_what_charges_still_contribute() {
     let sent = nodes[0].send(moved);
     merge_all(&mut nodes[1], moved, &sent, &[]);
     let now = START + 7 * UNIT;
-    let (rule, age) = (nodes[1].rule, Nanos::new(now - START + UNIT));
+    let age = Nanos::new(now - START + UNIT);
     for _ in 0..10 {
-        nodes[1].write(now, |counter, at| {
-            refund(&rule, counter, at, (cost(3), age))
-        });
+        nodes[1].refund(now, 3, age);
     }
     // Seven of the ten units have drained. One slice's drain (40 / 7) may stay, plus one for the handoff.
     let used = nodes[1].used(now);
@@ -266,10 +242,7 @@ impl Charged {
 
     /// Refunds the part that has not drained.
     fn refund_units(&self, node: &mut Node, now: u64) {
-        let (rule, age) = (node.rule, Nanos::new(now - self.at));
-        node.write(now, |counter, at| {
-            refund(&rule, counter, at, (cost(self.units), age))
-        });
+        node.refund(now, self.units, Nanos::new(now - self.at));
     }
 }
 
@@ -312,7 +285,7 @@ fn with_three_owners(
                     let before = node.used(now);
                     charge.refund_units(node, now);
                     let refunded_units = before - node.used(now);
-                    refund_units(&mut reference, now, refunded_units);
+                    reference.refund(now, refunded_units, Nanos::ZERO);
                     given += refunded_units;
                 }
             }
@@ -401,8 +374,8 @@ proptest! {
                 Event::Refund(which) => {
                     // Refund by amount, because a refund by charge depends on each node's history.
                     if let Some(charge) = to_refund(node, &mut issued, *which) {
-                        refund_units(node, now, charge.units);
-                        refund_units(&mut reference, now, charge.units);
+                        node.refund(now, charge.units, Nanos::ZERO);
+                        reference.refund(now, charge.units, Nanos::ZERO);
                     }
                 }
                 Event::Deliver(_) | Event::Send => {}

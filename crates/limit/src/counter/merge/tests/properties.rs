@@ -226,8 +226,7 @@ proptest! {
             now += delays[0];
             first.iter().for_each(|sent| other.merge(now, sent));
             let back = part.min(sum);
-            let cost = crate::units::Cost::new(back).expect("a valid cost");
-            other.write(now, |counter, at| crate::counter::refund(&rule, counter, at, (cost, Nanos::ZERO)));
+            other.refund(now, back, Nanos::ZERO);
             prop_assert_eq!(other.used(now), sum - back);
             for delay in &delays[1..] {
                 writer.charge(now + more, 1, 0);
