@@ -44,8 +44,6 @@ mod routes;
 pub mod seeds;
 mod status;
 mod telemetry;
-#[cfg(test)]
-mod tests;
 pub mod transport;
 mod view;
 

@@ -92,8 +92,9 @@ async fn a_refusal_rolls_back_the_charges_on_other_owners() {
     let tenant = cluster.owned_by(2, "tenant", 0);
     let route = cluster.owned_by(0, "route", 0);
     let keys: &[(&str, &str)] = &[("user", &user), ("tenant", &tenant), ("route", &route)];
-    for _ in 0..2 {
-        assert!(cluster.check(0, keys).await.is_allowed());
+    // Charge each limit by itself. After a provisional charge, a refusal is cached for only 20 ms.
+    for key in keys.iter().chain(keys) {
+        assert!(cluster.check(0, &[*key]).await.is_allowed());
     }
     for time in 0..4 {
         let refused = cluster.check(0, keys).await;
