@@ -7,7 +7,7 @@ use std::{
 
 use tollgate_api::{
     ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView, ForgetError,
-    KeyTraffic, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot, MotionView, Operator,
+    HandoffView, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot, Operator,
     PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches, TrafficView,
 };
 use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
@@ -26,7 +26,7 @@ impl Operator for NodeAdapter {
             certificates_error: self.certificates.reloads.rejection(&self.grpc_tls_reloads),
             certificate_remaining: self.certificates.remaining().into(),
             switches: switches(&self.node),
-            motion: MotionView {
+            motion: HandoffView {
                 incoming: metrics::to_u64(report.replicas.incoming_slots),
                 outgoing: metrics::to_u64(report.replicas.outgoing_slots),
                 is_warm: report.replicas.is_warm,

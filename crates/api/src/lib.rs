@@ -31,8 +31,8 @@ pub use self::{
     limiter::{Acted, Checked, Checker},
     operator::{
         Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
-        FollowerMetrics, ForgetError, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
-        MemberView, MetricsSnapshot, MotionView, Operator, OwnerMetrics, PathView, PeerMetrics,
+        FollowerMetrics, ForgetError, HandoffView, KeyTraffic, LatencyHistogram, LimitMetrics,
+        LimitTraffic, MemberView, MetricsSnapshot, Operator, OwnerMetrics, PathView, PeerMetrics,
         PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics,
         Switch, Switches, TrafficView,
     },

@@ -13,7 +13,7 @@ use tollgate_limit::{AttributeError, LimitDecision, NodeId};
 pub(crate) use self::metrics::ProtocolCount;
 pub use self::{
     cluster::{
-        ClusterView, ConnectivityView, MemberView, MotionView, PathView, PersistenceView,
+        ClusterView, ConnectivityView, HandoffView, MemberView, PathView, PersistenceView,
         ShortTimeout,
     },
     metrics::{

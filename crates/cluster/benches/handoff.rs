@@ -6,7 +6,7 @@
 use std::{hint::black_box, sync::Arc, time::Duration};
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
-use tollgate_cluster::{Motion, MotionAction, MotionView, Placement};
+use tollgate_cluster::{Handoff, HandoffAction, HandoffView, Placement};
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
@@ -14,13 +14,13 @@ const NOW: Nanos = Nanos::ZERO;
 const BOOT: BootId = BootId(1);
 
 /// The view of the first of `nodes` active members.
-fn view(nodes: u32) -> MotionView {
+fn view(nodes: u32) -> HandoffView {
     let members: Vec<_> = (0..nodes)
         .filter_map(|number| Some((NodeId::new(&format!("node-{number:03}"))?, 1)))
         .collect();
     let placement = Arc::new(Placement::new(&members));
     let mut names = members.into_iter().map(|(node, _)| node);
-    MotionView {
+    HandoffView {
         own: names.next().and_then(|own| placement.index_of(&own)),
         placement,
         phase: Phase::Active,
@@ -30,31 +30,31 @@ fn view(nodes: u32) -> MotionView {
 }
 
 /// Plays peers that respond to every request at once.
-fn respond(motion: &mut Motion) {
-    while let Some(action) = motion.poll_action() {
+fn respond(handoff: &mut Handoff) {
+    while let Some(action) = handoff.poll_action() {
         match action {
-            MotionAction::Subscribe(peer, slots) => motion.handle_copied(NOW, &peer, &slots),
-            MotionAction::Take(peer, slots) => motion.handle_final(NOW, &peer, &slots),
-            MotionAction::Offer(peer, slots) => motion.handle_take(NOW, &peer, &slots),
-            MotionAction::Give(peer, slots) => motion.handle_acked(NOW, &peer, &slots),
-            MotionAction::Open(_)
-            | MotionAction::Close(_)
-            | MotionAction::Forget(_)
-            | MotionAction::Acked(..) => {}
+            HandoffAction::Subscribe(peer, slots) => handoff.handle_copied(NOW, &peer, &slots),
+            HandoffAction::Take(peer, slots) => handoff.handle_final(NOW, &peer, &slots),
+            HandoffAction::Offer(peer, slots) => handoff.handle_take(NOW, &peer, &slots),
+            HandoffAction::Give(peer, slots) => handoff.handle_acked(NOW, &peer, &slots),
+            HandoffAction::Open(_)
+            | HandoffAction::Close(_)
+            | HandoffAction::Forget(_)
+            | HandoffAction::Acked(..) => {}
         }
     }
-    assert_eq!(motion.moving(), (0, 0), "the handoff did not finish");
+    assert_eq!(handoff.moving(), (0, 0), "the handoff did not finish");
 }
 
-fn join(view: &MotionView) -> Motion {
-    let mut motion = Motion::new();
-    motion.handle_view(NOW, view);
+fn join(view: &HandoffView) -> Handoff {
+    let mut handoff = Handoff::new();
+    handoff.handle_view(NOW, view);
     for (peer, ..) in &view.members {
-        motion.handle_connected(NOW, peer, BOOT);
-        motion.handle_followed(NOW, peer, BOOT);
+        handoff.handle_connected(NOW, peer, BOOT);
+        handoff.handle_followed(NOW, peer, BOOT);
     }
-    respond(&mut motion);
-    motion
+    respond(&mut handoff);
+    handoff
 }
 
 fn handoff(criterion: &mut Criterion) {
@@ -64,15 +64,15 @@ fn handoff(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("join", nodes), |bench| {
             bench.iter(|| join(black_box(&full)));
         });
-        let mut motion = join(&full);
+        let mut handoff = join(&full);
         group.bench_function(BenchmarkId::new("message", nodes), |bench| {
-            bench.iter(|| motion.handle_owed(NOW, black_box(&SlotSet::new())));
+            bench.iter(|| handoff.handle_owed(NOW, black_box(&SlotSet::new())));
         });
         group.bench_function(BenchmarkId::new("peer fails and returns", nodes), |bench| {
             bench.iter(|| {
                 for view in [&smaller, &full] {
-                    motion.handle_view(NOW, view);
-                    respond(&mut motion);
+                    handoff.handle_view(NOW, view);
+                    respond(&mut handoff);
                 }
             });
         });

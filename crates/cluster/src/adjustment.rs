@@ -12,8 +12,8 @@ use tollgate_limit::{Algorithm, Ask, Change, Nanos};
 use tollgate_wire::identity::BootId;
 
 pub use self::{
-    dedup::{AMEND_WINDOW, Acceptance, AmendWindow},
-    queue::{AmendQueue, QueueFull},
+    dedup::{AMEND_WINDOW, Acceptance, AdjustmentWindow},
+    queue::{AdjustmentQueue, QueueFull},
 };
 
 /// Added to a charge's age when it is sent: a receipt's whole seconds can understate the age by two,
@@ -22,14 +22,14 @@ const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
 /// A change to a counter that its owner must apply once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Amendment {
+pub struct Adjustment {
     /// The counter, its rule and the units.
     pub ask: Ask,
     /// The operation.
     pub change: Change,
 }
 
-impl Amendment {
+impl Adjustment {
     /// How long the adjustment stays relevant: as long as a new charge stays in the counter. That is
     /// the window, or a full bucket's drain time if longer. A reset also lasts as long as the longest ban.
     #[must_use]
@@ -123,7 +123,7 @@ impl Amendment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Returned {
     /// The adjustment.
-    pub amendment: Amendment,
+    pub amendment: Adjustment,
     /// When the adjustment becomes irrelevant.
     pub expires: Nanos,
     /// The only boot that can apply it unchanged; `None` if any owner of the key can.
@@ -157,7 +157,7 @@ mod tests {
     };
     use tollgate_wire::identity::BootId;
 
-    use super::{AmendQueue, Amendment};
+    use super::{Adjustment, AdjustmentQueue};
 
     const fn at(millis: u64) -> Nanos {
         Nanos::from_millis(millis)
@@ -167,13 +167,13 @@ mod tests {
         Window::new(at(1_000)).unwrap()
     }
 
-    fn amendment(algorithm: Algorithm, change: Change) -> Amendment {
+    fn amendment(algorithm: Algorithm, change: Change) -> Adjustment {
         let ask = Ask {
             key: KeyHash::from_halves(1, 2),
             rule: Rule::new(algorithm),
             cost: Cost::ONE,
         };
-        Amendment { ask, change }
+        Adjustment { ask, change }
     }
 
     fn sliding_window() -> Algorithm {
@@ -271,7 +271,7 @@ mod tests {
         };
         assert_eq!(with_ban(Change::Reset).life(), at(60_000));
         assert_eq!(with_ban(Change::Refund).life(), at(1_000));
-        let mut queue = AmendQueue::new(BootId(1));
+        let mut queue = AdjustmentQueue::new(BootId(1));
         queue.push(at(0), with_ban(Change::Reset)).unwrap();
         queue.expire(at(59_999));
         assert_eq!(queue.len(), 1);

@@ -47,8 +47,8 @@ mod transfers;
 mod view;
 
 pub use self::{
-    machine::{Motion, MotionAction, RETRY},
+    machine::{Handoff, HandoffAction, RETRY},
     replicas::FORGET_AFTER,
     slot_states::{Hold, SlotStates},
-    view::MotionView,
+    view::HandoffView,
 };

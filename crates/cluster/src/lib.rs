@@ -6,8 +6,8 @@
 //! encoding of messages.
 //!
 //! Named invariants: INV-SAME-PLACEMENT ([`Placement`]), INV-ONE-SELF ([`Membership`]),
-//! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DecidedRing`]), INV-GIVEN-BACK-ONCE
-//! ([`AmendWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Settlement`]), INV-DENIAL-SOUND ([`Denials`]),
+//! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
+//! ([`AdjustmentWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Settlement`]), INV-DENIAL-SOUND ([`NegativeCache`]),
 //! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-OWED-UNTIL-ACKNOWLEDGED ([`Reports`]).
 
 #![warn(
@@ -40,24 +40,25 @@ pub use tollgate_wire::name::{ClusterName, Role, cluster_fingerprint};
 
 pub use self::{
     adjustment::{
-        AMEND_WINDOW, Acceptance, AmendQueue, AmendWindow, Amendment, QueueFull, Returned,
+        AMEND_WINDOW, Acceptance, Adjustment, AdjustmentQueue, AdjustmentWindow, QueueFull,
+        Returned,
     },
     check::{
         combine::{Answer, GiveBackTo, Settled, Settlement, Step},
-        dedup::{DecidedRing, MAX_RING, MIN_RING},
-        failover::{AskedAs, Behind, Course},
+        dedup::{DedupRing, MAX_RING, MIN_RING},
+        failover::{AskedAs, Disposition, OwnerStatus},
         fallback::{
             LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for,
         },
         in_flight::{Full, InFlight, MAX_IN_FLIGHT, Pending},
         negative_cache::{
-            Denials, KEPT_AT_MOST, Known, MAX_DENIALS, PROVISIONAL_KEPT, ProbeTicket,
+            CacheLookup, KEPT_AT_MOST, MAX_DENIALS, NegativeCache, PROVISIONAL_KEPT, ProbeTicket,
         },
         plan::{Group, Indices, Place, Plan},
         provisional::{PROVISIONAL_FOR, ProvisionalCharges},
         retry::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in},
     },
-    handoff::{FORGET_AFTER, Hold, Motion, MotionAction, MotionView, RETRY, SlotStates},
+    handoff::{FORGET_AFTER, Handoff, HandoffAction, HandoffView, Hold, RETRY, SlotStates},
     health::{
         breaker::{Breaker, Opening, PING_INTERVAL, TIMEOUTS_IN_A_ROW, Turn},
         local::LocalHealth,
@@ -86,3 +87,37 @@ pub use self::{
     note = "a check waits for as long as its deadline allows"
 )]
 pub const HOLD: tollgate_limit::Nanos = tollgate_limit::Nanos::from_millis(5);
+
+// Former names. An enum is re-exported, because its variants cannot be imported through a type alias.
+
+/// The former name of [`Adjustment`].
+#[deprecated(since = "0.3.0", note = "renamed to `Adjustment`")]
+pub type Amendment = Adjustment;
+/// The former name of [`AdjustmentQueue`].
+#[deprecated(since = "0.3.0", note = "renamed to `AdjustmentQueue`")]
+pub type AmendQueue<H = ()> = AdjustmentQueue<H>;
+/// The former name of [`AdjustmentWindow`].
+#[deprecated(since = "0.3.0", note = "renamed to `AdjustmentWindow`")]
+pub type AmendWindow = AdjustmentWindow;
+/// The former name of [`OwnerStatus`].
+#[deprecated(since = "0.3.0", note = "renamed to `OwnerStatus`")]
+pub type Behind = OwnerStatus;
+/// The former name of [`DedupRing`].
+#[deprecated(since = "0.3.0", note = "renamed to `DedupRing`")]
+pub type DecidedRing = DedupRing;
+/// The former name of [`NegativeCache`].
+#[deprecated(since = "0.3.0", note = "renamed to `NegativeCache`")]
+pub type Denials = NegativeCache;
+/// The former name of [`Handoff`].
+#[deprecated(since = "0.3.0", note = "renamed to `Handoff`")]
+pub type Motion = Handoff;
+/// The former name of [`HandoffView`].
+#[deprecated(since = "0.3.0", note = "renamed to `HandoffView`")]
+pub type MotionView = HandoffView;
+
+#[deprecated(since = "0.3.0", note = "renamed to `CacheLookup`")]
+pub use self::CacheLookup as Known;
+#[deprecated(since = "0.3.0", note = "renamed to `Disposition`")]
+pub use self::Disposition as Course;
+#[deprecated(since = "0.3.0", note = "renamed to `HandoffAction`")]
+pub use self::HandoffAction as MotionAction;

@@ -2,7 +2,7 @@
 //!
 //! `actions` turns a client's request into adjustments, after `claims` has marked its receipt as used.
 //! The [`Adjuster`] delivers them to the node that holds the counter, and reads counters there.
-//! Undelivered ones wait in the [`AdjustmentQueue`], and are retried at each change of the routes and
+//! Undelivered ones wait in the [`AdjustmentBacklog`], and are retried at each change of the routes and
 //! every [`RETRY_INTERVAL`].
 //!
 //! A standby's charge is rolled back on that standby while it is a member and has the charge. If only
@@ -14,14 +14,16 @@ mod claims;
 use std::sync::{Arc, Weak};
 
 use thiserror::Error;
-use tollgate_cluster::{Amendment, Hold, Returned};
+use tollgate_cluster::{Adjustment, Hold, Returned};
 use tollgate_limit::{Ask, Cost, Nanos, NodeId, Rule, SlotId, Verdict};
 use tollgate_wire::identity::{BootId, Phase};
 use tracing::debug;
 
 pub(crate) use self::actions::Actions;
 use crate::{
-    adjustment_queue::{Adjustment, AdjustmentQueue, RETRY_INTERVAL, Rejection, Reservation},
+    adjustment_backlog::{
+        AdjustmentBacklog, QueuedAdjustment, RETRY_INTERVAL, Rejection, Reservation,
+    },
     check::empty_verdict,
     clock::Clock as _,
     gossip::Control,
@@ -56,7 +58,7 @@ pub struct CounterUnreachable;
 /// Delivers adjustments.
 #[derive(Debug)]
 pub(crate) struct Adjuster {
-    pub(crate) queue: Arc<AdjustmentQueue>,
+    pub(crate) queue: Arc<AdjustmentBacklog>,
     pub(crate) owner: Arc<Owner>,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) control: Control,
@@ -87,7 +89,7 @@ impl Adjuster {
 
     /// Sends a release to the standby that granted the permit, in addition to the owner. Otherwise the
     /// standby's next report would restore the permit. If the standby is gone, so is its series.
-    pub(crate) fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Amendment) {
+    pub(crate) fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Adjustment) {
         match self.charging_standby(&self.routes.load(), release.ask.key.slot(), granted_by) {
             Some(Target::Local) => self.owner.amend_replica(now, &release),
             Some(Target::Peer(link)) => link.roll_back(now, Nanos::ZERO, release, None),
@@ -192,7 +194,7 @@ impl Adjuster {
         let Returned {
             amendment, boot, ..
         } = change.for_owner(now, self.owner.boot);
-        let Amendment { ask, change } = amendment;
+        let Adjustment { ask, change } = amendment;
         let is_missing = boot != Some(self.owner.boot)
             && self.owner.states.hold(ask.key.slot()) == Hold::Overdue;
         if !is_missing && self.owner.store.try_amend(now, &ask, change) {
@@ -242,7 +244,12 @@ impl Adjuster {
 
     /// The node that should apply an adjustment: the standby that made the charge, unless it has
     /// rejected the adjustment or stays unreachable, and otherwise the owner.
-    fn recipient<'a>(&self, now: Nanos, routes: &'a Routes, adjustment: &Adjustment) -> Target<'a> {
+    fn recipient<'a>(
+        &self,
+        now: Nanos,
+        routes: &'a Routes,
+        adjustment: &QueuedAdjustment,
+    ) -> Target<'a> {
         let slot = adjustment.returned.amendment.ask.key.slot();
         let boot = adjustment.returned.boot;
         let standby = boot.and_then(|boot| self.charging_standby(routes, slot, boot));
@@ -267,7 +274,12 @@ impl Adjuster {
     }
 
     /// Applies or sends an adjustment. Returns it if it must stay queued.
-    fn deliver(&self, now: Nanos, routes: &Routes, adjustment: Adjustment) -> Option<Adjustment> {
+    fn deliver(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        adjustment: QueuedAdjustment,
+    ) -> Option<QueuedAdjustment> {
         let change = adjustment.returned;
         if change.expires <= now {
             debug!("an adjustment expired before its owner was reached");
@@ -289,7 +301,7 @@ impl Adjuster {
             self.control.pull(peer);
             return Some(adjustment);
         }
-        let Adjustment {
+        let QueuedAdjustment {
             returned,
             queued_at,
             rejection,
@@ -297,12 +309,14 @@ impl Adjuster {
         } = adjustment;
         match link.adjust(now, returned, Some(reservation)) {
             Ok(_) => None,
-            Err(AdjustmentRejected(reservation)) => reservation.map(|reservation| Adjustment {
-                returned,
-                queued_at,
-                rejection,
-                reservation,
-            }),
+            Err(AdjustmentRejected(reservation)) => {
+                reservation.map(|reservation| QueuedAdjustment {
+                    returned,
+                    queued_at,
+                    rejection,
+                    reservation,
+                })
+            }
         }
     }
 }

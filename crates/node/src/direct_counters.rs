@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use tollgate_cluster::{Amendment, Hold, Returned};
+use tollgate_cluster::{Adjustment, Hold, Returned};
 use tollgate_limit::{
     Applied, Ask, Change, Cost, CounterOperation, CounterState, Decision, HashKey, KeyHash,
     KeySpace, Limit, Nanos, SpecError, Verdict,
@@ -241,7 +241,7 @@ impl DirectCounters {
         } = &*self.adjuster;
         let (now, slot) = (self.now(), ask.key.slot());
         let change = Change::Refund;
-        let amendment = Amendment { ask, change };
+        let amendment = Adjustment { ask, change };
         let is_reachable = match owner.target(&routes.load(), slot) {
             Target::Local => true,
             Target::Peer(link) => link.is_usable(),

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Amendment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
+use tollgate_cluster::{Adjustment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
 use tollgate_limit::{
     Applied, Ask, Change, Counter, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet, Store,
     StoreConfig, Verdict,
@@ -53,8 +53,8 @@ impl LocalShares {
     }
 
     /// Adjusts a share. Returns false if it has nothing to roll back, because it has been reported.
-    pub(crate) fn amend(&self, now: Nanos, amendment: &Amendment) -> bool {
-        let Amendment { ask, change } = amendment;
+    pub(crate) fn amend(&self, now: Nanos, amendment: &Adjustment) -> bool {
+        let Adjustment { ask, change } = amendment;
         // A charge that was forced into a full share has no slice, so it is refunded by cost.
         let is_rollback = matches!(change, Change::GiveBack { .. });
         self.counters.amend(now, ask, *change)

@@ -18,10 +18,10 @@
 //! 8. `transport`
 //! 9. `config`, `degradation`, `status`
 //! 10. `lost_slots`, `persistence_state`, `telemetry`
-//! 11. `activity`, `adjustment_queue`, `certificates`, `clock`, `credentials`, `fallback`, `seeds`, `view`
+//! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback`, `seeds`, `view`
 
 mod activity;
-mod adjustment_queue;
+mod adjustment_backlog;
 mod adjustments;
 pub mod certificates;
 mod check;
@@ -66,7 +66,7 @@ pub use self::{
     telemetry::{
         hot_keys::{HotKey, HotReport},
         metrics::{LATENCY_BOUNDS_MICROS, LatencyReading},
-        spans::{Did, MAX_SPANS, Span},
+        spans::{MAX_SPANS, Span, SpanOperation},
     },
     transport::{
         clients::{AuthorizedStream, ClientStream},
@@ -74,3 +74,6 @@ pub use self::{
     },
     view::View,
 };
+
+#[deprecated(since = "0.3.0", note = "renamed to `SpanOperation`")]
+pub use self::SpanOperation as Did;

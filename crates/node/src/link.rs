@@ -9,7 +9,7 @@
 //! - No request waits for a peer whose breaker is open.
 //! - Request numbers are consecutive, and two different checks never share one.
 //! - An accepted adjustment is sent only while the link is usable, and is retransmitted until the peer
-//!   acknowledges it or it expires. It returns to the node's [`AdjustmentQueue`] if the peer does not own the
+//!   acknowledges it or it expires. It returns to the node's [`AdjustmentBacklog`] if the peer does not own the
 //!   slot, restarts or leaves. A rollback then becomes a refund, because its slice number is valid only on
 //!   the original owner.
 
@@ -29,11 +29,11 @@ use parking_lot::Mutex;
 use quinn::Connection;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
-use tollgate_cluster::{AmendQueue, Breaker, Failure, InFlight, SwitchBoard};
+use tollgate_cluster::{AdjustmentQueue, Breaker, Failure, InFlight, SwitchBoard};
 use tollgate_limit::{Ask, Mode, Nanos, NodeId, TraceContext, Verdict};
 use tollgate_wire::{
     identity::BootId,
-    peer::{CheckHead, PENDING_VERSION, PeerAsk, Request, Said, Way, put_check, put_request},
+    peer::{CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check, put_request},
 };
 
 pub(crate) use self::{
@@ -48,7 +48,7 @@ use self::{
 };
 use crate::{
     activity::Activity,
-    adjustment_queue::{AdjustmentQueue, Reservation},
+    adjustment_backlog::{AdjustmentBacklog, Reservation},
     clock::TokioClock,
     status::StatusBoard,
     telemetry::metrics::{Counter, Latencies},
@@ -75,7 +75,7 @@ pub(crate) struct Link {
     /// Unique among this node's links; see [`Hello`](tollgate_wire::peer::Hello).
     number: u64,
     clock: TokioClock,
-    adjustments: Arc<AdjustmentQueue>,
+    adjustments: Arc<AdjustmentBacklog>,
     switches: Arc<SwitchBoard>,
     /// Set if a switches update did not fit the send queue. The next tick sends it.
     switches_pending: AtomicBool,
@@ -100,7 +100,7 @@ pub(crate) struct Link {
 /// The state that all links of a node share.
 pub(crate) struct LinkContext {
     pub(crate) clock: TokioClock,
-    pub(crate) adjustments: Arc<AdjustmentQueue>,
+    pub(crate) adjustments: Arc<AdjustmentBacklog>,
     pub(crate) switches: Arc<SwitchBoard>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) activity: Arc<Activity>,
@@ -122,9 +122,9 @@ struct State {
     in_flight: InFlight<Waiter>,
     breaker: Breaker,
     next_number: u64,
-    /// Unacknowledged adjustments. Each may hold a reservation in the node's [`AdjustmentQueue`], which is
+    /// Unacknowledged adjustments. Each may hold a reservation in the node's [`AdjustmentBacklog`], which is
     /// released on acknowledgement.
-    amendments: AmendQueue<Option<Reservation>>,
+    amendments: AdjustmentQueue<Option<Reservation>>,
     /// Set when the peer has left the cluster. New adjustments are then rejected.
     is_retired: bool,
     /// Whether an "unsupported" response was logged for this connection.
@@ -177,7 +177,7 @@ pub(crate) struct PeerCheck<'a> {
     pub(crate) deadline: Nanos,
     /// Replaces `deadline` if the peer responds that the check is waiting for a handoff or a relay.
     pub(crate) extended_deadline: Option<Nanos>,
-    pub(crate) way: Way,
+    pub(crate) way: Route,
     /// The number of an earlier attempt, by which the peer deduplicates this one.
     pub(crate) repeats: Option<u64>,
     pub(crate) trace: Option<TraceContext>,
@@ -187,7 +187,7 @@ pub(crate) struct PeerCheck<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Response {
     /// The arrival time, the decider (`None` if it is the peer, as owner) and the verdicts.
-    Verdicts(Nanos, Option<Said>, SmallVec<[Verdict; 1]>),
+    Verdicts(Nanos, Option<Decider>, SmallVec<[Verdict; 1]>),
     /// The state of a counter, in reply to [`Link::read`].
     Counter(Option<Verdict>),
     Failed(Failure),
@@ -227,7 +227,7 @@ impl Link {
                 in_flight: InFlight::new(),
                 breaker: Breaker::new(),
                 next_number: 1,
-                amendments: AmendQueue::new(boot),
+                amendments: AdjustmentQueue::new(boot),
                 is_retired: false,
                 logged_unsupported: false,
                 next_rollback_warning: Nanos::ZERO,

@@ -20,12 +20,12 @@ mod unreported;
 use std::sync::{Arc, atomic::Ordering};
 
 use tokio::time::timeout_at;
-use tollgate_cluster::{Amendment, Hold, Motion, PauseWatch, ProvisionalCharges, SlotStates};
+use tollgate_cluster::{Adjustment, Handoff, Hold, PauseWatch, ProvisionalCharges, SlotStates};
 use tollgate_limit::{
     Ask, DecidedBy, MIN_REPLICATED_WINDOW, Mode, Nanos, NodeId, SlotId, SlotSet, Store,
     StoreConfig, Verdict,
 };
-use tollgate_wire::{identity::BootId, peer::Said};
+use tollgate_wire::{identity::BootId, peer::Decider};
 
 pub use self::replicator::FollowerReport;
 use self::{handoff::HandoffDriver, replicator::Replicator, unreported::Unreported};
@@ -95,7 +95,7 @@ impl Owner {
     }
 
     /// Applies an event to the handoff state machine at the current time, and executes its actions.
-    pub(crate) fn handoff_event(&self, event: impl FnOnce(&mut Motion, Nanos)) {
+    pub(crate) fn handoff_event(&self, event: impl FnOnce(&mut Handoff, Nanos)) {
         let (handoff, now) = (&self.handoff, self.clock.now());
         handoff.handle(&self.store, now, |machine| event(machine, now));
     }
@@ -189,10 +189,10 @@ impl Owner {
         is_degraded: bool,
         asks: &[Ask],
         verdicts: &[Verdict],
-    ) -> Option<Said> {
+    ) -> Option<Decider> {
         let mut refusing = refusing(asks, verdicts);
         let provisional = refusing.any(|ask| self.provisional.are_at(now, ask.key));
-        (is_degraded || provisional).then(|| Said {
+        (is_degraded || provisional).then(|| Decider {
             provisional,
             ..self.said(DecidedBy::Owner, is_degraded)
         })
@@ -231,7 +231,7 @@ impl Owner {
 
     /// Adjusts a charge that this node made on its replica. The change is reported to the owner at
     /// once.
-    pub(crate) fn amend_replica(&self, now: Nanos, Amendment { ask, change }: &Amendment) {
+    pub(crate) fn amend_replica(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
         self.store.amend(now, ask, *change);
         self.unreported.record_replica_rollback(ask.key.slot());
         self.activity.touch();
@@ -258,8 +258,8 @@ impl Owner {
     }
 
     /// Attributes a decision to this node.
-    pub(crate) fn said(&self, by: DecidedBy, degraded: bool) -> Said {
-        Said {
+    pub(crate) fn said(&self, by: DecidedBy, degraded: bool) -> Decider {
+        Decider {
             node: self.node.as_str().to_owned(),
             boot: self.boot,
             by,

@@ -15,10 +15,10 @@ mod status;
 mod switches;
 
 pub use self::{
-    check::{CheckHead, MAX_ASKS, PeerAsk, Way},
+    check::{CheckHead, MAX_ASKS, PeerAsk, Route},
     reply::{
-        PENDING_VERSION, Reply, Said, Verdicts, is_pending, put_pending, put_reply, put_verdicts,
-        read_reply, read_verdict,
+        Decider, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,
+        put_verdicts, read_reply, read_verdict,
     },
     request::{
         Amend, Hello, Request, is_unknown_request, put_check, put_request, read_ask, read_request,
@@ -27,3 +27,10 @@ pub use self::{
     status::{Loss, MemberStatus},
     switches::{Register, Switches},
 };
+
+/// The former name of [`Decider`].
+#[deprecated(since = "0.3.0", note = "renamed to `Decider`")]
+pub type Said = Decider;
+
+#[deprecated(since = "0.3.0", note = "renamed to `Route`")]
+pub use self::Route as Way;

@@ -26,7 +26,7 @@ use reqwest::{Certificate, Client, Identity};
 use thiserror::Error;
 use tokio::time::timeout;
 use tollgate_limit::NodeId;
-use tollgate_node::{Did, Span};
+use tollgate_node::{Span, SpanOperation};
 
 use super::settings::Settings;
 use crate::http_client::{client_builder, root_cause};
@@ -156,9 +156,9 @@ fn span_data(span: &Span) -> SpanData {
         parent_span_is_remote: true,
         span_kind: SpanKind::Server,
         name: match span.did {
-            Did::Answer(_) => "tollgate check".into(),
-            Did::Decide(_) => "tollgate decide".into(),
-            Did::Relay(_) => "tollgate relay".into(),
+            SpanOperation::Answer(_) => "tollgate check".into(),
+            SpanOperation::Decide(_) => "tollgate decide".into(),
+            SpanOperation::Relay(_) => "tollgate relay".into(),
         },
         start_time: UNIX_EPOCH + Duration::from_nanos(span.since),
         end_time: UNIX_EPOCH + Duration::from_nanos(span.until),
@@ -174,12 +174,12 @@ fn span_data(span: &Span) -> SpanData {
 fn attributes(span: &Span) -> Vec<KeyValue> {
     let mut attributes = vec![KeyValue::new("tollgate.allowed", span.is_allowed)];
     match &span.did {
-        Did::Answer(limits) => {
+        SpanOperation::Answer(limits) => {
             attributes.extend(limits.iter().map(|(limit, by)| {
                 KeyValue::new(format!("tollgate.decided_by.{limit}"), by.as_str())
             }));
         }
-        Did::Decide(count) | Did::Relay(count) => {
+        SpanOperation::Decide(count) | SpanOperation::Relay(count) => {
             let count = i64::try_from(*count).unwrap_or(i64::MAX);
             attributes.push(KeyValue::new("tollgate.limits", count));
         }

@@ -16,8 +16,8 @@ use tollgate_wire::identity::Phase;
 use super::{REFUSED, node, spec};
 use crate::operator::{
     Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
-    FollowerMetrics, ForgetError, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
-    MemberView, MetricsSnapshot, MotionView, Operator, OwnerMetrics, PathView, PeerMetrics,
+    FollowerMetrics, ForgetError, HandoffView, KeyTraffic, LatencyHistogram, LimitMetrics,
+    LimitTraffic, MemberView, MetricsSnapshot, Operator, OwnerMetrics, PathView, PeerMetrics,
     Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches,
     TrafficView,
 };
@@ -62,7 +62,7 @@ impl Operator for FakeOperator {
             certificates_error: Some("n1.pem: wrong".to_owned()),
             certificate_remaining: Nanos::from_millis(23),
             switches: *self.switches.lock().unwrap(),
-            motion: MotionView {
+            motion: HandoffView {
                 incoming: 20,
                 outgoing: 21,
                 is_warm: true,

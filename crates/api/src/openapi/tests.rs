@@ -370,7 +370,7 @@ async fn every_documented_response_field_is_written() {
     let cluster = tester.get("/v1/cluster").await.json();
     assert_eq!(all(&[&cluster]), properties("Cluster"));
     assert_eq!(all(&[&cluster["members"][0]]), properties("Member"));
-    assert_eq!(all(&[&cluster["motion"]]), properties("Motion"));
+    assert_eq!(all(&[&cluster["motion"]]), properties("Handoff"));
     assert_eq!(all(&[&cluster["switches"]]), properties("Switches"));
     let traffic = tester.get("/v1/traffic").await.json();
     assert_eq!(all(&[&traffic]), properties("Traffic"));

@@ -25,14 +25,14 @@ pub struct ClusterView {
     /// The cluster's switches.
     pub switches: Switches,
     /// The progress of this node's handoffs.
-    pub motion: MotionView,
+    pub motion: HandoffView,
     /// All members, including this node.
     pub members: Vec<MemberView>,
 }
 
 /// The progress of one node's handoffs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MotionView {
+pub struct HandoffView {
     /// Slots assigned to the node whose counts have not fully arrived.
     pub incoming: u64,
     /// Slots that the node still serves and is handing off.

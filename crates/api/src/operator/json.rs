@@ -109,7 +109,7 @@ impl From<Switches> for SwitchesBody {
 
 /// Rebalancing progress of the responding node.
 #[derive(Serialize, ToSchema)]
-#[schema(as = Motion)]
+#[schema(as = Handoff)]
 struct HandoffBody {
     /// Incoming slots whose counts have not fully arrived.
     #[schema(value_type = u32)]

@@ -22,7 +22,7 @@ pub enum Acceptance {
 /// INV-GIVEN-BACK-ONCE: in any order of arrival, a sequence number is `Fresh` at most once, and never
 /// after it was `Refused`.
 #[derive(Clone, Debug)]
-pub struct AmendWindow {
+pub struct AdjustmentWindow {
     /// One above the highest number seen.
     next: u64,
     /// Bit `n % WINDOW` is set if `n` was seen, for the `WINDOW` numbers below `next`.
@@ -31,7 +31,7 @@ pub struct AmendWindow {
     refused: [u64; WORDS],
 }
 
-impl AmendWindow {
+impl AdjustmentWindow {
     /// An empty window.
     #[must_use]
     pub const fn new() -> Self {
@@ -111,7 +111,7 @@ const BITS: usize = 64;
 const WORDS: usize = AMEND_WINDOW / BITS;
 const WINDOW: u64 = 1_024;
 
-impl Default for AmendWindow {
+impl Default for AdjustmentWindow {
     fn default() -> Self {
         Self::new()
     }
@@ -123,11 +123,11 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{AMEND_WINDOW, Acceptance, AmendWindow, WINDOW};
+    use super::{AMEND_WINDOW, Acceptance, AdjustmentWindow, WINDOW};
 
     #[test]
     fn each_number_is_fresh_once() {
-        let mut window = AmendWindow::new();
+        let mut window = AdjustmentWindow::new();
         for sequence in [0, 1, 5, 3, 1_023, 1_024, 4] {
             assert_eq!(window.accept(sequence), Acceptance::Fresh, "{sequence}");
             assert_eq!(window.accept(sequence), Acceptance::Repeated, "{sequence}");
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_rejected_number_is_never_accepted() {
-        let mut window = AmendWindow::new();
+        let mut window = AdjustmentWindow::new();
         assert_eq!(window.refuse(3), Acceptance::Refused);
         assert_eq!(window.accept(3), Acceptance::Refused);
         assert_eq!(window.accept(4), Acceptance::Fresh);
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn numbers_below_the_window_are_too_old() {
-        let mut window = AmendWindow::new();
+        let mut window = AdjustmentWindow::new();
         assert_eq!(window.accept(5_000), Acceptance::Fresh);
         assert_eq!(window.accept(5_001 - WINDOW), Acceptance::Fresh);
         assert_eq!(window.accept(5_000 - WINDOW), Acceptance::TooOld);
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn a_jump_clears_the_bits_that_it_passes() {
         for jump in [1, 1_000, WINDOW, WINDOW + 1, 5 * WINDOW] {
-            let mut window = AmendWindow::new();
+            let mut window = AdjustmentWindow::new();
             assert!((0..WINDOW).all(|sequence| window.accept(sequence) == Acceptance::Fresh));
             let highest = WINDOW - 1 + jump;
             assert_eq!(window.accept(highest), Acceptance::Fresh);
@@ -180,7 +180,7 @@ mod tests {
         /// INV-GIVEN-BACK-ONCE, and no number within the window is reported as too old.
         #[test]
         fn it_behaves_as_a_set(steps in prop::collection::vec((0_u64..1_500, 0_u64..1_200), 1..400)) {
-            let mut window = AmendWindow::new();
+            let mut window = AdjustmentWindow::new();
             let (mut seen, mut highest) = (BTreeSet::new(), 0);
             for (forward, back) in steps {
                 let sequence = (highest + forward / 100).saturating_sub(back);

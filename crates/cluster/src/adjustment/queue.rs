@@ -13,7 +13,7 @@ use thiserror::Error;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::BootId;
 
-use super::{AMEND_WINDOW, Amendment, Returned};
+use super::{AMEND_WINDOW, Adjustment, Returned};
 
 /// The oldest outstanding adjustment is [`AMEND_WINDOW`] sequence numbers back, so after one more the
 /// owner could no longer deduplicate it. Nothing was queued, and the attached value is returned.
@@ -27,7 +27,7 @@ pub struct QueueFull<H = ()>(pub H);
 /// Sequence numbers count up from 0 without gaps and are never reused, even if the owner restarts, so a
 /// new adjustment is never mistaken for a duplicate. All outstanding numbers fit in one [`AMEND_WINDOW`].
 #[derive(Debug)]
-pub struct AmendQueue<H = ()> {
+pub struct AdjustmentQueue<H = ()> {
     owner: BootId,
     /// The sequence number of the front entry, which is never `None`.
     first_sequence: u64,
@@ -37,7 +37,7 @@ pub struct AmendQueue<H = ()> {
 
 #[derive(Debug)]
 struct Entry<H> {
-    amendment: Amendment,
+    amendment: Adjustment,
     sent_at: Option<Nanos>,
     expires: Nanos,
     held: H,
@@ -54,7 +54,7 @@ impl<H> Entry<H> {
     }
 }
 
-impl<H> AmendQueue<H> {
+impl<H> AdjustmentQueue<H> {
     /// An empty queue for this boot of the owner.
     #[must_use]
     pub const fn new(owner: BootId) -> Self {
@@ -116,14 +116,14 @@ impl<H> AmendQueue<H> {
 
     /// Queues an adjustment, due at once, and returns its sequence number.
     ///
-    /// `expires` is normally [`Amendment::life`] from now. `held` is dropped on acknowledgement or expiry.
+    /// `expires` is normally [`Adjustment::life`] from now. `held` is dropped on acknowledgement or expiry.
     ///
     /// # Errors
     /// [`QueueFull`] if the outstanding numbers already span the owner's window.
     pub fn push_until(
         &mut self,
         expires: Nanos,
-        amendment: Amendment,
+        amendment: Adjustment,
         held: H,
     ) -> Result<u64, QueueFull<H>> {
         if self.entries.len() >= AMEND_WINDOW {
@@ -170,7 +170,7 @@ impl<H> AmendQueue<H> {
         &mut self,
         now: Nanos,
         retry_interval: Nanos,
-    ) -> impl Iterator<Item = (u64, Amendment)> + use<'_, H> {
+    ) -> impl Iterator<Item = (u64, Adjustment)> + use<'_, H> {
         let sequences = self.first_sequence..;
         sequences
             .zip(&mut self.entries)
@@ -234,12 +234,12 @@ impl<H> AmendQueue<H> {
     }
 }
 
-impl AmendQueue {
-    /// Queues an adjustment for its full [`Amendment::life`], with no attached value.
+impl AdjustmentQueue {
+    /// Queues an adjustment for its full [`Adjustment::life`], with no attached value.
     ///
     /// # Errors
     /// [`QueueFull`] if the outstanding numbers already span the owner's window.
-    pub fn push(&mut self, now: Nanos, amendment: Amendment) -> Result<u64, QueueFull> {
+    pub fn push(&mut self, now: Nanos, amendment: Adjustment) -> Result<u64, QueueFull> {
         let expires = now.saturating_add(amendment.life());
         self.push_until(expires, amendment, ())
     }

@@ -21,7 +21,7 @@ pub const MAX_RING: usize = 65_536;
 /// The ring doubles instead of overwriting an entry younger than `keep`. It allocates only to grow, and
 /// the first time that an entry holds several verdicts.
 #[derive(Debug)]
-pub struct DecidedRing {
+pub struct DedupRing {
     keep: Nanos,
     entries: Vec<Entry>,
     last_used: Nanos,
@@ -38,7 +38,7 @@ struct Entry {
     degraded: bool,
 }
 
-impl DecidedRing {
+impl DedupRing {
     /// An empty ring that keeps verdicts for `keep`, normally two check deadlines.
     #[must_use]
     pub fn new(keep: Nanos) -> Self {
@@ -169,7 +169,7 @@ mod tests {
     use proptest::prelude::*;
     use tollgate_limit::{Nanos, Outcome, Verdict};
 
-    use super::{DecidedRing, MAX_RING, MIN_RING};
+    use super::{DedupRing, MAX_RING, MIN_RING};
 
     const KEEP: Nanos = Nanos::from_millis(100);
 
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_repeated_number_finds_its_verdicts() {
-        let mut ring = DecidedRing::new(KEEP);
+        let mut ring = DedupRing::new(KEEP);
         assert_eq!(ring.verdicts(0), None);
         ring.record(at(0), 0, &[verdict(1)]);
         ring.record(at(0), 1, &[verdict(2), verdict(3)]);
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_request_rejected_as_late_is_never_decided() {
-        let mut ring = DecidedRing::new(KEEP);
+        let mut ring = DedupRing::new(KEEP);
         assert!(!ring.is_too_late(at(0), 1, false));
         assert!(ring.is_too_late(at(0), 1, true));
         assert!(ring.is_too_late(at(1), 1, false), "by another route");
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn the_ring_grows_instead_of_evicting_live_entries() {
-        let mut ring = DecidedRing::new(KEEP);
+        let mut ring = DedupRing::new(KEEP);
         for decided in 0..5_000 {
             ring.record(at(decided / 100), decided, &[verdict(decided)]);
         }
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn the_ring_overwrites_expired_entries() {
-        let mut ring = DecidedRing::new(KEEP);
+        let mut ring = DedupRing::new(KEEP);
         for decided in 0..10_000 {
             ring.record(at(decided), decided, &[verdict(decided)]);
         }
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_full_size_ring_counts_overwritten_entries() {
-        let mut ring = DecidedRing::new(KEEP);
+        let mut ring = DedupRing::new(KEEP);
         for decided in 0..=number(MAX_RING) {
             ring.record(at(0), decided, &[verdict(decided)]);
         }
@@ -261,7 +261,7 @@ mod tests {
         fn live_entries_are_always_found(
             steps in prop::collection::vec((0_u64..12, 0_u64..40), 1..600),
         ) {
-            let mut ring = DecidedRing::new(KEEP);
+            let mut ring = DedupRing::new(KEEP);
             let (mut now, mut next) = (0, 0);
             let mut all = Vec::new();
             for (millis, jump) in steps {
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn the_mutant_disables_deduplication() {
         use crate::sabotage::{Sabotage, set};
-        let mut ring = DecidedRing::new(KEEP);
+        let mut ring = DedupRing::new(KEEP);
         set(Some(Sabotage::RepeatDecidedTwice));
         for used in 0..2 {
             assert_eq!(ring.verdicts(0), None);
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn a_retry_is_as_degraded_as_the_original() {
-        let mut ring = DecidedRing::new(at(100));
+        let mut ring = DedupRing::new(at(100));
         ring.mark_degraded(0);
         assert!(!ring.is_degraded(0), "nothing was decided");
         for decided in 0..2 {

@@ -31,7 +31,7 @@ pub enum AskedAs {
 
 /// The slots' owner in this node's placement, and this node's connection to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Behind {
+pub struct OwnerStatus {
     /// The owner.
     pub owner: NodeId,
     /// Whether the connection is up and the circuit breaker closed.
@@ -42,7 +42,7 @@ pub struct Behind {
 
 /// What to do with a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Course {
+pub enum Disposition {
     /// Decide as the owner, provided that the slots are still open in the store.
     Decide {
         /// Whether counts may be missing because the handoff is overdue.
@@ -50,7 +50,7 @@ pub enum Course {
     },
     /// Wait for the handoff as long as the deadline allows, then choose again.
     Hold,
-    /// Relay to this node and wait until this instant. Without a response, do [`Course::after_relay`].
+    /// Relay to this node and wait until this instant. Without a response, do [`Disposition::after_relay`].
     Relay(NodeId, Nanos),
     /// Decide as the standby from the replica, and report the charge to the owner later.
     DecideOnCopy {
@@ -61,7 +61,7 @@ pub enum Course {
     NotOwner,
 }
 
-impl Course {
+impl Disposition {
     /// Chooses the action for a check whose deadline is `until`.
     ///
     /// `hold` covers all its slots: see [`Hold::of_all`]. `route` is `None` unless they have a
@@ -71,7 +71,7 @@ impl Course {
         asked_as: AskedAs,
         hold: &Hold,
         (now, until): (Nanos, Nanos),
-        route: Option<&Behind>,
+        route: Option<&OwnerStatus>,
     ) -> Self {
         match (asked_as, hold) {
             (_, Hold::Yes) => Self::Decide { degraded: false },
@@ -103,7 +103,7 @@ impl Course {
 
     /// The action after a relay got no response.
     #[must_use]
-    pub fn after_relay(asked_as: AskedAs, route: Option<&Behind>) -> Self {
+    pub fn after_relay(asked_as: AskedAs, route: Option<&OwnerStatus>) -> Self {
         match asked_as {
             AskedAs::Standby => Self::DecideOnCopy {
                 degraded: route.is_none_or(|route| !route.has_copy),
@@ -132,7 +132,7 @@ impl Hold {
     }
 }
 
-fn may_relay(route: &Behind, (now, until): (Nanos, Nanos)) -> bool {
+fn may_relay(route: &OwnerStatus, (now, until): (Nanos, Nanos)) -> bool {
     let has_time = standby_relay_deadline(now, until).saturating_sub(now) >= LEAST_TIME_TO_ASK;
     route.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)
 }
@@ -155,7 +155,7 @@ mod tests {
     use proptest::prelude::*;
     use tollgate_limit::{Nanos, NodeId};
 
-    use super::{AskedAs, Behind, Course};
+    use super::{AskedAs, Disposition, OwnerStatus};
     use crate::handoff::Hold;
 
     const ALL: [AskedAs; 3] = [AskedAs::Owner, AskedAs::Standby, AskedAs::Relayed];
@@ -168,16 +168,16 @@ mod tests {
         NodeId::new(name).unwrap()
     }
 
-    fn reachable() -> Behind {
-        Behind {
+    fn reachable() -> OwnerStatus {
+        OwnerStatus {
             owner: node("owner"),
             is_usable: true,
             has_copy: true,
         }
     }
 
-    fn course(asked_as: AskedAs, hold: &Hold, route: Option<&Behind>) -> Course {
-        Course::of(asked_as, hold, (at(100), at(120)), route)
+    fn course(asked_as: AskedAs, hold: &Hold, route: Option<&OwnerStatus>) -> Disposition {
+        Disposition::of(asked_as, hold, (at(100), at(120)), route)
     }
 
     #[test]
@@ -185,9 +185,12 @@ mod tests {
         for asked_as in ALL {
             for route in [None, Some(&reachable())] {
                 let course = |hold| course(asked_as, &hold, route);
-                assert_eq!(course(Hold::Yes), Course::Decide { degraded: false });
-                assert_eq!(course(Hold::Overdue), Course::Decide { degraded: true });
-                assert_eq!(course(Hold::Awaiting), Course::Hold);
+                assert_eq!(course(Hold::Yes), Disposition::Decide { degraded: false });
+                assert_eq!(
+                    course(Hold::Overdue),
+                    Disposition::Decide { degraded: true }
+                );
+                assert_eq!(course(Hold::Awaiting), Disposition::Hold);
             }
         }
     }
@@ -196,15 +199,15 @@ mod tests {
     #[test]
     fn a_non_holder_relays_to_the_owner_in_its_placement() {
         let reachable = reachable();
-        let to_owner = Course::Relay(reachable.owner.clone(), at(115));
-        let lost = Behind {
+        let to_owner = Disposition::Relay(reachable.owner.clone(), at(115));
+        let lost = OwnerStatus {
             is_usable: false,
             ..reachable.clone()
         };
         let course = |route| course(AskedAs::Owner, &Hold::No, route);
         assert_eq!(course(Some(&reachable)), to_owner);
-        assert_eq!(course(Some(&lost)), Course::NotOwner);
-        assert_eq!(course(None), Course::NotOwner);
+        assert_eq!(course(Some(&lost)), Disposition::NotOwner);
+        assert_eq!(course(None), Disposition::NotOwner);
     }
 
     #[test]
@@ -212,12 +215,12 @@ mod tests {
         let reachable = reachable();
         assert_eq!(
             course(AskedAs::Relayed, &Hold::No, Some(&reachable)),
-            Course::NotOwner
+            Disposition::NotOwner
         );
         for asked_as in [AskedAs::Owner, AskedAs::Relayed] {
             assert_eq!(
-                Course::after_relay(asked_as, Some(&reachable)),
-                Course::NotOwner
+                Disposition::after_relay(asked_as, Some(&reachable)),
+                Disposition::NotOwner
             );
         }
     }
@@ -225,26 +228,29 @@ mod tests {
     #[test]
     fn a_check_for_a_handed_off_slot_is_relayed_once() {
         let given = Hold::Given(node("new-owner"));
-        let to = |until| Course::Relay(node("new-owner"), at(until));
+        let to = |until| Disposition::Relay(node("new-owner"), at(until));
         assert_eq!(course(AskedAs::Owner, &given, None), to(115));
         assert_eq!(course(AskedAs::Standby, &given, None), to(110));
-        assert_eq!(course(AskedAs::Relayed, &given, None), Course::NotOwner);
+        assert_eq!(
+            course(AskedAs::Relayed, &given, None),
+            Disposition::NotOwner
+        );
     }
 
     #[test]
     fn a_standby_relays_for_half_its_time_or_decides_from_its_replica() {
-        let standby = |route: Option<&Behind>| course(AskedAs::Standby, &Hold::No, route);
-        let on_copy = |degraded| Course::DecideOnCopy { degraded };
-        let relayed = Course::Relay(node("owner"), at(110));
+        let standby = |route: Option<&OwnerStatus>| course(AskedAs::Standby, &Hold::No, route);
+        let on_copy = |degraded| Disposition::DecideOnCopy { degraded };
+        let relayed = Disposition::Relay(node("owner"), at(110));
         for has_copy in [true, false] {
-            let reachable = Behind {
+            let reachable = OwnerStatus {
                 has_copy,
                 ..reachable()
             };
             assert_eq!(standby(Some(&reachable)), relayed);
-            let after = Course::after_relay(AskedAs::Standby, Some(&reachable));
+            let after = Disposition::after_relay(AskedAs::Standby, Some(&reachable));
             assert_eq!(after, on_copy(!has_copy));
-            let unreachable = Behind {
+            let unreachable = OwnerStatus {
                 is_usable: false,
                 ..reachable
             };
@@ -253,14 +259,14 @@ mod tests {
         assert_eq!(standby(None), on_copy(true));
         let reachable = reachable();
         let late = |until| {
-            Course::of(
+            Disposition::of(
                 AskedAs::Standby,
                 &Hold::No,
                 (at(100), until),
                 Some(&reachable),
             )
         };
-        assert_eq!(late(at(102)), Course::Relay(node("owner"), at(101)));
+        assert_eq!(late(at(102)), Disposition::Relay(node("owner"), at(101)));
         assert_eq!(
             late(Nanos::new(101_999_999)),
             on_copy(false),
@@ -308,7 +314,7 @@ mod tests {
         use crate::sabotage::{Sabotage, set};
         set(Some(Sabotage::StandbyNeverRelays));
         let standby = course(AskedAs::Standby, &Hold::No, Some(&reachable()));
-        assert_eq!(standby, Course::DecideOnCopy { degraded: false });
+        assert_eq!(standby, Disposition::DecideOnCopy { degraded: false });
         set(None);
     }
 }

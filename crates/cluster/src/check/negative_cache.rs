@@ -32,7 +32,7 @@ pub const PROVISIONAL_KEPT: Nanos = Nanos::from_millis(20);
 
 /// The result of a cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Known {
+pub enum CacheLookup {
     /// A miss: forward the check.
     Nothing,
     /// A hit: refuse with this verdict, whose times are relative to now.
@@ -43,8 +43,8 @@ pub enum Known {
     Wait(Nanos),
 }
 
-/// Identifies the probe of a key. The holder calls [`Denials::handle_done`] or
-/// [`Denials::handle_gone`]; otherwise the probe ends at its deadline.
+/// Identifies the probe of a key. The holder calls [`NegativeCache::handle_done`] or
+/// [`NegativeCache::handle_gone`]; otherwise the probe ends at its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ProbeTicket {
@@ -55,7 +55,7 @@ pub struct ProbeTicket {
 
 /// The refusals that this node received from owners. Shared by all threads.
 #[derive(Debug)]
-pub struct Denials {
+pub struct NegativeCache {
     entries: KeyMap<Entry>,
     next_probe: AtomicU64,
 }
@@ -80,7 +80,7 @@ struct Probe {
     until: Nanos,
 }
 
-impl Denials {
+impl NegativeCache {
     /// An empty cache.
     #[must_use]
     pub fn new() -> Self {
@@ -91,15 +91,15 @@ impl Denials {
     }
 
     /// Looks up a check whose deadline is `until`. Costs one atomic read while the cache is empty.
-    pub fn ask(&self, now: Nanos, until: Nanos, ask: &Ask) -> Known {
+    pub fn ask(&self, now: Nanos, until: Nanos, ask: &Ask) -> CacheLookup {
         if self.entries.is_empty() {
-            return Known::Nothing;
+            return CacheLookup::Nothing;
         }
         let read = |entry: &Entry| entry.state_for(now, ask);
         match self.entries.read(ask.key, read) {
-            None | Some(State::Miss) => Known::Nothing,
-            Some(State::Denied(verdict)) => Known::Denied(verdict),
-            Some(State::Wait(until)) => Known::Wait(until),
+            None | Some(State::Miss) => CacheLookup::Nothing,
+            Some(State::Denied(verdict)) => CacheLookup::Denied(verdict),
+            Some(State::Wait(until)) => CacheLookup::Wait(until),
             // Check again under the write lock, so that only one check becomes the probe.
             Some(State::Expired) => {
                 let number = self.next_probe.fetch_add(1, Ordering::Relaxed);
@@ -107,7 +107,7 @@ impl Denials {
                     |entry: &mut Entry| entry.start_probe(now, Probe { number, until }, ask);
                 self.entries
                     .update(ask.key, update)
-                    .unwrap_or(Known::Nothing)
+                    .unwrap_or(CacheLookup::Nothing)
             }
         }
     }
@@ -211,7 +211,7 @@ impl Denials {
     }
 }
 
-impl Default for Denials {
+impl Default for NegativeCache {
     fn default() -> Self {
         Self::new()
     }
@@ -297,15 +297,15 @@ impl Entry {
         verdict
     }
 
-    fn start_probe(&mut self, now: Nanos, probe: Probe, ask: &Ask) -> Known {
+    fn start_probe(&mut self, now: Nanos, probe: Probe, ask: &Ask) -> CacheLookup {
         match self.state_for(now, ask) {
-            State::Miss => Known::Nothing,
-            State::Denied(verdict) => Known::Denied(verdict),
-            State::Wait(until) => Known::Wait(until),
+            State::Miss => CacheLookup::Nothing,
+            State::Denied(verdict) => CacheLookup::Denied(verdict),
+            State::Wait(until) => CacheLookup::Wait(until),
             State::Expired => {
                 self.probe = Some(probe);
                 self.is_renewed = false;
-                Known::Probe(ProbeTicket {
+                CacheLookup::Probe(ProbeTicket {
                     key: ask.key,
                     number: probe.number,
                 })

@@ -13,7 +13,7 @@ use super::{
     replicas::{Retention, Subscriptions},
     slot_states::{Hold, NewState, SlotStates},
     transfers::{PendingTake, Transfer, Transfers},
-    view::{Assignment, MotionView},
+    view::{Assignment, HandoffView},
 };
 use crate::{
     placement::MAX_MEMBERS,
@@ -41,7 +41,7 @@ const MAX_FOLLOWERS: usize = 2 * MAX_MEMBERS;
 
 /// A command for the driver of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MotionAction {
+pub enum HandoffAction {
     /// Let the store decide checks of these slots.
     Open(SlotSet),
     /// Stop deciding checks of these slots, and keep their counters.
@@ -60,7 +60,7 @@ pub enum MotionAction {
     Give(NodeId, SlotSet),
 }
 
-impl MotionAction {
+impl HandoffAction {
     /// The slots that the action applies to.
     #[must_use]
     pub const fn slots(&self) -> &SlotSet {
@@ -80,7 +80,7 @@ impl MotionAction {
 /// After each `handle_*` call, call [`poll_action`](Self::poll_action) until it returns `None`, and execute each
 /// action before polling the next. Then read [`poll_timeout`](Self::poll_timeout).
 #[derive(Debug, Default)]
-pub struct Motion {
+pub struct Handoff {
     states: Arc<SlotStates>,
     output: Output,
     view: Option<Assignment>,
@@ -126,7 +126,7 @@ pub struct Motion {
 }
 
 // Events and queries.
-impl Motion {
+impl Handoff {
     /// A node that holds no slot.
     #[must_use]
     pub fn new() -> Self {
@@ -145,7 +145,7 @@ impl Motion {
     }
 
     /// The membership or the placement has changed.
-    pub fn handle_view(&mut self, now: Nanos, view: &MotionView) {
+    pub fn handle_view(&mut self, now: Nanos, view: &HandoffView) {
         let assignment = Assignment::new(view, self.view.as_ref());
         let before = self.view.replace(assignment);
         self.subscriptions.invalidate(self.sources.keys());
@@ -224,7 +224,7 @@ impl Motion {
         }
         self.unacknowledged.extend(&to_pass_on);
         self.output
-            .push(MotionAction::Acked(source.clone(), slots.clone()));
+            .push(HandoffAction::Acked(source.clone(), slots.clone()));
         self.finish_event(now);
     }
 
@@ -282,7 +282,7 @@ impl Motion {
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
         let is_awaited = |slot: &SlotId| self.states.hold(*slot) == Hold::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
-        self.output.push(MotionAction::Open(overdue.clone()));
+        self.output.push(HandoffAction::Open(overdue.clone()));
         self.output.publish(&overdue, NewState::Overdue);
         overdue
     }
@@ -303,7 +303,7 @@ impl Motion {
         for transfer in self.transfers.by_recipient.values_mut() {
             transfer.remove_slots(&expired);
         }
-        self.output.push(MotionAction::Forget(expired));
+        self.output.push(HandoffAction::Forget(expired));
         self.finish_event(now);
     }
 
@@ -315,7 +315,7 @@ impl Motion {
     }
 
     /// The next action. The previous one must have been executed.
-    pub fn poll_action(&mut self) -> Option<MotionAction> {
+    pub fn poll_action(&mut self) -> Option<HandoffAction> {
         self.output.poll(&self.states)
     }
 
@@ -377,7 +377,7 @@ impl Motion {
                 .subscriptions
                 .update(&self.states, assigned, awaited, &self.sources);
             for (source, slots) in changed {
-                self.output.push(MotionAction::Subscribe(source, slots));
+                self.output.push(HandoffAction::Subscribe(source, slots));
             }
         }
         self.retention.set_needed(now, self.needed());
@@ -420,7 +420,7 @@ impl Motion {
 }
 
 // View changes.
-impl Motion {
+impl Handoff {
     fn apply_view(&mut self, now: Nanos, before: Option<&Assignment>) {
         let Some(view) = &self.view else { return };
         let (owned, is_joining) = (view.owned.clone(), view.phase == Phase::Joining);
@@ -449,7 +449,7 @@ impl Motion {
         self.stop_routing(&no_longer_owned);
         // Some of them may have been opened as overdue.
         self.output
-            .push(MotionAction::Close(no_longer_owned.clone()));
+            .push(HandoffAction::Close(no_longer_owned.clone()));
         // This node was the last known holder of its unacknowledged slots.
         between_others.subtract(&self.unacknowledged);
         for slots in [&no_longer_owned, &between_others] {
@@ -531,13 +531,13 @@ impl Motion {
 }
 
 // Incoming slots.
-impl Motion {
+impl Handoff {
     /// Makes this node the holder. The store is opened before checks can see the new state.
     fn open(&mut self, slots: &SlotSet) {
         if slots.is_empty() {
             return;
         }
-        self.output.push(MotionAction::Open(slots.clone()));
+        self.output.push(HandoffAction::Open(slots.clone()));
         self.output.publish(slots, NewState::Yes);
         self.held.extend(slots);
         self.unacknowledged.subtract(slots);
@@ -554,7 +554,7 @@ impl Motion {
         if self.sources.contains_key(source) {
             self.requested.add(source, &slots.without(&self.held));
             self.output
-                .push(MotionAction::Take(source.clone(), slots.clone()));
+                .push(HandoffAction::Take(source.clone(), slots.clone()));
         }
     }
 
@@ -629,12 +629,12 @@ impl Motion {
 }
 
 // Outgoing slots.
-impl Motion {
+impl Handoff {
     /// Stops deciding altogether, and keeps the counters for the next owners.
     fn close_all(&mut self) {
         let held = std::mem::take(&mut self.held);
         self.output.publish(&held, NewState::No);
-        self.output.push(MotionAction::Close(held.clone()));
+        self.output.push(HandoffAction::Close(held.clone()));
         self.unacknowledged.extend(&held);
     }
 
@@ -649,13 +649,13 @@ impl Motion {
             let held = slots.common(&self.held);
             for member in self.sources.keys() {
                 self.output
-                    .push(MotionAction::Offer(member.clone(), held.clone()));
+                    .push(HandoffAction::Offer(member.clone(), held.clone()));
             }
         }
         for (owner, slots) in view.by_owner(slots).iter() {
             if self.sources.contains_key(owner) {
                 self.output
-                    .push(MotionAction::Offer(owner.clone(), slots.clone()));
+                    .push(HandoffAction::Offer(owner.clone(), slots.clone()));
             }
         }
     }
@@ -670,7 +670,7 @@ impl Motion {
             return;
         }
         self.output
-            .push(MotionAction::Give(follower.clone(), slots.clone()));
+            .push(HandoffAction::Give(follower.clone(), slots.clone()));
         self.output
             .publish(slots, NewState::Given(follower.clone(), boot));
         self.held.subtract(slots);
@@ -685,7 +685,7 @@ impl Motion {
         }
         if sabotage::is(Sabotage::DeleteBeforeAck) {
             self.unacknowledged.subtract(slots);
-            self.output.push(MotionAction::Forget(slots.clone()));
+            self.output.push(HandoffAction::Forget(slots.clone()));
         }
     }
 
@@ -770,7 +770,7 @@ impl Motion {
 }
 
 // Retries and timeouts.
-impl Motion {
+impl Handoff {
     fn retry(&mut self, now: Nanos) {
         self.lose_unknown_members(now);
         self.expire_transfers(now);
@@ -847,14 +847,14 @@ struct Output {
 
 #[derive(Debug)]
 enum Step {
-    Execute(MotionAction),
+    Execute(HandoffAction),
     Publish(SlotSet, NewState),
 }
 
 impl Output {
-    fn push(&mut self, action: MotionAction) {
+    fn push(&mut self, action: HandoffAction) {
         // An empty subscription cancels the previous one. Other empty actions have no effect.
-        if !action.slots().is_empty() || matches!(action, MotionAction::Subscribe(..)) {
+        if !action.slots().is_empty() || matches!(action, HandoffAction::Subscribe(..)) {
             self.steps.push_back(Step::Execute(action));
         }
     }
@@ -865,7 +865,7 @@ impl Output {
         }
     }
 
-    fn poll(&mut self, states: &SlotStates) -> Option<MotionAction> {
+    fn poll(&mut self, states: &SlotStates) -> Option<HandoffAction> {
         loop {
             match self.steps.pop_front()? {
                 Step::Execute(action) => return Some(action),

@@ -28,7 +28,7 @@ pub enum Hold {
     Given(NodeId),
 }
 
-/// The state of every slot. All threads read it, and only [`Motion`](crate::Motion) writes it.
+/// The state of every slot. All threads read it, and only [`Handoff`](crate::Handoff) writes it.
 ///
 /// A slot becomes held only after the store has opened it.
 pub struct SlotStates {

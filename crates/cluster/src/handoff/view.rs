@@ -13,7 +13,7 @@ use crate::{
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug)]
-pub struct MotionView {
+pub struct HandoffView {
     /// The placement of slots on the active members.
     pub placement: Arc<Placement>,
     /// This node's index in `placement`, if it is active.
@@ -45,7 +45,7 @@ pub(super) struct Assignment {
 }
 
 impl Assignment {
-    pub(super) fn new(view: &MotionView, before: Option<&Self>) -> Self {
+    pub(super) fn new(view: &HandoffView, before: Option<&Self>) -> Self {
         let placement = &*view.placement;
         let prospective = view
             .prospective

@@ -25,7 +25,7 @@ use std::{
 
 use futures_util::future::join_all;
 use smallvec::SmallVec;
-use tollgate_cluster::{Amendment, Returned};
+use tollgate_cluster::{Adjustment, Returned};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, Change, ChargedAt, CheckError, Cost, Counted, Ending,
     KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, Settling, SpecError,
@@ -39,7 +39,7 @@ use super::{
     claims::{Claim, Claims},
 };
 use crate::{
-    adjustment_queue::{FALLBACK_BOOT, Reservation, rollback_of},
+    adjustment_backlog::{FALLBACK_BOOT, Reservation, rollback_of},
     check::Checker,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
@@ -75,7 +75,7 @@ type Updates = SmallVec<[Update; 2]>;
 struct Update {
     limit: Arc<str>,
     at: ChargedAt,
-    amendment: Option<Amendment>,
+    amendment: Option<Adjustment>,
     ask: Ask,
     /// For a rollback: the boot that made the charge, since only that boot knows its slice.
     boot: Option<BootId>,
@@ -172,7 +172,7 @@ impl Actions {
                 Update {
                     limit: applied.limit.name().into(),
                     at: ChargedAt::Owner,
-                    amendment: (ask.cost > Cost::ZERO).then_some(Amendment { ask, change }),
+                    amendment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
                     ask,
                     boot: None,
                     granted_by: None,
@@ -193,7 +193,7 @@ impl Actions {
             rule,
             cost: Cost::ZERO,
         };
-        let amendment = Amendment {
+        let amendment = Adjustment {
             ask,
             change: Change::Reset,
         };
@@ -408,7 +408,7 @@ fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionErro
             },
             Action::Report(_) if item.counted == Counted::Requests => continue,
             Action::Report(Ending::Success) => Some(rollback_of(&item.charge, Nanos::MAX)),
-            Action::Report(Ending::Failure) => Some(Amendment {
+            Action::Report(Ending::Failure) => Some(Adjustment {
                 ask: ask_of(item, item.charge.cost),
                 change: Change::Failure,
             }),
@@ -452,7 +452,7 @@ fn actual_cost(item: &ReceiptItem, settling: &Settling) -> Option<Cost> {
 }
 
 /// The adjustment from the charged to the actual cost: a new charge, or a partial rollback.
-fn difference(item: &ReceiptItem, actual: Cost) -> Option<Amendment> {
+fn difference(item: &ReceiptItem, actual: Cost) -> Option<Adjustment> {
     let charged = item.charge.cost;
     let between = |more: Cost, less: Cost| {
         let units = more.units().saturating_sub(less.units());
@@ -460,11 +460,11 @@ fn difference(item: &ReceiptItem, actual: Cost) -> Option<Amendment> {
     };
     match actual.cmp(&charged) {
         std::cmp::Ordering::Equal => None,
-        std::cmp::Ordering::Greater => Some(Amendment {
+        std::cmp::Ordering::Greater => Some(Adjustment {
             ask: ask_of(item, between(actual, charged)),
             change: Change::Charge,
         }),
-        std::cmp::Ordering::Less => Some(Amendment {
+        std::cmp::Ordering::Less => Some(Adjustment {
             ask: ask_of(item, between(charged, actual)),
             change: Change::GiveBack {
                 slice: item.charge.slice,

@@ -21,7 +21,7 @@ use tollgate_wire::identity::BootId;
 
 use super::Adjuster;
 use crate::{
-    adjustment_queue::rollback_of,
+    adjustment_backlog::rollback_of,
     check::{Checker, Purpose},
 };
 

@@ -13,9 +13,9 @@ use tollgate_cluster::{
     Answer, Attempts, Failure, Hold, NewestOwner, NextStep, Step, next_step, sabotage::NodeMutant,
 };
 use tollgate_limit::{DecidedBy, Mode, Nanos, NodeId};
-use tollgate_wire::{identity::BootId, peer::Way};
+use tollgate_wire::{identity::BootId, peer::Route};
 
-use super::{Asks, Outcome, Purpose, Request, local, negative_cache::NegativeCache};
+use super::{Asks, Outcome, Purpose, Request, local, negative_cache::SharedNegativeCache};
 use crate::{
     clock::Clock as _,
     config::{Timeouts, timeouts},
@@ -33,7 +33,7 @@ pub(crate) struct Forwarder {
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) control: Control,
     pub(crate) timeouts: Timeouts,
-    pub(crate) cache: Arc<NegativeCache>,
+    pub(crate) cache: Arc<SharedNegativeCache>,
     pub(crate) shares: Arc<LocalShares>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Forwarder {
 pub(super) struct Forward {
     pub(super) request: Request,
     pub(super) link: Arc<Link>,
-    pub(super) way: Way,
+    pub(super) way: Route,
     pub(super) asks: Asks,
     /// Whether other limits of the check are in flight elsewhere.
     pub(super) is_partial: bool,
@@ -55,8 +55,10 @@ impl Forward {
     /// The id by which peers deduplicate the attempt with this number.
     fn id(&self, attempt: u64) -> RequestId {
         match self.way {
-            Way::Standby { link, number } if number != 0 => RequestId { link, number },
-            Way::Standby { .. } | Way::Owner | Way::Relayed { .. } => self.link.request_id(attempt),
+            Route::Standby { link, number } if number != 0 => RequestId { link, number },
+            Route::Standby { .. } | Route::Owner | Route::Relayed { .. } => {
+                self.link.request_id(attempt)
+            }
         }
     }
 }
@@ -83,7 +85,7 @@ impl Forwarder {
         let check = PeerCheck {
             group: forward.group(),
             deadline,
-            extended_deadline: (forward.way == Way::Owner).then(|| last_moment.max(deadline)),
+            extended_deadline: (forward.way == Route::Owner).then(|| last_moment.max(deadline)),
             way: forward.way,
             repeats,
             trace: forward.request.trace,
@@ -109,7 +111,7 @@ impl Forwarder {
             Err(failure) => failure,
         };
         let attempts = Attempts {
-            standby: matches!(forward.way, Way::Standby { .. }),
+            standby: matches!(forward.way, Route::Standby { .. }),
             ..Attempts::default()
         };
         let mut retry = Retry::new(self, forward, failure, attempts);
@@ -321,7 +323,7 @@ impl<'a> Retry<'a> {
                 let last = self.in_doubt.last().map(|attempt| attempt.id);
                 let RequestId { link, number } = last.unwrap_or_default();
                 self.forward.link = Arc::clone(standby);
-                self.forward.way = Way::Standby { link, number };
+                self.forward.way = Route::Standby { link, number };
                 self.attempt(None).await
             }
             Target::Nobody if self.attempts.apart => Some(Outcome::Undecided),

@@ -1,6 +1,6 @@
 //! The negative cache: denials by owners, which this node repeats without forwarding.
 //!
-//! The caching rules are in [`Denials`]. When an entry expires, one check probes the owner while
+//! The caching rules are in [`NegativeCache`]. When an entry expires, one check probes the owner while
 //! the others of its key wait; this module wakes them.
 
 use std::sync::Arc;
@@ -9,28 +9,28 @@ use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
 };
-use tollgate_cluster::{Denials, ProbeTicket};
+use tollgate_cluster::{NegativeCache, ProbeTicket};
 use tollgate_limit::{KeyHash, Nanos};
 
 /// Keys that share a wait list wake each other spuriously.
 const WAIT_LISTS: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct NegativeCache {
-    pub(crate) denials: Denials,
+pub(crate) struct SharedNegativeCache {
+    pub(crate) denials: NegativeCache,
     waiters: [Notify; WAIT_LISTS],
 }
 
-impl Default for NegativeCache {
+impl Default for SharedNegativeCache {
     fn default() -> Self {
         Self {
-            denials: Denials::new(),
+            denials: NegativeCache::new(),
             waiters: std::array::from_fn(|_| Notify::new()),
         }
     }
 }
 
-impl NegativeCache {
+impl SharedNegativeCache {
     /// Invalidates a key after a refund or reset.
     pub(crate) fn forget(&self, key: KeyHash) {
         self.denials.forget(key);
@@ -53,13 +53,13 @@ impl NegativeCache {
 
 /// Held by the check that tests whether a denial is over. Dropping it wakes the waiting checks.
 pub(super) struct Probe {
-    cache: Arc<NegativeCache>,
+    cache: Arc<SharedNegativeCache>,
     ticket: ProbeTicket,
     is_answered: bool,
 }
 
 impl Probe {
-    pub(super) fn new(cache: &Arc<NegativeCache>, ticket: ProbeTicket) -> Self {
+    pub(super) fn new(cache: &Arc<SharedNegativeCache>, ticket: ProbeTicket) -> Self {
         Self {
             cache: Arc::clone(cache),
             ticket,

@@ -9,23 +9,23 @@ use std::{fmt, future::Future, pin::Pin, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{
-    Amendment, GiveBackTo, Hold, Indices, Known, Place, Plan, Settled, Settlement, Step,
+    Adjustment, CacheLookup, GiveBackTo, Hold, Indices, Place, Plan, Settled, Settlement, Step,
 };
 use tollgate_limit::{
     Applied, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Tally,
     Verdict,
 };
-use tollgate_wire::{identity::BootId, peer::Way};
+use tollgate_wire::{identity::BootId, peer::Route};
 use tracing::error;
 
 use super::{
     Asks, Check, Outcome, Purpose, Request,
     forward::{Forward, Forwarder},
     local,
-    negative_cache::{NegativeCache, Probe},
+    negative_cache::{Probe, SharedNegativeCache},
 };
 use crate::{
-    adjustment_queue::{AdjustmentQueue, FALLBACK_BOOT, rollback_of},
+    adjustment_backlog::{AdjustmentBacklog, FALLBACK_BOOT, rollback_of},
     clock::Clock as _,
     fallback::LocalShares,
     link::{Link, SentRequest},
@@ -65,9 +65,9 @@ impl Checked {
 pub(crate) struct Pipeline {
     owner: Arc<Owner>,
     routes: Arc<RouteTable>,
-    adjustments: Arc<AdjustmentQueue>,
+    adjustments: Arc<AdjustmentBacklog>,
     pub(super) forwarder: Forwarder,
-    pub(crate) cache: Arc<NegativeCache>,
+    pub(crate) cache: Arc<SharedNegativeCache>,
     pub(crate) shares: Arc<LocalShares>,
     /// Shared by all inline limits, whose number is unbounded.
     inline_tally: &'static Tally,
@@ -79,7 +79,7 @@ type Peers<'a> = SmallVec<[Option<&'a Arc<Link>>; 2]>;
 /// A group of limits to send to one peer.
 struct Hop<'a> {
     link: &'a Arc<Link>,
-    way: Way,
+    way: Route,
     limits: Indices,
 }
 
@@ -99,7 +99,7 @@ enum Wait {
 impl Pipeline {
     pub(crate) fn new(
         forwarder: Forwarder,
-        adjustments: Arc<AdjustmentQueue>,
+        adjustments: Arc<AdjustmentBacklog>,
         inline_tally: &'static Tally,
     ) -> Self {
         Self {
@@ -265,22 +265,22 @@ impl Pipeline {
         for &limit in plan.remote().iter().flat_map(|group| &group.limits) {
             let ask = check.applied[limit].ask();
             match self.cache.denials.ask(now, deadline, &ask) {
-                Known::Denied(verdict) => {
+                CacheLookup::Denied(verdict) => {
                     let answer = local::answer(&self.owner, verdict, DecidedBy::Cached, false);
                     check.settlement.record(Step::Nowhere, &[limit], [answer]);
                     break;
                 }
-                Known::Probe(ticket) if may_wait => {
+                CacheLookup::Probe(ticket) if may_wait => {
                     return Ok(Some(Probe::new(&self.cache, ticket)));
                 }
-                Known::Probe(ticket) => self.cache.denials.handle_gone(ticket),
-                Known::Wait(until) if may_wait => {
+                CacheLookup::Probe(ticket) => self.cache.denials.handle_gone(ticket),
+                CacheLookup::Wait(until) if may_wait => {
                     return Err(Wait::Probe {
                         key: ask.key,
                         until,
                     });
                 }
-                Known::Wait(_) | Known::Nothing => {}
+                CacheLookup::Wait(_) | CacheLookup::Nothing => {}
             }
         }
         Ok(None)
@@ -300,7 +300,7 @@ impl Pipeline {
                 _ if check.settlement.is_refused() => break,
                 Some(link) if link.is_usable() => hops.push(Hop {
                     link,
-                    way: Way::Owner,
+                    way: Route::Owner,
                     limits: Indices::from_slice(&group.limits),
                 }),
                 failed => hops.extend(self.fail_over(routes, check, &group.limits, failed)),
@@ -331,7 +331,7 @@ impl Pipeline {
                     Some(hop) => hop.limits.push(limit),
                     None => hops.push(Hop {
                         link,
-                        way: Way::Standby { link: 0, number: 0 },
+                        way: Route::Standby { link: 0, number: 0 },
                         limits: Indices::from_slice(&[limit]),
                     }),
                 },
@@ -530,7 +530,7 @@ impl Pipeline {
     fn roll_back(&self, now: Nanos, age: Nanos, charge: &GiveBackTo) {
         match charge {
             GiveBackTo::Owner(charge) => {
-                let Amendment { ask, change } = rollback_of(charge, age);
+                let Adjustment { ask, change } = rollback_of(charge, age);
                 self.owner.store.amend(now, &ask, change);
                 // A charge made as standby may already have been reported to the owner.
                 if !self.owner.states.holds(ask.key.slot()) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tollgate_cluster::Step;
 use tollgate_limit::{Applied, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
-use tollgate_wire::peer::Way;
+use tollgate_wire::peer::Route;
 
 use super::{Asks, Outcome, Purpose, Request, forward::Forward};
 use crate::node::tests::cluster::{Cluster, key_of, limit};
@@ -29,7 +29,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
             request: request(now, Mode::Consume),
             link: Arc::clone(node.routes.load().links().next().unwrap()),
             // The peer may not relay this again, so it responds "not the owner", as after a handoff.
-            way: Way::Relayed {
+            way: Route::Relayed {
                 boot: node.owner.boot,
                 link: 99,
                 number,

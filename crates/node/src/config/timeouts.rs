@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tollgate_limit::Nanos;
-use tollgate_wire::peer::Way;
+use tollgate_wire::peer::Route;
 
 /// The part of a check's deadline that is reserved for responding, since a timer can fire a millisecond late.
 const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
@@ -74,18 +74,18 @@ pub struct TimeoutAdvice {
 }
 
 /// How long to wait for a peer in a check that may take `budget` in all.
-pub(crate) fn timeout(timeouts: &Timeouts, way: Way, round_trip: Nanos, budget: Nanos) -> Nanos {
+pub(crate) fn timeout(timeouts: &Timeouts, way: Route, round_trip: Nanos, budget: Nanos) -> Nanos {
     let defaults = Timeouts::default();
     let (configured, default) = match way {
-        Way::Owner | Way::Relayed { .. } => (timeouts.forward, defaults.forward),
+        Route::Owner | Route::Relayed { .. } => (timeouts.forward, defaults.forward),
         // Only the fallback follows, so the standby may use all the time that the owner leaves.
-        Way::Standby { .. } => (
+        Route::Standby { .. } => (
             timeouts.standby,
             Duration::from(defaults.longest_wait()) - defaults.forward,
         ),
     };
     // A standby first spends half of its time on asking the owner.
-    let trips = if matches!(way, Way::Standby { .. }) {
+    let trips = if matches!(way, Route::Standby { .. }) {
         4
     } else {
         2
@@ -141,7 +141,7 @@ mod tests {
 
     fn wait(timeouts: Timeouts, round_trip: u64, budget: u64) -> u64 {
         let ms = Nanos::from_millis;
-        timeout(&timeouts, Way::Owner, ms(round_trip), ms(budget)).ceil_millis()
+        timeout(&timeouts, Route::Owner, ms(round_trip), ms(budget)).ceil_millis()
     }
 
     #[test]

@@ -29,7 +29,7 @@ use tracing::{debug, info, warn};
 
 use super::{Link, Response, send_queue::StreamHandle, timer};
 use crate::{
-    adjustment_queue::Reservation,
+    adjustment_backlog::Reservation,
     clock::Clock as _,
     transport::{
         DialError, Transport,

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tollgate_limit::{Ask, Nanos, Verdict};
-use tollgate_wire::{identity::BootId, peer::Said};
+use tollgate_wire::{identity::BootId, peer::Decider};
 
 /// The most timed-out checks that are tracked.
 const MAX_LATE: usize = 4096;
@@ -45,7 +45,7 @@ enum Record {
 /// The decider (`None` if it is the peer, as owner) and the verdicts of a late reply.
 #[derive(Debug)]
 pub(super) struct LateReply {
-    pub(super) said: Option<Said>,
+    pub(super) said: Option<Decider>,
     pub(super) verdicts: SmallVec<[Verdict; 1]>,
 }
 

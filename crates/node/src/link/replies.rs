@@ -6,13 +6,13 @@ use std::{
 };
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Amendment, Failure, QueueFull, Returned};
+use tollgate_cluster::{Adjustment, Failure, QueueFull, Returned};
 use tollgate_limit::{Ask, Change, Cost, Nanos, Verdict};
 use tollgate_wire::{
     CodecError,
     identity::BootId,
     peer::{
-        Amend, PeerAsk, Reply, Request, Said, Verdicts, is_pending, put_request, read_reply,
+        Amend, Decider, PeerAsk, Reply, Request, Verdicts, is_pending, put_request, read_reply,
         read_verdict,
     },
 };
@@ -22,7 +22,7 @@ use super::{
     ADJUSTMENT_BIT, AdjustmentRejected, Fingerprints, Link, PING_BIT, Response,
     late_replies::{Charges, LateReply, RequestId, UnusedReply},
 };
-use crate::{adjustment_queue::Reservation, clock::Clock as _};
+use crate::{adjustment_backlog::Reservation, clock::Clock as _};
 
 /// How much longer a relaying node waits for a reply after the request has timed out.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -165,7 +165,7 @@ impl Link {
     pub(crate) async fn await_late_reply(
         &self,
         number: u64,
-    ) -> Option<(Option<Said>, SmallVec<[Verdict; 1]>)> {
+    ) -> Option<(Option<Decider>, SmallVec<[Verdict; 1]>)> {
         let late = self.state.lock().late.subscribe(number)?;
         let late = tokio::time::timeout(LATE_REPLY_TIMEOUT, late)
             .await
@@ -213,7 +213,7 @@ impl Link {
         &self,
         now: Nanos,
         age: Nanos,
-        amendment: Amendment,
+        amendment: Adjustment,
         boot: Option<BootId>,
     ) {
         let change = Returned {
@@ -273,8 +273,8 @@ impl Link {
         !self.state.lock().amendments.is_empty()
     }
 
-    pub(super) fn send_adjustment(&self, sequence: u64, amendment: &Amendment) {
-        let Amendment { ask, change } = amendment;
+    pub(super) fn send_adjustment(&self, sequence: u64, amendment: &Adjustment) {
+        let Adjustment { ask, change } = amendment;
         let put = self.send_queue.put(|writer| {
             let shape = writer.shape(&ask.rule)?;
             let request = Request::Amend(Amend {
@@ -311,14 +311,14 @@ const fn is_adjustment(id: u64) -> bool {
 }
 
 /// The rollbacks for the charges of a check. There are none if an enforced limit refused it.
-fn rollbacks(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Amendment; 2]> {
+fn rollbacks(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Adjustment; 2]> {
     let both = || asks.iter().zip(verdicts);
     if both().any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {
         return SmallVec::new();
     }
     let charged = both().filter(|(ask, verdict)| verdict.is_allowed() && ask.cost > Cost::ZERO);
     charged
-        .map(|(ask, verdict)| Amendment {
+        .map(|(ask, verdict)| Adjustment {
             ask: *ask,
             change: Change::GiveBack {
                 slice: verdict.charged_slice,

@@ -12,7 +12,7 @@ use tollgate_wire::identity::Identity;
 use tracing::{info, warn};
 
 use crate::{
-    adjustment_queue::AdjustmentQueue,
+    adjustment_backlog::AdjustmentBacklog,
     clock::Clock as _,
     link::{self, Dialler, Link, LinkContext},
     owner::Owner,
@@ -28,7 +28,7 @@ pub(super) struct Router {
     pub(super) switches: Arc<SwitchBoard>,
     pub(super) statuses: Arc<StatusBoard>,
     pub(super) dialler: Dialler,
-    pub(super) adjustments: Arc<AdjustmentQueue>,
+    pub(super) adjustments: Arc<AdjustmentBacklog>,
     pub(super) routes: Arc<RouteTable>,
     /// The number of the next link. Each link needs its own, because request numbers restart on every link.
     pub(super) next_link: u64,

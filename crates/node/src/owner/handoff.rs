@@ -1,4 +1,4 @@
-//! Drives the handoff state machine, [`Motion`]: feeds it events and executes its actions.
+//! Drives the handoff state machine, [`Handoff`]: feeds it events and executes its actions.
 //!
 //! An event and all of its actions run under one lock, so actions take effect in the order in which
 //! the machine emits them. In particular, a slot never opens before its final delta has been merged.
@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified};
-use tollgate_cluster::{Motion, MotionAction, MotionView, Placement, SlotStates};
+use tollgate_cluster::{Handoff, HandoffAction, HandoffView, Placement, SlotStates};
 use tollgate_limit::{Nanos, NodeId, SlotSet, Store};
 use tollgate_wire::{
     identity::{BootId, Phase},
@@ -36,7 +36,7 @@ pub(crate) struct HandoffDriver {
 
 #[derive(Debug)]
 struct State {
-    machine: Motion,
+    machine: Handoff,
     /// The last view that the machine was given.
     view: ViewStamp,
     /// While this node is joining: the placement that will apply once it is active.
@@ -48,7 +48,7 @@ impl HandoffDriver {
     pub(super) fn new(replicator: &Arc<Replicator>, unreported: &Arc<Unreported>) -> Self {
         Self {
             state: Mutex::new(State {
-                machine: Motion::new(),
+                machine: Handoff::new(),
                 view: ViewStamp::default(),
                 prospective: None,
             }),
@@ -66,7 +66,7 @@ impl HandoffDriver {
     }
 
     /// Applies an event to the state machine and executes the resulting actions.
-    pub(super) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Motion)) {
+    pub(super) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Handoff)) {
         self.update(store, now, |state| event(&mut state.machine));
     }
 
@@ -81,27 +81,27 @@ impl HandoffDriver {
         self.timer.notify_one();
     }
 
-    fn execute(&self, store: &Store, now: Nanos, action: MotionAction) {
+    fn execute(&self, store: &Store, now: Nanos, action: HandoffAction) {
         let replicator = &self.replicator;
         match action {
-            MotionAction::Open(slots) => {
+            HandoffAction::Open(slots) => {
                 store.open(&slots);
                 // A follower may have subscribed to these slots before this node held them.
                 replicator.wake_followers();
             }
-            MotionAction::Close(slots) => store.close(&slots),
-            MotionAction::Forget(slots) => {
+            HandoffAction::Close(slots) => store.close(&slots),
+            HandoffAction::Forget(slots) => {
                 let forgotten = replicator.forget(store, now, &slots);
                 self.unreported.handle_forgotten(&slots);
                 debug!(slots = slots.len(), forgotten, "dropped unused replicas");
             }
-            MotionAction::Subscribe(peer, slots) => {
+            HandoffAction::Subscribe(peer, slots) => {
                 replicator.order(&peer, Order::Subscribe(slots));
             }
-            MotionAction::Take(peer, slots) => replicator.order(&peer, Order::Take(slots)),
-            MotionAction::Acked(peer, slots) => replicator.order(&peer, Order::Acked(slots)),
-            MotionAction::Offer(peer, slots) => replicator.order(&peer, Order::Offer(slots)),
-            MotionAction::Give(peer, slots) => replicator.send_final(store, now, &peer, &slots),
+            HandoffAction::Take(peer, slots) => replicator.order(&peer, Order::Take(slots)),
+            HandoffAction::Acked(peer, slots) => replicator.order(&peer, Order::Acked(slots)),
+            HandoffAction::Offer(peer, slots) => replicator.order(&peer, Order::Offer(slots)),
+            HandoffAction::Give(peer, slots) => replicator.send_final(store, now, &peer, &slots),
         }
     }
 
@@ -194,7 +194,7 @@ impl HandoffDriver {
 
 /// The part of a view that the state machine uses. A joining node derives its prospective placement
 /// from the `previous` one, which is cheaper.
-fn machine_view(view: &View, previous: Option<&Arc<Placement>>) -> MotionView {
+fn machine_view(view: &View, previous: Option<&Arc<Placement>>) -> HandoffView {
     let phase = view.phase();
     let prospective = (phase == Phase::Joining).then(|| {
         let mut members = vec![(view.identity.node.clone(), view.identity.weight)];
@@ -203,7 +203,7 @@ fn machine_view(view: &View, previous: Option<&Arc<Placement>>) -> MotionView {
         Arc::new(previous.unwrap_or(&view.placement).with_members(&members))
     });
     let members = view.members.iter();
-    MotionView {
+    HandoffView {
         placement: Arc::clone(&view.placement),
         own: view.own,
         phase,

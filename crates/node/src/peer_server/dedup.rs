@@ -8,11 +8,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use tollgate_cluster::{Acceptance, AmendWindow, Amendment, DecidedRing, Hold};
+use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, DedupRing, Hold};
 use tollgate_limit::{Change, DecidedBy, Nanos, Verdict};
 use tollgate_wire::{
     identity::BootId,
-    peer::{Reply, Said},
+    peer::{Decider, Reply},
 };
 
 use super::PeerServer;
@@ -50,8 +50,8 @@ pub(super) enum Undecided {
 /// The recent requests of one caller.
 #[derive(Debug)]
 pub(super) struct CallerHistory {
-    checks: Mutex<DecidedRing>,
-    adjustments: Arc<Mutex<AmendWindow>>,
+    checks: Mutex<DedupRing>,
+    adjustments: Arc<Mutex<AdjustmentWindow>>,
 }
 
 /// The result of [`CallerHistory::decide_once`].
@@ -70,7 +70,7 @@ impl CallerHistory {
         arrival: Arrival,
         group: Group<'_>,
         verdicts: &mut V,
-    ) -> Result<Option<Said>, Undecided> {
+    ) -> Result<Option<Decider>, Undecided> {
         let (now, asks) = (arrival.now, group.asks);
         let decided = self.decide_once(owner, arrival, verdicts, |verdicts| {
             // Read first: counts that arrive after the decision do not make it exact.
@@ -97,12 +97,12 @@ impl CallerHistory {
         group: Group<'_>,
         is_degraded: bool,
         verdicts: &mut V,
-    ) -> Result<Said, Undecided> {
+    ) -> Result<Decider, Undecided> {
         let decided = self.decide_once(owner, arrival, verdicts, |verdicts| {
             owner.decide_on_replica(arrival.now, group.asks, group.mode, verdicts);
             Some(is_degraded)
         })?;
-        Ok(Said {
+        Ok(Decider {
             repeated: matches!(decided, Decided::Earlier { .. }),
             ..owner.said(DecidedBy::Standby, is_degraded)
         })
@@ -143,7 +143,7 @@ impl CallerHistory {
         number: u64,
         by: DecidedBy,
         verdicts: &mut impl Extend<Verdict>,
-    ) -> Option<Said> {
+    ) -> Option<Decider> {
         let is_degraded = look_up(&self.checks.lock(), number, verdicts)?;
         Some(repeated(owner, by, is_degraded || by == DecidedBy::Standby))
     }
@@ -160,10 +160,10 @@ impl CallerHistory {
         &self,
         server: &PeerServer,
         arrival: Arrival,
-        amendment: &Amendment,
+        amendment: &Adjustment,
     ) -> Reply {
         let Arrival { now, number, .. } = arrival;
-        let (owner, Amendment { ask, change }) = (&server.owner, amendment);
+        let (owner, Adjustment { ask, change }) = (&server.owner, amendment);
         let hold = owner.hold(std::slice::from_ref(ask));
         // An overdue slot lacks its final delta, so only this node's own charges can be adjusted.
         let holds = hold == Hold::Yes || hold == Hold::Overdue && !amendment.outlives_owner();
@@ -203,9 +203,9 @@ impl CallerHistory {
 }
 
 /// Counts a duplicate request, and attributes its earlier decision to this node.
-fn repeated(owner: &Owner, by: DecidedBy, is_degraded: bool) -> Said {
+fn repeated(owner: &Owner, by: DecidedBy, is_degraded: bool) -> Decider {
     owner.counters.repeated.increment();
-    Said {
+    Decider {
         repeated: true,
         ..owner.said(by, is_degraded)
     }
@@ -213,7 +213,7 @@ fn repeated(owner: &Owner, by: DecidedBy, is_degraded: bool) -> Said {
 
 /// Appends the recorded verdicts of a check, if there are any, and returns whether they were degraded.
 #[inline]
-fn look_up(checks: &DecidedRing, number: u64, out: &mut impl Extend<Verdict>) -> Option<bool> {
+fn look_up(checks: &DedupRing, number: u64, out: &mut impl Extend<Verdict>) -> Option<bool> {
     out.extend(checks.verdicts(number)?.iter().copied());
     Some(checks.is_degraded(number))
 }
@@ -236,7 +236,7 @@ struct Table {
 struct Entry {
     /// `None` once all of the caller's verdicts have expired.
     history: Option<Arc<CallerHistory>>,
-    adjustments: Arc<Mutex<AmendWindow>>,
+    adjustments: Arc<Mutex<AdjustmentWindow>>,
     last_lookup: u64,
 }
 
@@ -267,7 +267,7 @@ impl Callers {
         entry.last_lookup = *lookups;
         let history = entry.history.get_or_insert_with(|| {
             Arc::new(CallerHistory {
-                checks: Mutex::new(DecidedRing::new(self.retention)),
+                checks: Mutex::new(DedupRing::new(self.retention)),
                 adjustments: Arc::clone(&entry.adjustments),
             })
         });

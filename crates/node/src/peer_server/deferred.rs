@@ -10,11 +10,11 @@
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use tollgate_cluster::{AskedAs, Behind, Course, Failure, Hold};
+use tollgate_cluster::{AskedAs, Disposition, Failure, Hold, OwnerStatus};
 use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Verdict};
 use tollgate_wire::{
     identity::BootId,
-    peer::{Reply, Said, Way},
+    peer::{Decider, Reply, Route},
 };
 
 use super::{
@@ -43,7 +43,7 @@ pub(super) struct DeferredCheck {
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
     pub(super) is_provisional: bool,
-    pub(super) way: Way,
+    pub(super) way: Route,
     /// The history of `caller`.
     pub(super) history: Arc<CallerHistory>,
     /// The node that first sent the check. With `number`, it forms the deduplication key.
@@ -58,7 +58,7 @@ pub(super) struct DeferredCheck {
 /// The response to a deferred check.
 #[derive(Debug)]
 pub(super) enum Answer {
-    Verdicts(Option<Said>, Verdicts),
+    Verdicts(Option<Decider>, Verdicts),
     Other(Reply),
 }
 
@@ -68,7 +68,7 @@ impl DeferredCheck {
     pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         let answer = self.resolve(send_no_answer).await;
         if let (Some(begun), Some(Answer::Verdicts(said, verdicts))) = (self.span, &answer) {
-            let is_own = |said: &Said| said.boot == self.server.owner.boot;
+            let is_own = |said: &Decider| said.boot == self.server.owner.boot;
             let is_relayed = !said.as_ref().is_none_or(is_own);
             self.server.spans.decided(begun, is_relayed, verdicts);
         }
@@ -82,18 +82,18 @@ impl DeferredCheck {
                 return None;
             }
             match self.course(now) {
-                Course::Decide { .. } => match self.decide_as_owner(now) {
+                Disposition::Decide { .. } => match self.decide_as_owner(now) {
                     Some(answer) => return Some(answer),
                     // A handoff has just closed a slot.
                     None if !self.await_handoff().await => return Some(self.not_owner()),
                     None => {}
                 },
-                Course::Hold => drop(self.await_handoff().await),
-                Course::Relay(to, until) => {
+                Disposition::Hold => drop(self.await_handoff().await),
+                Disposition::Relay(to, until) => {
                     return self.relay(now, until, &to, send_no_answer).await;
                 }
-                Course::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
-                Course::NotOwner => return Some(self.not_owner()),
+                Disposition::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
+                Disposition::NotOwner => return Some(self.not_owner()),
             }
         }
     }
@@ -109,10 +109,10 @@ impl DeferredCheck {
         self.server.owner.await_handoff(&self.asks, until).await
     }
 
-    fn course(&self, now: Nanos) -> Course {
+    fn course(&self, now: Nanos) -> Disposition {
         let hold = self.server.owner.hold(&self.asks);
         let remote_owner = self.remote_owner();
-        Course::of(
+        Disposition::of(
             self.asked_as(),
             &hold,
             (now, self.deadline),
@@ -122,17 +122,17 @@ impl DeferredCheck {
 
     const fn asked_as(&self) -> AskedAs {
         match self.way {
-            Way::Owner => AskedAs::Owner,
-            Way::Standby { .. } => AskedAs::Standby,
-            Way::Relayed { .. } => AskedAs::Relayed,
+            Route::Owner => AskedAs::Owner,
+            Route::Standby { .. } => AskedAs::Standby,
+            Route::Relayed { .. } => AskedAs::Relayed,
         }
     }
 
     /// The peer that owns all of the keys, if there is one.
-    fn remote_owner(&self) -> Option<Behind> {
+    fn remote_owner(&self) -> Option<OwnerStatus> {
         let routes = self.server.routes.load();
         let link = routes.common_owner(&self.asks)?;
-        Some(Behind {
+        Some(OwnerStatus {
             owner: link.peer().clone(),
             is_usable: link.is_usable(),
             has_copy: self.server.owner.has_copy(&routes, &self.asks),
@@ -230,12 +230,15 @@ impl DeferredCheck {
 
     /// Decides on the replica after a failed relay, or else reports the failure.
     fn handle_relay_failure(&self, failure: Failure) -> Option<Answer> {
-        match Course::after_relay(self.asked_as(), self.remote_owner().as_ref()) {
+        match Disposition::after_relay(self.asked_as(), self.remote_owner().as_ref()) {
             // If the presumed owner does not hold the slots, another node is counting in them.
-            Course::DecideOnCopy { degraded } => {
+            Disposition::DecideOnCopy { degraded } => {
                 self.decide_as_standby(degraded || failure == Failure::NotOwner)
             }
-            Course::Decide { .. } | Course::Hold | Course::Relay(..) | Course::NotOwner => {
+            Disposition::Decide { .. }
+            | Disposition::Hold
+            | Disposition::Relay(..)
+            | Disposition::NotOwner => {
                 match failure {
                     Failure::NotOwner => Some(self.not_owner()),
                     Failure::TooLate | Failure::BreakerOpen => Some(Answer::Other(Reply::TooLate)),
@@ -249,7 +252,7 @@ impl DeferredCheck {
     }
 
     fn send(&self, now: Nanos, until: Nanos, link: &Link) -> Option<SentRequest> {
-        let way = Way::Relayed {
+        let way = Route::Relayed {
             boot: self.caller.boot,
             link: self.caller.link,
             number: self.number,
@@ -302,8 +305,8 @@ impl DeferredCheck {
 }
 
 /// A relayed response. Unless it names a node, it is attributed to the peer that sent it.
-fn relayed_answer(link: &Link, boot: BootId, said: Option<Said>, verdicts: Verdicts) -> Answer {
-    let said = said.unwrap_or_else(|| Said {
+fn relayed_answer(link: &Link, boot: BootId, said: Option<Decider>, verdicts: Verdicts) -> Answer {
+    let said = said.unwrap_or_else(|| Decider {
         node: link.peer().as_str().to_owned(),
         boot,
         by: DecidedBy::Owner,

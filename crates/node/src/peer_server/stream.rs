@@ -4,14 +4,14 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Amendment, Hold};
+use tollgate_cluster::{Adjustment, Hold};
 use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Rule, TraceContext, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
     peer::{
-        Amend, CheckHead, Hello, MemberStatus, PENDING_VERSION, PeerAsk, Reply, Request, Said, Way,
-        is_unknown_request, put_pending, put_reply, put_verdicts, read_ask, read_request,
+        Amend, CheckHead, Decider, Hello, MemberStatus, PENDING_VERSION, PeerAsk, Reply, Request,
+        Route, is_unknown_request, put_pending, put_reply, put_verdicts, read_ask, read_request,
         shape_number,
     },
     version::Protocol,
@@ -244,7 +244,7 @@ impl Stream {
                 }
             }
             // A check is relayed only once.
-            Hold::No if matches!(head.way, Way::Relayed { .. }) => {
+            Hold::No if matches!(head.way, Route::Relayed { .. }) => {
                 if let Some(said) = history.repeat(owner, number, DecidedBy::Owner, verdicts) {
                     return write_verdicts(out, id, Some(&said), verdicts);
                 }
@@ -271,18 +271,18 @@ impl Stream {
     }
 
     /// The caller and number under which a check was first sent: its deduplication key.
-    const fn dedup_key(&self, id: u64, way: Way) -> (Caller, u64) {
+    const fn dedup_key(&self, id: u64, way: Route) -> (Caller, u64) {
         match way {
-            Way::Owner | Way::Standby { number: 0, .. } => (self.caller, id),
+            Route::Owner | Route::Standby { number: 0, .. } => (self.caller, id),
             // The first recipient may already have relayed it to this node.
-            Way::Standby { link, number } => (
+            Route::Standby { link, number } => (
                 Caller {
                     link,
                     ..self.caller
                 },
                 number,
             ),
-            Way::Relayed { boot, link, number } => (Caller { boot, link }, number),
+            Route::Relayed { boot, link, number } => (Caller { boot, link }, number),
         }
     }
 
@@ -313,7 +313,7 @@ impl Stream {
             check.history.reject(&check.server.owner, now, check.number);
             return write_reply(out, id, &Reply::TooLate);
         };
-        if check.way == Way::Owner && self.protocol.supports(PENDING_VERSION) {
+        if check.way == Route::Owner && self.protocol.supports(PENDING_VERSION) {
             frame::put_versioned(out, PENDING_VERSION, id, |body| {
                 put_pending(body);
                 Ok::<(), CodecError>(())
@@ -345,7 +345,7 @@ impl Stream {
     }
 
     fn handle_adjustment(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
-        let amendment = Amendment {
+        let amendment = Adjustment {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
         };
@@ -393,7 +393,7 @@ fn begin_span(
 fn write_verdicts(
     out: &mut Vec<u8>,
     id: u64,
-    said: Option<&Said>,
+    said: Option<&Decider>,
     verdicts: &[Verdict],
 ) -> Result<(), StreamError> {
     frame::put(out, id, |body| put_verdicts(body, said, verdicts)).map_err(StreamError::from)

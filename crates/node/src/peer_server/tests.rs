@@ -10,7 +10,7 @@ use tollgate_limit::{
 use tollgate_wire::{
     frame::{self, HEADER_LENGTH, MAX_PEER_FRAME, split},
     peer::{
-        Amend, CheckHead, Hello, PeerAsk, Reply, Request, Verdicts, Way, put_check, put_request,
+        Amend, CheckHead, Hello, PeerAsk, Reply, Request, Route, Verdicts, put_check, put_request,
         read_reply, read_verdict,
     },
 };
@@ -104,7 +104,7 @@ fn check(asks: u8, shape: u16, given: usize) -> Vec<u8> {
         mode: Mode::Consume,
         is_provisional: false,
         asks,
-        way: Way::Owner,
+        way: Route::Owner,
     };
     let ask = PeerAsk::new(shape, KeyHash::from_halves(1, 2), Cost::ONE);
     let mut bytes = Vec::new();
@@ -248,10 +248,10 @@ fn key(node: &Node, owned: bool) -> KeyHash {
 }
 
 fn numbered_check(number: u64, key: KeyHash) -> Vec<u8> {
-    routed_check(Way::Owner, number, key)
+    routed_check(Route::Owner, number, key)
 }
 
-fn routed_check(way: Way, number: u64, key: KeyHash) -> Vec<u8> {
+fn routed_check(way: Route, number: u64, key: KeyHash) -> Vec<u8> {
     let head = CheckHead {
         budget_micros: 5_000_000,
         mode: Mode::Consume,
@@ -327,7 +327,7 @@ async fn inv_one_owner_a_foreign_key_is_not_decided() {
     };
     let key = key(entry, false);
     // A relayed check is not relayed again.
-    let way = Way::Relayed {
+    let way = Route::Relayed {
         boot: other.owner.boot,
         link: 7,
         number: 7,

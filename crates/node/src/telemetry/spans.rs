@@ -23,7 +23,7 @@ pub struct Span {
     /// The parent span's id.
     pub parent: NonZeroU64,
     /// The operation.
-    pub did: Did,
+    pub did: SpanOperation,
     /// The start, in nanoseconds of Unix time.
     pub since: u64,
     /// The end, in nanoseconds of Unix time.
@@ -34,7 +34,7 @@ pub struct Span {
 
 /// The operation that a span covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Did {
+pub enum SpanOperation {
     /// Answered a check as the entry node. Lists each limit as `policy/name`, with its decider.
     Answer(Vec<(String, DecidedBy)>),
     /// Decided this many limits for a peer, as owner or standby.
@@ -93,21 +93,25 @@ impl Spans {
             let (policy, name) = (it.limit.policy(), it.limit.name());
             (format!("{policy}/{name}"), it.decided_by)
         });
-        self.end(open, Did::Answer(limits.collect()), decision.is_allowed());
+        self.end(
+            open,
+            SpanOperation::Answer(limits.collect()),
+            decision.is_allowed(),
+        );
     }
 
     /// Ends the span of a peer's check that this node decided or relayed.
     pub(crate) fn decided(&self, open: OpenSpan, is_relayed: bool, verdicts: &[Verdict]) {
         let did = if is_relayed {
-            Did::Relay(verdicts.len())
+            SpanOperation::Relay(verdicts.len())
         } else {
-            Did::Decide(verdicts.len())
+            SpanOperation::Decide(verdicts.len())
         };
         let is_allowed = verdicts.iter().all(Verdict::is_allowed);
         self.end(open, did, is_allowed);
     }
 
-    fn end(&self, open: OpenSpan, did: Did, is_allowed: bool) {
+    fn end(&self, open: OpenSpan, did: SpanOperation, is_allowed: bool) {
         let origin = Nanos::from_millis(self.clock.unix_millis_at_origin());
         let unix = |at: Nanos| origin.saturating_add(at).as_nanos();
         let span = Span {

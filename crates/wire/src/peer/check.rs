@@ -21,12 +21,12 @@ pub struct CheckHead {
     /// How many asks follow, 1 to [`MAX_ASKS`].
     pub asks: u8,
     /// The role in which the receiver is addressed.
-    pub way: Way,
+    pub way: Route,
 }
 
 /// The role in which a node is addressed. `Owner` has the shortest encoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Way {
+pub enum Route {
     /// As the owner.
     #[default]
     Owner,

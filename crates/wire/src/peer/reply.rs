@@ -16,13 +16,13 @@ pub struct Verdicts {
     pub count: u8,
     /// Details of the decision. `None`, which takes no bytes, means that the responder decided as the
     /// owner with no flag set.
-    pub said: Option<Said>,
+    pub said: Option<Decider>,
 }
 
 /// The node that decided a check, and flags that qualify the decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
-pub struct Said {
+pub struct Decider {
     /// The node.
     pub node: String,
     /// Its boot.
@@ -95,7 +95,7 @@ enum RawReply<'a> {
     NoAnswer,
 }
 
-/// The wire form of a [`Said`].
+/// The wire form of a [`Decider`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct RawDecider<'a> {
@@ -115,7 +115,7 @@ enum RawRole {
     Standby,
 }
 
-impl From<RawDecider<'_>> for Said {
+impl From<RawDecider<'_>> for Decider {
     fn from(raw: RawDecider<'_>) -> Self {
         Self {
             node: raw.node.to_owned(),
@@ -183,7 +183,7 @@ pub fn put_reply(body: &mut Vec<u8>, reply: &Reply) -> Result<(), CodecError> {
 #[inline]
 pub fn put_verdicts(
     body: &mut Vec<u8>,
-    said: Option<&Said>,
+    said: Option<&Decider>,
     verdicts: &[Verdict],
 ) -> Result<(), CodecError> {
     let count = u8::try_from(verdicts.len()).map_err(|_error| CodecError::TooLarge)?;
@@ -194,7 +194,7 @@ pub fn put_verdicts(
 }
 
 #[inline]
-fn raw_verdicts(count: u8, said: Option<&Said>) -> Result<RawReply<'_>, CodecError> {
+fn raw_verdicts(count: u8, said: Option<&Decider>) -> Result<RawReply<'_>, CodecError> {
     let Some(said) = said else {
         return Ok(RawReply::Verdicts { count });
     };

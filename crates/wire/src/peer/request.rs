@@ -5,7 +5,7 @@ use std::{borrow::Cow, num::NonZeroU64};
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{Change, Mode, Nanos, Rule, TraceContext};
 
-use super::{CheckHead, MAX_ASKS, PeerAsk, Switches, Way};
+use super::{CheckHead, MAX_ASKS, PeerAsk, Route, Switches};
 use crate::{
     codec::{self, CodecError},
     identity::BootId,
@@ -258,19 +258,19 @@ const fn raw_check(head: &CheckHead) -> RawRequest<'static> {
         Mode::Consume => RawMode::Consume,
     };
     match way {
-        Way::Owner => RawRequest::Check {
+        Route::Owner => RawRequest::Check {
             budget_micros,
             mode,
             asks,
         },
-        Way::Standby { link, number } => RawRequest::StandbyCheck {
+        Route::Standby { link, number } => RawRequest::StandbyCheck {
             budget_micros,
             mode,
             asks,
             link,
             number,
         },
-        Way::Relayed { boot, link, number } => RawRequest::RelayedCheck {
+        Route::Relayed { boot, link, number } => RawRequest::RelayedCheck {
             budget_micros,
             mode,
             asks,
@@ -297,14 +297,14 @@ pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
             budget_micros,
             mode,
             asks,
-        } => return check_head((budget_micros, mode, asks), Way::Owner),
+        } => return check_head((budget_micros, mode, asks), Route::Owner),
         RawRequest::StandbyCheck {
             budget_micros,
             mode,
             asks,
             link,
             number,
-        } => return check_head((budget_micros, mode, asks), Way::Standby { link, number }),
+        } => return check_head((budget_micros, mode, asks), Route::Standby { link, number }),
         RawRequest::RelayedCheck {
             budget_micros,
             mode,
@@ -313,7 +313,7 @@ pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
             link,
             number,
         } => {
-            let way = Way::Relayed { boot, link, number };
+            let way = Route::Relayed { boot, link, number };
             return check_head((budget_micros, mode, asks), way);
         }
         RawRequest::Amend(amend) => Request::Amend(amend.into()),
@@ -330,7 +330,7 @@ pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
 #[inline]
 fn check_head(
     (budget_micros, mode, asks): (u32, RawMode, u8),
-    way: Way,
+    way: Route,
 ) -> Result<Request, CodecError> {
     if asks == 0 || usize::from(asks) > MAX_ASKS {
         return Err(CodecError::Malformed);

@@ -15,8 +15,8 @@ use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
     identity::{BootId, Identity, Phase},
     peer::{
-        CheckHead, Hello, Reply, Request, Said, Verdicts, Way, put_check, put_reply, put_request,
-        put_verdicts, read_ask, read_reply, read_request, read_verdict,
+        CheckHead, Decider, Hello, Reply, Request, Route, Verdicts, put_check, put_reply,
+        put_request, put_verdicts, read_ask, read_reply, read_request, read_verdict,
     },
 };
 
@@ -197,7 +197,7 @@ fn a_check_between_peers() {
         mode: Mode::Peek,
         is_provisional: false,
         asks: 2,
-        way: Way::Owner,
+        way: Route::Owner,
     };
     check(head, &format!("02 fb204e 01 02 {ASK} {ASK}"));
     let consuming = CheckHead {
@@ -212,13 +212,13 @@ fn a_check_between_peers() {
     check(provisional, &format!("02 fb204e 02 02 {ASK} {ASK}"));
     let (link, number) = (3, 300);
     let standby = CheckHead {
-        way: Way::Standby { link, number },
+        way: Route::Standby { link, number },
         ..head
     };
     check(standby, &format!("06 fb204e 01 02 03 fb2c01 {ASK} {ASK}"));
     let boot = BootId(250);
     let relayed = CheckHead {
-        way: Way::Relayed { boot, link, number },
+        way: Route::Relayed { boot, link, number },
         ..head
     };
     check(
@@ -265,7 +265,7 @@ fn verdicts_between_peers() {
         Some(said()),
         &format!("07 02 02 6e31 fbbbaa 01 01 00 00 {ALLOWED} {REFUSED}"),
     );
-    let owner = Said {
+    let owner = Decider {
         by: DecidedBy::Owner,
         degraded: false,
         repeated: true,
@@ -275,7 +275,7 @@ fn verdicts_between_peers() {
         Some(owner.clone()),
         &format!("07 02 02 6e31 fbbbaa 00 00 01 00 {ALLOWED} {REFUSED}"),
     );
-    let provisional = Said {
+    let provisional = Decider {
         repeated: false,
         provisional: true,
         ..owner
@@ -287,7 +287,7 @@ fn verdicts_between_peers() {
 }
 
 #[track_caller]
-fn verdicts(said: Option<Said>, golden: &str) {
+fn verdicts(said: Option<Decider>, golden: &str) {
     let mut body = Vec::new();
     put_verdicts(&mut body, said.as_ref(), &[allowed(), refused()]).unwrap();
     assert_eq!(hex(&body), hex(&unhex(golden)));

@@ -13,7 +13,7 @@ use tollgate_wire::{
     frame::{self, FrameError, MAX_CLIENT_FRAME},
     identity::{BootId, Identity},
     peer::{
-        CheckHead, PeerAsk, Reply, Request, Way, put_check as put_check_of_peers, put_reply,
+        CheckHead, PeerAsk, Reply, Request, Route, put_check as put_check_of_peers, put_reply,
         put_request, put_verdicts, read_ask, read_reply, read_request, read_verdict,
     },
     receipt,
@@ -97,7 +97,7 @@ fn relayed() -> CheckHead {
         mode: Mode::Consume,
         is_provisional: false,
         asks: 1,
-        way: Way::Relayed { boot, link, number },
+        way: Route::Relayed { boot, link, number },
     }
 }
 
@@ -300,7 +300,7 @@ fn the_check_path_allocates_nothing() {
         mode: Mode::Consume,
         is_provisional: false,
         asks: 1,
-        way: Way::Owner,
+        way: Route::Owner,
     };
     let mut out = Vec::with_capacity(4096);
     let memory = measure(|| {

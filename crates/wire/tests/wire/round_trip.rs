@@ -22,8 +22,9 @@ use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
     identity::{BootId, Identity, MAX_TAIL, Phase},
     peer::{
-        Amend, CheckHead, Hello, PeerAsk, Register, Reply, Request, Said, Switches, Way, put_check,
-        put_reply, put_request, put_verdicts, read_ask, read_reply, read_request, read_verdict,
+        Amend, CheckHead, Decider, Hello, PeerAsk, Register, Reply, Request, Route, Switches,
+        put_check, put_reply, put_request, put_verdicts, read_ask, read_reply, read_request,
+        read_verdict,
     },
     receipt::{self, Contents},
 };
@@ -108,11 +109,11 @@ fn change() -> impl Strategy<Value = Change> {
     ]
 }
 
-fn way() -> impl Strategy<Value = Way> {
+fn way() -> impl Strategy<Value = Route> {
     prop_oneof![
-        Just(Way::Owner),
-        any::<(u64, u64)>().prop_map(|(link, number)| Way::Standby { link, number }),
-        any::<(u64, u64, u64)>().prop_map(|(boot, link, number)| Way::Relayed {
+        Just(Route::Owner),
+        any::<(u64, u64)>().prop_map(|(link, number)| Route::Standby { link, number }),
+        any::<(u64, u64, u64)>().prop_map(|(boot, link, number)| Route::Relayed {
             boot: BootId(boot),
             link,
             number,
@@ -128,10 +129,10 @@ fn register() -> impl Strategy<Value = Register> {
     })
 }
 
-fn said() -> impl Strategy<Value = Said> {
+fn said() -> impl Strategy<Value = Decider> {
     let by = prop::sample::select(vec![DecidedBy::Owner, DecidedBy::Standby]);
     ("[A-Za-z0-9._-]{1,64}", any::<(u64, bool, bool, bool)>(), by).prop_map(
-        |(node, (boot, degraded, repeated, provisional), by)| Said {
+        |(node, (boot, degraded, repeated, provisional), by)| Decider {
             node,
             boot: BootId(boot),
             by,

@@ -6,8 +6,8 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-use super::{AMEND_WINDOW, AmendQueue, Amendment, QueueFull, Returned};
-use crate::adjustment::{AGE_MARGIN, Acceptance, AmendWindow};
+use super::{AMEND_WINDOW, Adjustment, AdjustmentQueue, QueueFull, Returned};
+use crate::adjustment::{AGE_MARGIN, Acceptance, AdjustmentWindow};
 
 const RETRY: Nanos = at(100);
 
@@ -15,7 +15,7 @@ const fn at(millis: u64) -> Nanos {
     Nanos::from_millis(millis)
 }
 
-fn amendment(change: Change) -> Amendment {
+fn amendment(change: Change) -> Adjustment {
     let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
         limit: 5,
         window: Window::new(at(1_000)).unwrap(),
@@ -24,20 +24,20 @@ fn amendment(change: Change) -> Amendment {
     }));
     let key = KeyHash::from_halves(1, 2);
     let cost = Cost::ONE;
-    Amendment {
+    Adjustment {
         ask: Ask { key, rule, cost },
         change,
     }
 }
 
-fn rollback(slice: u64) -> Amendment {
+fn rollback(slice: u64) -> Adjustment {
     amendment(Change::GiveBack {
         slice,
         age: Nanos::ZERO,
     })
 }
 
-fn due(queue: &mut AmendQueue, now: u64) -> Vec<u64> {
+fn due(queue: &mut AdjustmentQueue, now: u64) -> Vec<u64> {
     queue
         .due(at(now), RETRY)
         .map(|(sequence, _)| sequence)
@@ -46,7 +46,7 @@ fn due(queue: &mut AmendQueue, now: u64) -> Vec<u64> {
 
 #[test]
 fn an_adjustment_is_resent_until_acknowledged() {
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     assert_eq!(queue.push(at(0), rollback(7)), Ok(0));
     assert_eq!(queue.push(at(0), rollback(8)), Ok(1));
     let sent: Vec<_> = queue.due(at(0), RETRY).collect();
@@ -76,7 +76,7 @@ fn an_adjustment_is_resent_until_acknowledged() {
 
 #[test]
 fn an_adjustment_expires_with_its_window() {
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     queue.push(at(0), rollback(1)).unwrap();
     queue.push(at(500), rollback(2)).unwrap();
     queue.push_until(at(600), rollback(3), ()).unwrap();
@@ -92,7 +92,7 @@ fn an_adjustment_expires_with_its_window() {
 
 #[test]
 fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     queue.push(at(0), rollback(1)).unwrap();
     let portable = [
         Change::Refund,
@@ -127,7 +127,7 @@ fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
 
 #[test]
 fn a_rejected_adjustment_is_returned_once() {
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     let charge = amendment(Change::Charge);
     queue.push(at(0), rollback(1)).unwrap();
     queue.push(at(0), charge).unwrap();
@@ -153,7 +153,7 @@ fn a_rejected_adjustment_is_returned_once() {
 
 #[test]
 fn a_late_adjustment_is_resent_under_a_new_number() {
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     assert_eq!(queue.push(at(0), rollback(7)), Ok(0));
     assert_eq!(due(&mut queue, 0), [0]);
     assert_eq!(queue.renew(at(10), 0), None);
@@ -184,7 +184,7 @@ fn a_late_adjustment_is_resent_under_a_new_number() {
 
 #[test]
 fn a_late_adjustment_is_returned_if_the_queue_is_full() {
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     for slice in 0..u64::try_from(AMEND_WINDOW).unwrap() {
         assert_eq!(queue.push(at(0), rollback(slice)), Ok(slice));
     }
@@ -197,7 +197,7 @@ fn a_late_adjustment_is_returned_if_the_queue_is_full() {
 fn the_attached_value_lives_until_acknowledgement_or_expiry() {
     let held = std::sync::Arc::new(());
     let holders = || std::sync::Arc::strong_count(&held) - 1;
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     let charge = amendment(Change::Charge);
     for expires in [500, 900, 900, 900] {
         let held = std::sync::Arc::clone(&held);
@@ -217,8 +217,8 @@ fn the_attached_value_lives_until_acknowledgement_or_expiry() {
 
 #[test]
 fn outstanding_numbers_fit_the_owners_window() {
-    let mut queue = AmendQueue::new(BootId(1));
-    let mut owner = AmendWindow::new();
+    let mut queue = AdjustmentQueue::new(BootId(1));
+    let mut owner = AdjustmentWindow::new();
     for _ in 0..AMEND_WINDOW {
         queue.push(at(0), rollback(1)).unwrap();
     }
@@ -277,7 +277,7 @@ fn a_rerouted_refund_carries_the_current_age_of_the_charge() {
     };
     let refund = queued.for_owner(at(500), BootId(2));
     assert_eq!(refund.amendment.change, Change::RefundOf { age: at(2_591) });
-    let mut queue = AmendQueue::new(BootId(2));
+    let mut queue = AdjustmentQueue::new(BootId(2));
     queue
         .push_until(refund.expires, refund.amendment, ())
         .unwrap();
@@ -290,7 +290,7 @@ fn a_rerouted_refund_carries_the_current_age_of_the_charge() {
 
 #[test]
 fn an_adjustment_marked_as_sent_waits_for_the_retry_interval() {
-    let mut queue = AmendQueue::new(BootId(1));
+    let mut queue = AdjustmentQueue::new(BootId(1));
     queue.push(at(0), rollback(1)).unwrap();
     queue.push(at(0), rollback(2)).unwrap();
     queue.mark_sent(at(0), 0);

@@ -7,7 +7,7 @@ use tollgate_limit::{
     Reason, Rule, SlidingWindow, Store, StoreConfig, Verdict, Window,
 };
 
-use super::{Denials, KEPT_AT_MOST, Known, MAX_DENIALS, PROVISIONAL_KEPT, ProbeTicket};
+use super::{CacheLookup, KEPT_AT_MOST, MAX_DENIALS, NegativeCache, PROVISIONAL_KEPT, ProbeTicket};
 
 const fn at(millis: u64) -> Nanos {
     Nanos::from_millis(millis)
@@ -59,25 +59,25 @@ fn admission() -> Verdict {
 }
 
 /// A cache with one response, sent and received at these milliseconds.
-fn cache_with(ask: &Ask, verdict: Verdict, (sent, received): (u64, u64)) -> Denials {
-    let denials = Denials::new();
+fn cache_with(ask: &Ask, verdict: Verdict, (sent, received): (u64, u64)) -> NegativeCache {
+    let denials = NegativeCache::new();
     denials.handle_answers(at(sent), at(received), (&[*ask], &[verdict]), false);
     denials
 }
 
 #[track_caller]
-fn expect_hit(denials: &Denials, now: u64, ask: &Ask) -> Verdict {
+fn expect_hit(denials: &NegativeCache, now: u64, ask: &Ask) -> Verdict {
     let known = denials.ask(at(now), LATER, ask);
-    let Known::Denied(verdict) = known else {
+    let CacheLookup::Denied(verdict) = known else {
         panic!("{known:?}")
     };
     verdict
 }
 
 #[track_caller]
-fn expect_probe(denials: &Denials, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
+fn expect_probe(denials: &NegativeCache, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
     let known = denials.ask(at(now), at(until), ask);
-    let Known::Probe(ticket) = known else {
+    let CacheLookup::Probe(ticket) = known else {
         panic!("{known:?}")
     };
     ticket
@@ -115,7 +115,7 @@ fn a_refusal_is_cached_for_at_most_a_second_and_keeps_its_retry_delay() {
 /// P9: a provisional charge may be rolled back a round trip later.
 #[test]
 fn a_provisional_refusal_expires_early() {
-    let (denials, ask) = (Denials::new(), ask(1, 1));
+    let (denials, ask) = (NegativeCache::new(), ask(1, 1));
     let answers = (&[ask][..], &[refusal(Some(60_000))][..]);
     denials.handle_answers(at(100), at(110), answers, true);
     assert_eq!(
@@ -148,13 +148,17 @@ fn an_entry_covers_the_same_key_and_rule_at_equal_or_higher_cost() {
     ] {
         let known = denials.ask(at(1), LATER, &other);
         assert_eq!(
-            matches!(known, Known::Denied(_)),
+            matches!(known, CacheLookup::Denied(_)),
             should_hit,
             "{other:?}: {known:?}"
         );
         // An expired entry makes only the checks that it covers wait.
         let known = denials.ask(at(400), LATER, &other);
-        assert_eq!(known != Known::Nothing, should_hit, "{other:?}: {known:?}");
+        assert_eq!(
+            known != CacheLookup::Nothing,
+            should_hit,
+            "{other:?}: {known:?}"
+        );
     }
 }
 
@@ -177,10 +181,10 @@ fn refusals_that_may_not_repeat_are_not_cached() {
     }
     let late = cache_with(&ask(1, 1), refusal(Some(20)), (100, 120));
     assert!(late.is_empty(), "it expired before the response arrived");
-    let twice = Denials::new();
+    let twice = NegativeCache::new();
     let asks = [ask(1, 6), ask(1, 6), ask(2, 6)];
     twice.handle_answers(at(0), at(0), (&asks, &[refusal(Some(400)); 3]), false);
-    assert_eq!(twice.ask(at(1), LATER, &ask(1, 6)), Known::Nothing);
+    assert_eq!(twice.ask(at(1), LATER, &ask(1, 6)), CacheLookup::Nothing);
     expect_hit(&twice, 1, &ask(2, 6));
 }
 
@@ -190,7 +194,7 @@ fn other_checks_wait_for_a_single_probe() {
     let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
     assert_eq!(
         denials.ask(at(101), LATER, &ask(1, 5)),
-        Known::Wait(at(150))
+        CacheLookup::Wait(at(150))
     );
     // Refused again.
     denials.handle_answers(
@@ -213,7 +217,10 @@ fn a_failed_probe_releases_the_waiting_checks() {
     let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
     let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
     denials.handle_done(ticket);
-    assert_eq!(denials.ask(at(120), LATER, &ask(1, 1)), Known::Nothing);
+    assert_eq!(
+        denials.ask(at(120), LATER, &ask(1, 1)),
+        CacheLookup::Nothing
+    );
 }
 
 #[test]
@@ -229,7 +236,7 @@ fn the_next_check_replaces_a_cancelled_probe() {
         denials.handle_done(stale);
         assert_eq!(
             denials.ask(at(170), LATER, &ask(1, 1)),
-            Known::Wait(at(210)),
+            CacheLookup::Wait(at(210)),
             "a stale ticket does not end the current probe"
         );
     }
@@ -246,7 +253,7 @@ fn renewing_an_entry_does_not_start_a_second_probe() {
     expect_hit(&denials, 114, &ask(1, 1));
     assert_eq!(
         denials.ask(at(115), LATER, &ask(1, 1)),
-        Known::Wait(at(150))
+        CacheLookup::Wait(at(150))
     );
     // The probe fails, and the refusal that another check received meanwhile stays.
     denials.handle_answers(at(95), at(116), (&[ask(1, 1)], &[refusal(Some(90))]), false);
@@ -261,7 +268,7 @@ fn a_local_refund_removes_the_entry() {
     denials.forget(ask(2, 1).key);
     expect_hit(&denials, 1, &ask(1, 1));
     denials.forget(ask(1, 1).key);
-    assert_eq!(denials.ask(at(1), LATER, &ask(1, 1)), Known::Nothing);
+    assert_eq!(denials.ask(at(1), LATER, &ask(1, 1)), CacheLookup::Nothing);
 }
 
 #[test]
@@ -288,7 +295,7 @@ fn a_live_entry_is_replaced_only_by_a_stronger_one() {
         );
         let is_hit = |now, cost| {
             let known = denials.ask(at(now), LATER, &ask(1, cost));
-            matches!(known, Known::Denied(_))
+            matches!(known, CacheLookup::Denied(_))
         };
         (is_hit(499, 2), is_hit(499, 3), is_hit(501, 5))
     };
@@ -308,24 +315,27 @@ fn a_sweep_removes_entries_long_after_they_expire() {
     let until = end.saturating_add(at(50));
     assert!(matches!(
         denials.ask(before, until, &ask(1, 1)),
-        Known::Probe(_)
+        CacheLookup::Probe(_)
     ));
     denials.sweep(end);
     assert_eq!(denials.len(), 1, "a probe is in flight");
-    assert_eq!(denials.ask(until, LATER, &ask(1, 1)), Known::Nothing);
+    assert_eq!(denials.ask(until, LATER, &ask(1, 1)), CacheLookup::Nothing);
     denials.sweep(until);
     assert!(denials.is_empty());
 }
 
 #[test]
 fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
-    let denials = Denials::new();
+    let denials = NegativeCache::new();
     let most = u64::try_from(MAX_DENIALS).unwrap();
     for key in 0..=most {
         denials.handle_answers(at(0), at(0), (&[ask(key, 1)], &[refusal(Some(400))]), false);
     }
     assert_eq!(denials.len(), MAX_DENIALS);
-    assert_eq!(denials.ask(at(1), LATER, &ask(most, 1)), Known::Nothing);
+    assert_eq!(
+        denials.ask(at(1), LATER, &ask(most, 1)),
+        CacheLookup::Nothing
+    );
     expect_hit(&denials, 1, &ask(0, 1));
 }
 

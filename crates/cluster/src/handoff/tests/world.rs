@@ -12,7 +12,7 @@ use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use crate::{
-    handoff::{Motion, MotionAction, MotionView},
+    handoff::{Handoff, HandoffAction, HandoffView},
     placement::Placement,
 };
 
@@ -47,7 +47,7 @@ struct Stream {
 
 #[derive(Debug)]
 pub(super) struct Node {
-    pub(super) machine: Motion,
+    pub(super) machine: Handoff,
     boot: BootId,
     pub(super) phase: Phase,
     /// Its view of the other members.
@@ -108,7 +108,7 @@ impl World {
         }
         let others: Vec<_> = self.nodes.keys().cloned().collect();
         let started = Node {
-            machine: Motion::new(),
+            machine: Handoff::new(),
             boot: member.0,
             phase: member.1,
             seen,
@@ -310,7 +310,7 @@ impl World {
         overdue
     }
 
-    fn machine(&mut self, node: &NodeId) -> &mut Motion {
+    fn machine(&mut self, node: &NodeId) -> &mut Handoff {
         &mut self.nodes.get_mut(node).unwrap().machine
     }
 
@@ -326,7 +326,7 @@ impl World {
             active = with_it;
         }
         let members = known.seen.iter().map(|(node, m)| (node.clone(), m.0, m.1));
-        let mut view = MotionView {
+        let mut view = HandoffView {
             placement: Arc::new(Placement::new(&[])),
             own: None,
             phase: known.phase,
@@ -352,26 +352,26 @@ impl World {
     fn execute(&mut self, name: &NodeId) {
         let mut has_acted = false;
         while let Some(action) = self.machine(name).poll_action() {
-            has_acted |= !matches!(action, MotionAction::Take(..) | MotionAction::Offer(..));
+            has_acted |= !matches!(action, HandoffAction::Take(..) | HandoffAction::Offer(..));
             let node = self.nodes.get_mut(name).unwrap();
             match action {
-                MotionAction::Open(slots) => node.open.extend(&slots),
-                MotionAction::Close(slots) => node.open.subtract(&slots),
-                MotionAction::Forget(slots) => {
+                HandoffAction::Open(slots) => node.open.extend(&slots),
+                HandoffAction::Close(slots) => node.open.subtract(&slots),
+                HandoffAction::Forget(slots) => {
                     node.forgot += slots.len();
                     node.counts.retain(|slot, _| !slots.contains(*slot));
                 }
-                MotionAction::Subscribe(source, slots) => {
+                HandoffAction::Subscribe(source, slots) => {
                     let key = (name.clone(), source);
                     let stream = self.streams.get_mut(&key).filter(|stream| stream.is_up);
                     if let Some(stream) = stream.filter(|_| !slots.is_empty()) {
                         stream.deliveries.push_back(Delivery::Copied(slots));
                     }
                 }
-                MotionAction::Take(to, slots) => self.order(name, to, Order::Take(slots)),
-                MotionAction::Acked(to, slots) => self.order(name, to, Order::Acked(slots)),
-                MotionAction::Offer(to, slots) => self.order(name, to, Order::Offer(slots)),
-                MotionAction::Give(follower, slots) => {
+                HandoffAction::Take(to, slots) => self.order(name, to, Order::Take(slots)),
+                HandoffAction::Acked(to, slots) => self.order(name, to, Order::Acked(slots)),
+                HandoffAction::Offer(to, slots) => self.order(name, to, Order::Offer(slots)),
+                HandoffAction::Give(follower, slots) => {
                     node.open.subtract(&slots);
                     let counts = node.counts.iter();
                     let counts = counts.filter(|(slot, _)| slots.contains(**slot));

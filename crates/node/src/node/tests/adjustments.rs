@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use tollgate_cluster::{Amendment, Returned};
+use tollgate_cluster::{Adjustment, Returned};
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, AmendedLimit, Ask, Attributes, BanSpec, Call, Change, Cost,
     Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Mode, Nanos, Outcome, Question,
@@ -245,14 +245,14 @@ async fn receipt_claims_are_not_tallied_or_cached() {
 }
 
 /// An adjustment of the user's counter.
-fn amendment(cluster: &Cluster, user: &str, change: Change) -> Amendment {
+fn amendment(cluster: &Cluster, user: &str, change: Change) -> Adjustment {
     let limit = &cluster.limit(0, "user");
     let ask = Ask {
         key: key_of(limit, "user", user),
         rule: *limit.usual_rule().unwrap(),
         cost: Cost::new(3).unwrap(),
     };
-    Amendment { ask, change }
+    Adjustment { ask, change }
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use tollgate_wire::{
     CodecError,
     frame::{HEADER_LENGTH, MAX_PEER_FRAME},
     peer::{
-        Register, Reply, Request, Said, Switches, put_request, put_verdicts, read_reply,
+        Decider, Register, Reply, Request, Switches, put_request, put_verdicts, read_reply,
         read_request,
     },
     replica::{
@@ -240,7 +240,7 @@ fn node_names_are_bounded() {
     assert!(!switches(65));
     let put = |node: String| {
         let mut body = Vec::new();
-        let said = Said { node, ..said() };
+        let said = Decider { node, ..said() };
         put_verdicts(&mut body, Some(&said), &[allowed()]).map(|()| body)
     };
     let body = put("n".repeat(64)).unwrap();

@@ -9,7 +9,7 @@ use tollgate_limit::{
 };
 
 use super::{KEPT_AT_MOST, at, window};
-use crate::check::negative_cache::{Denials, Known, ProbeTicket};
+use crate::check::negative_cache::{CacheLookup, NegativeCache, ProbeTicket};
 
 /// One rule of each kind, of ten units in a second or so.
 pub(super) fn rules() -> Vec<Rule> {
@@ -112,7 +112,7 @@ struct Request {
 /// An entry node, the owner of all keys, and the network between them.
 struct World {
     owner: Store,
-    denials: Denials,
+    denials: NegativeCache,
     now: u64,
     events: BTreeMap<(u64, usize), Event>,
     next_event: usize,
@@ -131,7 +131,7 @@ impl World {
     fn new() -> Self {
         Self {
             owner: Store::new(&StoreConfig::default()),
-            denials: Denials::new(),
+            denials: NegativeCache::new(),
             now: 5_000_000,
             events: BTreeMap::new(),
             next_event: 0,
@@ -213,8 +213,8 @@ impl World {
         let until = now.saturating_add(DEADLINE);
         let probe = self.probes.get(&ask.key).filter(|probe| now < probe.1);
         let ticket = match self.denials.ask(now, until, &ask) {
-            Known::Nothing => None,
-            Known::Denied(verdict) => {
+            CacheLookup::Nothing => None,
+            CacheLookup::Denied(verdict) => {
                 self.hits += 1;
                 let owner = self.owner.decide(now, &ask, Mode::Peek);
                 prop_assert!(
@@ -230,7 +230,7 @@ impl World {
                 );
                 return Ok(());
             }
-            Known::Wait(until) => {
+            CacheLookup::Wait(until) => {
                 prop_assert_eq!(
                     Some(until),
                     probe.map(|probe| probe.1),
@@ -238,7 +238,7 @@ impl World {
                 );
                 return Ok(());
             }
-            Known::Probe(ticket) => {
+            CacheLookup::Probe(ticket) => {
                 let since = probe.map(|probe| probe.1.saturating_sub(DEADLINE));
                 let admitted = self.admitted.get(&ask.key);
                 prop_assert!(

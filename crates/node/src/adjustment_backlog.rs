@@ -11,7 +11,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tollgate_cluster::{Amendment, Returned};
+use tollgate_cluster::{Adjustment, Returned};
 use tollgate_limit::{Ask, Change, Charge, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::warn;
@@ -26,8 +26,8 @@ pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 
 /// The undelivered adjustments of a node.
 #[derive(Debug)]
-pub(crate) struct AdjustmentQueue {
-    waiting: Mutex<VecDeque<Adjustment>>,
+pub(crate) struct AdjustmentBacklog {
+    waiting: Mutex<VecDeque<QueuedAdjustment>>,
     capacity: Arc<Semaphore>,
     arrived: Notify,
 }
@@ -45,7 +45,7 @@ impl Reservation {
 
 /// A queued adjustment.
 #[derive(Debug)]
-pub(crate) struct Adjustment {
+pub(crate) struct QueuedAdjustment {
     /// The change, with its expiry and the boot that made the charge.
     pub(crate) returned: Returned,
     pub(crate) queued_at: Nanos,
@@ -60,7 +60,7 @@ pub(crate) struct Rejection {
     pub(crate) not_before: Nanos,
 }
 
-impl Default for AdjustmentQueue {
+impl Default for AdjustmentBacklog {
     fn default() -> Self {
         Self {
             waiting: Mutex::default(),
@@ -70,7 +70,7 @@ impl Default for AdjustmentQueue {
     }
 }
 
-impl AdjustmentQueue {
+impl AdjustmentBacklog {
     /// Reserves capacity for that many adjustments, or for none of them.
     pub(crate) fn reserve(&self, count: usize) -> Option<Reservation> {
         let count = u32::try_from(count).ok()?;
@@ -80,7 +80,7 @@ impl AdjustmentQueue {
 
     /// Queues an adjustment that cannot be delivered now.
     pub(crate) fn put(&self, now: Nanos, reservation: Reservation, returned: Returned) {
-        self.add([Adjustment {
+        self.add([QueuedAdjustment {
             returned,
             queued_at: now,
             rejection: None,
@@ -90,7 +90,7 @@ impl AdjustmentQueue {
 
     /// Queues the rollback of a charge that `boot` made at most `age` ago. If the queue is full, the
     /// charge remains, which over-counts and so errs towards refusing.
-    pub(crate) fn give_back(&self, now: Nanos, age: Nanos, amendment: Amendment, boot: BootId) {
+    pub(crate) fn give_back(&self, now: Nanos, age: Nanos, amendment: Adjustment, boot: BootId) {
         let Some(reservation) = self.reserve(1) else {
             warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
             return;
@@ -116,7 +116,7 @@ impl AdjustmentQueue {
                 warn!(%peer, "a change of a counter is lost: {MAX_WAITING} wait for an owner");
                 return None;
             };
-            Some(Adjustment {
+            Some(QueuedAdjustment {
                 returned,
                 queued_at: now,
                 rejection: Some(Rejection {
@@ -139,7 +139,7 @@ impl AdjustmentQueue {
     }
 
     /// Offers each adjustment to `deliver`, outside the lock. Those it returns keep their place.
-    pub(crate) fn drain(&self, deliver: impl FnMut(Adjustment) -> Option<Adjustment>) {
+    pub(crate) fn drain(&self, deliver: impl FnMut(QueuedAdjustment) -> Option<QueuedAdjustment>) {
         let queued = std::mem::take(&mut *self.waiting.lock());
         let mut kept: VecDeque<_> = queued.into_iter().filter_map(deliver).collect();
         if !kept.is_empty() {
@@ -149,15 +149,15 @@ impl AdjustmentQueue {
         }
     }
 
-    fn add(&self, adjustments: impl IntoIterator<Item = Adjustment>) {
+    fn add(&self, adjustments: impl IntoIterator<Item = QueuedAdjustment>) {
         self.waiting.lock().extend(adjustments);
         self.arrived.notify_one();
     }
 }
 
 /// The rollback of a charge that is at most `age` old.
-pub(crate) const fn rollback_of(charge: &Charge, age: Nanos) -> Amendment {
-    Amendment {
+pub(crate) const fn rollback_of(charge: &Charge, age: Nanos) -> Adjustment {
+    Adjustment {
         ask: Ask {
             key: charge.key,
             rule: charge.rule,
