@@ -203,8 +203,7 @@ pub(crate) struct SentRequest {
     pub(crate) response: oneshot::Receiver<Response>,
 }
 
-/// The adjustment was not queued: the queue is full, the adjustment has expired, or the peer has left.
-/// Returns the caller's reservation.
+/// The queue is full, the adjustment has expired, or the peer has left. Holds the caller's reservation.
 #[derive(Debug)]
 pub(crate) struct AdjustmentRejected(pub(crate) Option<Reservation>);
 
@@ -301,7 +300,6 @@ impl Link {
         state.tunnel.clone()
     }
 
-    /// What the peer goes by, as it told last.
     pub(crate) fn fingerprints(&self) -> Option<Fingerprints> {
         self.state.lock().fingerprints
     }

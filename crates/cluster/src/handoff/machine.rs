@@ -95,7 +95,7 @@ pub struct Handoff {
     held: SlotSet,
     /// Slots that this node does not hold, with counters that no other node has acknowledged.
     unacknowledged: SlotSet,
-    /// Slots with counts that this node made as a standby or fallback and has yet to report.
+    /// Slots that this node charged as a standby or by fallback, and has yet to report to their owners.
     unreported: SlotSet,
 
     /// Slots that this node owns and does not hold, by the member that must hand them off.
@@ -261,7 +261,7 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// A member holds `slots`, or has counters of them, and considers this node their owner.
+    /// Handles an `Offer`: a member holds `slots`, or has counters of them, and considers this node their owner.
     pub fn handle_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
         let Some(view) = &self.view else { return };
         let foreign = slots.without(&view.owned);

@@ -1,4 +1,5 @@
-//! The handoff state machine's view of the cluster, and the slots that a view assigns to this node.
+//! Derives from a view of the cluster which slots this node should own and replicate. Comparing two such
+//! assignments shows which slots must move, and which members have their counters.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -32,15 +33,14 @@ pub(super) struct Assignment {
     placement: Arc<Placement>,
     members: BTreeMap<NodeId, (BootId, Phase)>,
     pub(super) phase: Phase,
-    /// This node's index in the placement, if it is active.
     index: Option<MemberIndex>,
-    /// Whether a joining node knows which slots it will own, and which members have them now.
+    /// Whether a joining node knows which slots it will own and who holds them, so that it can finish joining.
     pub(super) knows_future_slots: bool,
     pub(super) owned: SlotSet,
     /// The slots to replicate, by owner. A joining node replicates those that it will own.
     pub(super) replicated: SlotsByMember,
     pub(super) owned_or_replicated: SlotSet,
-    /// The fingerprints of the current and the prospective placement, which determine the three sets.
+    /// Of the current and the prospective placement. While they and `index` stay equal, the sets above are reused.
     fingerprints: (u64, Option<u64>),
 }
 
@@ -102,7 +102,7 @@ impl Assignment {
         assignment
     }
 
-    /// The slots that this node will own once it has joined.
+    /// The slots that this node will own once it has joined. It is the one member that `members` does not list.
     fn future_slots(&self, prospective: &Placement) -> Option<SlotSet> {
         let mut members = prospective.members().iter();
         let own = members.find(|member| !self.members.contains_key(&member.node))?;
@@ -137,9 +137,9 @@ impl Assignment {
         slots.iter().filter(owned).collect()
     }
 
-    /// The members from which to request newly owned slots: each slot's previous owner or, if that has gone, a
-    /// replica. If no member was active in `before`, the last view in which this node was active is used instead.
-    /// Slots without a source are left out.
+    /// The sources of the `slots` gained since `before`: the previous owner or, if it has gone, a replica. A node
+    /// that was not active asks the slot's successor instead of a replica. Slots are left out if this node has the
+    /// newest copy or no member has one. `last_active` replaces `before` if that had no active member.
     pub(super) fn sources(
         &self,
         before: Option<&Self>,
@@ -240,7 +240,7 @@ impl Assignment {
         rejoining.map(|(node, _)| node.clone()).collect()
     }
 
-    /// The slots that other running members own in this view and must hand off in a later one.
+    /// The slots that move away from other members, which are still running in the later view and must hand them off.
     pub(super) fn leaving_other_members(&self, after: &Self) -> SlotSet {
         if self.placement.fingerprint() == after.placement.fingerprint() {
             return SlotSet::new();

@@ -1,4 +1,4 @@
-//! A node's timeouts, and how those of forwarded checks follow the measured round trips.
+//! A node's timeouts, and how long a forwarded check waits for a peer with a given round trip.
 
 use std::time::Duration;
 
@@ -73,7 +73,9 @@ pub struct TimeoutAdvice {
     pub needed: Duration,
 }
 
-/// How long to wait for a peer in a check that may take `budget` in all.
+/// How long to wait for a peer in a check that may take `budget` in all. An adaptive timeout is two round
+/// trips (four for a standby) plus [`MARGIN`], capped by the budget, but never below the default. A budget
+/// that is shorter than usual scales a configured timeout, or that default, down in proportion.
 pub(crate) fn timeout(timeouts: &Timeouts, way: Route, round_trip: Nanos, budget: Nanos) -> Nanos {
     let defaults = Timeouts::default();
     let (configured, default) = match way {
@@ -84,7 +86,7 @@ pub(crate) fn timeout(timeouts: &Timeouts, way: Route, round_trip: Nanos, budget
             Duration::from(defaults.longest_wait()) - defaults.forward,
         ),
     };
-    // A standby first spends half of its time on asking the owner.
+    // A standby needs twice as long, because it spends the first half on relaying to the owner.
     let trips = if matches!(way, Route::Standby { .. }) {
         4
     } else {

@@ -24,7 +24,7 @@ use tollgate_wire::{
     peer::{Request, put_request},
 };
 
-/// The most bytes that wait for a stream's writer.
+/// Once this many bytes wait for a stream's writer, further frames are rejected.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// The id of frames that get no reply.
 const NO_REPLY_ID: u64 = 0;

@@ -79,7 +79,7 @@ impl Node {
         }
     }
 
-    /// Whether counters would be lost for lack of a taker, and a scheduler may be about to start one.
+    /// Whether no member can take this node's unsaved counters, and DNS seeds suggest that a new one may start.
     fn needs_newcomer(&self) -> bool {
         let has_counters = || {
             let stats = self.owner.store.stats();

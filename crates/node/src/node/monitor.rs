@@ -48,7 +48,7 @@ const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 
 #[derive(Debug)]
 pub(super) struct Monitor {
-    /// The median of the recent round trips. Unlike a timer, it shows packets queueing in sockets.
+    /// The median of the recent round trips, erring low. Unlike a timer, it shows packets queueing in sockets.
     pub(super) typical_round_trip: Nanos,
     voters: Voters,
     distrusted: Vec<NodeId>,
@@ -65,7 +65,7 @@ struct Peer<'a> {
     member: &'a Identity,
     link: &'a Link,
     health: Health,
-    /// Its silence, less its round trip and this node's slack.
+    /// Its silence, less its round trip and the *slack*: the time allowed because this node itself runs late.
     overdue: Nanos,
     has_detour: bool,
 }

@@ -1,4 +1,5 @@
-//! Feeds the [`Quorum`] with members, DNS and the operator's commands, and publishes its result.
+//! Feeds the [`Quorum`] with members, DNS and the operator's commands. Responses are degraded while the quorum
+//! is lost, and also while the members that this node joined report that they are a minority.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +39,7 @@ pub enum ForgetError {
 }
 
 impl Voters {
-    /// Counts the votes, given each peer and whether it is reachable.
+    /// Recounts the quorum from each peer's reachability, sets the minority state and announces missing voters.
     pub(super) fn count<'a>(
         &mut self,
         node: &Node,
@@ -75,6 +76,7 @@ impl Voters {
             self.addresses
                 .retain(|id, _| view.member_or_self(id).is_some() || absent.contains(id));
         }
+        // In a minority, the size of the whole cluster, by which `LocalFair` divides a limit. Otherwise `None`.
         let voters = match self.quorum.is_minority() {
             true => Some(self.quorum.voters()),
             false => self

@@ -1,5 +1,5 @@
-//! The responses to one stream's deferred checks. The checks' tasks add them, and the stream's task
-//! writes them.
+//! The responses to one stream's *deferred* checks, which wait for a handoff or a relay. The checks' tasks
+//! add them, and the stream's task writes them.
 //!
 //! A check holds a ticket until its response is taken for writing. Without a ticket, it is rejected as
 //! too late and not charged.

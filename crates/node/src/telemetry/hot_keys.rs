@@ -115,7 +115,7 @@ impl HotKeys {
         Some(Sample { names, weight })
     }
 
-    /// How many checks the one with this number stands for; `None` if it is not sampled.
+    /// The number of checks that this check represents; `None` if it is not sampled.
     fn weight(&self, number: u64) -> Option<u64> {
         let weight = self.stride.load(Ordering::Relaxed);
         // Hash the number: taking every nth check would alias with clients that rotate through their keys.

@@ -1,6 +1,4 @@
-//! Classifies refused connections and logs them.
-//!
-//! Each combination of address and reason is logged as a warning once a minute, and otherwise at debug level.
+//! Classifies refused connections and logs them: one warning a minute per IP and reason, the rest at debug level.
 
 use std::{
     any::Any,

@@ -4,9 +4,8 @@
 //! full rate. A bucket's series therefore holds a level, its writer's running totals of charges and refunds,
 //! and the totals of the other writers that the level includes.
 //!
-//! Comparing totals shows which charges and refunds a level has not seen. Applying them gives an upper bound
-//! on the level, and the smallest bound becomes the total; see [`estimate`]. Unseen charges are capped at the
-//! current level of the series that reports them, because the rest has drained.
+//! Comparing totals shows which charges and refunds a level has not seen, and [`estimate`] applies them. Unseen
+//! charges are capped at the current level of the series that reports them, because the rest has drained.
 //!
 //! The result under-counts by what disconnected writers drained independently. It also under-counts if one
 //! writer refunds a charge that would have drained before another writer's charge.

@@ -1,10 +1,10 @@
-//! Builds a counter's total, on which checks are decided, from its foreign series.
+//! Builds a counter's *total*, on which checks are decided, from its *foreign series*: other writers' counts.
 //!
 //! A replica stores only foreign series. A peek sums them into a temporary total, and the first
 //! consuming check or adjustment stores one. From then on `merge` keeps it up to date.
 //!
-//! Invariant: a total that includes foreign series is flagged, and includes exactly the version of
-//! each that is stored beside it.
+//! Invariant: a total marked `includes_foreign` contains exactly the stored version of each foreign
+//! series, so subtracting them yields this store's own counts, the *local series*.
 
 use super::compact::{self, COMPACT_THRESHOLD};
 use crate::{
@@ -21,8 +21,7 @@ use crate::{
     units::Nanos,
 };
 
-/// Calls `read` with a key's total of charges, computing a temporary one if necessary, or with
-/// `None` if the key has no charges.
+/// Calls `read` with a key's stored or temporary total of charges, or with `None` if it has neither.
 #[inline]
 pub(in crate::store) fn with_charges<T>(
     table: &Table,
@@ -60,14 +59,14 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
         body.copy_from_slice(&sum.words);
     }
     cell::set_includes_foreign(total);
-    // The new total adds the local series, which may be one too many.
+    // The total counts as one more series, which may take the counter over the compaction threshold.
     if shard.table.foreign_series(id).len() >= COMPACT_THRESHOLD {
         compact::make_room_for_series(shard, at, id);
     }
 }
 
-/// Attributes all counts of a new total to the [`SEED`] writer. They count against the limit, but
-/// are subtracted from the local series and so are never sent.
+/// Moves a new total's counts to the pseudo-writer [`SEED`], so that they count against the limit but
+/// are never sent. A fallback counter starts this way, from usage that the owner has already counted.
 pub(in crate::store) fn convert_to_seed(shard: &mut Shard, now: Nanos, id: CounterId) {
     let Some(total) = shard.table.total_mut(id) else {
         return;

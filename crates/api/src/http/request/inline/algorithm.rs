@@ -1,4 +1,4 @@
-//! Parses the algorithm of an inline limit and its fields.
+//! Builds an [`AlgorithmSpec`] from the parsed fields of an inline limit, which a request defines for itself.
 //!
 //! A field that the algorithm does not accept (see [`AlgorithmKind`]) is an error. Ignoring it would hide the
 //! caller's mistake.

@@ -1,4 +1,7 @@
-//! Computes a bucket's level from the estimates of several writers.
+//! Merges the levels (used capacity) that several writers report for one bucket.
+//!
+//! An *estimate* is one writer's level and the running totals that it includes. Correcting it by the charges
+//! and refunds that only other estimates include gives an upper bound. The smallest bound is the result.
 //!
 //! Invariants: a charge that an estimate has not seen is added to it once, however many other estimates
 //! report it. If a writer's counter was dropped and recreated, the later totals supersede the earlier ones.
@@ -116,7 +119,7 @@ impl Included {
     }
 }
 
-/// One series' estimate of the level, with the totals that it includes.
+/// One writer's level, in [`parts_per_unit`] parts to a unit, with the totals that it includes.
 #[derive(Clone, Debug)]
 pub(super) struct Estimate {
     pub(super) level: u128,
@@ -140,7 +143,6 @@ impl Estimate {
     }
 }
 
-/// All estimates of one bucket.
 pub(super) struct Estimates<'a> {
     fullest_first: SmallVec<[Estimate; 2]>,
     tombstoned: &'a [u64],
