@@ -158,10 +158,7 @@ mod tests {
     use tollgate_wire::identity::BootId;
 
     use super::{Adjustment, AdjustmentQueue};
-
-    const fn at(millis: u64) -> Nanos {
-        Nanos::from_millis(millis)
-    }
+    use crate::testing::at;
 
     fn window() -> Window {
         Window::new(at(1_000)).unwrap()

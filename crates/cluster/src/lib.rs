@@ -30,11 +30,12 @@ mod check;
 mod handoff;
 mod health;
 mod membership;
-
 mod placement;
 mod replication;
 pub mod sabotage;
 mod switches;
+#[cfg(test)]
+mod testing;
 
 pub use tollgate_wire::name::{ClusterName, Role, cluster_fingerprint};
 

@@ -148,14 +148,10 @@ fn merge_register(held: &mut Register, other: &Register) -> bool {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tollgate_limit::NodeId;
     use tollgate_wire::peer::{Register, Switches};
 
     use super::{Switch, SwitchBoard};
-
-    fn node(name: &str) -> NodeId {
-        NodeId::new(name).unwrap()
-    }
+    use crate::testing::node;
 
     fn register(counter: u64, node: &str, on: bool) -> Register {
         Register {

@@ -170,12 +170,9 @@ mod tests {
     use tollgate_limit::{Nanos, Outcome, Verdict};
 
     use super::{DedupRing, MAX_RING, MIN_RING};
+    use crate::testing::at;
 
     const KEEP: Nanos = Nanos::from_millis(100);
-
-    const fn at(millis: u64) -> Nanos {
-        Nanos::from_millis(millis)
-    }
 
     const fn verdict(used: u64) -> Verdict {
         Verdict {

@@ -153,20 +153,13 @@ fn standby_relay_deadline(now: Nanos, until: Nanos) -> Nanos {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tollgate_limit::{Nanos, NodeId};
+    use tollgate_limit::Nanos;
 
     use super::{AskedAs, Disposition, OwnerStatus};
     use crate::handoff::Hold;
+    use crate::testing::{at, node};
 
     const ALL: [AskedAs; 3] = [AskedAs::Owner, AskedAs::Standby, AskedAs::Relayed];
-
-    const fn at(millis: u64) -> Nanos {
-        Nanos::from_millis(millis)
-    }
-
-    fn node(name: &str) -> NodeId {
-        NodeId::new(name).unwrap()
-    }
 
     fn reachable() -> OwnerStatus {
         OwnerStatus {

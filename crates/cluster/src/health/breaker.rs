@@ -149,13 +149,8 @@ impl Breaker {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::Nanos;
-
     use super::{Breaker, Opening, PING_INTERVAL, Turn};
-
-    const fn at(millis: u64) -> Nanos {
-        Nanos::from_millis(millis)
-    }
+    use crate::testing::at;
 
     #[test]
     fn a_lost_connection_opens_it_once() {

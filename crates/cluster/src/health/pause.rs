@@ -125,10 +125,7 @@ mod tests {
     use tollgate_limit::Nanos;
 
     use super::{Pause, PauseWatch};
-
-    const fn at(millis: u64) -> Nanos {
-        Nanos::from_millis(millis)
-    }
+    use crate::testing::at;
 
     const DEADLINE: Nanos = at(50);
 

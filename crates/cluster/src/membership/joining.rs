@@ -172,13 +172,8 @@ impl Joining {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::Nanos;
-
     use super::{JOIN_TIMEOUT, JoinNews, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT};
-
-    const fn at(millis: u64) -> Nanos {
-        Nanos::from_millis(millis)
-    }
+    use crate::testing::at;
 
     #[test]
     fn without_seeds_it_is_done_at_once() {

@@ -3,15 +3,12 @@
 use std::net::SocketAddr;
 
 use proptest::prelude::*;
-use tollgate_limit::{Nanos, NodeId};
+use tollgate_limit::NodeId;
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
 use super::{Change, Gone, MAX_PEERS, MemberState, Membership};
 use crate::placement::Placement;
-
-const fn at(millis: u64) -> Nanos {
-    Nanos::from_millis(millis)
-}
+use crate::testing::at;
 
 fn name(number: u16) -> NodeId {
     NodeId::new(&format!("n{number}")).unwrap()

@@ -8,12 +8,9 @@ use tollgate_wire::identity::BootId;
 
 use super::{AMEND_WINDOW, Adjustment, AdjustmentQueue, QueueFull, Returned};
 use crate::adjustment::{AGE_MARGIN, Acceptance, AdjustmentWindow};
+use crate::testing::at;
 
 const RETRY: Nanos = at(100);
-
-const fn at(millis: u64) -> Nanos {
-    Nanos::from_millis(millis)
-}
 
 fn amendment(change: Change) -> Adjustment {
     let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {

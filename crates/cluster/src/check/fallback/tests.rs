@@ -3,28 +3,11 @@
 use proptest::prelude::*;
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, Fallback, FixedWindow,
-    KeyHash, LeakyBucket, Nanos, OldestSlice, Outcome, Reason, Rule, SlidingLog, SlidingWindow,
-    TokenBucket, Verdict, Window, Zone,
+    KeyHash, LeakyBucket, Outcome, Reason, Rule, SlidingLog, TokenBucket, Verdict, Zone,
 };
 
 use super::{LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for};
-
-const fn at(millis: u64) -> Nanos {
-    Nanos::from_millis(millis)
-}
-
-fn window(millis: u64) -> Window {
-    Window::new(at(millis)).unwrap()
-}
-
-fn rule(limit: u64) -> Rule {
-    Rule::new(Algorithm::SlidingWindow(SlidingWindow {
-        limit,
-        window: window(60_000),
-        slices: 10,
-        oldest: OldestSlice::Full,
-    }))
-}
+use crate::testing::{at, rule, window};
 
 fn token_bucket(limit: u64, burst: u64) -> Algorithm {
     Algorithm::TokenBucket(TokenBucket {

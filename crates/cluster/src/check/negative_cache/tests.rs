@@ -3,31 +3,15 @@
 mod model;
 
 use tollgate_limit::{
-    Algorithm, Ask, Concurrency, Cost, Enforcement, KeyHash, Mode, Nanos, OldestSlice, Outcome,
-    Reason, Rule, SlidingWindow, Store, StoreConfig, Verdict, Window,
+    Algorithm, Ask, Concurrency, Cost, Enforcement, KeyHash, Mode, Nanos, Outcome, Reason, Rule,
+    Store, StoreConfig, Verdict,
 };
 
 use super::{CacheLookup, KEPT_AT_MOST, MAX_DENIALS, NegativeCache, PROVISIONAL_KEPT, ProbeTicket};
-
-const fn at(millis: u64) -> Nanos {
-    Nanos::from_millis(millis)
-}
+use crate::testing::{at, rule, window};
 
 /// A deadline that no test reaches unless it means to.
 const LATER: Nanos = at(1_000_000);
-
-fn window(millis: u64) -> Window {
-    Window::new(at(millis)).unwrap()
-}
-
-fn rule(limit: u64) -> Rule {
-    Rule::new(Algorithm::SlidingWindow(SlidingWindow {
-        limit,
-        window: window(60_000),
-        slices: 10,
-        oldest: OldestSlice::Full,
-    }))
-}
 
 fn ask(key: u64, cost: u64) -> Ask {
     Ask {

@@ -2,20 +2,13 @@
 
 mod model;
 
-use tollgate_limit::{Body, Counter, KeyHash, Nanos, NodeId, Series, SlotId, SlotSet, Writer};
+use tollgate_limit::{Body, Counter, KeyHash, Nanos, Series, SlotId, SlotSet, Writer};
 
 use super::{
     MAX_KEPT, MAX_REPORTS, MAX_SCANNED, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
     ReportTo, Reports,
 };
-
-const fn at(millis: u64) -> Nanos {
-    Nanos::from_millis(millis)
-}
-
-fn node(name: &str) -> NodeId {
-    NodeId::new(name).unwrap()
-}
+use crate::testing::{at, node};
 
 fn slots(numbers: impl IntoIterator<Item = u16>) -> SlotSet {
     numbers.into_iter().map(SlotId::new).collect()

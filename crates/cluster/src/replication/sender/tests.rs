@@ -8,10 +8,7 @@ use tollgate_wire::replica::{Delivery, MAX_BATCH};
 
 use super::{MAX_QUEUED, MAX_QUEUED_BYTES, Source};
 use crate::replication::receiver::{TakenIn, take_in};
-
-const fn at(millis: u64) -> Nanos {
-    Nanos::from_millis(millis)
-}
+use crate::testing::at;
 
 fn store(writer: u64) -> Store {
     Store::new(&StoreConfig {
