@@ -44,11 +44,11 @@ mod slot_states;
 #[cfg(test)]
 mod tests;
 mod transfers;
-mod view;
+mod assignment;
 
 pub use self::{
     machine::{Handoff, HandoffAction, RETRY},
     replicas::FORGET_AFTER,
     slot_states::{Hold, SlotStates},
-    view::HandoffView,
+    assignment::HandoffView,
 };

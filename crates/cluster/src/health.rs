@@ -1,6 +1,6 @@
 //! Fault detectors: an unresponsive peer (`breaker`), a paused process (`pause`) and an overloaded
-//! one (`local`).
+//! one (`timeout_slack`).
 
 pub(crate) mod breaker;
-pub(crate) mod local;
+pub(crate) mod timeout_slack;
 pub(crate) mod pause;

@@ -47,7 +47,7 @@ pub use self::{
     check::{
         combine::{Answer, GiveBackTo, Settled, Settlement, Step},
         dedup::{DedupRing, MAX_RING, MIN_RING},
-        failover::{AskedAs, Disposition, OwnerStatus},
+        decide_or_relay::{AskedAs, Disposition, OwnerStatus},
         fallback::{
             LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for,
         },
@@ -57,12 +57,12 @@ pub use self::{
         },
         plan::{Group, Indices, Place, Plan},
         provisional::{PROVISIONAL_FOR, ProvisionalCharges},
-        retry::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in},
+        retry_and_failover::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in},
     },
     handoff::{FORGET_AFTER, Handoff, HandoffAction, HandoffView, Hold, RETRY, SlotStates},
     health::{
         breaker::{Breaker, Opening, PING_INTERVAL, TIMEOUTS_IN_A_ROW, Turn},
-        local::LocalHealth,
+        timeout_slack::LocalHealth,
         pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     },
     membership::{

@@ -13,7 +13,7 @@ use super::{
     replicas::{Retention, Subscriptions},
     slot_states::{Hold, NewState, SlotStates},
     transfers::{PendingTake, Transfer, Transfers},
-    view::{Assignment, HandoffView},
+    assignment::{Assignment, HandoffView},
 };
 use crate::{
     placement::MAX_MEMBERS,

@@ -13,7 +13,7 @@
 use tollgate_limit::{Nanos, NodeId};
 
 use crate::{
-    check::retry::LEAST_TIME_TO_ASK,
+    check::retry_and_failover::LEAST_TIME_TO_ASK,
     handoff::Hold,
     sabotage::{self, Sabotage},
 };
