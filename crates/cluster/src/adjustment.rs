@@ -1,5 +1,5 @@
-//! Adjustments: later changes to a counter, such as a rollback, refund or reset, that its owner must
-//! apply once.
+//! Adjustments: later changes to a counter, such as a rollback (`GiveBack`), refund or reset, that its owner must apply
+//! once. This file decides how long one stays relevant, and how it is rewritten when the key gets another owner.
 //!
 //! The entry node resends an adjustment until the owner acknowledges it or the charge has expired from
 //! the counter (`queue`). The owner deduplicates by sequence number (`dedup`). A lost rollback
@@ -112,7 +112,8 @@ impl Adjustment {
         }
     }
 
-    /// An upper bound on the charge's age at delivery. `expires` is one lifetime after the charge.
+    /// An upper bound on the charge's age at delivery: `life - (expires - now) + AGE_MARGIN`, because `expires` is one
+    /// lifetime after the charge.
     fn age(&self, now: Nanos, expires: Nanos) -> Nanos {
         let age = self.life().saturating_sub(expires.saturating_sub(now));
         age.saturating_add(AGE_MARGIN)

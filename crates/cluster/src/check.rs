@@ -5,7 +5,7 @@
 //! | `plan` | entry node | which node decides each limit |
 //! | `negative_cache` | entry node | whether a recent refusal is repeated without asking the owner |
 //! | `in_flight` | entry node | when a forwarded check times out |
-//! | `retry_and_failover` | entry node | the next step after a forward fails |
+//! | `retry_and_failover` | entry node | whether to resend, ask the standby or fall back after a forward fails |
 //! | `fallback` | entry node | the verdict when neither owner nor standby responds |
 //! | `combine` | entry node | the overall result, and which charges to roll back |
 //! | `decide_or_relay` | receiving node | whether to decide, wait, relay or reject |
@@ -13,8 +13,8 @@
 //! | `provisional` | receiving node | whether a refusal may be due to a charge that will be rolled back |
 
 pub(crate) mod combine;
-pub(crate) mod dedup;
 pub(crate) mod decide_or_relay;
+pub(crate) mod dedup;
 pub(crate) mod fallback;
 pub(crate) mod in_flight;
 mod key_map;

@@ -37,6 +37,7 @@
 //! INV-ACK-BEFORE-FORGET: a node drops the counters of a slot that it held only after another node has
 //! acknowledged them.
 
+mod assignment;
 mod by_member;
 mod machine;
 mod replicas;
@@ -44,11 +45,10 @@ mod slot_states;
 #[cfg(test)]
 mod tests;
 mod transfers;
-mod assignment;
 
 pub use self::{
+    assignment::HandoffView,
     machine::{Handoff, HandoffAction, RETRY},
     replicas::FORGET_AFTER,
     slot_states::{Hold, SlotStates},
-    assignment::HandoffView,
 };

@@ -2,5 +2,5 @@
 //! one (`timeout_slack`).
 
 pub(crate) mod breaker;
-pub(crate) mod timeout_slack;
 pub(crate) mod pause;
+pub(crate) mod timeout_slack;

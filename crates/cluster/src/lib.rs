@@ -1,9 +1,8 @@
 //! The cluster's decision logic: placement, membership, failover, replication and handoff.
 //!
-//! Everything here is a pure state machine. Events go in through `handle_*`, and actions come out as
-//! return values or through `poll_*`. The caller passes `now` from one monotonic clock. The crate has
-//! no sockets, tasks, timers, clocks or randomness, and depends on neither the gossip library nor the
-//! encoding of messages.
+//! Everything here is a pure state machine. Events go in through `handle_*`, and actions come out as return values or
+//! through `poll_*`. The caller passes `now` from one monotonic clock. The crate has no sockets, tasks, timers, clocks
+//! or randomness, and depends on neither the gossip library nor the encoding of messages.
 //!
 //! Named invariants: INV-SAME-PLACEMENT ([`Placement`]), INV-ONE-SELF ([`Membership`]),
 //! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
@@ -46,8 +45,8 @@ pub use self::{
     },
     check::{
         combine::{Answer, GiveBackTo, Settled, Settlement, Step},
-        dedup::{DedupRing, MAX_RING, MIN_RING},
         decide_or_relay::{AskedAs, Disposition, OwnerStatus},
+        dedup::{DedupRing, MAX_RING, MIN_RING},
         fallback::{
             LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for,
         },
@@ -57,13 +56,15 @@ pub use self::{
         },
         plan::{Group, Indices, Place, Plan},
         provisional::{PROVISIONAL_FOR, ProvisionalCharges},
-        retry_and_failover::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in},
+        retry_and_failover::{
+            Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in,
+        },
     },
     handoff::{FORGET_AFTER, Handoff, HandoffAction, HandoffView, Hold, RETRY, SlotStates},
     health::{
         breaker::{Breaker, Opening, PING_INTERVAL, TIMEOUTS_IN_A_ROW, Turn},
-        timeout_slack::LocalHealth,
         pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
+        timeout_slack::LocalHealth,
     },
     membership::{
         Change, GRACE, Gone, MemberState, MemberView, Membership, VETO,

@@ -5,6 +5,8 @@
 //! refuted within a round trip. It also keeps them while packets still arrive from it ([`VETO`]),
 //! because one node that cannot receive would report every other node down.
 //!
+//! An identity's *boot* is one run of the node's process, and its *phase* is joining, active or leaving.
+//!
 //! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The
 //! placement is computed from the active members, including this node.
 
@@ -93,19 +95,15 @@ pub enum Gone {
 
 /// The members of the cluster as one node sees them.
 ///
-/// Events: [`handle_up`](Self::handle_up), [`handle_down`](Self::handle_down),
-/// [`handle_heard`](Self::handle_heard), [`handle_own`](Self::handle_own),
-/// [`handle_timeout`](Self::handle_timeout). After each event but `handle_heard`, call
-/// [`poll_change`](Self::poll_change) until `None`, then look at
-/// [`poll_timeout`](Self::poll_timeout).
+/// Events: [`handle_up`](Self::handle_up), [`handle_down`](Self::handle_down), [`handle_heard`](Self::handle_heard),
+/// [`handle_own`](Self::handle_own), [`handle_timeout`](Self::handle_timeout). After each event but `handle_heard`,
+/// call [`poll_change`](Self::poll_change) until `None`, then look at [`poll_timeout`](Self::poll_timeout).
 #[derive(Debug)]
 pub struct Membership {
     own: Identity,
     peers: BTreeMap<NodeId, Peer>,
     placement: Arc<Placement>,
-    /// Whether the members have changed since the placement was built.
     is_placement_stale: bool,
-    /// Whether [`Change::MembersFull`] was emitted.
     full_reported: bool,
     changes: VecDeque<Change>,
 }
@@ -320,8 +318,7 @@ impl Membership {
         }
     }
 
-    /// Whether a newcomer may use its address. Removes another node at that address if it is older or
-    /// reported down.
+    /// Whether a newcomer may use its address. Removes another node at that address if it is older or reported down.
     fn claim_address(&mut self, newcomer: &Identity) -> bool {
         let holder = self.peers.values().find(|peer| {
             peer.identity.peer == newcomer.peer && peer.identity.node != newcomer.node
@@ -344,7 +341,6 @@ impl Membership {
         self.changes.push_back(change);
     }
 
-    /// Rebuilds the placement from the active members.
     fn rebuild(&mut self) {
         self.is_placement_stale = false;
         let active = self.members().map(|member| member.identity);

@@ -2,17 +2,16 @@
 //!
 //! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id). A member of weight
 //! k gets the best of k draws. Rank 0 is the owner, and rank 1 is the successor, which owns the slot if
-//! the owner leaves. A change therefore moves only the slots of the member that changed. The standby is
-//! the best-ranked member outside the owner's zone, or else the successor.
+//! the owner leaves. A change therefore moves only the slots of the member that changed. The standby,
+//! which decides while the owner is unreachable, is the successor unless `zone` finds a member in another zone.
 //!
-//! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every
-//! platform and after any order of events. Hence it uses fixed hash keys and integer arithmetic, and
-//! breaks ties by node id.
+//! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
+//! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
 mod score;
 mod zone;
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::cmp::Reverse;
 
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 use tollgate_wire::identity::ZoneId;
@@ -20,6 +19,7 @@ use tollgate_wire::identity::ZoneId;
 use self::score::{Draws, Weighted, fingerprint_of};
 pub(crate) use self::zone::ZONES_VERSION;
 pub use self::zone::Zone;
+use self::zone::{effective_zones, standby_of};
 
 /// The most members of a placement.
 pub const MAX_MEMBERS: usize = 1_000;
@@ -88,18 +88,15 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Builds the placement of these members, given in any order.
-    ///
-    /// The first of duplicate nodes counts, a weight of 0 counts as 1, and only the first
-    /// [`MAX_MEMBERS`] by node id are placed.
+    /// Builds the placement of these members, given in any order. The first of duplicate nodes counts, a weight of 0
+    /// counts as 1, and only the first [`MAX_MEMBERS`] by node id are placed.
     #[must_use]
     pub fn new(members: &[(NodeId, u8)]) -> Self {
         Self::from_ranks(Vec::new(), vec![Ranks::EMPTY; SLOT_COUNT].into()).with_members(members)
     }
 
-    /// The same result as [`new`](Self::new), computed from this placement in one pass for any number of changes.
-    ///
-    /// Only the slots that lose their owner or successor are ranked from scratch.
+    /// The same result as [`new`](Self::new), computed from this placement in one pass for any number of changes. Only
+    /// the slots that lose their owner or successor are ranked from scratch.
     #[must_use]
     pub fn with_members(&self, members: &[(NodeId, u8)]) -> Self {
         let members = normalized(members);
@@ -136,7 +133,7 @@ impl Placement {
     /// a zone shares it with no other. The other `with_*` methods return placements without zones.
     #[must_use]
     pub fn with_zones(self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Self {
-        let zones = self.effective_zones(zone_of);
+        let zones = effective_zones(&self.members, zone_of);
         if zones == self.zones {
             return self;
         }
@@ -155,20 +152,7 @@ impl Placement {
 
     /// Whether [`with_zones`](Self::with_zones) would change nothing.
     pub(crate) fn has_zones(&self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> bool {
-        self.effective_zones(zone_of) == self.zones
-    }
-
-    /// The zones of the members, or none if all or none of them share a zone.
-    fn effective_zones(&self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Vec<Option<ZoneId>> {
-        let zones: Vec<_> = self.members.iter().map(|it| zone_of(&it.node)).collect();
-        let mut seen = BTreeSet::new();
-        let is_shared = zones.iter().flatten().any(|zone| !seen.insert(zone));
-        let differ = zones.iter().any(|zone| Some(zone) != zones.first());
-        if is_shared && differ {
-            zones
-        } else {
-            Vec::new()
-        }
+        effective_zones(&self.members, zone_of) == self.zones
     }
 
     /// The zone that this placement uses for a member; `None` if zones make no difference.
@@ -283,7 +267,6 @@ impl Placement {
     }
 }
 
-/// Sorts, deduplicates and bounds a member list.
 fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
     let mut members: Vec<Member> = members
         .iter()
@@ -299,7 +282,6 @@ fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
     members
 }
 
-/// The first two ranks of a slot among all members.
 fn rank_all(members: &[Weighted], slot: u16) -> Ranks {
     let draws = Draws::of(slot);
     let mut ranks = Ranks::EMPTY;
@@ -317,29 +299,8 @@ fn rank_all(members: &[Weighted], slot: u16) -> Ranks {
     ranks
 }
 
-/// The best-ranked member outside the owner's zone.
-fn standby_of(
-    members: &[Weighted],
-    zones: &[Option<ZoneId>],
-    slot: u16,
-    ranks: Ranks,
-) -> MemberIndex {
-    let zone = |member: MemberIndex| zones.get(member.index()).copied().flatten();
-    let owner_zone = zone(ranks.owner);
-    if owner_zone.is_none() || zone(ranks.successor) != owner_zone {
-        return ranks.successor;
-    }
-    let draws = Draws::of(slot);
-    let outside = (0..)
-        .map(MemberIndex)
-        .zip(members)
-        .filter(|(index, _)| zone(*index) != owner_zone);
-    outside
-        .max_by_key(|(index, member)| (member.score(&draws), Reverse(*index)))
-        .map_or(ranks.successor, |(index, _)| index)
-}
-
-/// The first two ranks of a slot, given those without the joiners.
+/// Updates a slot's first two ranks for new members: a joiner that beats the successor replaces it, and then swaps with
+/// the owner if it beats that too.
 fn rank_joiners(
     members: &[Weighted],
     slot: u16,

@@ -1,15 +1,13 @@
 //! The cluster-wide switches: kill (admit everything, count nothing) and shadow (enforce no refusal).
 //!
-//! Each switch is a last-writer-wins register. The higher counter wins, and ties go to the greater node
-//! name. Nodes therefore converge however updates are reordered or duplicated. Concurrent writers are
-//! not told which of them won.
+//! Each switch is a last-writer-wins *register*: a value, a counter and the writer's name. The higher counter wins, and
+//! ties go to the greater node name. Nodes therefore converge however updates are reordered or duplicated. Concurrent
+//! writers are not told which of them won.
 //!
-//! The counter is a hybrid logical clock (Kulkarni and others, 2014): it is at least the Unix time of
-//! the write. A write on a newly started or partitioned node thus overrides earlier writes, as far as
-//! the nodes' clocks agree.
+//! The counter is a hybrid logical clock (Kulkarni and others, 2014): it is at least the Unix time of the write. A
+//! write on a newly started or partitioned node thus overrides earlier writes, as far as the nodes' clocks agree.
 //!
-//! INV-SWITCHES-CONVERGE: a register never decreases. Every check reads the switches, so a read is one
-//! atomic load.
+//! INV-SWITCHES-CONVERGE: a register never decreases. Every check reads the switches, so a read is one atomic load.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -85,9 +83,8 @@ impl SwitchBoard {
         self.on.load(Ordering::Relaxed) & switch.bit() != 0
     }
 
-    /// Sets a switch at a Unix time in milliseconds, and returns the registers to send to all peers.
-    ///
-    /// The write can lose only to a counter at `u64::MAX`, which takes a faulty peer.
+    /// Sets a switch at a Unix time in milliseconds, and returns the registers to send to all peers. The write can lose
+    /// only to a counter at `u64::MAX`, which takes a faulty peer.
     pub fn set(&self, (node, unix_millis): (&NodeId, u64), switch: Switch, on: bool) -> Switches {
         let mut registers = self.lock();
         let register = switch.register_mut(&mut registers);

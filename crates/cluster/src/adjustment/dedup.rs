@@ -1,4 +1,7 @@
-//! The owner's deduplication of adjustments: a duplicate gets the same response as the original.
+//! The owner's deduplication of adjustments (rollbacks, refunds, resets), which entry nodes resend until acknowledged.
+//!
+//! For each of a sender's last [`AMEND_WINDOW`] sequence numbers, two bits record whether it was seen and whether it
+//! was rejected. A duplicate gets the original's response. An older number is acknowledged but never applied.
 
 /// How many recent sequence numbers the owner can deduplicate.
 pub const AMEND_WINDOW: usize = 1_024;

@@ -1,4 +1,4 @@
-//! The entry node's queue of adjustments for one owner, resent until they are acknowledged.
+//! The entry node's queue of adjustments (rollbacks, refunds, resets) for one owner, resent until acknowledged.
 //!
 //! Adjustments that the owner can no longer apply are returned for rerouting. The original charge
 //! reaches the next owner with the slot's other counts, so it can be refunded there.
@@ -55,7 +55,7 @@ impl<H> Entry<H> {
 }
 
 impl<H> AdjustmentQueue<H> {
-    /// An empty queue for this boot of the owner.
+    /// An empty queue for one boot of the owner: one run of its process.
     #[must_use]
     pub const fn new(owner: BootId) -> Self {
         Self {
@@ -91,12 +91,10 @@ impl<H> AdjustmentQueue<H> {
         Some(taken.returned(self.owner))
     }
 
-    /// Requeues an adjustment that the owner rejected as too late after a pause. Returns it if the
-    /// queue is full.
+    /// Requeues an adjustment that the owner rejected as too late after a pause. Returns it if the queue is full.
     ///
-    /// The owner never applies a rejected number, so the adjustment gets a new one and is due after one
-    /// retry interval. It stays with this owner, because no other can undo a charge that has not been
-    /// replicated yet.
+    /// The owner never applies a rejected number, so the adjustment gets a new one and is due after one retry interval.
+    /// It stays with this owner, because no other can undo a charge that has not been replicated yet.
     pub fn renew(&mut self, now: Nanos, sequence: u64) -> Option<(Returned, H)> {
         let (returned, held) = self.take_back(sequence)?;
         match self.push_until(returned.expires, returned.amendment, held) {

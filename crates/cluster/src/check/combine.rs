@@ -1,7 +1,7 @@
 //! Combines the verdicts of a check's limits into one result, and lists the charges to roll back.
 //!
-//! A *step* is a group of limits that one node decides atomically, so a step with a refusal charges
-//! nothing. A shadow limit's refusal affects only that limit: it is not charged, and the others are.
+//! A *step* is a group of limits that one node decides atomically, so a step with a refusal charges nothing. A shadow
+//! limit is not enforced, so its refusal affects only that limit: it is not charged, and the others are.
 //!
 //! INV-REFUSAL-KEEPS-NOTHING (P4): if an enforced limit refuses, exactly the charges that the check's
 //! other steps made are listed for rollback.
@@ -31,7 +31,7 @@ pub struct Answer {
 pub enum Step {
     /// In this node's counters, as owner.
     Owner,
-    /// In this node's local shares, by fallback.
+    /// In this node's local shares: the counters that it uses while owner and standby are unreachable.
     Fallback,
     /// In the counters of the peer that the answers name.
     Peer,

@@ -1,7 +1,7 @@
-//! What a node does with a forwarded check: decide it, wait for a handoff, relay it or reject it.
+//! What the receiver of a forwarded check does: decide it, wait for a handoff, relay it or reject it.
 //!
-//! A node that holds the slots decides, and one that awaits their handoff waits. Otherwise the action
-//! depends on the role in which the node was addressed:
+//! A node that *holds* the check's slots (has their live counters) decides, and one that awaits their handoff waits.
+//! Otherwise the action depends on the role in which the node was addressed:
 //!
 //! | Addressed as | Can relay | Cannot relay, or the relay fails |
 //! | --- | --- | --- |
@@ -62,10 +62,8 @@ pub enum Disposition {
 }
 
 impl Disposition {
-    /// Chooses the action for a check whose deadline is `until`.
-    ///
-    /// `hold` covers all its slots: see [`Hold::of_all`]. `route` is `None` unless they have a
-    /// single owner other than this node.
+    /// Chooses the action for a check whose deadline is `until`. `hold` covers all its slots: see [`Hold::of_all`].
+    /// `route` is `None` unless they have a single owner other than this node.
     #[must_use]
     pub fn of(
         asked_as: AskedAs,
@@ -132,6 +130,7 @@ impl Hold {
     }
 }
 
+/// Whether a standby should try the owner first: the owner is reachable, and half the time left is enough to ask.
 fn may_relay(route: &OwnerStatus, (now, until): (Nanos, Nanos)) -> bool {
     let has_time = standby_relay_deadline(now, until).saturating_sub(now) >= LEAST_TIME_TO_ASK;
     route.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)

@@ -1,6 +1,7 @@
 //! Fallback: how the entry node decides a limit when neither owner nor standby responds.
 //!
-//! [`substitute_for`] turns the limit's `fallback` setting into a local rule or a fixed verdict.
+//! [`substitute_for`] applies the limit's `fallback` setting. `LocalFull` enforces the whole limit on this node, and
+//! `LocalFair` the limit divided by the number of members. `Allow` admits but still counts, and `Deny` refuses.
 //! [`LastAnswers`] keeps the usage that owners last reported, so local counting does not start from zero.
 
 use tollgate_limit::{
@@ -18,12 +19,10 @@ pub const UNDECIDED_RETRY_AFTER: Nanos = Nanos::from_millis(1_000);
 pub enum Substitute {
     /// Decide locally with this rule, under the limit's key.
     Decide(Rule),
-    /// Return this verdict, and count the cost locally even if it does not fit, to report it to the
-    /// owner later.
+    /// Return this verdict, and count the cost locally even if it does not fit, to report it to the owner later.
     ///
-    /// The caller first decides with the rule, and forces a
-    /// [`Change::Charge`](tollgate_limit::Change::Charge) if that refuses. The charge can be rolled
-    /// back only if the rule admitted it: see [`Substitute::said`].
+    /// The caller first decides with the rule, and forces a [`Change::Charge`](tollgate_limit::Change::Charge) if that
+    /// refuses. The charge can be rolled back only if the rule admitted it: see [`Substitute::said`].
     Count(Rule, Verdict),
     /// Return this verdict and charge nothing.
     Say(Verdict),
@@ -76,10 +75,9 @@ pub fn substitute_for(rule: &Rule, fallback: Fallback, members: usize) -> Substi
     }
 }
 
-/// Divides the rule's numbers by the member count. A positive number stays at least 1.
-///
-/// The capacity open to the caller is divided, and the rest of the share is set aside. Dividing
-/// `set_aside` instead could leave nothing open.
+/// Divides the rule's numbers by the member count. A positive number stays at least 1. `set_aside`, the units reserved
+/// for other callers, becomes `share(capacity) - share(capacity - set_aside)`: dividing it directly could leave this
+/// caller nothing.
 fn fair_share(rule: &Rule, members: usize) -> Rule {
     let members = u64::try_from(members).unwrap_or(u64::MAX).max(1);
     let share_of = |number: u64| {
@@ -127,8 +125,7 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
 /// The most keys in [`LastAnswers`]. Further keys are not stored, and their fallback starts from zero.
 pub const MAX_LAST_ANSWERS: usize = 65_536;
 
-/// The usage that owners last reported for each key, from which `fallback = "local"` starts. Shared by
-/// all threads.
+/// The usage that owners last reported for each key, from which `fallback = "local"` starts. Shared by all threads.
 #[derive(Debug)]
 pub struct LastAnswers {
     answers: KeyMap<LastAnswer>,

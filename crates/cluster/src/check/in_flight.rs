@@ -35,7 +35,6 @@ pub struct Pending<T> {
     pub payload: T,
 }
 
-/// A deadline and the number that it belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Due {
     deadline: Nanos,
@@ -207,6 +206,7 @@ impl<T> InFlight<T> {
         }
     }
 
+    /// Whether a queued deadline still belongs to a check in flight. Otherwise it is *stale*.
     fn is_current(&self, due: Due) -> bool {
         self.index_of(due.number)
             .and_then(|index| self.entries.get(index)?.as_ref())
@@ -234,7 +234,6 @@ impl<T> InFlight<T> {
     }
 }
 
-/// The most deadlines in either queue.
 const MAX_DEADLINES: usize = 2 * MAX_IN_FLIGHT;
 
 impl<T> Default for InFlight<T> {

@@ -79,7 +79,6 @@ impl<V> KeyMap<V> {
         });
     }
 
-    /// The number of keys, in one atomic read.
     pub(crate) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }

@@ -1,9 +1,9 @@
 //! The negative cache: an entry node repeats recent refusals, so a flooded key does not overload its owner.
 //!
-//! Without refunds, capacity returns only with time, so a refusal stays valid for its retry delay.
-//! Owners do not announce refunds, so an entry lasts at most [`KEPT_AT_MOST`], or [`PROVISIONAL_KEPT`]
-//! if a provisional charge may have caused it. The lifetime counts from when the request was sent,
-//! which is before the owner read its clock.
+//! Without refunds, capacity returns only with time, so a refusal stays valid for its retry delay. Owners do not
+//! announce refunds, so an entry lasts at most [`KEPT_AT_MOST`], or [`PROVISIONAL_KEPT`] if a *provisional* charge, one
+//! that may yet be rolled back, may have caused it. The lifetime counts from when the request was sent, which is before
+//! the owner read its clock.
 //!
 //! When an entry expires, one check goes to the owner as a *probe*. The key's other checks wait for its
 //! result, and the caller wakes them when it ends the probe.
@@ -180,10 +180,8 @@ impl NegativeCache {
         }
     }
 
-    /// Removes the key's entry unless its remaining units are still exact under the rule of `ask`.
-    ///
-    /// An entry with units left goes stale when a smaller cost takes them. Any entry does when the
-    /// counter is charged under another rule.
+    /// Removes the key's entry unless its remaining units are still exact under the rule of `ask`. An entry with units
+    /// left goes stale when a smaller cost takes them. Any entry does when the counter is charged under another rule.
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| {
             entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())
@@ -226,6 +224,7 @@ enum State {
 }
 
 impl Entry {
+    /// The entry expires at `sent_at + min(wait, max_lifetime)`, where `wait` is how long the refusal stays true.
     /// Returns `None` if the refusal cannot be cached or has already expired.
     fn new(
         (sent_at, received_at): (Nanos, Nanos),
@@ -233,18 +232,18 @@ impl Entry {
         verdict: Verdict,
         max_lifetime: Nanos,
     ) -> Option<Self> {
-        let is_monotone = !matches!(ask.rule.algorithm, Algorithm::Concurrency(_));
+        let frees_only_with_time = !matches!(ask.rule.algorithm, Algorithm::Concurrency(_));
         let wait = if !ask.rule.has_overdraft() {
             verdict.retry_after.unwrap_or(Nanos::MAX)
         } else if ask.cost > Cost::ZERO && verdict.used > ask.rule.capacity() {
-            // A rule with an overdraft charges refused checks too. Even a cost that never fits must
-            // reach the owner again in the next window.
+            // An overdraft is a fixed window that charges refused checks too. Once overdrawn, it refuses until
+            // the window ends. Even a cost that never fits must reach the owner again in the next window.
             verdict.reset_after
         } else {
             return None;
         };
         let expires = sent_at.saturating_add(wait.min(max_lifetime));
-        let is_cacheable = is_monotone && ask.rule.is_enforced() && expires > received_at;
+        let is_cacheable = frees_only_with_time && ask.rule.is_enforced() && expires > received_at;
         is_cacheable.then_some(Self {
             rule: ask.rule,
             cost: ask.cost,
@@ -374,7 +373,7 @@ fn scale_to_cost(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64))
     verdict.retry_after = Some(longer);
 }
 
-/// Adds the time in which a bucket drains `extra` units.
+/// Adds the time in which a bucket drains `extra` units: `extra * window / limit`, rounded up.
 fn add_drain_time(wait: Nanos, extra: u64, (limit, window): (u64, Nanos)) -> Nanos {
     let product = u128::from(window.as_nanos()).saturating_mul(u128::from(extra));
     let limit = u128::from(limit.max(1));

@@ -1,8 +1,8 @@
-//! Tracks keys with provisional charges: charges whose check still awaits other owners.
+//! Tracks keys with *provisional* charges: those of a check that still awaits the verdicts of other owners.
 //!
-//! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can cause a
-//! check that fits to be refused (an exception to P9). The owner flags such a refusal, and entry nodes
-//! cache it for only [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
+//! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can cause a check that fits to
+//! be refused (an exception to P9). The owner therefore *flags* the key, meaning that [`ProvisionalCharges::are_at`] is
+//! true for it. Entry nodes cache a refusal of a flagged key for only [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
 //!
 //! The owner is never told that a charge became final, so a key stays flagged for [`PROVISIONAL_FOR`]
 //! after its last provisional charge. Keys share hash buckets; a false positive only makes entry nodes
@@ -19,7 +19,6 @@ use crate::sabotage::{self, Sabotage};
 /// How long a charge counts as provisional: longer than a check and its rollback take.
 pub const PROVISIONAL_FOR: Nanos = Nanos::from_millis(100);
 
-/// Keys in the same bucket share one flag.
 const BUCKETS: u64 = 4_096;
 
 /// The keys with provisional charges on one owner. Lock-free and shared by all threads.
@@ -62,10 +61,8 @@ impl ProvisionalCharges {
         }
     }
 
-    /// Whether a key has charges that may be rolled back.
-    ///
-    /// Call this after the refusal. A charging thread sets the flag before it takes the counter's lock,
-    /// so a refusal that counted its charge also sees its flag.
+    /// Whether a key has charges that may be rolled back. Call this after the refusal. A charging thread sets the flag
+    /// before it takes the counter's lock, so a refusal that counted its charge also sees its flag.
     #[must_use]
     pub fn are_at(&self, now: Nanos, key: KeyHash) -> bool {
         let is_charged = |bucket: &Bucket| {

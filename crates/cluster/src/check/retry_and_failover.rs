@@ -1,4 +1,9 @@
-//! The entry node's next step after a forwarded check fails.
+//! What the entry node does after a forwarded check times out or fails: retry, fail over to the standby, or fall back.
+//!
+//! - After a timeout, a `TooLate` response or an open circuit breaker, it fails over at once.
+//! - After a lost connection, it resends once and then fails over.
+//! - After `NotOwner`, it first seeks the owner: in the newest placement, limit by limit, or in the peer's member list.
+//! - If the failover fails too, or time runs out, each limit's fallback decides.
 //!
 //! The check must finish by its deadline (P3) without being counted twice. A retry is safe in three cases:
 //!

@@ -1,5 +1,9 @@
-//! Derives from a view of the cluster which slots this node should own and replicate. Comparing two such
-//! assignments shows which slots must move, and which members have their counters.
+//! Derives from a *view* (the member list and placement) which slots this node should own and replicate. Comparing two
+//! such assignments shows which slots must move, and from whom to request their counters.
+//!
+//! A gained slot is requested from the first of its previous owner, standby and successor that *survives*: that is
+//! still a member with the same boot (run of its process). The *successor* is the member that would own the slot
+//! without its owner.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -40,7 +44,7 @@ pub(super) struct Assignment {
     /// The slots to replicate, by owner. A joining node replicates those that it will own.
     pub(super) replicated: SlotsByMember,
     pub(super) owned_or_replicated: SlotSet,
-    /// Of the current and the prospective placement. While they and `index` stay equal, the sets above are reused.
+    /// Hashes of the current and the prospective placement. While they and `index` stay equal, the sets are reused.
     fingerprints: (u64, Option<u64>),
 }
 
@@ -137,9 +141,9 @@ impl Assignment {
         slots.iter().filter(owned).collect()
     }
 
-    /// The sources of the `slots` gained since `before`: the previous owner or, if it has gone, a replica. A node
-    /// that was not active asks the slot's successor instead of a replica. Slots are left out if this node has the
-    /// newest copy or no member has one. `last_active` replaces `before` if that had no active member.
+    /// The members from which to request the `slots` gained since `before`: see [`Self::newest_copy`]. Slots are left
+    /// out if this node has the newest copy or no member has one. If this node was not active and the owner has gone,
+    /// it asks the slot's current successor. If `before` had no active member, `last_active` is used instead.
     pub(super) fn sources(
         &self,
         before: Option<&Self>,
@@ -178,8 +182,8 @@ impl Assignment {
         self.index.is_some()
     }
 
-    /// The surviving member with the newest counters of a slot, which may be this node: the owner or,
-    /// as an active node sees it, the standby and then the successor.
+    /// The surviving member with the newest counters of a slot, which may be this node: the owner, else the standby,
+    /// else the successor. The last two count only if this node is active in this view.
     fn newest_copy(&self, slot: SlotId, survivors: &[bool]) -> Option<MemberIndex> {
         let replicas = [self.placement.standby(slot), self.placement.successor(slot)];
         let replicas = replicas.into_iter().filter(|_| self.is_active());
@@ -201,12 +205,10 @@ impl Assignment {
         self.placement.members().is_empty()
     }
 
-    /// Whether a member is active or joining.
     pub(super) fn has_recipients(&self) -> bool {
         !self.is_vacant() || self.members.values().any(|m| m.1 == Phase::Joining)
     }
 
-    /// The boot of another member.
     pub(super) fn boot(&self, member: &NodeId) -> Option<BootId> {
         self.members.get(member).map(|(boot, _)| *boot)
     }
@@ -241,7 +243,7 @@ impl Assignment {
     }
 
     /// The slots that move away from other members, which are still running in the later view and must hand them off.
-    pub(super) fn leaving_other_members(&self, after: &Self) -> SlotSet {
+    pub(super) fn moving_from_peers(&self, after: &Self) -> SlotSet {
         if self.placement.fingerprint() == after.placement.fingerprint() {
             return SlotSet::new();
         }

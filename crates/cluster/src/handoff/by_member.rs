@@ -75,7 +75,6 @@ impl SlotsByMember {
         self.0.get(member).cloned().unwrap_or_default()
     }
 
-    /// The slots of all members.
     pub(super) fn all(&self) -> SlotSet {
         let mut all = SlotSet::new();
         for slots in self.0.values() {

@@ -1,4 +1,12 @@
-//! The handoff state machine. The parent module describes the protocol and has the state table.
+//! The handoff state machine: moves each slot from its *holder*, which decides its checks, to its *owner*, which this
+//! node's *view* (its member list and placement) names. The parent module has the state table.
+//!
+//! The owner sends `Take`, unprompted or after the holder's `Offer`. The holder closes the slot, and sends its last
+//! changes (the *final delta*) and `Final`. The owner opens the slot and sends `Acked`. Unanswered messages are
+//! repeated.
+//!
+//! On a replication stream the *source* sends counters and the *follower* receives them. A *transfer* records the slots
+//! given to one follower, its *recipient*. A *boot* is one run of a process. A view without active members is *vacant*.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -9,11 +17,11 @@ use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use super::{
+    assignment::{Assignment, HandoffView},
     by_member::SlotsByMember,
     replicas::{Retention, Subscriptions},
     slot_states::{Hold, NewState, SlotStates},
     transfers::{PendingTake, Transfer, Transfers},
-    assignment::{Assignment, HandoffView},
 };
 use crate::{
     placement::MAX_MEMBERS,
@@ -264,9 +272,9 @@ impl Handoff {
     /// Handles an `Offer`: a member holds `slots`, or has counters of them, and considers this node their owner.
     pub fn handle_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
         let Some(view) = &self.view else { return };
-        let foreign = slots.without(&view.owned);
-        self.holders.remove_slots(&foreign);
-        self.holders.add(member, &foreign);
+        let not_owned = slots.without(&view.owned);
+        self.holders.remove_slots(&not_owned);
+        self.holders.add(member, &not_owned);
         self.route_to_holders();
         if now >= self.last_offer_at.saturating_add(RETRY) {
             self.early_offers = SlotsByMember::default();
@@ -421,10 +429,12 @@ impl Handoff {
 
 // View changes.
 impl Handoff {
+    /// Brings the slots in line with a new view: handles the members that left or are joining again, stops awaiting the
+    /// slots that this node no longer owns, and acquires those that it gained.
     fn apply_view(&mut self, now: Nanos, before: Option<&Assignment>) {
         let Some(view) = &self.view else { return };
         let (owned, is_joining) = (view.owned.clone(), view.phase == Phase::Joining);
-        let (mut gone, mut rejoining, mut between_others) =
+        let (mut gone, mut rejoining, mut moving_from_peers) =
             (Vec::new(), Vec::new(), SlotSet::new());
         if let Some(before) = before {
             // A slot's new owner has had no offer yet.
@@ -432,7 +442,7 @@ impl Handoff {
             self.offered.subtract(&reassigned);
             gone = before.gone_in(view);
             rejoining = before.rejoining_in(view);
-            between_others = before.leaving_other_members(view);
+            moving_from_peers = before.moving_from_peers(view);
         }
         if is_joining && !sabotage::is(Sabotage::JoiningNodeOwns) {
             self.close_all();
@@ -451,8 +461,8 @@ impl Handoff {
         self.output
             .push(HandoffAction::Close(no_longer_owned.clone()));
         // This node was the last known holder of its unacknowledged slots.
-        between_others.subtract(&self.unacknowledged);
-        for slots in [&no_longer_owned, &between_others] {
+        moving_from_peers.subtract(&self.unacknowledged);
+        for slots in [&no_longer_owned, &moving_from_peers] {
             if !slots.is_empty() {
                 self.held_elsewhere_at = now;
                 self.held_elsewhere.extend(&slots.without(&self.held));
@@ -691,9 +701,8 @@ impl Handoff {
 
     /// Answers the requests that `handle_take` could not answer at once.
     ///
-    /// A `Final` lets the follower open a slot. So a slot that this node awaits is answered once it has arrived,
-    /// and a slot that a third member seems to hold only after [`ANSWER_DELAY`], which gives that member time to
-    /// offer it.
+    /// A `Final` lets the follower open a slot. So a slot that this node awaits is answered once it has arrived, and a
+    /// slot that a third member seems to hold only after [`ANSWER_DELAY`], which gives that member time to offer it.
     fn answer_pending_takes(&mut self, now: Nanos) {
         if self.pending_takes.is_empty() {
             return;
@@ -761,10 +770,10 @@ impl Handoff {
     fn cancel_transfer(&mut self, recipient: &NodeId) -> Option<(SlotSet, BootId)> {
         let transfer = self.transfers.by_recipient.remove(recipient)?;
         let owned = transfer.slots.common(&self.owned());
-        let foreign = transfer.slots.without(&owned);
-        self.unacknowledged.extend(&foreign);
+        let not_owned = transfer.slots.without(&owned);
+        self.unacknowledged.extend(&not_owned);
         self.output
-            .publish(&transfer.relayed.common(&foreign), NewState::No);
+            .publish(&transfer.relayed.common(&not_owned), NewState::No);
         Some((owned, transfer.boot))
     }
 }
@@ -824,6 +833,7 @@ impl Handoff {
         }
     }
 
+    /// Whether the retry timer has work: an awaited slot, an unanswered `Take`, or a transfer to resend or expire.
     fn has_unfinished_handoff(&self) -> bool {
         let owned = self.view.as_ref().map(|view| &view.owned);
         let is_unfinished = |transfer: &Transfer| {
@@ -837,9 +847,8 @@ impl Handoff {
     }
 }
 
-/// The actions of one event, interleaved with changes to [`SlotStates`].
-///
-/// A change is published only when the actions before it have been executed, which is when the driver polls again.
+/// The actions of one event, interleaved with changes to [`SlotStates`]. A change is published only when the actions
+/// before it have been executed, which is when the driver polls again.
 #[derive(Debug, Default)]
 struct Output {
     steps: VecDeque<Step>,

@@ -1,4 +1,8 @@
-//! The replicas that this node keeps: its subscriptions, and when it drops counters that it no longer needs.
+//! The replicas that this node keeps of other members' slots, and when it drops counters that it no longer needs.
+//!
+//! [`Subscriptions`] asks each *source* (a member that streams counters) for the slots that this node replicates or
+//! awaits from it. A replica is *complete* from the source's full copy until the subscription drops the slot or the
+//! source's process ends. [`Retention`] expires a slot's counters [`FORGET_AFTER`] after the node last needed them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -75,7 +79,8 @@ impl Subscriptions {
         (*from == boot).then_some(slots)
     }
 
-    /// Subscribes to the `assigned` and the `awaited` slots. Returns the subscriptions to send.
+    /// Recomputes the subscription of each stale or awaited source as its `assigned` plus its `awaited` slots, and
+    /// returns those that must be sent. A slot that leaves a subscription is no longer a complete replica.
     pub(super) fn update(
         &mut self,
         states: &SlotStates,

@@ -1,7 +1,8 @@
 //! The handoff state of every slot, which each check reads with one atomic load.
 //!
-//! A slot's word packs its [`Hold`] state, the member that it was given to, and the member from which this node has
-//! a complete replica. Members are stored as indices into a [`PeerTable`].
+//! Each slot has one 32-bit word: its [`Hold`] state in bits 0-2, the member that it was given to (the *recipient*) in
+//! bits 3-15, and the member from which this node has a complete replica (the *source*) in bits 16-28. Members are
+//! stored as indices into a [`PeerTable`]. There is one writer, so updates need no compare-and-swap.
 
 use std::sync::{
     PoisonError, RwLock,
@@ -28,9 +29,8 @@ pub enum Hold {
     Given(NodeId),
 }
 
-/// The state of every slot. All threads read it, and only [`Handoff`](crate::Handoff) writes it.
-///
-/// A slot becomes held only after the store has opened it.
+/// The state of every slot. All threads read it, and only [`Handoff`](crate::Handoff) writes it. A slot becomes held
+/// only after the store has opened it.
 pub struct SlotStates {
     words: Box<[AtomicU32]>,
     peers: PeerTable,
@@ -127,7 +127,7 @@ impl SlotStates {
                 }
                 word
             };
-            change(word, clear);
+            update_word(word, clear);
         }
         self.peers.remove(peer);
     }
@@ -148,7 +148,7 @@ impl SlotStates {
     fn update(&self, slots: &SlotSet, with: impl Fn(u32) -> u32) {
         for slot in slots.iter() {
             if let Some(word) = self.words.get(slot.index()) {
-                change(word, &with);
+                update_word(word, &with);
             }
         }
     }
@@ -174,7 +174,7 @@ impl Default for SlotStates {
 }
 
 /// Skips the store if nothing changes, which keeps the cache line shared with readers.
-fn change(word: &AtomicU32, with: impl Fn(u32) -> u32) {
+fn update_word(word: &AtomicU32, with: impl Fn(u32) -> u32) {
     let old = word.load(Ordering::Acquire);
     let new = with(old);
     if new != old {
@@ -182,7 +182,7 @@ fn change(word: &AtomicU32, with: impl Fn(u32) -> u32) {
     }
 }
 
-/// The bits of the [`Hold`] state.
+/// The mask of the [`Hold`] state, and its values.
 const STATE: u32 = 0b111;
 const NO: u32 = 0;
 const YES: u32 = 1;
@@ -232,10 +232,8 @@ impl PeerIndex {
 /// One process of a member.
 type Peer = (NodeId, BootId);
 
-/// The processes that slot words refer to.
-///
-/// An index is reused after its process is removed. A check that races with the reuse may be relayed to the wrong
-/// member, which responds `NotOwner`.
+/// The processes that slot words refer to. An index is reused after its process is removed. A check that races with the
+/// reuse may be relayed to the wrong member, which responds `NotOwner`.
 #[derive(Debug, Default)]
 struct PeerTable {
     entries: RwLock<Vec<Option<Peer>>>,

@@ -25,7 +25,6 @@ enum Step {
     DeclareDown(usize),
 }
 
-/// The most nodes.
 const NODES: usize = 5;
 
 fn apply(world: &mut World, step: Step) {

@@ -1,4 +1,8 @@
-//! The source's side of a handoff: the slots that followers have requested, and those that they were sent.
+//! The records of a node that hands slots off to *followers*, the members that receive its counters.
+//!
+//! A [`PendingTake`] is a follower's request (`Take`) that is still unanswered; it expires unless it is repeated. A
+//! [`Transfer`] is the slots that a follower was sent, kept in order to resend them, relay their checks or take them
+//! back.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +53,6 @@ impl Transfers {
         transfer.updated_at = now;
     }
 
-    /// Removes slots, and the transfers that become empty.
     pub(super) fn remove_slots(&mut self, slots: &SlotSet) {
         self.by_recipient.retain(|_, transfer| {
             transfer.remove_slots(slots);
@@ -57,7 +60,6 @@ impl Transfers {
         });
     }
 
-    /// The union of one set of every transfer.
     pub(super) fn union(&self, set: impl Fn(&Transfer) -> &SlotSet) -> SlotSet {
         let mut union = SlotSet::new();
         for transfer in self.by_recipient.values() {
@@ -96,9 +98,8 @@ impl Transfer {
     }
 }
 
-/// The slots of one follower's `Take` that this node has not answered yet.
-///
-/// A follower repeats its request while it waits, so a slot that it stops requesting expires.
+/// The slots of one follower's `Take` that this node has not answered yet. A follower repeats its request while it
+/// waits, so a slot that it stops requesting expires.
 #[derive(Debug)]
 pub(super) struct PendingTake {
     slots: SlotSet,
@@ -127,7 +128,8 @@ impl PendingTake {
         self.repeated.extend(slots);
     }
 
-    /// Drops the slots that were not requested again. `backoff` is the follower's extra delay between requests.
+    /// Ends the period once it has lasted `REQUEST_LIFETIME + 2 * backoff`, and drops the slots that were not requested
+    /// during it. `backoff` is the follower's extra delay between requests.
     pub(super) fn expire(&mut self, now: Nanos, backoff: Nanos) {
         let lifetime = REQUEST_LIFETIME
             .saturating_add(backoff)

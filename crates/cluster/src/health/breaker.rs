@@ -1,5 +1,8 @@
 //! A circuit breaker for one peer: stops forwarding checks to a peer that does not respond.
 //!
+//! It opens on a lost connection, on [`TIMEOUTS_IN_A_ROW`] consecutive timeouts, or on one timeout during which nothing
+//! arrived from the peer. Only a response to a ping closes it.
+//!
 //! It bounds the cost of a dead peer (P3): only the checks in flight and at most [`TIMEOUTS_IN_A_ROW`]
 //! more wait for it, each within its own deadline.
 
@@ -37,9 +40,8 @@ enum State {
     Open { next_ping: Nanos },
 }
 
-/// The circuit breaker of one peer, initially closed.
-///
-/// The `handle_*` methods report events. Those that can open or close it return the transition.
+/// The circuit breaker of one peer, initially closed. The `handle_*` methods report events. Those that can open or
+/// close it return the transition.
 #[derive(Clone, Copy, Debug)]
 pub struct Breaker {
     state: State,

@@ -1,4 +1,5 @@
-//! Detects that this process was paused, for example by a signal, a suspend or CPU starvation.
+//! Detects that this process was paused, for example by a signal, a suspend or CPU starvation. A *pause* is a gap of
+//! more than one check deadline between two heartbeats. A request is *late* if it may have waited through one.
 //!
 //! A paused process wakes with old requests in its buffers. Their senders have since failed over, so
 //! deciding them would count them twice. A request does not reveal its age, because its time budget is
@@ -60,8 +61,7 @@ impl PauseWatch {
         }
     }
 
-    /// Records a heartbeat and returns the pause that preceded it, if any. Call it every [`HEARTBEAT`]
-    /// from one task.
+    /// Records a heartbeat and returns the pause that preceded it, if any. Call it every [`HEARTBEAT`] from one task.
     pub fn beat(&self, now: Nanos) -> Option<Pause> {
         let length = self.gap(now);
         let paused = length > self.pause_threshold;

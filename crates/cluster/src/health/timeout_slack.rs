@@ -1,7 +1,8 @@
-//! Local health awareness, after Lifeguard (arXiv 1707.00788).
+//! The *slack* that a slow node adds to its failure detection timeouts, after Lifeguard (arXiv 1707.00788).
 //!
-//! A node whose timers fire late, or whose packets queue, cannot tell a slow peer from its own delay.
-//! It waits longer before it suspects one, and repeats messages less often.
+//! A node whose timers fire late, or whose packets queue, cannot tell a slow peer from its own delay. It waits longer
+//! before it suspects one, and repeats messages less often. A delay raises the slack to `4 * (delay - 10 ms)`, at most
+//! 4 s, and the slack then halves every 2 s.
 
 use tollgate_limit::Nanos;
 

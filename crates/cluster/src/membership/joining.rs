@@ -1,7 +1,8 @@
 //! Joining: decides when a starting node may become active and own slots.
 //!
-//! The node contacts its seeds, copies a member list, and then waits for the counters of its future
-//! slots (P6), but for at most [`WARM_TIMEOUT`] (P3). If no seed responds, it starts alone.
+//! The node contacts its *seeds* (the configured peer addresses), copies a member list, and then waits for the counters
+//! of its future slots (P6), but for at most [`WARM_TIMEOUT`] (P3). It is *warm* once they have arrived. If no seed
+//! responds, it starts alone.
 //!
 //! Invariant: if every node that responded has refused it, no timeout makes it active.
 

@@ -1,11 +1,13 @@
-//! Tracks whether this node can reach a majority of the last stable membership.
+//! Decides whether this node is on the minority side of a partition: whether it cannot reach a majority of the voters.
 //!
-//! The members of that membership are the voters. Only a majority adds voters, so the two sides of a
-//! partition cannot both have one. Exactly half is a majority if it includes the lowest node id.
+//! An active, reachable member becomes a *voter*, but only while this node is in the majority, so the two sides of a
+//! partition cannot both have one. A voter is removed when it begins to leave, or some time after it is declared down.
+//! A majority is more than half of the voters, or exactly half including the lowest node id.
 //!
-//! A voter that is down and *delisted* (removed from the seeds' DNS answer) stops voting at once. DNS
-//! may also delist one side of a partition, which lets the other side form a majority without it.
-//! A side with delisted members therefore also needs a majority of the voters that are still listed.
+//! A node is *delisted* once the DNS name used to find peers no longer returns it. A delisted voter that is down is
+//! removed at once. But DNS may delist one whole side of a partition, which lets the other side form a majority without
+//! it. So a side with delisted voters removes none this way, and also needs a majority of the nodes that are still
+//! listed.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +19,12 @@ pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
 /// The same for a majority: long enough to find out whether other voters were lost with it.
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 
-/// The voters of one node.
-///
-/// Report every member with [`handle_member`](Self::handle_member), this node included, and then
-/// call [`count`](Self::count) with the same instant.
+/// The voters of one node. Report every member with [`handle_member`](Self::handle_member), this node included, and
+/// then call [`count`](Self::count) with the same instant.
 #[derive(Debug, Default)]
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
-    /// Lost voters that a majority has dropped and DNS may still list, with when each was last seen.
+    /// Voters removed by `shrink` that DNS may still list, with when each was last seen. They count as absent.
     dropped: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }
@@ -81,12 +81,13 @@ impl Quorum {
         self.dropped.remove(node);
     }
 
-    /// Counts the voters that were reported as reachable at `now`.
+    /// Updates [`is_minority`](Self::is_minority) from the voters that were reported as reachable at `now`.
     pub fn count(&mut self, now: Nanos) {
         self.count_listed(now, |_| false);
     }
 
-    /// As [`count`](Self::count), given which nodes have left the seeds' DNS answer.
+    /// As [`count`](Self::count), given which nodes are delisted. If a reachable voter is delisted, this side is also a
+    /// minority when some listed nodes are absent and they are at least as many as the listed voters present.
     pub fn count_listed(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         let present = self
             .voters
@@ -123,7 +124,7 @@ impl Quorum {
         voters.map(|(node, _)| node).chain(self.dropped.keys())
     }
 
-    /// The size of the last stable membership.
+    /// The number of voters.
     #[must_use]
     pub fn voters(&self) -> usize {
         self.voters.len()

@@ -1,8 +1,8 @@
-//! The rendezvous hash that ranks members. It uses only integers, so every platform agrees.
+//! The rendezvous hash that ranks members for a slot: the highest score wins. Integers only, so platforms agree.
 //!
-//! Each member has a 64-bit seed, the SipHash of its node id, and each draw of a slot has a 64-bit
-//! point. A score is a bijective mix of their XOR, so a slot's scores are effectively random and cost a
-//! few nanoseconds each. Never change the constants: that would change every placement.
+//! A member of weight k gets k *draws*, numbered from 0, and its score is the highest `mix(seed ^ point)` among them.
+//! The *seed* is the SipHash of its node id, the *point* is a hash of the slot and the draw's number, and `mix`
+//! scrambles 64 bits in a few nanoseconds. Never change the constants: that would change every placement.
 
 use std::hash::Hasher as _;
 

@@ -1,9 +1,18 @@
-//! Zones: failure domains that a slot's owner and standby should not share.
+//! Zones (failure domains), and the rule that puts a slot's standby in another zone than its owner.
+//!
+//! The standby is the member with the best rendezvous score outside the owner's zone. If the owner has no zone, or no
+//! member is outside it, the standby is the successor: the second-best member overall. Zones never change the owner.
 
-use std::{fmt, hash::Hasher as _};
+use std::{cmp::Reverse, collections::BTreeSet, fmt, hash::Hasher as _};
 
 use siphasher::sip::SipHasher13;
+use tollgate_limit::NodeId;
 use tollgate_wire::identity::ZoneId;
+
+use super::{
+    Member, MemberIndex, Ranks,
+    score::{Draws, Weighted},
+};
 
 /// The first version of the peer protocol whose members place standbys by zone.
 pub(crate) const ZONES_VERSION: u8 = 3;
@@ -37,5 +46,42 @@ impl Zone {
 impl fmt::Display for Zone {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+pub(super) fn standby_of(
+    members: &[Weighted],
+    zones: &[Option<ZoneId>],
+    slot: u16,
+    ranks: Ranks,
+) -> MemberIndex {
+    let zone = |member: MemberIndex| zones.get(member.index()).copied().flatten();
+    let owner_zone = zone(ranks.owner);
+    if owner_zone.is_none() || zone(ranks.successor) != owner_zone {
+        return ranks.successor;
+    }
+    let draws = Draws::of(slot);
+    let outside = (0..)
+        .map(MemberIndex)
+        .zip(members)
+        .filter(|(index, _)| zone(*index) != owner_zone);
+    outside
+        .max_by_key(|(index, member)| (member.score(&draws), Reverse(*index)))
+        .map_or(ranks.successor, |(index, _)| index)
+}
+
+/// Each member's zone. Empty if zones cannot change any standby: all members are in one zone, or no two share one.
+pub(super) fn effective_zones(
+    members: &[Member],
+    zone_of: impl Fn(&NodeId) -> Option<ZoneId>,
+) -> Vec<Option<ZoneId>> {
+    let zones: Vec<_> = members.iter().map(|it| zone_of(&it.node)).collect();
+    let mut seen = BTreeSet::new();
+    let is_shared = zones.iter().flatten().any(|zone| !seen.insert(zone));
+    let differ = zones.iter().any(|zone| Some(zone) != zones.first());
+    if is_shared && differ {
+        zones
+    } else {
+        Vec::new()
     }
 }

@@ -1,7 +1,7 @@
-//! Merges series received from another node into the store.
+//! Merges *series* (each one writer's versioned part of a counter) received from another node into the store.
 //!
-//! New series must also reach this node's own followers, through
-//! [`Source::handle_changed`](crate::Source::handle_changed).
+//! The store keeps the newest version of each, so duplicates and reordering are harmless. The caller must pass new
+//! series on to this node's own followers, through [`Source::handle_changed`](crate::Source::handle_changed).
 
 use tollgate_limit::{Merged, Nanos, Series, Store};
 
@@ -38,7 +38,7 @@ fn merge(store: &Store, now: Nanos, series: &Series) -> Merged {
 #[cfg(feature = "sabotage")]
 use self::mutants::merge;
 
-/// The merge with the hooks of the simulator's mutants.
+/// The merge with deliberate bugs that a test can switch on: see [`crate::sabotage`].
 #[cfg(feature = "sabotage")]
 mod mutants {
     use std::{cell::RefCell, collections::HashMap};
@@ -67,7 +67,6 @@ mod mutants {
         static LAST_CHARGED: RefCell<LastCharged> = RefCell::default();
     }
 
-    /// The map is cleared when it reaches this size.
     const MAX_REMEMBERED: usize = 100_000;
 
     /// The series as of its latest charge, which undoes any later refund.

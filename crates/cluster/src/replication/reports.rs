@@ -1,9 +1,9 @@
-//! Schedules reports: counts made on this node that a slot's owner has not seen yet.
+//! Schedules *reports*, which send a slot's owner the counts that this node made while the owner was unreachable.
 //!
-//! A node that decides as a standby or from its local shares marks the slot as *owed*. Only the slot is
-//! recorded. The counts are read when the report is built, so they are current. Series of local shares
-//! are the exception: they are *withdrawn* from their counters, so that a later fallback starts from
-//! the owner's count, and are kept here until the owner acknowledges them.
+//! A node that decides as a standby, or from its *local shares* (its fallback counters), marks the slot as *owed*. Only
+//! the slot is recorded; the counts are read when the report is built, so they are current. Counts travel as *series*,
+//! each one writer's part of a counter. Those of local shares are *withdrawn*: removed from their counters, so that a
+//! later fallback starts from the owner's count, and kept here until the owner acknowledges them.
 //!
 //! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked is in an acknowledged
 //! report, is in a report in flight, or belongs to a slot that is still owed.
@@ -27,8 +27,7 @@ pub const REPORT_SLOTS: usize = 256;
 /// The most reports in flight. Further slots stay owed.
 pub const MAX_REPORTS: usize = 64;
 
-/// The most withdrawn series that are kept. Further series stay in the local shares, which evict the
-/// least used first.
+/// The most withdrawn series that are kept. Further series stay in the local shares, which evict the least used first.
 pub const MAX_KEPT: usize = 65_536;
 
 /// The least time between two reports of a slot without refunds.
@@ -85,7 +84,7 @@ pub struct Reports {
     /// The number of withdrawn series, in `unsent` and in flight.
     withdrawn_count: usize,
     next_number: u64,
-    /// The shard that the next poll begins with.
+    /// The shard (a run of 64 slots) that the next poll begins with.
     next_shard: usize,
 }
 
@@ -128,8 +127,7 @@ impl Reports {
         Arc::clone(&self.marked)
     }
 
-    /// The set in which other threads mark a slot after a refund, once it is in
-    /// [`marked`](Self::marked).
+    /// The set in which other threads mark a slot after a refund, once it is in [`marked`](Self::marked).
     #[must_use]
     pub fn hurried(&self) -> Arc<OwedSlots> {
         Arc::clone(&self.urgent)
@@ -169,7 +167,9 @@ impl Reports {
         })
     }
 
-    /// Chooses owed slots with the same destination, scanning from `next_shard`.
+    /// Chooses the destination and slots of one report. Scans the owed slots that are neither throttled nor in flight,
+    /// from `next_shard` and wrapping around. The first with a reachable owner sets the destination, and later ones
+    /// with the same destination join it.
     fn choose_slots(
         &mut self,
         mut to: impl FnMut(SlotId) -> ReportTo,
@@ -242,8 +242,7 @@ impl Reports {
         numbers
     }
 
-    /// Marks an unsendable report as owed again. `withdrawn` is as in
-    /// [`handle_sent`](Self::handle_sent).
+    /// Marks an unsendable report as owed again. `withdrawn` is as in [`handle_sent`](Self::handle_sent).
     pub fn handle_unsent(&mut self, now: Nanos, report: &Report, withdrawn: Vec<Series>) {
         self.withdrawn_count = self.withdrawn_count.saturating_add(withdrawn.len());
         self.requeue(now, &report.slots, withdrawn);
@@ -346,10 +345,8 @@ impl Reports {
     }
 }
 
-/// An atomic bitmap of slots with unreported counts. Shared by all threads.
-///
-/// INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot after counting in it, so that the thread that takes the
-/// mark finds the count.
+/// An atomic bitmap of slots with unreported counts. Shared by all threads. INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot
+/// after counting in it, so that the thread that takes the mark finds the count.
 #[derive(Debug)]
 pub struct OwedSlots {
     words: Box<[AtomicU64]>,
@@ -377,7 +374,6 @@ impl OwedSlots {
         }
     }
 
-    /// Whether nothing is marked: one atomic read.
     fn is_empty(&self) -> bool {
         !self.any.load(Ordering::Acquire)
     }
@@ -398,7 +394,6 @@ impl OwedSlots {
         slots
     }
 
-    /// Moves all marks into `slots`.
     fn take_into(&self, slots: &mut SlotSet) {
         if !self.any.swap(false, Ordering::AcqRel) {
             return;

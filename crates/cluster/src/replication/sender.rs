@@ -1,16 +1,15 @@
-//! The send queue of the replication stream to one follower.
+//! The send queue of the replication stream to one *follower*, a member that keeps replicas of this node's slots.
 //!
-//! The follower subscribes to slots. Each slot first gets a full copy from the store, and then its
-//! changed series through the queue. If the queue overflows, the slot gets another full copy instead. A
-//! copy is announced with `Copied` only if this node holds the slot; otherwise another node may have
-//! counts that the copy lacks.
+//! The follower subscribes to slots. Each slot first gets a full copy from the store, and then its changed *series*
+//! (one writer's part of a counter) through the queue. If the queue overflows, the slot gets another full copy instead.
+//! A copy is announced with `Copied` only if this node *holds* the slot (decides its checks); otherwise another node
+//! may have counts that the copy lacks.
 //!
-//! A handoff closes its slots at once. Their final delta follows everything already queued, and `Final`
-//! follows the delta.
+//! A handoff closes its slots at once. Their *final delta*, the counts that the follower still lacks, follows
+//! everything already queued, and `Final` follows the delta.
 //!
-//! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in
-//! those slots. The queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most
-//! [`MAX_QUEUED_BYTES`].
+//! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in those slots. The
+//! queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most [`MAX_QUEUED_BYTES`].
 
 use std::collections::VecDeque;
 
@@ -31,8 +30,8 @@ const MAX_QUEUED_HANDOFFS: usize = 256;
 /// The most queued report acknowledgements. Further ones are dropped, and the follower reports again.
 const MAX_QUEUED_ACKS: usize = 4_096;
 
-/// An export scans this many shards at a time until it has a chunk of either size. Large chunks are
-/// cheaper, because the follower handles each announcement in one step however many slots it covers.
+/// An export scans this many shards (runs of 64 slots) at a time until it has a *chunk* of either size below. Large
+/// chunks are cheaper, because the follower handles each announcement in one step however many slots it covers.
 const SHARDS_PER_STEP: usize = 64;
 const CHUNK_SERIES: usize = 4_096;
 const CHUNK_BYTES: usize = 4 << 20;
@@ -46,7 +45,6 @@ const CHUNK_BYTES: usize = 4 << 20;
 /// `give`, or they would follow `Final`. Hold one lock across both.
 #[derive(Debug, Default)]
 pub struct Source {
-    /// The slots that the follower subscribes to.
     subscribed: SlotSet,
     /// Subscribed slots whose exported series have all been sent or queued.
     in_sync: SlotSet,
@@ -68,7 +66,6 @@ pub struct Source {
     delayed: VecDeque<(Nanos, Series)>,
 }
 
-/// An item in the send queue.
 #[derive(Debug)]
 enum Queued {
     /// A changed series, and when it was queued.
@@ -232,7 +229,8 @@ impl Source {
         self.ready.flush();
     }
 
-    /// Sends the final delta and `Final` for one chunk of a handoff, and requeues the other slots.
+    /// Sends the final delta and `Final` for one chunk of a handoff, and requeues the other slots. The delta of a slot
+    /// in `in_sync` is its unsent changes; any other slot is exported in full. `sealed` are the slots still closed.
     fn send_final_delta(&mut self, now: Nanos, store: &Store, mut slots: SlotSet) {
         let (mut series, mut sealed) = (Vec::new(), SlotSet::new());
         let chunk = export_chunk(&slots, &mut series, |step, series| {
@@ -277,7 +275,6 @@ impl Source {
         self.needs_copy.extend(&opened);
     }
 
-    /// Sends a full copy of one chunk of `needs_copy`.
     fn copy_chunk(&mut self, now: Nanos, store: &Store) {
         let mut series = Vec::new();
         // Read this before the export, so that a slot acquired during it is copied again.
@@ -352,7 +349,6 @@ impl Batches {
         self.ready.push_back(delivery);
     }
 
-    /// Ends the current batch.
     fn flush(&mut self) {
         self.batch_bytes = 0;
         if !self.batch.is_empty() {
@@ -370,7 +366,6 @@ impl Batches {
     }
 }
 
-/// How long the `FinalAfterRedirect` mutant delays a final delta.
 const MUTANT_DELAY: Nanos = Nanos::from_millis(500);
 
 /// Exports slots, a few shards at a time, until `series` holds a chunk. Returns the exported slots.

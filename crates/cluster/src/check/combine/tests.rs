@@ -12,7 +12,6 @@ use crate::check::plan::{
     tests::{applied_in, node, placement, plan_at, plan_of, slot_of},
 };
 
-/// The boot of all nodes.
 const BOOT: u64 = 9;
 
 fn answer(outcome: Outcome, node: NodeId, slice: u64) -> Answer {

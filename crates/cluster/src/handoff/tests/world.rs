@@ -199,7 +199,6 @@ impl World {
         true
     }
 
-    /// A stream comes up.
     pub(super) fn connect(&mut self, which: usize) -> bool {
         let down = self.streams.iter().filter(|(_, stream)| !stream.is_up);
         let down: Vec<_> = down.map(|(between, _)| between.clone()).collect();
@@ -217,7 +216,6 @@ impl World {
         true
     }
 
-    /// A stream breaks.
     pub(super) fn disconnect(&mut self, which: usize) {
         let up = self.streams.iter().filter(|(_, stream)| stream.is_up);
         let up: Vec<_> = up.map(|(between, _)| between.clone()).collect();
@@ -348,7 +346,6 @@ impl World {
         Arc::clone(made.or_insert_with(|| Arc::new(Placement::new(&placed))))
     }
 
-    /// Executes a node's actions.
     fn execute(&mut self, name: &NodeId) {
         let mut has_acted = false;
         while let Some(action) = self.machine(name).poll_action() {

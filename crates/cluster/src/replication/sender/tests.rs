@@ -17,7 +17,6 @@ fn store(writer: u64) -> Store {
     })
 }
 
-/// A key of a slot.
 fn key(slot: u16, number: u64) -> KeyHash {
     KeyHash::from_halves(u64::from(slot) << 48, number)
 }
@@ -41,7 +40,6 @@ fn charge(store: &Store, now: Nanos, key: KeyHash, cost: u64) -> bool {
     verdict.is_some_and(|verdict| verdict.outcome == Outcome::Allow)
 }
 
-/// A key's usage in a store.
 fn used(store: &Store, now: Nanos, key: KeyHash) -> u64 {
     let read = store.read(now, key, &ask(key, 1).rule);
     read.map_or(0, |verdict| verdict.used)

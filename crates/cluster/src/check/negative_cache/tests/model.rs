@@ -96,7 +96,6 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..300)
 }
 
-/// A scheduled event.
 enum Event {
     Decide(Request),
     End(Request, Option<tollgate_limit::Verdict>),
