@@ -1,11 +1,11 @@
-//! The counter store: all counters of a node, within a fixed memory budget.
+//! The counter store: all counters of a node within a fixed memory budget (P7), and atomic checks of several limits.
 //!
-//! The store is split into shards by the top ten bits of a key's slot, so each slot lies in one
-//! shard. A check looks up, decides and writes under the shard's lock. No counter is ever used
-//! outside that lock, so an eviction or a handoff cannot lose an update (P1).
+//! A key hashes to one of 65,536 *slots*, and 64 consecutive slots form a *shard* with its own lock. No counter is used
+//! outside that lock, so an eviction or a handoff cannot lose an update (P1). A check of several limits locks all their
+//! shards, tests every limit, and then charges all of them or none (P4).
 //!
-//! Invariants: a check of several limits charges all of them or none (P4), and memory stays within
-//! the budget (P7).
+//! Each store that charges a counter is a *writer*, and its versioned counts are a *series*; those of other writers are
+//! *foreign*. A *tombstone* records that a series was deleted. A *cell* is the unit in which all of these are stored.
 //!
 //! Each module imports only from the rows below it:
 //!
@@ -61,18 +61,15 @@ const INLINE_ASKS: usize = 4;
 /// The settings of a [`Store`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreConfig {
-    /// The Unix time at which the monotonic clock read zero. Used only to align fixed windows.
-    /// Default 0.
+    /// The Unix time at which the monotonic clock read zero. Used only to align fixed windows. Default 0.
     pub unix_origin: Nanos,
     /// The store's first writer id; it also uses the ids that follow. Pass a boot id, so that no
     /// two stores write the same series. Default 1.
     pub writer: u64,
-    /// The first permit number. Pass a random value, so that no two stores issue the same permit.
-    /// Default 1.
+    /// The first permit number. Pass a random value, so that no two stores issue the same permit. Default 1.
     pub first_permit: u64,
-    /// The memory budget in bytes, including indexes and bookkeeping, divided equally among the
-    /// shards. Default 256 MiB. Clamped to [`StoreConfig::MIN_BYTES`] and
-    /// [`StoreConfig::MAX_BYTES`].
+    /// The memory budget in bytes, including indexes and bookkeeping, divided equally among the shards. Default 256
+    /// MiB. Clamped to [`StoreConfig::MIN_BYTES`] and [`StoreConfig::MAX_BYTES`].
     pub max_bytes: u64,
 }
 
@@ -236,6 +233,7 @@ impl Store {
         self.decide_locked(&mut locked, now, (asks, mode), out);
     }
 
+    /// Two passes: the first tests whether every enforced limit admits, and the second charges them or only previews.
     fn decide_locked(
         &self,
         locked: &mut LockedShards<'_>,
@@ -264,15 +262,14 @@ impl Store {
         }
     }
 
-    /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to
-    /// subtract.
+    /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to subtract.
     pub fn amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.permit_for(&ask.rule);
         self.lock(shard_of(ask.key))
             .adjust(now, ask, change, permit)
     }
 
-    /// A new permit number for a concurrency limit, and 0 for any other.
+    /// A new number that identifies a permit (one holder of a concurrency limit), or 0 for any other algorithm.
     fn permit_for(&self, rule: &Rule) -> u64 {
         match rule.algorithm {
             Algorithm::Concurrency(_) => self.next_permit.fetch_add(1, Ordering::Relaxed).max(1),
@@ -296,8 +293,7 @@ impl Store {
         self.lock(shard_of(key)).read(now, key, rule)
     }
 
-    /// Drops the empty counters of the next `shards` shards, visiting each at most once. Returns
-    /// the number dropped.
+    /// Drops the empty counters of the next `shards` shards, visiting each at most once. Returns the number dropped.
     pub fn sweep(&self, now: Nanos, shards: usize) -> usize {
         let shards = shards.min(SHARD_COUNT);
         let first = self.next_sweep.fetch_add(shards, Ordering::Relaxed);
@@ -370,10 +366,8 @@ impl Store {
     }
 }
 
-/// The locks on all shards that one check needs.
-///
-/// `INV-LOCK-ORDER`: each shard is locked once, in ascending order, so that checks which share
-/// several shards cannot deadlock.
+/// The locks on all shards that one check needs. `INV-LOCK-ORDER`: each shard is locked once, in ascending order, so
+/// that checks which share several shards cannot deadlock.
 struct LockedShards<'a> {
     guards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_ASKS]>,
 }

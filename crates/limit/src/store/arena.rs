@@ -1,9 +1,8 @@
-//! An arena: dense storage for cells of one length, and the [`Handle`] that locates a cell.
+//! An arena: dense storage for *cells* (records of `u64` words) of one length, and the [`Handle`] that locates a cell.
 //!
-//! Cells are stored in chunks that nearly fill a power of two bytes, because the allocator rounds
-//! other sizes up. The first few chunks are listed inline, which saves a cache miss. Only the last
-//! chunk grows, in steps of about a kibibyte or a sixteenth of its size. Removing a cell moves the
-//! last one into the gap.
+//! Cell `i` lies in chunk `i / chunk_cells`. A full chunk nearly fills a power of two bytes, because the allocator
+//! rounds other sizes up. The first few chunks are listed inline, which saves a cache miss. Only the last chunk grows,
+//! by a *step*: about 1 KiB or a sixteenth of its size, whichever is more. Removal moves the last cell into the gap.
 //!
 //! Invariants: every chunk but the last is full, and the last has at most two steps of spare capacity.
 
@@ -21,9 +20,7 @@ const SMALL_STEP_BYTES: usize = 1024;
 const WORD_BYTES: usize = 8;
 const LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
 
-/// The location of a cell in a shard: six bits for its arena and twenty for its index.
-///
-/// Removing any cell of the arena may invalidate the handle.
+/// A cell's location in a shard: six bits of arena, twenty of index. Any removal from the arena may invalidate it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Handle(u32);
 
@@ -57,7 +54,6 @@ impl Handle {
     }
 }
 
-/// Cells of one length.
 #[derive(Debug)]
 pub(super) struct Arena {
     chunks: SmallVec<[Vec<u64>; INLINE_CHUNKS]>,
@@ -74,6 +70,7 @@ pub(super) struct Arena {
 impl Arena {
     /// Creates an arena for cells of `length` words, without allocating.
     pub(super) fn new(length: usize) -> Self {
+        // With `rounded` the largest power of two <= `length`, a chunk has at most 256 * `rounded` words.
         let rounded = length.saturating_add(1).next_power_of_two() / 2;
         let chunk_cells = rounded.saturating_mul(MAX_CHUNK_CELLS).checked_div(length);
         Self {
@@ -122,8 +119,7 @@ impl Arena {
         chunk.get_mut(start..start.saturating_add(self.length))
     }
 
-    /// Appends a zeroed cell and returns its index. Allocates at most `spare_bytes`, or what one
-    /// cell needs if that is more.
+    /// Appends a zeroed cell and returns its index. Allocates at most `spare_bytes`, or one cell if that is more.
     pub(super) fn push(&mut self, spare_bytes: usize) -> usize {
         if !self.has_room() {
             self.grow(spare_bytes.saturating_sub(self.bytes_for_list()));
@@ -136,8 +132,7 @@ impl Arena {
         index
     }
 
-    /// Removes a cell by moving the last one into its place. Returns the former index of the moved
-    /// cell, if one moved.
+    /// Removes a cell by moving the last one into its place. Returns the former index of the moved cell, if one moved.
     pub(super) fn swap_remove(&mut self, index: usize) -> Option<usize> {
         let last = self.cells.checked_sub(1)?;
         if index > last {
@@ -151,6 +146,7 @@ impl Arena {
         let start = (last % self.chunk_cells).saturating_mul(self.length);
         if let Some(chunk) = self.chunks.last_mut() {
             chunk.truncate(start);
+            // Shrink to one spare step only once two are spare, so that alternating calls do not reallocate.
             let wanted = start.saturating_add(step);
             if chunk.capacity() >= wanted.saturating_add(step) {
                 self.shrink_last_to(wanted);
@@ -189,6 +185,8 @@ impl Arena {
         }
     }
 
+    /// Reserves one step, starting a new chunk if the last is full. Reserves fewer cells, but at least one, if the step
+    /// exceeds `spare_bytes` or the rest of the chunk.
     fn grow(&mut self, spare_bytes: usize) {
         let within = self.cells % self.chunk_cells;
         if within == 0 {

@@ -1,9 +1,9 @@
 //! Bans: how long a key is refused after too many failures, and how repeated bans escalate.
 //!
-//! A ban is three words: its end on the monotonic clock, the level of the next ban, and the rule's
-//! `longest`. A ban of level n lasts `length · escalation^n`, at most `longest`. The level rises by
-//! one with each ban, and falls by one for each period of `longest` without a ban. When several
-//! writers have banned a key, the latest end and the highest level apply.
+//! A key's *level* counts its recent bans: it rises by one with each ban, and falls by one for each period of the
+//! rule's `longest` without a ban. A ban at level n lasts `length · escalation^n`, at most `longest`. The state is
+//! three words: the end on the monotonic clock, the level of the next ban, and `longest`. When several *writers*
+//! (stores) have banned a key, the latest end and the highest level apply.
 
 use super::{
     cell::{self, CounterId, Role},
@@ -82,6 +82,7 @@ pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
         other_longest,
     ];
     let end = words.first().copied().unwrap_or(0).max(other[0]);
+    // Levels decay, so both are compared at the same instant: the later end.
     let level = level(words, Nanos::new(end)).max(level(&other, Nanos::new(end)));
     if let [until, next_level, longest] = words {
         *until = end;

@@ -1,14 +1,15 @@
 //! The layout of a cell: a slice of `u64` words that holds one piece of a counter's state.
 //!
-//! A counter has at most one *total*, on which checks are decided, and for each writer at most one
-//! *foreign series* or *tombstone* (see [`Role`]). Every cell starts with a seven-word header:
+//! Each store that charges a counter is a *writer*, and its versioned counts are a *series*. A counter has at most one
+//! *total*, the sum on which checks are decided, and for each writer at most one *foreign series* (a received copy) or
+//! *tombstone* (a record of its deletion). Every cell starts with a seven-word header:
 //!
 //! | Word | Total | Foreign series | Tombstone |
 //! | --- | --- | --- | --- |
 //! | 0, 1 | the key's high and low half | the same | the same |
-//! | 2 | `meta`: slices, kind, flags, version | the same | the same |
+//! | 2 | `meta`: slice count, algorithm kind, flags, version | the same | the same |
 //! | 3 | the window | the same | the same |
-//! | 4 | `seen`: the capacity or ceiling of the last rule | the same | the same |
+//! | 4 | `seen`: the capacity under the last rule (for a bucket, of its largest tier) | the same | the same |
 //! | 5 | `latest`: the time of the last charge | the same, on the writer's clock | the expiry |
 //! | 6 | units written since it was last sent | the writer | the writer |
 //! | body | the algorithm's words | the clock offset, then the writer's words | nothing |
@@ -58,7 +59,6 @@ const VERSION_INCREMENT: u64 = 1 << VERSION_SHIFT;
 const IDENTITY_MASK: u64 = SLICES_MASK | KIND_MASK << KIND_SHIFT | FAILURES_FLAG;
 const ROLE_MASK: u64 = FOREIGN_FLAG | TOMBSTONE_FLAG;
 
-/// What a cell holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     /// The combined counts of this store and all foreign series.
@@ -163,7 +163,6 @@ fn set_word(cell: &mut [u64], position: usize, value: u64) {
 
 // Totals.
 
-/// Overwrites a cell with an empty total.
 pub(super) fn init_total(cell: &mut [u64], id: CounterId, seen: u64, latest: Nanos, version: u64) {
     if let Some((header, body)) = cell.split_first_chunk_mut() {
         *header = new_header(id, version, 0, [seen, latest.as_nanos(), 0]);
@@ -215,8 +214,7 @@ fn words_in_use(meta: u64, available: usize) -> usize {
 pub(super) enum Written {
     /// It charged this many units under the current rule, whose limit the cell then records.
     Charge(u64),
-    /// It adjusted this many units. An adjustment may carry an outdated rule, so the cell keeps
-    /// the limit that it had.
+    /// It adjusted this many units. An adjustment may carry an outdated rule, so the cell keeps the limit that it had.
     Adjustment(u64),
     Nothing,
 }
@@ -240,6 +238,7 @@ pub(super) fn write<T>(
         latest: &mut instant,
         words,
     });
+    // Only a charge records the rule's limit and its `FULL_SLICE_FLAG`.
     let (full_slice, units) = match written {
         Written::Nothing => return Some((result, Urgency::None)),
         Written::Adjustment(units) => (*meta & FULL_SLICE_FLAG, units),
@@ -317,7 +316,6 @@ impl Bookkeeping {
 
 // Foreign series and tombstones.
 
-/// The header fields of a foreign series.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SeriesHeader {
     pub(super) writer: u64,
@@ -330,7 +328,6 @@ pub(super) struct SeriesHeader {
     pub(super) offset: u64,
 }
 
-/// Overwrites a cell with a foreign series.
 pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeader, words: &[u64]) {
     let Some((header, [offset, body @ ..])) = cell.split_first_chunk_mut() else {
         return;
@@ -358,7 +355,6 @@ pub(super) struct Tombstone {
     pub(super) expiry: Nanos,
 }
 
-/// Overwrites a cell with a tombstone.
 pub(super) fn init_tombstone(cell: &mut [u64], id: CounterId, tombstone: &Tombstone) {
     if let Some(header) = cell.first_chunk_mut() {
         let expiry = tombstone.expiry.as_nanos();
@@ -428,8 +424,7 @@ impl Snapshot {
     }
 }
 
-// Cell lengths. Each length needs an arena, and a shard has fewer than 64, so long bodies are
-// rounded up to a few lengths.
+// Cell lengths. Each length needs an arena, and a shard has fewer than 64, so long bodies are rounded up.
 
 /// The longest body that is not rounded.
 const MAX_EXACT_BODY: usize = 34;
@@ -449,7 +444,7 @@ const _: () = assert!(
     "the longest ring fits the largest limit"
 );
 
-/// The length of a cell whose body needs `body_words`.
+/// The header plus `body_words`. A body of more than 34 words is rounded up to 38, 42, 46, ...
 pub(super) const fn length(body_words: usize) -> usize {
     if body_words <= MAX_EXACT_BODY {
         return body_words.saturating_add(HEADER_WORDS);
@@ -466,7 +461,7 @@ pub(super) const fn foreign_length(words: usize) -> usize {
     length(words.saturating_add(1))
 }
 
-/// Whether the rule's counter is a growable ring of entries.
+/// Whether the rule's counter is a *ring*: a growable circular buffer of entries.
 #[inline]
 pub(super) fn uses_ring(rule: &Rule) -> bool {
     matches!(

@@ -1,9 +1,12 @@
-//! Checks and adjustments on one shard: from a key and a rule to a verdict.
+//! Runs checks and adjustments (refunds, forced charges, resets, failures that start a ban) on one shard.
 //!
-//! A key has up to three counters under a rule: its charges, its reported failures, and the ban
-//! that the failures led to. In the methods below, `permit` is the number that a concurrency limit
-//! gives to a new permit, and `pending` is the cost that earlier limits of the same check will
-//! charge to the same counter.
+//! A key has up to three counters under a rule: its charges, its reported failures, and the ban that the failures led
+//! to. A check is refused during a ban. Otherwise the algorithm decides on the *total* of the charges: the stored cell
+//! that sums this store's counts and the *foreign* ones received from other stores. Only a charge creates a counter. A
+//! *ring* is the growable list of entries of a sliding log or a concurrency limit.
+//!
+//! Below, `permit` is the number that a concurrency limit gives to a new permit, and `pending` is the cost that earlier
+//! limits of the same check will charge to the same counter.
 //!
 //! Invariant: a refusal or a peek changes no count (P4).
 
@@ -33,6 +36,7 @@ impl Shard {
         }
         let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
         let found = self.table.look_up(id);
+        // A former replica has only foreign counts. They must be summed into a total before it can be charged.
         if found == Lookup::ForeignOnly && mode == Mode::Consume {
             total::materialize(self, at, id, &ask.rule);
             return self.decide_unbanned(at, ask, mode, (permit, self.table.look_up(id)));
@@ -155,7 +159,7 @@ impl Shard {
         true
     }
 
-    /// Starts a missing counter at `used` units, which do not become part of the local series.
+    /// Starts a missing counter at `used` units that another store has counted. They count here, but are never sent.
     pub(super) fn seed(&mut self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
         let id = CounterId::new(key, rule, Part::Charges);
         if self.table.look_up(id) == Lookup::Missing {
@@ -218,8 +222,7 @@ impl Shard {
 
     // Bans.
 
-    /// Counts a reported failure, and bans the key if its failures reach the limit. Failures
-    /// during a ban are ignored.
+    /// Counts a reported failure, and bans the key if its failures reach the limit. Failures during a ban are ignored.
     fn record_failure(&mut self, at: Moment, key: KeyHash, rule: &Rule, cost: Cost) {
         let Some(terms) = rule.ban else { return };
         if self.ban_remaining(at.now, key) > Nanos::ZERO {
@@ -234,8 +237,7 @@ impl Shard {
         }
     }
 
-    /// Deletes the charges and failures of a key and bans it, escalating from the earlier bans of
-    /// all writers.
+    /// Deletes the charges and failures of a key and bans it, escalating from the earlier bans of all writers.
     fn begin_ban(&mut self, at: Moment, key: KeyHash, rule: &Rule, terms: &Ban) {
         for part in [Part::Charges, Part::Failures] {
             tombstone::delete_counter(self, at, CounterId::new(key, rule, part));
@@ -256,6 +258,7 @@ impl Shard {
         });
     }
 
+    /// The verdict for a banned key: nothing remains, and every wait lasts at least until the ban ends.
     #[inline]
     fn refusal_if_banned(&self, at: Moment, ask: &Ask, pending: Cost) -> Option<Verdict> {
         ask.rule.ban?;
@@ -325,6 +328,7 @@ impl Shard {
     }
 }
 
+/// Decides on a stored total. Returns the verdict, and how soon the change must be replicated.
 #[inline]
 fn decide_cell(
     cell: &mut [u64],

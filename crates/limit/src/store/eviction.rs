@@ -1,17 +1,19 @@
 //! Eviction: which counters a shard drops when its memory is full (P7).
 //!
-//! Evicting a counter gives its key a new allowance, so the order minimises that gift:
+//! Evicting a counter lets its key start again from zero, so the counters that lose the least go first:
 //!
-//! 1. Empty counters and tombstones.
+//! 1. Empty counters and *tombstones* (records that a writer's counts were deleted).
 //! 2. Counters below their limit, by the smallest fraction used and then the oldest last charge.
-//! 3. Counters at their limit, only when no others are left. The one that recovers first is
-//!    evicted, one at a time.
+//! 3. Counters at their limit, only when no others are left. They go one at a time, starting with the first to
+//!    *recover*: to have room for one more unit.
 //!
-//! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their
-//! limits too. Ranking needs a scan of the shard. To spread its cost over many inserts, a scan
-//! evicts a whole batch, and leaves a [`VictimCache`] if all remaining counters are at their limit.
+//! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their limits too. Ranking
+//! needs a scan of the shard. To spread its cost over many inserts, a scan evicts a *batch*: all of class 1, topped up
+//! from class 2 to 1/16 of the cells. If only class 3 remains, a [`VictimCache`] keeps the ranking, and lists the keys
+//! written since then as *dirty*: they may now be in class 1 or 2.
 //!
-//! A total is evicted together with its foreign series.
+//! A counter is stored as *cells*: a *total*, on which checks are decided, and a *foreign series* with the counts of
+//! each other store. A total is evicted together with its foreign series.
 
 pub(super) mod usage;
 pub(super) mod victims;
@@ -29,7 +31,6 @@ use super::{
 };
 use crate::{counter::Moment, key::KeyHash, units::Nanos};
 
-/// A batch is the number of cells divided by this.
 const BATCH_DIVISOR: usize = 16;
 
 /// How many cells a shard has dropped, by reason.
@@ -52,7 +53,8 @@ pub(super) struct Evictor<'a> {
 }
 
 impl Evictor<'_> {
-    /// Evicts at least one cell of a table that is not empty.
+    /// Evicts at least one cell of a table that is not empty. Tries the cache, then a batch, and takes a cell at its
+    /// limit only if neither offers another.
     pub(super) fn evict(&mut self) {
         if self.evict_cached() {
             return;
@@ -329,6 +331,7 @@ impl Candidate {
 
     /// Orders by `used / limit`, then by the last charge. The smallest is evicted first.
     fn rank(&self, other: &Self) -> Ordering {
+        // Cross-multiplying compares the two fractions exactly.
         let ours = u128::from(self.used).saturating_mul(u128::from(other.limit));
         let theirs = u128::from(other.used).saturating_mul(u128::from(self.limit));
         ours.cmp(&theirs).then(self.latest.cmp(&other.latest))

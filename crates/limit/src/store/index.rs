@@ -1,9 +1,9 @@
-//! A shard's hash index, from the low half of a key to the handles of its cells.
+//! A shard's hash index: maps the low 64 bits of a key to the *handles* (locations) of the key's stored cells.
 //!
-//! It uses open addressing with linear probing. An entry has four bytes: a handle and six bits of
-//! the hash. A lookup therefore touches one cache line, where a table with separate control bytes
-//! would touch two, on two pages. Removal shifts later entries back instead of leaving a marker.
-//! The index does not store full hashes, so callers pass a function from a handle to its hash.
+//! It uses open addressing with linear probing from a hash's *home*: its low bits, taken as a position. An entry has
+//! four bytes: a handle and a *tag*, the top six bits of the hash. A lookup therefore touches one cache line, where a
+//! table with separate control bytes would touch two, on two pages. Removal shifts later entries back instead of
+//! leaving a marker. Full hashes are not stored, so callers pass a function from a handle to its hash.
 //!
 //! Invariants: the number of entries is a power of two, and at most three quarters are occupied.
 //! There is no empty entry between a hash's home position and the entry that holds it.
@@ -29,7 +29,6 @@ impl Index {
         self.occupied
     }
 
-    /// The bytes allocated.
     pub(super) const fn bytes(&self) -> usize {
         bytes_of(self.entries.len())
     }
@@ -177,7 +176,6 @@ impl Index {
         }
     }
 
-    /// The position at which probing for a hash starts.
     fn home(&self, hash: u64) -> usize {
         usize::try_from(hash & u64::from(u32::MAX)).unwrap_or(0) & self.mask()
     }
@@ -186,6 +184,7 @@ impl Index {
         at.wrapping_add(1) & self.mask()
     }
 
+    /// The number of probe steps from one position to another, wrapping around.
     fn distance(&self, from: usize, to: usize) -> usize {
         to.wrapping_sub(from) & self.mask()
     }

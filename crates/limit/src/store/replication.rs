@@ -1,7 +1,8 @@
-//! The store's interface for replication and handoff.
+//! The store's interface for replication and for *handoff*, the transfer of slots (ranges of keys) to a new owner.
 //!
-//! A counter is a CRDT with one versioned series for each writer (decision 8). The owner sends the
-//! series of changed counters to its followers, which merge them:
+//! A counter is a CRDT (decision 8): each store that charges it is a *writer* with its own versioned counts, a
+//! *series*, and the highest version from each writer wins. A slot's owner sends the series of changed counters to its
+//! followers, which merge them:
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -12,8 +13,7 @@
 //! | `compact` | Bounds the number of series in a counter |
 //! | `tombstone` | Deletes series so that stale copies cannot return |
 //!
-//! A slot is *open* while this store owns it, and *closed* while the store is only a replica or is
-//! handing the slot off.
+//! A slot is *open* while this store owns it, and *closed* while the store is only a replica or is handing it off.
 //!
 //! Invariants: a `try_` call on a closed slot does nothing, so an export after `close` contains
 //! every charge that such a call has made. Calls on a set of slots lock one shard at a time.
@@ -47,8 +47,7 @@ impl Store {
             .then(|| shard.decide(now, ask, mode, permit))
     }
 
-    /// Like [`decide_all`](Self::decide_all), but does nothing and returns false if the slot of any
-    /// ask is closed.
+    /// Like [`decide_all`](Self::decide_all), but does nothing and returns false if the slot of any ask is closed.
     pub fn try_decide_all(
         &self,
         now: Nanos,
@@ -68,8 +67,7 @@ impl Store {
         are_open
     }
 
-    /// Like [`amend`](Self::amend), but does nothing if the slot is closed. Returns whether it was
-    /// open.
+    /// Like [`amend`](Self::amend), but does nothing if the slot is closed. Returns whether it was open.
     pub fn try_amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.permit_for(&ask.rule);
         let mut shard = self.lock(shard_of(ask.key));
@@ -140,8 +138,7 @@ impl Store {
         }
     }
 
-    /// Exports all series of about `most` counters that are due, and marks them as sent. Returns
-    /// whether more may be due.
+    /// Exports all series of about `most` due counters, and marks them as sent. Returns whether more may be due.
     pub fn take_due(&self, now: Nanos, most: usize, out: &mut Vec<Series>) -> bool {
         let was_urgent = self.signals.take_urgent();
         let first = self.next_due.load(Ordering::Relaxed);
@@ -163,8 +160,7 @@ impl Store {
         remaining == 0
     }
 
-    /// The latest time at which to call [`take_due`](Self::take_due), or `None` if every change
-    /// has been sent.
+    /// The latest time at which to call [`take_due`](Self::take_due), or `None` if every change has been sent.
     #[must_use]
     pub fn next_due(&self) -> Option<Nanos> {
         self.signals.next_deadline()
@@ -191,8 +187,7 @@ impl Store {
         removed.fold(0, usize::saturating_add)
     }
 
-    /// Exports the final version of this store's own series in `slots` and forgets the slots,
-    /// atomically for each shard.
+    /// Exports the final version of this store's own series in `slots` and forgets the slots, atomically per shard.
     pub fn withdraw(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         for number in slots.shards() {
             let mask = slots.of_shard(number);

@@ -1,13 +1,15 @@
-//! One shard: the state behind one of the store's locks.
+//! One shard: the state behind one of the store's locks, with its memory budget, writer ids and first versions.
 //!
-//! The shard ties its table to the evictor and the outbox. Every insertion goes through it, so
-//! that it can make room first. It also assigns writer ids and the first version of each total.
+//! Its table stores *cells*: each counter's *total*, and the *foreign series* (counts) and *tombstones* (deletions) of
+//! other stores. Every insertion goes through the shard, which first evicts until the cell fits. Changed keys are
+//! queued in the *outbox* for replication. This store's counts are sent as a *series* under a *writer id*, and a
+//! receiver keeps the highest *version* from each writer. A *slot* is one of the shard's 64 ranges of keys.
 //!
 //! Invariants:
 //! - `INV-BUDGET`: allocated memory stays within the budget, except while the index is resized.
 //! - A total that is created again starts above every version that this writer has used in the
 //!   shard, so replicas accept it.
-//! - After a slot is forgotten, its counts get a new writer id. Restarting a series at zero would
+//! - After a slot is *forgotten* (emptied), its counts get a new writer id. Restarting a series at zero would
 //!   overwrite the counts that other stores hold for it.
 
 use std::sync::Arc;
@@ -88,7 +90,6 @@ impl Shard {
         }
     }
 
-    /// Follows a correction of the wall clock.
     pub(super) fn set_unix_origin(&mut self, now: Nanos, origin: Nanos) {
         let old_origin = std::mem::replace(&mut self.unix_origin, origin);
         // The cached victims were ranked by when their windows end, which has now changed.
@@ -159,7 +160,9 @@ impl Shard {
 
     // Insertion.
 
-    /// Adds an empty total with a body of `words`, evicting other cells if necessary.
+    /// Adds an empty total with a body of `words`, evicting other cells if necessary. `seen` is the rule's limit and
+    /// `latest` the time of the last charge. Its version is the shard's age in microseconds (see `first_total_at`), or
+    /// one above the versions of all removed totals if that is higher.
     pub(super) fn insert_total(
         &mut self,
         now: Nanos,
@@ -180,8 +183,7 @@ impl Shard {
             })
     }
 
-    /// Adds a foreign series or a tombstone, which `init` writes, evicting other cells if
-    /// necessary.
+    /// Adds a foreign series or a tombstone, which `init` writes, evicting other cells if necessary.
     pub(super) fn insert_cell(
         &mut self,
         now: Nanos,
@@ -193,7 +195,7 @@ impl Shard {
         self.table.insert(key, length, self.table_budget(), init);
     }
 
-    /// Adds a foreign series that this store has derived itself: a seed or a compacted series.
+    /// Adds a foreign series that this store has derived itself: a counter's initial usage, or the sum of two series.
     pub(super) fn insert_series(
         &mut self,
         now: Nanos,
@@ -206,7 +208,7 @@ impl Shard {
         });
     }
 
-    /// Moves a total's ring of entries to a cell with a body of `words`.
+    /// Moves a total's ring (the entries of a sliding log or a concurrency limit) to a cell with a body of `words`.
     ///
     /// Growth never evicts a counter at its limit. Without room the ring keeps its size, and a
     /// further charge merges its two oldest entries.
@@ -251,8 +253,7 @@ impl Shard {
         }
     }
 
-    /// Queues a counter whose foreign series or tombstones have changed, unless its window is too
-    /// short to be replicated.
+    /// Queues a counter whose foreign series or tombstones have changed, unless its window is too short to replicate.
     pub(super) fn schedule_if_replicated(&mut self, now: Nanos, id: CounterId, urgency: Urgency) {
         if id.identity.is_replicated() {
             self.schedule_send(now, id.key, urgency);

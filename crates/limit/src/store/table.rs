@@ -1,7 +1,9 @@
-//! The cells of one shard: an [`Index`] from keys to handles, and the [`Arena`]s that hold the cells.
+//! The hash table of one shard: an [`Index`] from keys to handles (locations), and the [`Arena`]s that hold the cells.
 //!
-//! All cells of a key have the same hash, so one probe sequence finds every counter, foreign series
-//! and tombstone of the key. The table counts its bytes, and the shard enforces the budget.
+//! A *cell* stores one piece of a counter: its *total* (the sum on which checks are decided), a *foreign series* (the
+//! versioned counts of another *writer*, that is, store), or a *tombstone* (a record that a series was deleted). All
+//! cells of a key have the same hash, so one probe sequence finds them all. The table counts its bytes, and the shard
+//! enforces the budget.
 //!
 //! Invariant: every cell has exactly one handle in the index, and every handle leads to a cell.
 
@@ -119,7 +121,6 @@ impl Table {
         total.map_or(without_total, Lookup::Total)
     }
 
-    /// Any one cell of a key.
     pub(super) fn any_handle_of_key(&self, key: KeyHash) -> Option<Handle> {
         self.index.find(key.low(), |handle| {
             let cell = self.cell(handle);
@@ -127,7 +128,6 @@ impl Table {
         })
     }
 
-    /// The handles of all cells of a counter.
     pub(super) fn handles_of(&self, id: CounterId) -> SmallVec<[Handle; INLINE_CELLS]> {
         let mut handles = SmallVec::new();
         self.visit_counter(id, |handle, _| handles.push(handle));
@@ -206,8 +206,7 @@ impl Table {
         });
     }
 
-    /// All cells. Each arena is traversed backwards, so removing cells in this order never moves
-    /// one that is still to come.
+    /// All cells, each arena backwards, so removing cells in this order never moves one that is still to come.
     pub(super) fn cells(&self) -> impl Iterator<Item = (Handle, &[u64])> {
         self.arenas.iter().enumerate().flat_map(|(at, arena)| {
             let indexes = (0..arena.len()).rev();
@@ -275,8 +274,7 @@ impl Table {
         }
     }
 
-    /// Removes several cells. The highest handle goes first, because a removal only moves a cell
-    /// with a higher handle.
+    /// Removes several cells. The highest handle goes first, because a removal only moves a cell with a higher handle.
     pub(super) fn remove_all(&mut self, mut handles: Vec<Handle>) {
         handles.sort_unstable_by(|a, b| b.cmp(a));
         for handle in handles {
@@ -307,7 +305,6 @@ impl Table {
         }
     }
 
-    /// Removes all foreign series of a counter.
     pub(super) fn remove_foreign(&mut self, id: CounterId) {
         while let Some(handle) = self.handles_of(id).into_iter().find(|handle| {
             let cell = self.cell(*handle);
@@ -360,8 +357,7 @@ impl Table {
             .saturating_add(Index::default().bytes_for_one_more())
     }
 
-    /// The bytes for the first cell of a new arena, and for doubling the list of arenas if it is
-    /// full.
+    /// The bytes for the first cell of a new arena, and for doubling the list of arenas if it is full.
     fn bytes_for_new_arena(&self, length: usize) -> usize {
         let cell = Arena::new(length).bytes_for_one_more();
         if self.arenas.len() < self.arenas.capacity() {

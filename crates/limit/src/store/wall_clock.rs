@@ -1,8 +1,9 @@
 //! Keeps fixed windows correct when the wall clock is set back.
 //!
-//! After a step into the previous window, keys stay in the later one, so neither is granted twice.
-//! After a longer step, waiting for the clock to catch up could lock keys out for days, so their
-//! counts move into the current window instead, and back again if the step is undone.
+//! Fixed windows are aligned to Unix time, which is `unix_origin` plus the monotonic `now`. A *correction* changes that
+//! origin; a *step back* or *rewind* lowers it. After a step into the previous window, keys stay in the later one, so
+//! neither is granted twice. After a longer step, waiting for the clock to catch up could lock keys out for days, so
+//! their counts move into the current window instead, and back again if the step is undone.
 
 use super::{
     cell::{self, Role, Written},
@@ -34,7 +35,8 @@ impl Corrections {
         rewound_to: Nanos::ZERO,
     };
 
-    /// Records that the clock's origin has changed from `old_origin` to `at.unix_origin`.
+    /// Records that the clock's origin has changed from `old_origin` to `at.unix_origin`. `first_total_at` is the
+    /// monotonic time at which the shard created its first counter.
     pub(super) fn record(&mut self, at: Moment, old_origin: Nanos, first_total_at: Option<Nanos>) {
         if let Some(first) = first_total_at {
             self.counting_since = self.counting_since.min(old_origin.saturating_add(first));
@@ -45,10 +47,9 @@ impl Corrections {
         }
     }
 
-    /// The start and end of the window in which a new counter must begin, if not the current one.
-    ///
-    /// After a step into the previous window, the current window has already ended once, so the
-    /// key's count in it may have been dropped.
+    /// The start and end of the window in which a new counter must begin, if not the current one. After a step into the
+    /// previous window, that window has already ended once, so the key's count in it may have been dropped. Until the
+    /// clock catches up, new counters therefore begin in the later window.
     pub(super) fn window_after_rewind(&self, at: Moment, rule: &Rule) -> Option<(Nanos, Nanos)> {
         let Algorithm::FixedWindow(rule) = &rule.algorithm else {
             return None;
@@ -58,6 +59,7 @@ impl Corrections {
         }
         let (_, end) = rule.window_at(self.rewound_to);
         let later = rule.window_at(self.rewound_from);
+        // The two windows must be adjacent, and the shard must have been counting before the earlier one ended.
         (later.0 == end && self.counting_since < end).then_some(later)
     }
 
@@ -92,6 +94,7 @@ impl Corrections {
             let has_returned = (current.0..current.1).contains(&self.rewound_from);
             let was_cut_short = |end| before < end && end <= current.0;
             match cell::counter_words(cell) {
+                // A fixed window's words are its start, its end and its count.
                 [start, end, _]
                     if *start > current.1.as_nanos()
                         || has_returned && was_cut_short(Nanos::new(*end)) =>

@@ -1,4 +1,5 @@
-//! Identifies a counter: its key, its [`Part`], and the algorithm, window and slice count.
+//! Identifies a counter by its key, [`Part`], algorithm, window and slice count, and encodes these in two header words
+//! of each stored *cell*: `window` and the bit fields of `meta`. [`rule_of`] decodes a cell's header back into a rule.
 //!
 //! These determine a cell's layout, so changing one of them starts a new counter. The limit is not
 //! part of the identity, so a changed limit applies to the existing counts.
@@ -184,11 +185,13 @@ fn alignment_of(word: u64) -> Option<Alignment> {
     Some(Alignment::Calendar(*CalendarUnit::ALL.get(unit)?, zone))
 }
 
-/// Reconstructs the rule that last charged a cell. Returns `None` for a ban.
+/// Reconstructs the rule that last charged a cell. Returns `None` for a ban. The limit is the header word `seen`,
+/// except that a bucket keeps its rate and capacity in its body.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, seen, _, _, words @ ..] = cell else {
         return None;
     };
+    // Another writer's series starts with a clock offset, which is skipped.
     let words = match role(cell) {
         Role::Total => words,
         Role::Foreign | Role::Tombstone => words.get(1..).unwrap_or_default(),

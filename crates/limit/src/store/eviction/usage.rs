@@ -1,4 +1,8 @@
-//! How much of its limit a cell has used, which determines its place in the eviction order (P7).
+//! Classifies a stored cell for eviction (P7): empty, below its limit (with the fraction used), or at its limit.
+//!
+//! A cell is a counter's *total* (the sum of all stores' counts), a *foreign series* (the counts of one other store,
+//! its *writer*) or a *tombstone* (a record of a deleted series). Counts are measured against the rule recorded in the
+//! cell. A cell that has no usage but is still needed, such as a live tombstone or a refund, is below its limit.
 
 use crate::{
     algorithm::admission::Usage as _,
@@ -100,7 +104,7 @@ impl CellUsage {
         Self::of_counted(&counted, rule.capacity(), local_latest)
     }
 
-    /// An active ban is at its limit. Afterwards its escalation level counts as usage.
+    /// An active ban is at its limit. Afterwards its level (the number of recent bans, which decays) counts as usage.
     pub(in crate::store) fn of_ban(words: &[u64], now: Nanos) -> Self {
         let recovers_after = ban::remaining(words, now);
         if recovers_after > Nanos::ZERO {
@@ -150,5 +154,6 @@ fn has_negative_count(rule: &Rule, series: SeriesRef<'_>) -> bool {
         | Algorithm::TokenBucket(_)
         | Algorithm::LeakyBucket(_) => &[],
     };
+    // Counts wrap, so a negative one has its top bit set. A fixed window's first two words are its start and end.
     counts.iter().any(|count| i64::try_from(*count).is_err())
 }

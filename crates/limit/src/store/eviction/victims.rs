@@ -1,9 +1,9 @@
 //! A cache of the next eviction victims, for a shard in which every counter is at its limit.
 //!
-//! Such counters are evicted one at a time, so without the cache a flood of exhausted keys would
-//! cost a scan for each insert. The cache has two bounded lists: a *queue* of the keys that recover
-//! first, and the *dirty* keys, which were written after the scan and may be below their limit.
-//! It stores keys rather than handles, because cells move.
+//! Such counters are evicted one at a time, starting with the first to *recover*: to have room for one more unit.
+//! Without the cache, each insert would scan the shard. The cache has two bounded lists: a *queue* of the keys that
+//! recover first, and the *dirty* keys, which were written after the scan and may be below their limit. It stores keys
+//! rather than locations, because a counter's storage *cells* move.
 //!
 //! `INV-STANDOFF`: every cell whose key is not dirty stays at its limit until its time in the queue
 //! or, if it is not queued, at least until the *horizon*, the latest time in the queue.
@@ -79,8 +79,7 @@ impl VictimCache {
         self.dirty.iter().copied()
     }
 
-    /// Re-examines the dirty keys. Those below their limit stay dirty, and those at their limit
-    /// move to the queue.
+    /// Re-examines the dirty keys. Those below their limit stay dirty, and those at their limit move to the queue.
     pub(super) fn refresh(&mut self, mut state_of: impl FnMut(KeyHash) -> KeyState) {
         self.dirty.sort_unstable();
         self.dirty.dedup();
@@ -101,6 +100,7 @@ impl VictimCache {
         self.queue.pop()
     }
 
+    /// Inserts a key in order, unless it recovers at or beyond the horizon.
     fn enqueue(&mut self, recovers_at: Nanos, key: KeyHash) {
         let entry = (recovers_at, key);
         // Beyond the horizon the order is unknown: keys that are not queued may recover sooner.

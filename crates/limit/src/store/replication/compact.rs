@@ -1,8 +1,9 @@
 //! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
 //!
-//! Every restart adds a writer, so a long-lived counter accumulates series. From the eighth series
-//! on, the owner compacts two that have been idle for an hour. At the maximum it compacts two
-//! regardless of their age. Both inputs get a tombstone.
+//! A *series* is the versioned counts of one *writer*: one run of one store. Every restart adds a writer, so series
+//! accumulate. From the eighth on, expired series are dropped, or else the owner compacts the two that have been idle
+//! the longest, if both have been for an hour. At the maximum it compacts two regardless of their age. Both inputs get
+//! a *tombstone*, which rejects delayed copies. Only *foreign* series, those of other writers, are compacted.
 //!
 //! The result is immutable, and its writer id and contents depend only on the inputs. If two owners
 //! compact the same pair during a partition, they produce the same series, which counts once when
@@ -93,7 +94,8 @@ struct Candidate {
     writer: u64,
 }
 
-/// Splits a counter's foreign series into candidates and the writers of those that have expired.
+/// Splits a counter's foreign series into candidates and the writers of those that have expired. A seed (usage that the
+/// counter started with) is no candidate, because it must never be sent.
 fn classify(table: &Table, at: Moment, id: CounterId) -> (Vec<Candidate>, Vec<u64>) {
     let (mut candidates, mut expired) = (Vec::new(), Vec::new());
     table.visit_counter(id, |_, cell| {
@@ -167,8 +169,7 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
     true
 }
 
-/// The writer id of a compacted series: a hash of its inputs' ids, independent of their order and
-/// never [`SEED`].
+/// The writer id of a compacted series: a hash of its inputs' ids, independent of their order and never [`SEED`].
 fn compacted_writer([first, second]: [u64; 2]) -> u64 {
     let combined = split_mix(first.min(second)).wrapping_add(first.max(second));
     split_mix(combined).min(SEED.saturating_sub(1))

@@ -1,11 +1,12 @@
-//! Turns the cells of a counter into the series that are sent to other stores.
+//! Selects the counters to send to other stores, by slot or from the queue of changes, and turns them into *series*:
+//! the versioned counts of one store (*writer*) each.
 //!
-//! The local series is not stored. It is computed here, as the total minus the foreign series, so
-//! the exported series always add up to the total.
+//! A counter is stored as *cells*: its *total*, the *foreign series* of other writers, and *tombstones* for deleted
+//! series. This store's own *local series* is not stored. It is computed here, as the total minus the foreign series,
+//! so the exported series always add up to the total.
 //!
-//! Invariant: a counter is exported in the order local series, foreign series, tombstones. A
-//! receiver thus gets a compacted series before the tombstones of its inputs, and never
-//! under-counts in between.
+//! Invariant: a counter is exported in the order local series, foreign series, tombstones. A receiver thus gets a
+//! compacted series (the sum of two old ones) before the tombstones of its inputs, and never under-counts in between.
 
 use smallvec::SmallVec;
 
@@ -23,11 +24,9 @@ use crate::{
     units::Nanos,
 };
 
-/// A scan of a shard is expensive, so it may export this many counters even if the caller asked
-/// for fewer.
+/// A scan of a shard is expensive, so it may export this many counters even if the caller asked for fewer.
 const MIN_SCAN_BATCH: usize = 256;
 
-/// Which counters to export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Counters {
     All,
@@ -39,7 +38,6 @@ pub(super) enum Counters {
     Urgent,
 }
 
-/// Which series of a counter to export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     AllWriters,
@@ -86,6 +84,7 @@ pub(super) fn take_due(shard: &mut Shard, now: Nanos, most: usize, out: &mut Vec
                 }
             }
         }
+        // A full batch means that the scan may have stopped early.
         if ids.len() >= batch {
             shard.outbox.requeue(work);
         }
@@ -186,13 +185,14 @@ fn export_foreign(
     for role in [Role::Foreign, Role::Tombstone] {
         for cell in cells().filter(|cell| cell::role(cell) == role) {
             let writer = cell::writer(cell);
-            // A seed is another store's count, and a total supersedes the local writer's tombstone.
+            // `SEED` holds initial usage that another store has counted. A total supersedes the local tombstone.
             if writer == SEED || (writer == local && has_total) {
                 continue;
             }
             let Some(counter) = counter_of(cell) else {
                 continue;
             };
+            // A series is passed on with times on its writer's clock, so `clock` is `now` on that clock.
             let (clock, body) = match cell::foreign_series(cell) {
                 Some(series) => (
                     now.as_nanos().wrapping_sub(series.offset),

@@ -1,12 +1,12 @@
-//! Merges a series or a tombstone that another store has sent.
+//! Validates and merges what another store has sent: a *series* (the versioned counts of one store, its *writer*) or a
+//! *tombstone* (the deletion of a series up to a version).
 //!
-//! The shard keeps the highest version from each writer. A newer series replaces the stored one,
-//! and the counter's total, if it has one, changes by the difference between the two. An owner also
-//! passes the series on to its followers.
+//! The highest version from each writer wins. A newer series replaces the stored one, and the counter's *total* (the
+//! sum on which checks are decided), if it has one, changes by the difference between the two. The key's owner also
+//! passes the series on to its followers. The stored series of other writers are called *foreign*.
 //!
-//! Invariants: merging is idempotent and commutative, so duplicated or reordered updates give the
-//! same state. A peer's data is validated and cannot cause a panic. `compact` and `tombstone` bound
-//! the number of cells in a counter.
+//! Invariants: merging is idempotent and commutative, so duplicated or reordered updates give the same state. A peer's
+//! data is validated and cannot cause a panic. `compact` and `tombstone` bound the number of cells in a counter.
 
 use smallvec::SmallVec;
 
@@ -61,9 +61,8 @@ const fn refuse(shard: &mut Shard) -> Merged {
 
 /// Handles an update to this store's own series.
 ///
-/// A copy of the series is ignored, because the total is at least as new. A tombstone means that
-/// another store has reset or compacted the series. It deletes the total unless the total has been
-/// written since.
+/// A copy of the series is ignored, because the total is at least as new. A tombstone means that another store has
+/// reset or compacted the series. It deletes the total unless the total has been written since.
 fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) -> Merged {
     if !incoming.is_tombstone() {
         return Merged::Own;
@@ -81,8 +80,7 @@ fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) ->
     Merged::Taken
 }
 
-/// Replaces the writer's contribution to the total, `old`, with the incoming one. Does nothing if
-/// the counter has no total.
+/// Replaces the writer's contribution to the total, `old`, with the incoming one, if the counter has a total.
 fn update_total(
     shard: &mut Shard,
     at: Moment,
@@ -108,7 +106,8 @@ fn update_total(
         shard.grow_ring(at.now, id, words);
     }
 
-    // The local writer is live despite any tombstone, because its total is newer.
+    // Buckets need to know which writers are deleted before and after this update. The local writer is live despite any
+    // tombstone, because its total is newer.
     let local = shard.local_writer(id.key);
     let mut deleted_before = shard.table.deleted_writers(id);
     deleted_before.retain(|deleted| *deleted != local);
@@ -136,7 +135,6 @@ fn update_total(
     cell::set_includes_foreign(total);
 }
 
-/// Copies of a counter's foreign series, except that of `writer`.
 fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[Snapshot; 1]> {
     let mut others = SmallVec::new();
     table.visit_counter(id, |_, cell| {
@@ -147,7 +145,8 @@ fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[Snapsho
     others
 }
 
-/// The words that a total's ring needs once `new` has replaced `old`.
+/// The words that a total's *ring* (the entries of a sliding log or a concurrency limit) needs once `new` has replaced
+/// `old`: room for this store's own entries, those of `others` and those of `new`. A cheap upper bound comes first.
 fn ring_words_needed(
     total: &[u64],
     rule: &Rule,

@@ -4,8 +4,8 @@
 //! 1/32 of its limit. When a shard's oldest write is due, all its changed counters are sent, so one
 //! visit to the shard serves many. [`Signals`] lets the sender find such shards without locking them.
 //!
-//! The queues are only hints, since each cell records whether it is unsent. A duplicate entry costs
-//! one lookup, and an entry that does not fit causes a scan of the shard.
+//! The queues are only hints, since each *cell* (a stored piece of a counter) records whether it is unsent. A duplicate
+//! entry costs one lookup, and an entry that does not fit causes a scan of the shard.
 //!
 //! Invariant: a queue has at most one entry for every [`CELLS_PER_ENTRY`] cells, or
 //! [`MIN_QUEUE_LIMIT`] entries in a small shard. Beyond that, a scan is no more expensive.
@@ -48,10 +48,11 @@ pub(in crate::store) enum Urgency {
 
 impl Urgency {
     /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only
-    /// the first write and the one that crosses the threshold need to queue the counter.
+    /// the first write and the one that crosses the threshold queue it. `window` is as in [`is_replicated`].
     #[inline]
     pub(in crate::store) fn after_write(window: u64, limit: u64, before: u64, after: u64) -> Self {
         let threshold = urgent_threshold(limit);
+        // An earlier write has queued the counter, and this one does not cross the threshold.
         if before > 0 && (before >= threshold || after < threshold) {
             return Self::None;
         }
@@ -127,7 +128,6 @@ impl Outbox {
         self.due.len().saturating_add(self.urgent.len())
     }
 
-    /// The bytes allocated.
     pub(in crate::store) fn bytes(&self) -> usize {
         let due = self.due.capacity().saturating_mul(size_of::<u64>());
         let urgent = self.urgent.capacity().saturating_mul(size_of::<u64>());
@@ -214,7 +214,6 @@ impl Outbox {
         self.urgent_overflowed = false;
     }
 
-    /// Frees unused capacity.
     pub(in crate::store) fn trim(&mut self) {
         self.due.shrink_to_fit();
         self.urgent.shrink_to_fit();
@@ -265,8 +264,7 @@ impl Default for Signals {
 }
 
 impl Signals {
-    /// If a shard is urgent or past its deadline, clears its signals and returns true. The caller
-    /// must then visit the shard.
+    /// If a shard is urgent or past its deadline, clears its signals and returns true. The caller must then visit it.
     pub(super) fn take_if_ready(&self, now: Nanos, shard: usize) -> bool {
         let is_due = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
         let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(is_due);
@@ -288,8 +286,7 @@ impl Signals {
         self.any_urgent.load(Ordering::Relaxed)
     }
 
-    /// Clears and returns the store-wide flag. The caller visits the shards afterwards, so that it
-    /// cannot miss a concurrent write.
+    /// Clears and returns the store-wide flag. The caller visits the shards afterwards, so it cannot miss a write.
     pub(super) fn take_urgent(&self) -> bool {
         self.any_urgent.swap(false, Ordering::Relaxed)
     }
@@ -304,6 +301,7 @@ impl Signals {
         for (word, (due, urgent)) in words.iter_mut().zip(self.due.0.iter().zip(&self.urgent.0)) {
             *word = due.load(Ordering::Relaxed) | urgent.load(Ordering::Relaxed);
         }
+        // Yields the set bits of the snapshot in ascending order: `word & (word - 1)` clears the lowest.
         let mut at: usize = 0;
         let shards = std::iter::from_fn(move || {
             while *words.get(at)? == 0 {

@@ -1,7 +1,8 @@
-//! Tombstones: a writer's series is deleted up to a version.
+//! Deletes counters by leaving *tombstones*, and decides how long those are kept.
 //!
-//! A reset, the start of a ban and compaction leave a tombstone for each series that they delete,
-//! so that a delayed copy cannot bring it back. A later version of the series replaces the tombstone.
+//! Each store that charges a counter is a *writer*, and its versioned counts are a *series*. A tombstone deletes one
+//! series up to a version, so that a delayed copy cannot bring it back; a later version replaces the tombstone. A
+//! reset, the start of a ban and compaction (summing two old series) leave one for each series that they delete.
 //!
 //! Invariant: a counter has at most [`MAX_TOMBSTONES`]; the one that expires first makes way for a
 //! new one. A tombstone is also dropped if storing it would evict a counter at its limit. In both
@@ -28,7 +29,6 @@ pub(super) const MAX_TOMBSTONES: usize = 32;
 /// The minimum lifetime of the tombstone of a ban, which has no window to derive one from.
 const BAN_TOMBSTONE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
-/// Deletes all counters of a key.
 pub(in crate::store) fn delete_key(shard: &mut Shard, at: Moment, key: KeyHash) {
     let mut ids: SmallVec<[CounterId; 4]> = SmallVec::new();
     shard.table.visit_key(key, |_, cell| {
@@ -45,7 +45,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
     let mut tombstones: SmallVec<[Tombstone; 4]> = SmallVec::new();
     shard.table.visit_counter(id, |_, cell| {
         let (writer, version, series) = match cell::role(cell) {
-            // The deletion is a local write, so it gets a version above any that was sent.
+            // The total holds this store's own series. Deleting it is a write, so it gets a version above any sent.
             Role::Total => (
                 local,
                 cell::version(cell).saturating_add(1),
@@ -74,7 +74,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
         } else {
             shard.table.remove_writer(id, tombstone.writer);
         }
-        // A seed is never sent, so no copy of it can return.
+        // A seed (usage that the counter started with) is never sent, so no copy of it can return.
         if tombstone.writer != SEED {
             insert(shard, at.now, id, tombstone);
             shard.schedule_if_replicated(at.now, id, Urgency::Urgent);
@@ -82,8 +82,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
     }
 }
 
-/// Stores a tombstone in place of its writer's previous series or tombstone. An owner passes it on
-/// to its followers.
+/// Stores a tombstone in place of its writer's previous series or tombstone. An owner passes it on to its followers.
 pub(super) fn insert(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
     let was_queued = shard.table.has_unsent_foreign(id);
     shard.table.remove_writer(id, tombstone.writer);

@@ -1,7 +1,8 @@
-//! Builds a counter's *total*, on which checks are decided, from its *foreign series*: other writers' counts.
+//! Builds a counter's *total*, on which checks are decided, by summing its *foreign series*: the counts received from
+//! other stores (*writers*). Also *seeds* a counter: starts it from usage that another store has counted.
 //!
-//! A replica stores only foreign series. A peek sums them into a temporary total, and the first
-//! consuming check or adjustment stores one. From then on `merge` keeps it up to date.
+//! A replica stores only foreign series. A peek sums them into a temporary total, and the first consuming check or
+//! adjustment stores (*materializes*) one. From then on `merge` keeps it up to date.
 //!
 //! Invariant: a total marked `includes_foreign` contains exactly the stored version of each foreign
 //! series, so subtracting them yields this store's own counts, the *local series*.
@@ -66,7 +67,7 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
 }
 
 /// Moves a new total's counts to the pseudo-writer [`SEED`], so that they count against the limit but
-/// are never sent. A fallback counter starts this way, from usage that the owner has already counted.
+/// are never sent. A node that cannot reach the owner starts its counter this way, from the owner's count.
 pub(in crate::store) fn convert_to_seed(shard: &mut Shard, now: Nanos, id: CounterId) {
     let Some(total) = shard.table.total_mut(id) else {
         return;
@@ -95,6 +96,7 @@ pub(in crate::store) fn convert_to_seed(shard: &mut Shard, now: Nanos, id: Count
 
 /// A total that is not stored in a cell.
 struct Sum {
+    /// The capacity or ceiling to record in the total.
     seen: u64,
     latest: Nanos,
     words: Vec<u64>,
@@ -124,8 +126,8 @@ impl Sum {
     }
 }
 
-/// For a bucket, the ceiling that applied at the most recent charge of any writer. The next check
-/// compares it with the current one, to clamp the level if the limit has been lowered.
+/// For a bucket, the *ceiling* (the largest capacity among the limit's tiers) at the most recent charge of any writer.
+/// The next check compares it with the current one, to clamp the bucket's usage if the limit has been lowered.
 fn last_bucket_ceiling(
     table: &Table,
     now: Nanos,
