@@ -9,19 +9,20 @@
 //! last two also need a DNS answer that cannot predate the running members.
 
 mod attempts;
-mod round;
+mod dial_targets;
+mod round_io;
 mod seed_addresses;
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, rngs::StdRng};
 use tokio::task::JoinSet;
 use tollgate_cluster::{JoinNews, Joining, MINORITY_TIMEOUT, Seeds, WARM_TIMEOUT};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
 pub(crate) use self::attempts::list;
-pub(super) use self::round::Round;
+pub(super) use self::round_io::Round;
 use self::{
     attempts::Attempts,
     seed_addresses::{SeedAddresses, name_of},
@@ -29,11 +30,7 @@ use self::{
 use super::{events::Lookup, member_list::FetchError, timing::URGENT_DISCOVERY_PERIOD};
 use crate::{config::Seed, telemetry::OnceAMinute, transport::DialError};
 
-/// The most addresses that a node dials in one round while it is joining or alone.
-const MAX_TARGETS: usize = 64;
-/// The same for other members.
-const MAX_ROUTINE_TARGETS: usize = 4;
-/// The time between their rounds, in milliseconds.
+/// The time between routine rounds, in milliseconds.
 const ROUTINE_PERIOD_MS: std::ops::Range<u64> = 3_000..5_000;
 /// A fixed seed that has never been a member is reported after this much silence.
 const SILENT_ADDRESS: Nanos = Nanos::from_millis(8_000);
@@ -449,53 +446,6 @@ impl Joiner {
             || self.joining.needs_members()
                 && self.found.is_empty()
                 && self.attempts.refusals().next().is_some()
-    }
-
-    /// A random sample of seeds and former members, after the addresses that this node waits for.
-    fn urgent_targets(&mut self, known: &KnownMembers) -> Vec<SocketAddr> {
-        let mut all = self.seed_addresses.addresses();
-        all.extend(
-            known
-                .addresses
-                .iter()
-                .chain(&self.awaited)
-                .chain(&self.duplicate),
-        );
-        all.remove(&known.members[0].peer);
-        self.attempts.retain(|address| all.contains(address));
-        let mut targets = Vec::from_iter(all);
-        targets.shuffle(&mut self.random);
-        let seeds = self.seed_addresses.addresses();
-        targets.sort_by_key(|it| {
-            (
-                Some(*it) != self.duplicate,
-                !self.awaited.contains(it),
-                !seeds.contains(it),
-            )
-        });
-        targets.truncate(MAX_TARGETS);
-        targets
-    }
-
-    /// The seeds that are not members, least recently dialled first.
-    fn routine_targets(
-        &mut self,
-        known: &KnownMembers,
-        members: &BTreeSet<SocketAddr>,
-    ) -> Vec<SocketAddr> {
-        let non_members = &self.seed_addresses.addresses() - members;
-        self.attempts
-            .retain(|address| non_members.contains(address));
-        // A seed may be another address of a member, or a load balancer. The cluster as a whole dials
-        // such a seed about once a period, so that its load does not grow with the cluster.
-        let is_my_turn = self.random.random_range(0..known.members.len()) == 0;
-        let is_member = |node: &NodeId| known.members.iter().any(|member| member.node == *node);
-        let mut targets = Vec::from_iter(non_members);
-        targets.retain(|it| is_my_turn || !self.attempts.reached(*it).is_some_and(is_member));
-        targets.shuffle(&mut self.random);
-        targets.sort_by_key(|it| self.attempts.last_dialled(*it));
-        targets.truncate(MAX_ROUTINE_TARGETS);
-        targets
     }
 
     /// Summarizes the state of discovery, with warnings for the operator.

@@ -1,0 +1,62 @@
+//! Chooses which seeds (configured contact addresses) and former members a node dials in its next discovery round.
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use rand::{RngExt as _, seq::SliceRandom as _};
+use tollgate_limit::NodeId;
+
+use super::{Joiner, KnownMembers};
+
+/// The most addresses that a node dials in one round while it is joining or alone.
+const MAX_TARGETS: usize = 64;
+/// The same for other members.
+const MAX_ROUTINE_TARGETS: usize = 4;
+
+impl Joiner {
+    /// A random sample of seeds and former members, after the addresses that this node waits for.
+    pub(super) fn urgent_targets(&mut self, known: &KnownMembers) -> Vec<SocketAddr> {
+        let mut all = self.seed_addresses.addresses();
+        all.extend(
+            known
+                .addresses
+                .iter()
+                .chain(&self.awaited)
+                .chain(&self.duplicate),
+        );
+        all.remove(&known.members[0].peer);
+        self.attempts.retain(|address| all.contains(address));
+        let mut targets = Vec::from_iter(all);
+        targets.shuffle(&mut self.random);
+        let seeds = self.seed_addresses.addresses();
+        targets.sort_by_key(|it| {
+            (
+                Some(*it) != self.duplicate,
+                !self.awaited.contains(it),
+                !seeds.contains(it),
+            )
+        });
+        targets.truncate(MAX_TARGETS);
+        targets
+    }
+
+    /// The seeds that are not members, least recently dialled first.
+    pub(super) fn routine_targets(
+        &mut self,
+        known: &KnownMembers,
+        members: &BTreeSet<SocketAddr>,
+    ) -> Vec<SocketAddr> {
+        let non_members = &self.seed_addresses.addresses() - members;
+        self.attempts
+            .retain(|address| non_members.contains(address));
+        // A seed may be another address of a member, or a load balancer. The cluster as a whole dials
+        // such a seed about once a period, so that its load does not grow with the cluster.
+        let is_my_turn = self.random.random_range(0..known.members.len()) == 0;
+        let is_member = |node: &NodeId| known.members.iter().any(|member| member.node == *node);
+        let mut targets = Vec::from_iter(non_members);
+        targets.retain(|it| is_my_turn || !self.attempts.reached(*it).is_some_and(is_member));
+        targets.shuffle(&mut self.random);
+        targets.sort_by_key(|it| self.attempts.last_dialled(*it));
+        targets.truncate(MAX_ROUTINE_TARGETS);
+        targets
+    }
+}
