@@ -63,7 +63,7 @@ impl Activity {
         }
     }
 
-    /// The recent delay of one hop, from which the slack derives.
+    /// The recent delay of one network hop. The slack allows for four, as in an indirect probe.
     pub(crate) fn delay(&self) -> Nanos {
         Nanos::new(self.slack().as_nanos() / 4)
     }

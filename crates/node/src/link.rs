@@ -1,8 +1,9 @@
 //! The client side of the peer protocol: sends requests to one peer and matches its replies.
 //!
-//! A [`Link`] exists for as long as the peer is a member, and outlives its connections. All requests share
-//! one timer and one stream, which keeps them in order and in few packets. The circuit breaker and the retry
-//! rules are state machines of `tollgate_cluster`.
+//! A [`Link`] exists for as long as the peer is a member, and outlives its connections. All requests share one timer
+//! and one stream, which keeps them in order and in few packets. The link is *usable* while it is connected and its
+//! circuit breaker, which opens when the peer stops replying, is closed. An *adjustment* changes a counter after its
+//! check, such as a refund or the rollback of a charge. A *boot* is one run of a node's process.
 //!
 //! Invariants:
 //! - Every request that was sent gets exactly one [`Response`].
@@ -106,7 +107,6 @@ pub(crate) struct LinkContext {
     pub(crate) activity: Arc<Activity>,
 }
 
-/// The metrics of one link.
 #[derive(Debug, Default)]
 pub(crate) struct LinkCounters {
     /// The time from request to reply, for replies that arrived in time.
@@ -124,7 +124,7 @@ struct State {
     next_number: u64,
     /// Unacknowledged adjustments. Each may hold a reservation in the node's [`AdjustmentBacklog`], which is
     /// released on acknowledgement.
-    amendments: AdjustmentQueue<Option<Reservation>>,
+    unacked: AdjustmentQueue<Option<Reservation>>,
     /// Set when the peer has left the cluster. New adjustments are then rejected.
     is_retired: bool,
     /// Whether an "unsupported" response was logged for this connection.
@@ -183,7 +183,6 @@ pub(crate) struct PeerCheck<'a> {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Response {
     /// The arrival time, the decider (`None` if it is the peer, as owner) and the verdicts.
@@ -193,7 +192,6 @@ pub(crate) enum Response {
     Failed(Failure),
 }
 
-/// A request in flight.
 #[derive(Debug)]
 pub(crate) struct SentRequest {
     /// A retry of the same check reuses this number, so that the peer can deduplicate it.
@@ -226,7 +224,7 @@ impl Link {
                 in_flight: InFlight::new(),
                 breaker: Breaker::new(),
                 next_number: 1,
-                amendments: AdjustmentQueue::new(boot),
+                unacked: AdjustmentQueue::new(boot),
                 is_retired: false,
                 logged_unsupported: false,
                 next_rollback_warning: Nanos::ZERO,
@@ -391,7 +389,7 @@ impl Link {
         let is_earliest = timer.is_none_or(|timer| deadline < timer);
         let sent = SentRequest {
             number,
-            boot: state.amendments.owner(),
+            boot: state.unacked.owner(),
             response,
         };
         Some((sent, is_earliest))

@@ -1,7 +1,8 @@
 //! Holds this node's [`MemberStatus`] and the latest one from each peer.
 //!
-//! A status carries what gossip does not, such as the release, the zone, trusted CAs, missing voters and lost
-//! slots. Nodes send it directly to each peer.
+//! A status carries what gossip does not: the release, the zone, trusted CAs, *missing voters* (lost members whose
+//! absence leaves the sender in a minority) and *losses* (slots whose counters lost every copy). Nodes send it directly
+//! to each peer. A status counts only for the boot (process run) that sent it.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -246,12 +246,10 @@ impl Transport {
         Ok(connections)
     }
 
-    /// Whether this node's certificate has expired.
     pub(crate) fn is_expired(&self, clock: &TokioClock) -> bool {
         self.tls.client_configs().expires_unix_seconds < clock.calendar_seconds()
     }
 
-    /// The maximum age of a connection.
     pub(crate) const fn connection_age(&self) -> Duration {
         self.connection_age
     }

@@ -1,4 +1,5 @@
-//! The immutable snapshot of the cluster that the control task publishes and checks read.
+//! The immutable snapshot of the cluster that the control task publishes and checks read: the members, and the
+//! *placement*, which assigns each slot (a fixed part of the key space) to an active member.
 
 use std::sync::Arc;
 

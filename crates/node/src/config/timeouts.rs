@@ -1,4 +1,5 @@
-//! A node's timeouts, and how long a forwarded check waits for a peer with a given round trip.
+//! A node's timeouts, and how long a forwarded check waits for its key's owner, and then for the standby that has a
+//! copy of the counter. A wait is configured, or *adaptive*: derived from the peer's round trip (see [`timeout`]).
 
 use std::time::Duration;
 
@@ -110,7 +111,8 @@ pub(crate) fn timeout(timeouts: &Timeouts, way: Route, round_trip: Nanos, budget
         .into()
 }
 
-/// The setting to raise if checks cannot wait for a peer with this round trip.
+/// The first setting that is below 1.25 round trips, if any. The advised value is two round trips (four for the
+/// deadline) plus [`MARGIN`], rounded up to 10 ms.
 pub(crate) fn advice(timeouts: &Timeouts, round_trip: Nanos) -> Option<TimeoutAdvice> {
     let round_trip = Duration::from(round_trip);
     let least = round_trip + round_trip / 4;

@@ -1,4 +1,4 @@
-//! Reads the role and the lifetime from a certificate chain.
+//! Reads the lifetime and the role (node or client, from the `tollgate://` URI name) from a certificate chain.
 //!
 //! Nothing here verifies signatures or reads the clock, so the results are trustworthy only for a verified chain.
 

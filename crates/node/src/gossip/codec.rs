@@ -1,4 +1,4 @@
-//! Encodes and decodes gossip packets.
+//! Encodes and decodes the packets of foca, the SWIM gossip library: a header, then updates of members' states.
 //!
 //! The wire format consists of plain tuples, so it does not depend on foca's types. Invariant: an item that
 //! does not fit the buffer is not written at all.

@@ -1,8 +1,9 @@
-//! Discovery: finds members through the seeds, and decides when a new node has looked for long enough.
+//! Discovery: finds members through the seeds (configured addresses or DNS names), decides when a new node has looked
+//! for long enough to become active, and words the operator's warnings about seeds.
 //!
-//! A node that is joining or alone dials its seeds and all former members every second. Other members
-//! look up their seeds every few seconds and dial only addresses that are not members, so groups that
-//! have never met merge, and a complete cluster sends nothing but the lookups.
+//! A round looks up the seeds' names and fetches member lists from the addresses that `dial_targets` chooses. A node
+//! that is joining or alone runs an *urgent* round every second. Other members run a *routine* round every few seconds
+//! and dial only non-members, so groups that have never met merge, and a complete cluster sends only the lookups.
 //!
 //! Joining ends when a fetched member list names an active member and the counters have arrived, when every
 //! target has responded and none is active (a cold start), or after the join timeout. With `dns_ttl`, the
@@ -92,7 +93,7 @@ pub(super) struct Joiner {
     found: BTreeSet<NodeId>,
     /// Where another process has this node's id. This node sends no gossip meanwhile.
     duplicate: Option<SocketAddr>,
-    context: Round,
+    round_io: Round,
     random: StdRng,
     current: Option<ActiveRound>,
     next_urgent: Nanos,
@@ -101,7 +102,6 @@ pub(super) struct Joiner {
     alone_log: OnceAMinute,
 }
 
-/// The round in progress.
 #[derive(Debug)]
 struct ActiveRound {
     urgency: Urgency,
@@ -115,13 +115,12 @@ struct ActiveRound {
     tasks: JoinSet<()>,
 }
 
-/// The settings of discovery.
 #[derive(Debug)]
 pub(super) struct JoinerStart {
     pub(super) seeds: Vec<Seed>,
     pub(super) join_timeout: Nanos,
     pub(super) dns_ttl: Option<Nanos>,
-    pub(super) context: Round,
+    pub(super) round_io: Round,
     pub(super) random: StdRng,
 }
 
@@ -146,7 +145,7 @@ impl Joiner {
             awaited: BTreeSet::new(),
             found: BTreeSet::new(),
             duplicate: None,
-            context: start.context,
+            round_io: start.round_io,
             random: start.random,
             current: None,
             next_urgent: now,
@@ -285,10 +284,10 @@ impl Joiner {
             now.saturating_add(URGENT_DISCOVERY_PERIOD),
             now.saturating_add(period),
         );
-        self.context.number += 1;
+        self.round_io.number += 1;
         let mut tasks = JoinSet::new();
         tasks.spawn(
-            self.context
+            self.round_io
                 .clone()
                 .resolve(self.seed_addresses.seeds().to_vec()),
         );
@@ -307,7 +306,7 @@ impl Joiner {
         let current = self
             .current
             .as_ref()
-            .filter(|_| round == self.context.number);
+            .filter(|_| round == self.round_io.number);
         current.map(|current| current.urgency)
     }
 
@@ -325,7 +324,7 @@ impl Joiner {
         };
         current
             .tasks
-            .spawn(self.context.clone().dial(targets, known.members));
+            .spawn(self.round_io.clone().dial(targets, known.members));
         self.current = Some(current);
     }
 
@@ -402,7 +401,9 @@ impl Joiner {
         self.discovery(now, known)
     }
 
-    /// After an urgent round, decides whether this is a cold start in which the node may become active.
+    /// After an urgent round, decides whether this is a cold start: every lookup and dial succeeded, so the node need
+    /// look no further. With `dns_ttl` it first waits, for at most [`MINORITY_TIMEOUT`], until the DNS answer cannot be
+    /// hiding a running member, and then for [`TURN_MS`] per joining node with a lower id.
     fn advance_joining(&mut self, now: Nanos, round: &ActiveRound, known: &KnownMembers) {
         if self.attempts.refusals().next().is_none() {
             self.joining.handle_refusals_over(now);

@@ -1,4 +1,9 @@
-//! The control task's event loop: runs foca, the membership and discovery, and publishes views.
+//! The control task's event loop: runs foca (the SWIM gossip library), the membership and discovery, and publishes
+//! views. Each pass handles events and due timers, sends foca's packets, and publishes any membership change.
+//!
+//! A suspect is declared down only if its link for checks has been silent too. A joining node becomes active once
+//! discovery is done and it is *warm*: it has the counters of its future slots. *Slack* is the time added to timeouts
+//! while this node runs late itself.
 //!
 //! Invariants:
 //! - Queued events are handled before due timers, so an ack that has arrived is not counted as missing.
@@ -73,7 +78,7 @@ pub(super) struct Driver {
     /// Changes of other members wait until then, so that a burst of them causes one rebalance.
     coalesce_until: Option<Nanos>,
     /// foca's periodic gossip timer, held back while there are no updates to spread.
-    parked: Option<Timer<Gossiped>>,
+    idle_gossip: Option<Timer<Gossiped>>,
     health: LocalHealth,
     /// The peers whose member list is being fetched.
     fetching: BTreeSet<NodeId>,
@@ -86,7 +91,6 @@ pub(super) struct Driver {
     isolation: IsolationDetector,
 }
 
-/// Why the driver woke up.
 enum Wake {
     Event(Event),
     Command(Command),
@@ -112,7 +116,7 @@ impl Driver {
                 seeds: start.config.seeds.clone(),
                 join_timeout: start.config.timeouts.join.into(),
                 dns_ttl,
-                context: Round {
+                round_io: Round {
                     number: 0,
                     transport: start.transport.clone(),
                     resolver: start.resolver,
@@ -149,7 +153,7 @@ impl Driver {
             publisher,
             unpublished: false,
             coalesce_until: None,
-            parked: None,
+            idle_gossip: None,
             health: LocalHealth::default(),
             fetching: BTreeSet::new(),
             logged_mismatches: BTreeSet::new(),
@@ -258,11 +262,11 @@ impl Driver {
         }
     }
 
-    /// Runs all timers that are due.
+    /// Runs due timers. One that would declare a suspect down waits until its link has been silent for as long.
     fn handle_timers(&mut self, now: Nanos) {
         while let Some(timer) = self.timers.pop_due(now) {
             if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
-                self.parked = Some(timer);
+                self.idle_gossip = Some(timer);
                 continue;
             }
             if let Timer::ChangeSuspectToDown { member_id, .. } = &timer
@@ -355,7 +359,10 @@ impl Driver {
                 self.handle_notification(now, notification);
             }
         }
-        if let Some(timer) = self.parked.take_if(|_| self.foca.updates_backlog() > 0) {
+        if let Some(timer) = self
+            .idle_gossip
+            .take_if(|_| self.foca.updates_backlog() > 0)
+        {
             self.timers.set(now, timer);
         }
     }
@@ -542,7 +549,6 @@ fn packet_expects_reply(mut packet: &[u8]) -> bool {
     header.is_ok_and(|header| expects_reply(&header.message))
 }
 
-/// A foca instance with no members.
 fn new_foca(own: Identity, random: &mut StdRng) -> Swim {
     Foca::new(
         Gossiped(own),

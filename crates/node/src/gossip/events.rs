@@ -68,7 +68,6 @@ pub(super) enum Event {
         node: NodeId,
         result: Result<NodeConnection, DialError>,
     },
-    /// A gossip packet has arrived.
     Packet {
         source: ConnectionRef,
         packet: Bytes,
@@ -100,7 +99,6 @@ impl Event {
     }
 }
 
-/// A step of a round.
 #[derive(Debug)]
 pub(super) enum Progress {
     Resolved(Vec<Lookup>),

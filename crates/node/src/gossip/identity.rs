@@ -1,4 +1,5 @@
-//! Creates this node's identities, and adapts [`Identity`] to foca.
+//! Creates this node's identities, and adapts [`Identity`] to foca, the SWIM gossip library. An identity's *generation*
+//! orders it among those of its node. It follows Unix time in milliseconds, so it also grows across restarts.
 //!
 //! Invariants: of two identities with the same address, the higher generation wins; each new identity of a
 //! node has a higher generation than all its known earlier ones.

@@ -1,4 +1,5 @@
-//! Detects that this node is isolated: it receives no gossip, although it may still be able to send.
+//! Detects that this node is isolated: it has received no gossip for [`ISOLATED_AFTER`], although it may be able to
+//! send.
 //!
 //! All probes of such a node fail. If it broadcast Down, every healthy peer would have to rejoin under a new identity.
 //! So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down verdicts to itself. If a
@@ -18,7 +19,6 @@ use super::{codec::GossipCodec, timing::ISOLATED_AFTER};
 /// The most members in `marked_down`. The oldest is dropped first.
 const MAX_MARKED_DOWN: usize = 1_024;
 
-/// Tracks the last gossip received, and the members that were marked down during a silence.
 #[derive(Debug)]
 pub(super) struct IsolationDetector {
     last_heard: Nanos,

@@ -1,7 +1,7 @@
-//! Fetches and serves a node's complete member list over a QUIC stream.
+//! Fetches and serves a node's complete member list over a QUIC stream, and explains failed fetches to the operator.
 //!
-//! The request is the requester's cluster fingerprint. The response is the responder's fingerprint, followed
-//! by its members in the gossip encoding, itself first.
+//! The request is the requester's cluster fingerprint, a hash of the cluster's settings. The response is the
+//! responder's fingerprint, followed by its members in the gossip encoding, itself first.
 //!
 //! Invariants: a fetch takes at most [`FETCH_TIMEOUT`] and [`MAX_LIST_BYTES`]; the first member matches the
 //! certificate; a list from a cluster with other settings is rejected.
@@ -24,13 +24,11 @@ use tollgate_wire::{
 use super::{codec::GossipCodec, identity::Gossiped};
 use crate::transport::{DialError, NodeConnection, close::CloseCode, may_heal};
 
-/// The timeout of a fetch.
 pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum size of a list, which is enough for a few thousand members.
 pub(super) const MAX_LIST_BYTES: usize = 1 << 20;
 const FINGERPRINT_BYTES: usize = 8;
 
-/// A fetched member list.
 #[derive(Debug)]
 pub(super) struct MemberList {
     /// The connection on which it arrived.
@@ -52,7 +50,6 @@ impl MemberList {
         running.map(|it| &it.id().0)
     }
 
-    /// Whether it lists a running member in the active phase.
     pub(super) fn has_active_member(&self) -> bool {
         self.running().any(|it| it.phase == Phase::Active)
     }

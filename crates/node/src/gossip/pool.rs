@@ -39,7 +39,6 @@ const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
 /// How long a node without a connection is remembered.
 const FORGET_AFTER: Nanos = Nanos::from_millis(60_000);
 
-/// The gossip connections of this node.
 #[derive(Debug)]
 pub(super) struct Pool {
     transport: Arc<Transport>,
@@ -50,7 +49,6 @@ pub(super) struct Pool {
     leaving: bool,
 }
 
-/// A packet to be sent.
 #[derive(Clone, Debug)]
 pub(super) struct Packet {
     pub(super) bytes: Bytes,
@@ -202,14 +200,12 @@ impl Pool {
         self.peers.get(&source.node)?.find(source.id)
     }
 
-    /// Closes one connection.
     pub(super) fn close(&self, source: &ConnectionRef, code: CloseCode) {
         if let Some(connection) = self.find(source) {
             code.close(connection);
         }
     }
 
-    /// Closes all connections.
     pub(super) fn close_all(&mut self, code: CloseCode) {
         for peer in self.peers.values() {
             peer.close_all(code);
@@ -228,7 +224,8 @@ impl Pool {
         self.peers.values().filter(|peer| peer.is_in_use()).count()
     }
 
-    /// Whether few enough other handshakes are running for an optional one.
+    /// Whether an optional dial may start: fewer than [`CONCURRENT_DIALS`] recent dials to other peers are running, or
+    /// none if this node is overloaded. Older dials do not count, since their peers are probably dead.
     fn may_dial(&self, now: Nanos, to: &Identity) -> bool {
         let slack = self.transport.activity.slack();
         let since = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));

@@ -1,4 +1,4 @@
-//! Publishes views and discovery results, and logs membership changes.
+//! Publishes views (snapshots of the membership) and discovery results to other threads, and logs membership changes.
 //!
 //! Invariant: readers see complete views in order. One view may cover several changes.
 
@@ -28,7 +28,6 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the first view.
     pub(super) fn new(membership: &Membership) -> (Self, Published) {
         let first = Arc::new(view_of(membership));
         let (sender, changes) = watch::channel(first.clone());
@@ -49,7 +48,6 @@ impl Publisher {
         self.discovery.store(Arc::new(discovery));
     }
 
-    /// Publishes the next view.
     pub(super) fn publish(&self, membership: &Membership) {
         let view = Arc::new(view_of(membership));
         self.views.store(view.clone());

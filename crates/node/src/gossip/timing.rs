@@ -1,4 +1,4 @@
-//! The intervals and limits of gossip, and the queue of foca's timers.
+//! The intervals and limits of SWIM gossip, how they scale with the cluster, and the timer queue of foca, its library.
 //!
 //! Invariants: a probe ends before the next begins; a packet fits a QUIC datagram on every path.
 
@@ -124,7 +124,6 @@ impl Timers {
         self.heap.peek().map(|due| due.0.at)
     }
 
-    /// The next timer that is due at `now`.
     pub(super) fn pop_due(&mut self, now: Nanos) -> Option<Timer<Gossiped>> {
         if self.next_deadline()? > now {
             return None;

@@ -1,4 +1,5 @@
-//! Keeps a link connected: dials with backoff, runs the stream's reader and writer, and replaces old connections.
+//! Keeps the link to a peer connected: dials with backoff, runs the stream's reader and writer, and replaces old
+//! connections. The link's circuit *breaker* stops requests to the peer while it is open.
 //!
 //! Each node dials the connection for its own requests, so two nodes have two connections. Losing a
 //! connection opens the breaker and fails all requests in flight. A new connection is pinged at once, and the
@@ -43,7 +44,6 @@ use crate::{
 
 /// The first wait before dialling again; doubled each time, with jitter.
 const FIRST_BACKOFF: Duration = Duration::from_millis(20);
-/// The longest wait before dialling again.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
 /// Mixed into the seed, so that connection ages are independent of the backoff jitter.
 const AGE_SEED: u64 = 0x6167_6573;
@@ -59,7 +59,6 @@ pub(crate) trait Replicate: Debug + Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// What a link needs to make connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialler {
     pub(crate) replica: Arc<dyn Replicate>,
@@ -332,7 +331,7 @@ async fn read(link: Arc<Link>, receive: RecvStream) {
 impl Link {
     /// Records the peer's current boot. After a restart, pending adjustments return to the node's queue.
     fn handle_boot(&self, boot: BootId) {
-        let returned = self.state.lock().amendments.handle_owner(boot);
+        let returned = self.state.lock().unacked.handle_owner(boot);
         self.return_adjustments(returned);
     }
 
@@ -345,7 +344,7 @@ impl Link {
     fn retire(&self) {
         let mut state = self.state.lock();
         state.is_retired = true;
-        let returned = state.amendments.drain();
+        let returned = state.unacked.drain();
         drop(state);
         self.return_adjustments(returned);
     }

@@ -1,4 +1,5 @@
-//! Tracks one peer's liveness and round-trip time from its replies.
+//! Tracks one peer's liveness and round-trip time from its replies. Its *silence* is how long a reply has been awaited
+//! with nothing arriving, so an idle peer is not silent. Its round trip is the shortest of the last three pings.
 
 use tollgate_limit::Nanos;
 

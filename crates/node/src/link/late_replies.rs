@@ -1,7 +1,7 @@
 //! Tracks replies that arrive after their check has timed out, so that their charges can be rolled back.
 //!
 //! By then the check has been decided elsewhere. If it was admitted, that count is reported to the owner; if
-//! it was refused, it must leave no charge (P4). In both cases the charge in the late reply is surplus.
+//! it was refused, it must leave no charge. In both cases the charge in the late reply is surplus.
 //! Records are bounded in number and age, and a dropped record causes an over-count.
 
 use std::{
@@ -45,7 +45,7 @@ enum Record {
 /// The decider (`None` if it is the peer, as owner) and the verdicts of a late reply.
 #[derive(Debug)]
 pub(super) struct LateReply {
-    pub(super) said: Option<Decider>,
+    pub(super) decider: Option<Decider>,
     pub(super) verdicts: SmallVec<[Verdict; 1]>,
 }
 
@@ -185,7 +185,7 @@ mod tests {
 
     fn reply() -> LateReply {
         LateReply {
-            said: None,
+            decider: None,
             verdicts: smallvec![],
         }
     }

@@ -1,4 +1,8 @@
-//! Dispatches a peer's replies, and sends it rollbacks and other adjustments.
+//! Matches a peer's replies to their requests, and sends it *adjustments*: later changes to a counter, such as refunds.
+//!
+//! The frame id shows whether a reply is for a check, a ping or an adjustment. A reply to a check goes to its caller;
+//! if the check has finished without it, its charges are rolled back. An adjustment stays queued until the peer
+//! acknowledges it or it expires, and returns to the node's backlog if the peer does not own the counter.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -30,7 +34,6 @@ const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 impl Link {
-    /// Handles one reply frame.
     pub(super) fn handle_reply(
         &self,
         now: Nanos,
@@ -47,27 +50,20 @@ impl Link {
             }
             Reply::Counter(counter) => Response::Counter(counter),
             Reply::NotOwner { .. } if is_adjustment(id) => {
-                let returned = self.state.lock().amendments.take_back(id & !ADJUSTMENT_BIT);
+                let returned = self.state.lock().unacked.take_back(id & !ADJUSTMENT_BIT);
                 self.adjustments.hand_back(now, &self.peer, returned);
                 return Ok(());
             }
             Reply::NotOwner { .. } => Response::Failed(Failure::NotOwner),
             Reply::TooLate if is_adjustment(id) => {
-                let returned = self
-                    .state
-                    .lock()
-                    .amendments
-                    .renew(now, id & !ADJUSTMENT_BIT);
+                let returned = self.state.lock().unacked.renew(now, id & !ADJUSTMENT_BIT);
                 self.adjustments.hand_back(now, &self.peer, returned);
                 return Ok(());
             }
             Reply::TooLate => Response::Failed(Failure::TooLate),
             Reply::Done => {
                 if is_adjustment(id) {
-                    self.state
-                        .lock()
-                        .amendments
-                        .acknowledge(id & !ADJUSTMENT_BIT);
+                    self.state.lock().unacked.acknowledge(id & !ADJUSTMENT_BIT);
                 }
                 return Ok(());
             }
@@ -100,7 +96,7 @@ impl Link {
         Ok(())
     }
 
-    /// The peer is running and has the check, so failing over would only add a second decider.
+    /// Gives a check its extended deadline: the peer is working on it, so failing over would only add a second decider.
     fn extend_deadline(&self, number: u64) {
         let mut state = self.state.lock();
         if let Some(pending) = state.in_flight.take(number) {
@@ -138,12 +134,12 @@ impl Link {
                 pending.payload.respond(response);
             }
             None => {
-                let Response::Verdicts(_, said, verdicts) = response else {
+                let Response::Verdicts(_, decider, verdicts) = response else {
                     return;
                 };
                 let unused = state
                     .late
-                    .handle_reply(number, LateReply { said, verdicts });
+                    .handle_reply(number, LateReply { decider, verdicts });
                 drop(state);
                 self.roll_back_unused(now, unused);
             }
@@ -171,32 +167,37 @@ impl Link {
             .await
             .ok()?
             .ok()?;
-        Some((late.said, late.verdicts))
+        Some((late.decider, late.verdicts))
     }
 
     /// Rolls back the charges in a late reply that no caller used.
     fn roll_back_unused(&self, now: Nanos, unused: Option<UnusedReply>) {
         let Some(unused) = unused else { return };
-        let LateReply { said, verdicts } = unused.late;
+        let LateReply { decider, verdicts } = unused.late;
         let charges = unused.charges;
         // Only the recipient of the first reply may roll the charge back.
-        if said.as_ref().is_some_and(|said| said.repeated) {
+        if decider.as_ref().is_some_and(|decider| decider.repeated) {
             return;
         }
-        let boot = match &said {
-            Some(said) => said.boot,
-            None => self.state.lock().amendments.owner(),
+        let boot = match &decider {
+            Some(decider) => decider.boot,
+            None => self.state.lock().unacked.owner(),
         };
         if !charges.record(boot, unused.id) {
             return;
         }
         let age = now.saturating_sub(unused.sent_at);
-        let is_from_peer = said
+        let is_from_peer = decider
             .as_ref()
-            .is_none_or(|said| said.node == self.peer.as_str());
+            .is_none_or(|decider| decider.node == self.peer.as_str());
         for amendment in rollbacks(&charges.asks, age, &verdicts) {
             if is_from_peer {
-                self.roll_back(now, age, amendment, said.as_ref().map(|said| said.boot));
+                self.roll_back(
+                    now,
+                    age,
+                    amendment,
+                    decider.as_ref().map(|decider| decider.boot),
+                );
             } else {
                 // The peer relayed the check, so another node holds the charge.
                 self.adjustments.give_back(now, age, amendment, boot);
@@ -244,17 +245,17 @@ impl Link {
         let mut state = self.state.lock();
         let Returned {
             amendment, expires, ..
-        } = change.for_owner(now, state.amendments.owner());
+        } = change.for_owner(now, state.unacked.owner());
         if state.is_retired || expires <= now {
             return Err(AdjustmentRejected(reservation));
         }
-        let pushed = state.amendments.push_until(expires, amendment, reservation);
+        let pushed = state.unacked.push_until(expires, amendment, reservation);
         let sequence = pushed.map_err(|QueueFull(reservation)| AdjustmentRejected(reservation))?;
         // Hold it back while the breaker is open. If only the peer's replies are lost, the peer would apply
         // it and the next owner would apply it again.
         let is_sent = self.is_usable();
         if is_sent {
-            state.amendments.mark_sent(now, sequence);
+            state.unacked.mark_sent(now, sequence);
         }
         drop(state);
         if is_sent {
@@ -266,11 +267,11 @@ impl Link {
 
     /// Whether the adjustment with this sequence number is no longer outstanding.
     pub(crate) fn is_acknowledged(&self, sequence: u64) -> bool {
-        !self.state.lock().amendments.is_outstanding(sequence)
+        !self.state.lock().unacked.is_outstanding(sequence)
     }
 
     pub(crate) fn has_pending_adjustments(&self) -> bool {
-        !self.state.lock().amendments.is_empty()
+        !self.state.lock().unacked.is_empty()
     }
 
     pub(super) fn send_adjustment(&self, sequence: u64, amendment: &Adjustment) {

@@ -1,4 +1,4 @@
-//! The outgoing frames of a link, and the interning of their rules.
+//! Queues and batches the frames that this node sends to one peer, and replaces their rate-limit rules by numbers.
 //!
 //! Callers append frames to a buffer, and the stream's writer takes the whole buffer for one write. Batches
 //! therefore form during a write, and a single frame is not delayed. When a new stream replaces the current
@@ -29,7 +29,6 @@ const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// The id of frames that get no reply.
 const NO_REPLY_ID: u64 = 0;
 
-/// The frames that wait for the stream's writer.
 #[derive(Debug, Default)]
 pub(super) struct SendQueue {
     queue: Mutex<Queue>,
@@ -96,7 +95,6 @@ impl FrameWriter<'_> {
         }
     }
 
-    /// Appends a frame.
     pub(super) fn frame(
         &mut self,
         id: u64,

@@ -1,4 +1,8 @@
-//! The timed work of a link: timeouts, pings and retransmitted adjustments.
+//! The timed work of a link to a peer: times out requests, pings the peer, retransmits unacknowledged adjustments
+//! (refunds and rollbacks), sends the switches and this node's status, and closes a connection that stays silent.
+//!
+//! A timeout counts towards opening the circuit breaker only if the peer is to blame: not if this node ran late, or
+//! allowed no more than a round trip. Slack is the time that a node adds to its timeouts while it runs late itself.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -48,7 +52,7 @@ impl Link {
             late,
             ..
         } = &mut *state;
-        let mut turns = Vec::new();
+        let mut changes = Vec::new();
         in_flight.expire(now, |number, pending| {
             self.counters.timeouts.increment();
             late.handle_timeout(now, number, pending.sent_at);
@@ -57,12 +61,12 @@ impl Link {
             if is_excused || was_too_short || now.saturating_sub(pending.deadline) > OWN_LATENESS {
                 breaker.handle_late_timeout();
             } else {
-                turns.extend(breaker.handle_timeout(pending.sent_at, last_heard));
+                changes.extend(breaker.handle_timeout(pending.sent_at, last_heard));
             }
             pending.payload.respond(Response::Failed(Failure::Timeout));
         });
         let next = state.in_flight.next_deadline();
-        for turn in turns {
+        for turn in changes {
             self.handle_breaker_change(&state, turn);
         }
         drop(state);
@@ -84,7 +88,7 @@ impl Link {
             self.send_status(&self.statuses.with_all_losses(now));
         }
         let mut state = self.state.lock();
-        state.amendments.expire(now);
+        state.unacked.expire(now);
         let Some(connection) = &state.connection else {
             return true;
         };
@@ -96,21 +100,21 @@ impl Link {
         }
         let due: Vec<_> = match self.is_usable() {
             true => state
-                .amendments
+                .unacked
                 .due(now, PING_INTERVAL.saturating_add(slack))
                 .collect(),
             false => Vec::new(),
         };
         let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);
-        let has_pending_adjustments = !state.amendments.is_empty();
+        let has_pending_adjustments = !state.unacked.is_empty();
         let may_ping =
             silence == Nanos::ZERO || now.saturating_sub(state.health.last_ping) >= slack;
         drop(state);
         if may_ping && (is_failing || !due.is_empty()) {
             self.ping(now);
         }
-        for (sequence, amendment) in due {
-            self.send_adjustment(sequence, &amendment);
+        for (sequence, adjustment) in due {
+            self.send_adjustment(sequence, &adjustment);
         }
         is_failing || has_pending_adjustments
     }

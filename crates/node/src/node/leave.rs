@@ -1,7 +1,8 @@
 //! Graceful shutdown: hands off the slots, delivers pending counts and saves the counters.
 //!
-//! The node keeps relaying checks for a while, for peers that have an old view. Each wait is bounded: after a
-//! timeout, the node logs a warning and continues.
+//! The node keeps relaying checks for a while, for peers that have an old view. Each wait is bounded: after a timeout,
+//! the node logs a warning and continues. The last node, if it has DNS seeds and no persistence, waits briefly for a
+//! *newcomer*: a replacement that can take its counters.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ impl Node {
         }
     }
 
-    /// Hands off this node's slots while it keeps serving. Takes at most 6.3 seconds.
+    /// Hands off this node's slots while it keeps serving, and again if more arrive meanwhile. Takes at most 6.3
+    /// seconds.
     pub async fn hand_over(&self) {
         if self.persister.is_some() && !self.view().members.is_empty() {
             // If all nodes stop at once, this is the last chance for changes to reach a second disk.

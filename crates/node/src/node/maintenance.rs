@@ -1,4 +1,6 @@
-//! The one periodic task of the data plane: pause detection, replication, link monitoring and expiry.
+//! The one periodic task of the data plane. It detects pauses of this process, sends due replication updates, has the
+//! monitor examine the links, and sweeps expired counters and caches. From its own lateness it derives the node's
+//! *slack*: the time added to failure detection timeouts under overload.
 //!
 //! It runs when a counter changes and when that change is due for replication, at most every 5 ms.
 //! Otherwise it runs every 50 ms under load, every 100 ms while a link is in trouble, and every 500 ms
@@ -25,7 +27,7 @@ const SHARES_INTERVAL: Nanos = Nanos::from_millis(1_000);
 const SWEEP_MS_PER_SHARD: u64 = 9;
 /// How often expired entries are dropped from the caches.
 const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
-/// A node that is paused again within this time is starved, and counts as such for as long.
+/// A node that is paused again within this time is starved of CPU, and marks its decisions as degraded for as long.
 const STARVED_FOR: Nanos = Nanos::from_millis(500);
 
 #[derive(Debug, Default)]

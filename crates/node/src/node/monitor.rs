@@ -1,7 +1,11 @@
-//! Watches the links: chooses which peers to ping, bypasses broken links and counts the quorum.
+//! Examines the links to all peers once per *turn* of the maintenance task, and acts on how long each has been silent:
+//! - After [`SUSPECT_AFTER`] a peer is a *suspect*, and its packets also take a *detour* through another member.
+//! - After [`UNREACHABLE_AFTER`] it no longer counts towards this node's majority.
 //!
-//! A healthy node pings one or two peers a turn, whatever the size of the cluster. When a peer falls
-//! silent it pings a few others, and all of them if a second is silent: it may have lost the majority.
+//! It also chooses which peers to ping. A healthy node pings one or two a turn, whatever the size of the cluster. With
+//! one suspect it pings a few others, and with two all of them: it may have lost the majority. A pong carries
+//! *fingerprints*, hashes of the peer's placement and policies. If the placement differs, this node fetches the peer's
+//! member list. Finally, it warns of peers with another CA, and gives gossip the links' evidence of liveness.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -41,7 +45,7 @@ const STABLE_AFTER: Nanos = Nanos::from_millis(400);
 const RECENT: Nanos = Nanos::from_millis(1_500);
 /// The most pings of one turn that refresh a fingerprint.
 const MAX_REFRESHES: usize = 2;
-/// The peers that are pinged when one is silent.
+/// How many other peers are pinged when one is a suspect.
 const WITNESSES: usize = 4;
 /// The minimum time between two routine pings.
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
@@ -153,7 +157,9 @@ impl Monitor {
         }
     }
 
-    /// Sends the routine pings. Returns whether more were due than one turn may send.
+    /// Pings the responsive peers that were not pinged within [`PING_SPACING`]: all that have a detour, a few whose
+    /// fingerprints differ from this node's (`stale`), and once per routine interval the least recently pinged of the
+    /// rest, plus one whose round trip is in doubt. `peers` is sorted by last ping. Returns whether stale ones remain.
     fn send_routine_pings(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
         let slack = node.owner.activity.slack();
         let (mut stale, mut routine) = (Vec::new(), Vec::new());

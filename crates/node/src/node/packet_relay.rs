@@ -1,4 +1,5 @@
-//! Receives relayed packets from a peer, and passes them on or delivers them.
+//! Relays QUIC packets between two members whose direct path is broken. A packet addressed `To` a member is forwarded
+//! to it, marked with its origin. A packet marked `From` an origin is for this node, and is delivered to its socket.
 //!
 //! Packets go only to members, over authenticated connections, and take one relay at most.
 

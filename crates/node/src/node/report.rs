@@ -1,4 +1,4 @@
-//! Snapshots of a node's state, for metrics and the cluster status.
+//! Builds snapshots of a node's state: [`NodeReport`] for metrics, and [`Connectivity`], with warnings, for its status.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 

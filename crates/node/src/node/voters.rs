@@ -1,5 +1,9 @@
-//! Feeds the [`Quorum`] with members, DNS and the operator's commands. Responses are degraded while the quorum
-//! is lost, and also while the members that this node joined report that they are a minority.
+//! Decides whether this node is in a minority, in which case its responses are marked as degraded.
+//!
+//! The *voters* are the members of the last stable membership, including those lost since. This node is in a minority
+//! if [`Quorum`] finds that it reaches no majority of them, or if the members that it joined report that they are one.
+//! A lost voter stops counting after a timeout, when DNS no longer lists it (*delisted*), when another member takes its
+//! address, or when an operator calls [`Node::forget_member`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +19,6 @@ use tracing::{info, warn};
 use super::Node;
 use crate::{routes::Routes, view::View};
 
-/// Tracks whether this node reaches a majority of the voters: the members, and those that were lost recently.
 #[derive(Debug, Default)]
 pub(super) struct Voters {
     quorum: Quorum,

@@ -1,7 +1,9 @@
 //! Finds the most frequently checked keys by sampling, and keeps their names: the store has only hashes.
 //!
-//! The sampling rate falls as the load rises, so the cost stays constant. A report covers the last one to two
-//! [`PERIOD`]s. An unsampled check costs one atomic load and one multiplication.
+//! One check in `stride` is sampled, and counted `stride` times in a fixed-size top-k [`Sketch`]. The stride doubles
+//! after every [`SAMPLES_PER_PERIOD`] samples, and each period starts with one that suits the previous period's load,
+//! so the cost stays constant. A report covers the last one to two [`PERIOD`]s. An unsampled check costs one atomic
+//! load and one multiplication.
 
 #[cfg(test)]
 mod tests;
@@ -18,14 +20,12 @@ use tollgate_limit::{
     Subject,
 };
 
-/// The length of a counting period.
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The target number of samples in a period.
 const SAMPLES_PER_PERIOD: u64 = 4_096;
 /// The most characters that are kept of each attribute value.
 const MAX_VALUE_CHARS: usize = 64;
 
-/// Counts a sample of checks by key.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     /// One check in this many is sampled. A power of two.
@@ -188,8 +188,11 @@ impl Periods {
             return;
         }
         let current = std::mem::take(&mut self.current);
-        let many = current.total() / SAMPLES_PER_PERIOD;
-        let next = many.checked_next_power_of_two().unwrap_or(1).max(1);
+        let checks_per_sample = current.total() / SAMPLES_PER_PERIOD;
+        let next = checks_per_sample
+            .checked_next_power_of_two()
+            .unwrap_or(1)
+            .max(1);
         stride.store(next, Ordering::Relaxed);
         let is_adjacent = length < PERIOD.saturating_add(PERIOD);
         (self.last, self.last_since) = if is_adjacent {
@@ -228,7 +231,6 @@ fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
 /// The capacity of a [`Sketch`].
 const MAX_KEYS: usize = 128;
 
-/// A key and its counts.
 #[derive(Clone, Debug)]
 struct KeyCount {
     key: KeyHash,
@@ -270,7 +272,6 @@ impl Sketch {
         }
     }
 
-    /// The sum of all checks that were added.
     const fn total(&self) -> u64 {
         self.total
     }

@@ -26,7 +26,6 @@ impl Counter {
     }
 }
 
-/// A histogram of latencies.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies {
     buckets: [AtomicU64; LATENCY_BOUNDS_MICROS.len() + 1],
@@ -60,7 +59,6 @@ impl Latencies {
     }
 }
 
-/// The node-wide counters.
 #[derive(Debug, Default)]
 pub(crate) struct NodeCounters {
     /// Checks of peers that this node decided.

@@ -1,4 +1,5 @@
-//! Accepts connections: completes the handshake, authorizes the role and queues the connection by protocol.
+//! Accepts connections: completes the handshake, checks the role in the certificate and queues the connection by
+//! protocol. Only other nodes of this cluster may use the peer and gossip protocols; [`Clients`] decides the rest.
 //!
 //! Invariants: at most [`MAX_HANDSHAKES`] handshakes run at once, of which at most [`MAX_UNVALIDATED`] have
 //! an unvalidated source address; a full queue closes the connection instead of waiting.
@@ -37,7 +38,6 @@ pub(super) const MAX_HANDSHAKES: usize = 4_096;
 /// How long a handshake may take, unless this node is running late.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Authorizes connections and dispatches them by protocol.
 #[derive(Debug)]
 pub(super) struct Acceptor {
     pub(super) activity: Arc<Activity>,

@@ -1,4 +1,4 @@
-//! A UDP socket that can also reach a peer through a third node.
+//! A UDP socket that can also reach a peer through a third node. Such a path is a *detour*.
 //!
 //! While a peer has a detour, its packets are sent both directly and through a [`Tunnel`], and QUIC
 //! discards the duplicates. Checks, replication, handoffs and gossip therefore need no relay logic
@@ -98,7 +98,8 @@ impl DetourSocket {
         }
     }
 
-    /// Hands a relayed packet to QUIC. Responses take the tunnel `back` if either direction needs it.
+    /// Hands a relayed packet to QUIC. If the direct path is broken in either direction, responses detour through
+    /// `back`.
     pub(crate) fn deliver(&self, from: SocketAddr, relayed: Relayed<'_>, back: Option<Tunnel>) {
         let now = self.clock.now();
         let mut state = self.state.lock();

@@ -15,10 +15,8 @@ use super::close::CloseCode;
 
 /// The initial read size. A node has four streams for each peer, most of them quiet.
 const FIRST_READ_LENGTH: usize = 256;
-/// The maximum read size.
 const READ_LENGTH: usize = 16 * 1024;
 
-/// Reads frames from one stream.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     stream: RecvStream,
@@ -38,7 +36,6 @@ pub(crate) enum FramesError {
     Frame(#[from] FrameError),
 }
 
-/// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Filled {
     /// More bytes are in the buffer.

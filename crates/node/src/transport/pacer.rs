@@ -1,4 +1,4 @@
-//! Limits how many handshakes run at once.
+//! Limits how many outgoing handshakes run at once: a dial waits for one of [`CONCURRENT_DIALS`] turns.
 //!
 //! When many nodes start together, unpaced handshakes share the CPU until all of them time out, and
 //! are then all retried.
@@ -12,7 +12,7 @@ use crate::activity::Activity;
 
 /// The most dials of one kind that run at once.
 pub(crate) const CONCURRENT_DIALS: usize = 4;
-/// A dial gives up its turn after this time plus the node's slack, so that dead peers do not block other dials.
+/// A dial gives up its turn after this time (longer under overload), so that dead peers do not block other dials.
 pub(crate) const DIAL_COUNTS_FOR: Nanos = Nanos::from_millis(150);
 
 #[derive(Debug)]

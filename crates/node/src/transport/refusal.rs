@@ -22,7 +22,6 @@ const WARNING_INTERVAL: Nanos = Nanos::from_millis(60_000);
 /// The most refusals that are remembered. The table is cleared when it is full.
 const MAX_REMEMBERED: usize = 1_024;
 
-/// Why a connection was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// The remote certificate has expired or was not issued by a trusted CA.
@@ -134,7 +133,6 @@ impl Refusal {
     }
 }
 
-/// Logs refusals, with repeats at debug level.
 #[derive(Debug)]
 pub(super) struct RefusalLog {
     clock: TokioClock,

@@ -73,7 +73,7 @@ pub(super) fn server(
     config
 }
 
-/// The dialling side of data connections.
+/// The dialling side of data connections. `slack` is the time that this node adds to timeouts while overloaded.
 pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
     let mut settings = transport();
     settings.keep_alive_interval(Some(DATA_KEEP_ALIVE));
@@ -81,7 +81,6 @@ pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> Client
     client(tls, settings, slack)
 }
 
-/// The dialling side of gossip connections.
 pub(super) fn gossip_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
     client(tls, transport(), slack)
 }
@@ -121,7 +120,6 @@ fn seed_bytes(seed: u64) -> [u8; 32] {
     bytes
 }
 
-/// The key of stateless resets.
 fn reset_key(credentials: &Credentials) -> hmac::Key {
     hmac::Key::new(
         hmac::HMAC_SHA256,

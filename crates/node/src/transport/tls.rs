@@ -109,7 +109,6 @@ pub(super) struct TlsConfigs {
     server_settings: ServerSettings,
 }
 
-/// The client configuration of each protocol.
 pub(super) struct ClientConfigs {
     pub(super) peer: Arc<QuicClientConfig>,
     pub(super) gossip: Arc<QuicClientConfig>,

@@ -1,4 +1,5 @@
-//! The latest result of dialling each seed, and the warnings that follow from those results.
+//! Records the latest result of dialling each discovery address: *reached*, *silent* (a failure that may be transient)
+//! or *refused* (one that is not, such as other cluster settings). Discovery bases its next dials and warnings on it.
 
 use std::{collections::BTreeMap, fmt::Display, net::SocketAddr};
 

@@ -13,7 +13,8 @@ const MAX_TARGETS: usize = 64;
 const MAX_ROUTINE_TARGETS: usize = 4;
 
 impl Joiner {
-    /// A random sample of seeds and former members, after the addresses that this node waits for.
+    /// For a node that is joining or alone. First comes a process that may share this node's id, then the members from
+    /// before a rejoin, then the seeds, then other known addresses. The order within each group is random.
     pub(super) fn urgent_targets(&mut self, known: &KnownMembers) -> Vec<SocketAddr> {
         let mut all = self.seed_addresses.addresses();
         all.extend(

@@ -1,6 +1,7 @@
 //! The I/O of one discovery round: looks up the seeds' names, then fetches member lists.
 //!
-//! Every step has a timeout, so a round always ends.
+//! The caller chooses the addresses. Each result goes to the control task as an event. A list is rejected if it would
+//! put two running processes under one node id. Every step has a timeout, so a round always ends.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 

@@ -1,4 +1,7 @@
-//! The addresses of the seeds, and those that DNS has stopped listing.
+//! Tracks the addresses of the seeds (the configured contact points), and detects those that DNS has stopped listing.
+//!
+//! An address is *delisted* after [`MISSES`] successful lookups in a row without it; a failed lookup changes nothing. A
+//! member that is down and delisted was removed on purpose, so the quorum stops counting it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,12 +12,10 @@ use tollgate_limit::Nanos;
 
 use crate::{config::Seed, gossip::events::Lookup};
 
-/// An address is delisted after this many successful lookups in a row without it. One is not enough,
-/// because the caches of two DNS servers may differ.
+/// One miss is not enough, because the caches of two DNS servers may differ.
 const MISSES: u8 = 2;
-/// Longer than a lost member remains a voter.
+/// How long an unlisted address is remembered: longer than a lost member counts in the quorum.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(600_000);
-/// The most addresses that are remembered.
 const MAX_ENTRIES: usize = 8_192;
 
 #[derive(Debug)]
@@ -116,7 +117,6 @@ impl SeedAddresses {
         });
     }
 
-    /// The addresses that have left the answers.
     pub(super) fn delisted(&self) -> BTreeSet<SocketAddr> {
         let is_listed = |address| self.answers.iter().any(|answer| answer.contains(address));
         let missed = self

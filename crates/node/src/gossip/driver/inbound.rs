@@ -1,4 +1,6 @@
-//! Handles input from other nodes: gossip packets, member lists, closed connections and discovery results.
+//! Handles input from other nodes: checks gossip packets and passes them to foca (the SWIM library); serves, fetches
+//! and merges member lists; marks a peer down when it closes its connection to leave; and runs discovery's rounds,
+//! which are *urgent* while this node is joining or alone, and otherwise *routine*.
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 
@@ -248,7 +250,7 @@ impl Driver {
         }
     }
 
-    /// Does the timed work of discovery.
+    /// Times out joining, reports silent active members to the joiner, and starts a round if one is due.
     pub(super) fn discover(&mut self, now: Nanos) {
         let is_silent = |member: &Identity| {
             member.phase == Phase::Active

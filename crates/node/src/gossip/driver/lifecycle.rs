@@ -1,4 +1,6 @@
-//! Changes this node's own identity: phases, rejoining, leaving and departure.
+//! Changes this node's own gossiped identity: its phase (joining, active, leaving), rejoining, and departure. Each
+//! change raises the identity's *generation*, so that peers prefer it to the old one. A node rejoins (`renew`) after a
+//! long pause, an isolation, a Down verdict on itself, an address change, or finding another process with its id.
 //!
 //! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an
 //! isolation are less reliable than those of any member.
@@ -93,7 +95,7 @@ impl Driver {
         self.foca = new_foca(renewed.clone(), &mut self.random);
         self.outbox = foca::AccumulatingRuntime::new();
         self.timers = Timers::default();
-        self.parked = None;
+        self.idle_gossip = None;
         self.cluster_size = 1;
         self.joiner.restart(now, known, up);
         self.isolation = IsolationDetector::new(now);

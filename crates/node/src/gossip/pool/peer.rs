@@ -1,4 +1,5 @@
-//! The gossip connections to one peer, and its last unanswered request.
+//! The gossip connections to one peer. Packets go to the most recently active one, or are buffered during a dial. The
+//! last packet that expects a reply is kept, so that the pool can resend it on a new connection.
 //!
 //! Invariants: there are at most [`MAX_CONNECTIONS`] connections and [`MAX_WAITING`] buffered packets.
 
