@@ -1,6 +1,6 @@
 //! Adjustments: later changes to a charge, such as rollbacks, refunds and releases.
 //!
-//! `actions` turns a client's request into adjustments, after `claims` has marked its receipt as used.
+//! `actions` turns a client's request into adjustments, after `single_use_receipts` has marked its receipt as used.
 //! The [`Adjuster`] delivers them to the node that holds the counter, and reads counters there.
 //! Undelivered ones wait in the [`AdjustmentBacklog`], and are retried at each change of the routes and
 //! every [`RETRY_INTERVAL`].
@@ -9,7 +9,7 @@
 //! this node cannot reach the standby, the owner takes the rollback after [`STANDBY_TIMEOUT`].
 
 mod actions;
-mod claims;
+mod single_use_receipts;
 
 use std::sync::{Arc, Weak};
 

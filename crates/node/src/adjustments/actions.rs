@@ -36,7 +36,7 @@ use tracing::debug;
 
 use super::{
     Adjuster, CounterUnreachable,
-    claims::{Claim, Claims},
+    single_use_receipts::{Claim, Claims},
 };
 use crate::{
     adjustment_backlog::{FALLBACK_BOOT, Reservation, rollback_of},
