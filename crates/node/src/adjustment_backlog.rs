@@ -43,7 +43,6 @@ impl Reservation {
     }
 }
 
-/// A queued adjustment.
 #[derive(Debug)]
 pub(crate) struct QueuedAdjustment {
     /// The change, with its expiry and the boot that made the charge.
@@ -128,7 +127,6 @@ impl AdjustmentBacklog {
         }));
     }
 
-    /// The number of queued adjustments.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.lock().len()
     }

@@ -1,12 +1,10 @@
-//! Adjustments: later changes to a charge, such as rollbacks, refunds and releases.
+//! Delivers *adjustments*, which are later changes to a charge (rollbacks, refunds, releases), to the node that holds
+//! the counter, and reads counters there. `actions` creates them from a client's request.
 //!
-//! `actions` turns a client's request into adjustments, after `single_use_receipts` has marked its receipt as used.
-//! The [`Adjuster`] delivers them to the node that holds the counter, and reads counters there.
-//! Undelivered ones wait in the [`AdjustmentBacklog`], and are retried at each change of the routes and
-//! every [`RETRY_INTERVAL`].
-//!
-//! A standby's charge is rolled back on that standby while it is a member and has the charge. If only
-//! this node cannot reach the standby, the owner takes the rollback after [`STANDBY_TIMEOUT`].
+//! The recipient is the key's owner. The exception is a charge that a standby made during failover: it is rolled back
+//! on that standby while the standby is a member and has the charge. If only this node cannot reach the standby, the
+//! owner takes the rollback after [`STANDBY_TIMEOUT`]. Undelivered adjustments wait in the [`AdjustmentBacklog`], and
+//! are retried at each change of the routes and every [`RETRY_INTERVAL`].
 
 mod actions;
 mod single_use_receipts;
@@ -55,7 +53,6 @@ pub struct CounterReading {
 #[error("the counter's owner did not answer in time")]
 pub struct CounterUnreachable;
 
-/// Delivers adjustments.
 #[derive(Debug)]
 pub(crate) struct Adjuster {
     pub(crate) queue: Arc<AdjustmentBacklog>,
@@ -187,17 +184,17 @@ impl Adjuster {
         })
     }
 
-    /// Applies an adjustment to a counter that this node holds, or to its own charge on a replica.
-    /// Returns false if a handoff has just closed the slot, or if the charge may be in a final delta
-    /// that has not arrived.
+    /// Applies an adjustment to a counter that this node holds, or to its own charge on a replica. Returns false if a
+    /// handoff has just closed the slot, or if another *boot* (run of a node's process) may have made the charge and
+    /// the previous owner's last changes have not arrived.
     fn apply_locally(&self, now: Nanos, change: Returned) -> bool {
         let Returned {
             amendment, boot, ..
         } = change.for_owner(now, self.owner.boot);
         let Adjustment { ask, change } = amendment;
-        let is_missing = boot != Some(self.owner.boot)
+        let may_lack_charge = boot != Some(self.owner.boot)
             && self.owner.states.hold(ask.key.slot()) == Hold::Overdue;
-        if !is_missing && self.owner.store.try_amend(now, &ask, change) {
+        if !may_lack_charge && self.owner.store.try_amend(now, &ask, change) {
             self.owner.activity.touch();
             return true;
         }

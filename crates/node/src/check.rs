@@ -1,4 +1,8 @@
-//! A check at its entry node: selects the limits, runs the [`Pipeline`] and records telemetry.
+//! Starts a check on its *entry node*, the node that received it from the client.
+//!
+//! The [`Checker`] selects the limits that apply, sets the deadline, runs the [`Pipeline`], and records hot keys and
+//! trace spans. A check of cost zero charges nothing and tests whether one unit fits. The kill switch admits every
+//! check without counting; the shadow switch counts but never refuses.
 
 mod forward;
 mod local;
@@ -32,7 +36,6 @@ use crate::{
     },
 };
 
-/// The entry point for checks.
 #[derive(Debug)]
 pub(crate) struct Checker {
     pub(crate) pipeline: Arc<Pipeline>,
@@ -105,6 +108,7 @@ impl Checker {
         Ok(self.run(request, applied, sample, span))
     }
 
+    /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.
     pub(crate) fn prepare_direct(
         &self,
         counter: &DirectCounter<'_>,
@@ -256,7 +260,7 @@ struct Request {
     purpose: Purpose,
     /// Whether the check has used up its time to wait for a handoff.
     is_handoff_overdue: bool,
-    /// Whether the check must be sent at once, because waiting for a probe would let later ones overtake it.
+    /// Whether later checks must not overtake this one, so that it cannot wait for a probe of the negative cache.
     is_ordered: bool,
     /// The parent of the spans that peers record.
     trace: Option<TraceContext>,

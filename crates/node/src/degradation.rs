@@ -1,6 +1,8 @@
 //! Decides when a response is `degraded`: another node may be deciding the same key, or counts may be missing.
 //!
-//! This covers the conditions that apply to owners and standbys alike. On a healthy node it costs four atomic reads.
+//! That is so, for owners and standbys alike, while saved counters are being restored, this node is in a minority or
+//! *contested* (peers may be deciding its keys), or the key's slot has recently lost all copies. The counters that mark
+//! receipts as used are exempt from all but the first. On a healthy node the test costs four atomic reads.
 
 use std::sync::{
     Arc, OnceLock,
@@ -44,7 +46,8 @@ impl Degradation {
         self.exempt.get().is_some_and(|rules| rules.contains(rule))
     }
 
-    /// Receipts wait only for running nodes: an absent one would delay them for minutes.
+    /// Whether saved counts of this rule may be missing. Used-receipt counters wait only for running nodes: an absent
+    /// one would delay refunds for minutes.
     fn awaits_saved(&self, rule: &Rule) -> bool {
         self.saved.get().is_some_and(|saved| {
             if self.is_exempt(rule) {

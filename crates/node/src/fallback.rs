@@ -1,8 +1,12 @@
 //! Fallback: decisions on the entry node when neither a key's owner nor its standby responds.
 //!
-//! A *share* is a local counter that stands in for the owner's. Shares have a store of their own, so
-//! that they are never mistaken for an owner's counts. It has a fixed budget, above which the least
-//! used are evicted (P7).
+//! A *share* is a local counter that stands in for the owner's, and is later reported to it. Each limit chooses:
+//! - `LocalFull`: the share has the whole limit, and starts from the count in the owner's last response.
+//! - `LocalFair`: the share has the limit divided by the number of members.
+//! - `Allow` admits and still counts in a share; `Deny` refuses.
+//!
+//! Shares have a store of their own, so that they are never mistaken for an owner's counts. It has a fixed budget,
+//! above which the least used are evicted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -116,7 +120,6 @@ impl LocalShares {
         self.last_answers.len()
     }
 
-    /// The number of shares.
     pub(crate) fn keys(&self) -> u64 {
         if self.in_use.load(Ordering::Relaxed) {
             self.counters.stats().keys
@@ -125,7 +128,7 @@ impl LocalShares {
         }
     }
 
-    /// Starts a new share from its part of the `used` units that this node holds as owner or standby.
+    /// Starts a new share at the `used` units that this node has as owner or standby, divided by `members` if fair.
     pub(crate) fn seed(&self, now: Nanos, applied: &Applied, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
@@ -139,8 +142,7 @@ impl LocalShares {
         }
     }
 
-    /// A full share starts from the owner's last response, unless that was about an earlier fixed
-    /// window.
+    /// A full share starts from the owner's last response, unless that was about an earlier fixed window.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
         let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
             let unix = self.counters.unix_origin().saturating_add(at);

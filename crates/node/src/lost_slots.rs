@@ -1,8 +1,8 @@
-//! Slots that have lost every copy of their counters.
+//! Tracks slots that have lost every copy of their counters, so that their responses are marked `degraded`.
 //!
-//! The node that should have had a replica detects the loss and announces it. Every member keeps all
-//! losses, so the `degraded` mark applies wherever a slot moves. A loss is cancelled when its member
-//! returns with the counters, as after a partition.
+//! A slot is lost when its owner disappears and the node that should have had a replica has none. That node announces
+//! the loss. Every member keeps all losses, so the mark applies wherever a slot moves. It lasts for the limit's window,
+//! at most [`MARKED_FOR`], or until the member returns with the counters, as after a partition.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -81,7 +81,8 @@ impl LostSlots {
         aged.collect()
     }
 
-    /// Adds losses. Beyond the most that a status can carry, they join the latest entry.
+    /// Adds losses, one entry per process: a later generation (the member rejoined) replaces the entry, and any other
+    /// adds its slots. Beyond the most entries that a status can carry, the slots join the latest entry.
     pub(crate) fn merge(&self, now: Nanos, losses: Vec<Loss>, view: &View) {
         let mut entries = self.entries.write();
         for loss in losses {
@@ -129,8 +130,9 @@ impl LostSlots {
         });
     }
 
-    /// Finds the slots that were lost with the members that are in `last` and not in `view`.
-    /// Call it before `states` follows the view.
+    /// Finds the slots that were lost with the members that are in `last` and not in `view`: those that this node
+    /// should have replicated or was awaiting from them, minus those of which it has a complete copy. Call it before
+    /// `states` follows the view.
     pub(crate) fn detect(
         &self,
         last: &View,

@@ -1,7 +1,11 @@
 //! The counters on this node, and decisions on them as their owner or standby.
 //!
-//! Three parts keep the counters in step with other nodes: [`HandoffDriver`] moves slots,
-//! [`Replicator`] passes changes on, and [`Unreported`] tracks counts that an owner has not seen.
+//! Keys map to *slots*. This node decides as owner only in slots that it *holds* ([`Hold`]): in a handoff, the previous
+//! owner keeps a slot until it sends its last changes, the *final delta*. If that is overdue, or during failover, this
+//! node decides on its replica and records that the charges must be reported.
+//!
+//! [`HandoffDriver`] moves slots, [`Replicator`] passes changes on, and [`Unreported`] tracks counts that an owner
+//! lacks.
 //!
 //! # Lock order
 //!
@@ -142,8 +146,8 @@ impl Owner {
         })
     }
 
-    /// Decides a group of limits atomically. Returns false, with nothing charged, if a handoff has just
-    /// closed one of the slots.
+    /// Decides a group of limits atomically. Returns false, with nothing charged, if a handoff has just closed one of
+    /// the slots. A *provisional* charge, which a denial on another node may still roll back, is remembered.
     pub(crate) fn try_decide<V>(&self, now: Nanos, group: Group<'_>, verdicts: &mut V) -> bool
     where
         V: Extend<Verdict> + AsRef<[Verdict]>,
@@ -175,7 +179,7 @@ impl Owner {
         is_decided
     }
 
-    /// Whether a decision as owner of these keys is degraded.
+    /// Whether a decision as owner of these keys is degraded, that is, possibly inexact.
     pub(crate) fn is_degraded(&self, now: Nanos, asks: &[Ask]) -> bool {
         asks.iter()
             .any(|ask| !self.states.holds(ask.key.slot()) || self.degradation.applies(now, ask))
@@ -229,17 +233,15 @@ impl Owner {
         }
     }
 
-    /// Adjusts a charge that this node made on its replica. The change is reported to the owner at
-    /// once.
+    /// Adjusts a charge that this node made on its replica. The change is reported to the owner at once.
     pub(crate) fn amend_replica(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
         self.store.amend(now, ask, *change);
         self.unreported.record_replica_rollback(ask.key.slot());
         self.activity.touch();
     }
 
-    /// Whether this node has a complete replica of these counters from the current boot of their owner.
-    /// Short windows are not replicated, and a replica is incomplete while the owner, or a majority
-    /// elsewhere, may be deciding.
+    /// Whether this node has a complete replica of these counters from the current boot of their owner. Short windows
+    /// are not replicated, and a replica is incomplete while the owner, or a majority elsewhere, may be deciding.
     pub(crate) fn has_copy(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {

@@ -1,9 +1,8 @@
 //! Serves the requests of peers: checks, adjustments, reads, pings and status updates.
 //!
-//! Each stream has one task. It reads the frames that have arrived, reads the clock once, handles them
-//! inline and responds in one write, so a check needs no task, channel or allocation. Only a check that
-//! waits for a handoff or a relay is `deferred` to a task of its own. A `Follow` request turns the
-//! stream into a replication stream.
+//! Each stream has one task. It reads the frames that have arrived, reads the clock once, handles them inline and
+//! responds in one write, so a check needs no task, channel or allocation. Only a check that waits for a handoff or a
+//! relay is `deferred` to a task of its own. A `Follow` request turns the stream into a replication stream.
 //!
 //! Invariants:
 //! - INV-ONE-OWNER: this node decides as owner only in slots that it holds.
@@ -47,7 +46,6 @@ use crate::{
     view::View,
 };
 
-/// Serves the requests of peers.
 #[derive(Debug)]
 pub(crate) struct PeerServer {
     pub(crate) owner: Arc<Owner>,

@@ -1,11 +1,11 @@
 //! Saves counters to a [`Storage`] and restores them after a restart.
 //!
-//! `replay` reads the log before the node starts. `recovery` discards the saved counters that are stale
-//! and reports the rest to their owners. `writer` appends the journal and takes snapshots. `membership`
-//! records which processes hold the counters, which the next recovery needs.
+//! Changes collect in a buffer, the *journal*, which `writer` appends to a log and compacts with snapshots. At the next
+//! start, `replay` reads the log, and `recovery` discards the stale counters and reports the rest to their owners.
+//! `membership` saves the *manifest*, the list of processes that hold the counters, which shows what is stale.
+//! [`Persister::turn`] drives the last two. Responses are degraded while any member's recovery is incomplete.
 //!
-//! Invariant: the log of the previous boot is kept until the current owners have had time to save its
-//! counters.
+//! Invariant: the log of the previous boot is kept until the current owners have had time to save its counters.
 
 mod membership;
 mod recovery;
@@ -37,8 +37,7 @@ use crate::{
 
 /// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
 pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
-    /// Appends blocks durably. A failure may lose everything since the last rotation that was not
-    /// followed by a trim.
+    /// Appends blocks durably. A failure may lose everything since the last rotation that was not followed by a trim.
     fn append(
         &mut self,
         blocks: Vec<Vec<u8>>,

@@ -1,7 +1,9 @@
-//! The part of persistence that replication and checks use: the journal, the restored counters that
-//! wait for their owners, and the recovery status of each member.
+//! The state that persistence shares with replication and checks. It is a module of its own to avoid an import cycle.
 //!
-//! `persistence` depends on `owner`, and `owner` feeds the journal, so this is a module of its own.
+//! - [`Journal`]: changed counters that wait for the disk.
+//! - [`Staging`]: counters read from disk. A slot is reported once recovery releases it, and dropped once acknowledged.
+//! - [`Exchange`]: each member's progress in restoring, and the *departures*: records that the cluster continued
+//!   without a process, which makes that process's log stale.
 
 mod journal;
 

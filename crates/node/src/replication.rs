@@ -1,11 +1,13 @@
 //! Replication: the tasks that carry slots and their counts between nodes.
 //!
-//! Each link has a stream on which this node follows the peer (`follower`); `source` serves the
-//! other end. The [`Pump`] publishes changes, sends `reports` of failover and fallback counts, and
-//! runs the handoff timer. The state of all these tasks is in [`Owner`].
+//! Each link has a stream on which this node subscribes to slots of the peer (`follower`); `source` serves the other
+//! end. The [`Pump`] does the periodic work: it publishes changed counters, sends `reports` of failover and fallback
+//! counts to their owners, runs the handoff timer, and activates a joining node once it has copied its slots. The state
+//! of all these tasks is in [`Owner`].
 //!
-//! Invariants: a follower merges a final delta before its handoff state machine learns that the
-//! handoff is complete. A source keeps a slot's counters until the new owner acknowledges them.
+//! Invariants: a follower merges a *final delta*, the last changes of a slot that it takes over, before its handoff
+//! state machine learns that the handoff is complete. A source keeps the counters until the new owner acknowledges
+//! them.
 
 mod follower;
 mod reports;
@@ -106,9 +108,8 @@ impl Pump {
         }
     }
 
-    /// Repeating handoff requests faster than peers read them would keep a cluster overloaded. A node
-    /// can have one outstanding with every peer, so each member above [`SMALL_CLUSTER`] adds 60 ms,
-    /// up to 2.4 s.
+    /// Repeating handoff requests faster than peers read them would keep a cluster overloaded. A node can have one
+    /// outstanding with every peer, so each member above [`SMALL_CLUSTER`] adds 60 ms, up to 2.4 s.
     fn handoff_backoff(&self) -> Nanos {
         let peers = self
             .routes

@@ -1,6 +1,7 @@
-//! Routing: a snapshot of the view with a link to each other member.
+//! Routing: finds the link to a slot's owner, or to its standby in failover, and broadcasts to all members.
 //!
-//! A check reads one snapshot and never sees half of a membership change.
+//! [`Routes`] is a snapshot of the membership view with a link to each other member. It is replaced as a whole, so a
+//! check never sees half of a membership change.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -12,9 +12,9 @@
 //! After the claim, an adjustment is lost only if this node is. It keeps its reservation and is resent to
 //! the slot's current owner until it is acknowledged or its window has passed.
 //!
-//! A rollback names a slice of the boot that made the charge; any other owner applies it as a refund of
-//! the same cost. Permits are released by number on any owner. Charges, failures and refunds without a
-//! receipt go to the current owner.
+//! A rollback names a time slice of the *boot* (process) that made the charge; any other owner applies it as a refund
+//! of the same cost. Permits are released by number on any owner. Charges, failures and refunds without a receipt go to
+//! the current owner.
 //!
 //! Invariant: an action gets its response within the check deadline.
 
@@ -121,7 +121,7 @@ impl Actions {
             return Ok(Vec::new());
         }
         if receipt.id.boot != self.adjuster.owner.boot.0 {
-            reject_foreign_shares(&mut updates)?;
+            reject_remote_fallback_charges(&mut updates)?;
         }
         let reservation = self.adjuster.queue.reserve(updates.len());
         let reservation = reservation.ok_or(ActionError::Unreachable)?;
@@ -227,6 +227,8 @@ impl Actions {
         join_all(applying.collect::<Vec<_>>()).await
     }
 
+    /// Sends one update to where its charge is: this node's fallback counter (*share*), the standby that made it, or
+    /// the owner. Only the owner returns the counter's new state.
     async fn apply_one(
         &self,
         timing: Timing,
@@ -318,8 +320,7 @@ impl Actions {
 /// An action whose receipt could not be claimed yet. The claim is retried until it is decided; if the
 /// receipt turns out to be used, the action is dropped.
 ///
-/// It keeps its reservation, which bounds the number of pending actions, and outlives neither the
-/// receipt nor the node.
+/// It keeps its reservation, which bounds the number of pending actions, and outlives neither the receipt nor the node.
 struct PendingAction {
     /// The timing of the original request.
     requested: Timing,
@@ -379,7 +380,7 @@ impl PendingAction {
 
 /// Prepares the updates of a receipt from another process. Only that process can adjust its fallback
 /// charges, so they are an error, except for failures, which go to the owner.
-fn reject_foreign_shares(updates: &mut Updates) -> Result<(), ActionError> {
+fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionError> {
     for update in updates
         .iter_mut()
         .filter(|update| update.at == ChargedAt::Local)
@@ -392,7 +393,8 @@ fn reject_foreign_shares(updates: &mut Updates) -> Result<(), ActionError> {
     Ok(())
 }
 
-/// The updates that an action on a receipt requires.
+/// The updates that an action requires. A refund rolls back all but permits, and a release only permits. Settling
+/// adjusts by actual minus charged cost. A report rolls back a success, and counts a failure.
 fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
     let mut updates = Updates::new();
     for item in &receipt.items {

@@ -1,10 +1,9 @@
-//! Ensures that a receipt is used once. A *claim* is a check against a limit of one, keyed by the
-//! receipt's id, so the first use wins on whichever node it is made.
+//! Ensures that a receipt is redeemed only once. A *claim* is a check against a limit of one, keyed by the receipt's
+//! id, so the first use wins on whichever node it is made.
 //!
-//! The record of a use is an ordinary counter. It expires one to two windows after the use: never
-//! before the receipt does, and after about two hours and two minutes at most. Being at its limit, it
-//! is among the last to be evicted, so millions of used receipts can displace counters that are below
-//! theirs (P7).
+//! The record of a use is an ordinary counter. It expires one to two windows after the use: never before the receipt
+//! does, and after about two hours and two minutes at most. Being at its limit, it is among the last to be evicted, so
+//! millions of used receipts can displace counters that are below theirs.
 //!
 //! A claim never fails over, because a slow owner and its standby would each accept one use. Without
 //! the owner it stays undecided.
@@ -119,8 +118,7 @@ impl Claims {
         } else if !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active() {
             Err(ActionError::Used)
         } else if decision.is_degraded() {
-            // The owner may have missed an earlier use. Roll this one back, so that a retry can
-            // succeed.
+            // The owner may have missed an earlier use. Roll this one back, so that a retry can succeed.
             self.roll_back(now, &decision);
             Ok(Claim::Undecided)
         } else {

@@ -1,8 +1,10 @@
 //! Forwards one group of limits to a peer, with retries and failover.
 //!
-//! [`next_step`] chooses what follows a failure; each step is taken at most once per limit. The
-//! first attempt is sent before anything is awaited, so checks of one key keep their order. Charges
-//! in late responses are rolled back, except the one that the check was answered with.
+//! After a failure, [`next_step`] chooses among these steps, each at most once per limit: resend after a lost
+//! connection, ask the new owner, retry the limits separately, refresh the membership, ask the standby, fall back.
+//!
+//! The first attempt is sent before anything is awaited, so checks of one key keep their order. Charges in late
+//! responses are rolled back, except the one that the check was answered with.
 
 use std::{sync::Arc, time::Duration};
 
@@ -119,11 +121,12 @@ impl Forwarder {
         retry.run(None).await
     }
 
+    /// Awaits one response, and records it in the negative cache and as the starting value of a fallback counter.
     async fn receive(&self, forward: &Forward, sent: &mut SentRequest) -> Result<Outcome, Failure> {
         let Forward { request, asks, .. } = forward;
-        let (now, said, verdicts) = match (&mut sent.response).await {
-            Ok(Response::Verdicts(now, said, verdicts)) if verdicts.len() == asks.len() => {
-                (now, said, verdicts)
+        let (now, decider, verdicts) = match (&mut sent.response).await {
+            Ok(Response::Verdicts(now, decider, verdicts)) if verdicts.len() == asks.len() => {
+                (now, decider, verdicts)
             }
             // The response does not match the request: the peer is faulty.
             Ok(Response::Verdicts(..) | Response::Counter(_)) => return Err(Failure::Timeout),
@@ -131,13 +134,15 @@ impl Forwarder {
             Err(_no_longer_a_member) => return Err(Failure::BreakerOpen),
         };
         // Unless the response names a node, the peer decided as owner with complete counts.
-        let node = said.as_ref().and_then(|said| NodeId::new(&said.node));
-        let said = said.as_ref().filter(|_| node.is_some());
-        let decided_by = said.map_or(DecidedBy::Owner, |said| said.by);
-        let degraded = said.is_some_and(|said| said.degraded);
+        let node = decider
+            .as_ref()
+            .and_then(|decider| NodeId::new(&decider.node));
+        let decider = decider.as_ref().filter(|_| node.is_some());
+        let decided_by = decider.map_or(DecidedBy::Owner, |decider| decider.by);
+        let degraded = decider.is_some_and(|decider| decider.degraded);
         if request.purpose == Purpose::Client {
             if decided_by == DecidedBy::Owner && !degraded {
-                let is_provisional = said.is_some_and(|said| said.provisional);
+                let is_provisional = decider.is_some_and(|decider| decider.provisional);
                 let denials = &self.cache.denials;
                 denials.handle_answers(request.now, now, (asks, &verdicts), is_provisional);
             }
@@ -150,7 +155,7 @@ impl Forwarder {
             verdict: *verdict,
             decided_by,
             node: node.as_ref().unwrap_or_else(|| forward.link.peer()).clone(),
-            boot: said.map_or(sent.boot, |said| said.boot).0,
+            boot: decider.map_or(sent.boot, |decider| decider.boot).0,
             degraded,
         });
         Ok(Outcome::Decided {
@@ -300,6 +305,8 @@ impl<'a> Retry<'a> {
         link.map_or(Target::Nobody, Target::Peer)
     }
 
+    /// Asks the group's standby, with the id of the last unanswered attempt, so that a relayed copy is not charged
+    /// twice. Splits the group if its limits have no standby in common.
     async fn fail_over(&mut self, now: Nanos, routes: &Routes) -> Option<Outcome> {
         self.attempts.standby = true;
         let Forward { asks, link, .. } = &*self.forward;
@@ -308,7 +315,7 @@ impl<'a> Retry<'a> {
             .map(|ask| routes.failover(ask.key.slot(), Some(link.peer())))
             .reduce(|all, one| if all == one { all } else { Target::Nobody });
         let left = self.forward.request.deadline.saturating_sub(now);
-        let is_hopeless =
+        let is_out_of_time =
             self.failure == Failure::Timeout && left < self.forwarder.owner.activity.delay();
         match common.unwrap_or(Target::Nobody) {
             Target::Local => {
@@ -318,7 +325,7 @@ impl<'a> Retry<'a> {
                     owner, now, routes, group, is_stale,
                 ))
             }
-            Target::Peer(_) if is_hopeless => Some(Outcome::Undecided),
+            Target::Peer(_) if is_out_of_time => Some(Outcome::Undecided),
             Target::Peer(standby) => {
                 let last = self.in_doubt.last().map(|attempt| attempt.id);
                 let RequestId { link, number } = last.unwrap_or_default();

@@ -1,4 +1,7 @@
-//! Decisions on this node's counters, for first attempts and retries alike.
+//! Decides a group of limits on this node's own counters, as their owner or as their standby.
+//!
+//! After a pause of this process, another node may have taken over, so nothing is decided and the fallback applies. A
+//! standby's decision is `degraded` (possibly inexact) unless its replica is complete.
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};

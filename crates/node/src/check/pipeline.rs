@@ -1,8 +1,15 @@
-//! The check pipeline: plan, decide locally, consult the negative cache, route, forward, combine.
+//! The check pipeline: decides all limits of one check, wherever their counters are.
 //!
-//! Local limits come first: if one denies, no peer is contacted. A check that needs no peer is
-//! decided without a future. Every check is answered within its deadline, and a denied check has
-//! all of its charges rolled back.
+//! 1. `plan` groups the limits by owner. If a slot is still being handed off to this node, the check waits and
+//!    restarts.
+//! 2. `decide_local` decides the limits that this node owns. If one denies, no peer is contacted.
+//! 3. `consult_cache` repeats an owner's cached denial. When that expires, one check (the *probe*) asks the owner
+//!    again.
+//! 4. `route` picks the owner, else the standby, else the limit's fallback on a local counter (a *share*).
+//! 5. `forward` sends all groups at once.
+//! 6. `combine` builds the decision. If any limit denied, it rolls back the charges of the others.
+//!
+//! A check that needs no peer is decided without a future. Every check is answered within its deadline.
 
 use std::{fmt, future::Future, pin::Pin, sync::Arc};
 
@@ -122,8 +129,8 @@ impl Pipeline {
         self.run_stages(request, applied)
     }
 
-    /// One limit in a settled local slot has nothing to plan or combine, and those stages would add
-    /// half to its cost. Returns `None`, with nothing charged, in any other situation.
+    /// The fast path for one limit that this node owns and can decide exactly. Planning and combining would add half to
+    /// its cost. Returns `None`, with nothing charged, in any other situation.
     pub(super) fn shortcut(&self, request: &Request, applied: &Applied) -> Option<Decision> {
         let Request { id, now, mode, .. } = *request;
         let owner = &self.owner;
@@ -476,6 +483,7 @@ impl Pipeline {
         }
     }
 
+    /// Decides limits by their fallbacks, and marks the slots so that the charges are later reported to the owners.
     fn fall_back(&self, now: Nanos, check: &mut Check, limits: &[usize]) {
         let Self { owner, shares, .. } = self;
         let active = self.routes.load().view.placement.members().len();

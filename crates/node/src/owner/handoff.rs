@@ -1,4 +1,5 @@
-//! Drives the handoff state machine, [`Handoff`]: feeds it events and executes its actions.
+//! Drives the handoff state machine, [`Handoff`]: feeds it events and executes its actions. A *handoff* moves a slot to
+//! its new owner: the old one stops deciding and sends its last changes, the *final delta*.
 //!
 //! An event and all of its actions run under one lock, so actions take effect in the order in which
 //! the machine emits them. In particular, a slot never opens before its final delta has been merged.

@@ -1,4 +1,5 @@
-//! The queue of orders from this node to one source: subscriptions, handoff requests and reports.
+//! The queue of *orders* (subscriptions, handoff requests and reports) to one *source*, a peer from which this node
+//! replicates slots. Consecutive orders of one kind are merged, and a subscription that only shrinks is delayed.
 //!
 //! If it overflows, the stream is closed and reopened, and the handoff state machine repeats the orders
 //! that it still needs.

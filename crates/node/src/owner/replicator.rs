@@ -1,11 +1,11 @@
-//! Passes changed counters to followers and to the journal, and orders to sources.
+//! Queues each changed counter for the followers that subscribe to its slot, and for the journal on disk.
 //!
-//! A *follower* is a peer that replicates slots from this node. A *source* is a peer from which this
-//! node replicates slots.
+//! A *follower* is a peer that replicates slots from this node. A *source* is a peer from which this node replicates
+//! slots; its *orders* (subscriptions, handoff requests, reports) are queued here too. A *series* is one writer's part
+//! of a counter. A *final delta* has a slot's last changes, and hands the slot to its new owner.
 //!
-//! Invariant: a slot's final delta is queued after all of its earlier updates. The `followers` lock
-//! is held from when a change is read from the store or merged into it until it is queued, and also
-//! while a final delta is sealed.
+//! Invariant: a slot's final delta is queued after all of its earlier updates. The `followers` lock is held from when a
+//! change is read from the store or merged into it until it is queued, and also while a final delta is sealed.
 
 use std::{
     borrow::Cow,
@@ -72,8 +72,7 @@ pub struct FollowerReport {
 }
 
 impl Replicator {
-    /// Publishes up to `limit` changed counters, and leaves their series in `series`. Returns
-    /// whether more may be due.
+    /// Publishes up to `limit` changed counters, and leaves their series in `series`. Returns whether more may be due.
     pub(crate) fn publish_due(
         &self,
         store: &Store,

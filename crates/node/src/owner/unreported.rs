@@ -1,7 +1,8 @@
-//! The slots in which this node has counts that the slot's owner has not seen.
+//! The slots in which this node has counts that the slot's owner has not seen: charges that it made on its replica as a
+//! standby, or on a *share*, which is a local fallback counter.
 //!
-//! Only the slots are tracked here. The counts stay in the store or in the fallback shares, and
-//! [`Reports`] chooses when and to whom they are reported. A slot can be in several states at once:
+//! Only the slots are tracked here; [`Reports`] chooses when and to whom their counts are reported. A *period* is the
+//! time between calls of [`Unreported::advance_period`]. A slot can be in several states at once:
 //!
 //! | State | Entered when | Left when |
 //! | --- | --- | --- |
@@ -30,8 +31,7 @@ use tollgate_limit::{SlotId, SlotSet};
 pub(crate) struct Unreported {
     /// Locked by checks, so it is only held briefly.
     slots: Mutex<Slots>,
-    /// Held while a report is built. Checks never lock it: they write to `due` and `urgent`, its
-    /// lock-free inputs.
+    /// Held while a report is built. Checks never lock it: they write to `due` and `urgent`, its lock-free inputs.
     reports: Mutex<Reports>,
     due: Arc<OwedSlots>,
     urgent: Arc<OwedSlots>,

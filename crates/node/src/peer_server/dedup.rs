@@ -1,9 +1,9 @@
-//! Deduplicates the checks and adjustments of peers, so that each takes effect at most once.
+//! Deduplicates the checks and adjustments of peers, so that each takes effect at most once: a request whose caller and
+//! number are known gets its earlier result. A request that was once rejected as late stays rejected.
 //!
-//! A *caller* is one link of one boot of a peer, because each link numbers its own requests. All
-//! streams of a caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer
-//! retry them. The sequence numbers of adjustments are kept, because a broken link may resend one
-//! minutes later.
+//! A *caller* is one link of one boot (process) of a peer, because each link numbers its own requests. All streams of a
+//! caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer retry them. The sequence
+//! numbers of adjustments are kept, because a broken link may resend one minutes later.
 
 use std::{collections::BTreeMap, sync::Arc};
 

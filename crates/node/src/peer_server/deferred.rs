@@ -1,5 +1,6 @@
-//! Checks of peers that cannot be decided in their batch, because they wait for a handoff or must be
-//! relayed to another node. Each has its own task, and a ticket for its stream's outbox.
+//! Checks of peers that cannot be decided on arrival. Each has its own task, which follows [`Disposition`]: it waits if
+//! the slot is being handed off to this node, and otherwise *relays* the check to the node that holds the slot. If this
+//! node was asked as standby and the owner does not respond, it decides on its replica.
 //!
 //! Invariants:
 //! - A check is not charged here after the sender's deadline.
@@ -67,9 +68,9 @@ impl DeferredCheck {
     /// response. `send_no_answer` warns the caller that a response will be late, if one comes at all.
     pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         let answer = self.resolve(send_no_answer).await;
-        if let (Some(begun), Some(Answer::Verdicts(said, verdicts))) = (self.span, &answer) {
-            let is_own = |said: &Decider| said.boot == self.server.owner.boot;
-            let is_relayed = !said.as_ref().is_none_or(is_own);
+        if let (Some(begun), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
+            let is_own = |decider: &Decider| decider.boot == self.server.owner.boot;
+            let is_relayed = !decider.as_ref().is_none_or(is_own);
             self.server.spans.decided(begun, is_relayed, verdicts);
         }
         answer
@@ -81,7 +82,7 @@ impl DeferredCheck {
             if now >= self.deadline {
                 return None;
             }
-            match self.course(now) {
+            match self.disposition(now) {
                 Disposition::Decide { .. } => match self.decide_as_owner(now) {
                     Some(answer) => return Some(answer),
                     // A handoff has just closed a slot.
@@ -109,7 +110,7 @@ impl DeferredCheck {
         self.server.owner.await_handoff(&self.asks, until).await
     }
 
-    fn course(&self, now: Nanos) -> Disposition {
+    fn disposition(&self, now: Nanos) -> Disposition {
         let hold = self.server.owner.hold(&self.asks);
         let remote_owner = self.remote_owner();
         Disposition::of(
@@ -152,7 +153,7 @@ impl DeferredCheck {
             .history
             .decide_as_owner(owner, arrival, group, &mut verdicts)
         {
-            Ok(said) => Some(Answer::Verdicts(said, verdicts)),
+            Ok(decider) => Some(Answer::Verdicts(decider, verdicts)),
             Err(Undecided::TooLate) => Some(Answer::Other(Reply::TooLate)),
             Err(Undecided::SlotClosed) => None,
         }
@@ -201,8 +202,8 @@ impl DeferredCheck {
                 AskedAs::Owner => {
                     // Keeps the caller from treating this node as unresponsive for its other keys.
                     send_no_answer();
-                    let (said, verdicts) = link.await_late_reply(number).await?;
-                    Some(relayed_answer(link, boot, said, verdicts))
+                    let (decider, verdicts) = link.await_late_reply(number).await?;
+                    Some(relayed_answer(link, boot, decider, verdicts))
                 }
                 AskedAs::Standby | AskedAs::Relayed => {
                     // The relayed attempt is abandoned, so its charge is rolled back if it responds late.
@@ -224,8 +225,8 @@ impl DeferredCheck {
             AskedAs::Owner | AskedAs::Relayed => DecidedBy::Owner,
         };
         let (owner, mut verdicts) = (&self.server.owner, Verdicts::new());
-        let said = self.history.repeat(owner, self.number, by, &mut verdicts)?;
-        Some(Answer::Verdicts(Some(said), verdicts))
+        let decider = self.history.repeat(owner, self.number, by, &mut verdicts)?;
+        Some(Answer::Verdicts(Some(decider), verdicts))
     }
 
     /// Decides on the replica after a failed relay, or else reports the failure.
@@ -274,8 +275,8 @@ impl DeferredCheck {
 
     async fn receive(&self, link: &Link, sent: SentRequest) -> Result<Answer, Failure> {
         match sent.response.await {
-            Ok(Response::Verdicts(_, said, verdicts)) if verdicts.len() == self.asks.len() => {
-                Ok(relayed_answer(link, sent.boot, said, verdicts))
+            Ok(Response::Verdicts(_, decider, verdicts)) if verdicts.len() == self.asks.len() => {
+                Ok(relayed_answer(link, sent.boot, decider, verdicts))
             }
             // The response does not match the request: the peer is faulty.
             Ok(Response::Verdicts(..) | Response::Counter(_)) => Err(Failure::Timeout),
@@ -297,16 +298,21 @@ impl DeferredCheck {
         }
         let (owner, history, group) = (&self.server.owner, &self.history, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
-        let said = history.decide_as_standby(owner, arrival, group, is_degraded, &mut verdicts);
-        Some(said.map_or(Answer::Other(Reply::TooLate), |said| {
-            Answer::Verdicts(Some(said), verdicts)
+        let decider = history.decide_as_standby(owner, arrival, group, is_degraded, &mut verdicts);
+        Some(decider.map_or(Answer::Other(Reply::TooLate), |decider| {
+            Answer::Verdicts(Some(decider), verdicts)
         }))
     }
 }
 
 /// A relayed response. Unless it names a node, it is attributed to the peer that sent it.
-fn relayed_answer(link: &Link, boot: BootId, said: Option<Decider>, verdicts: Verdicts) -> Answer {
-    let said = said.unwrap_or_else(|| Decider {
+fn relayed_answer(
+    link: &Link,
+    boot: BootId,
+    decider: Option<Decider>,
+    verdicts: Verdicts,
+) -> Answer {
+    let decider = decider.unwrap_or_else(|| Decider {
         node: link.peer().as_str().to_owned(),
         boot,
         by: DecidedBy::Owner,
@@ -314,5 +320,5 @@ fn relayed_answer(link: &Link, boot: BootId, said: Option<Decider>, verdicts: Ve
         repeated: false,
         provisional: false,
     });
-    Answer::Verdicts(Some(said), verdicts)
+    Answer::Verdicts(Some(decider), verdicts)
 }

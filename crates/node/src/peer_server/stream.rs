@@ -1,5 +1,9 @@
-//! One peer's request stream. Frames that arrive together are handled as a batch, with one clock
-//! reading and one write.
+//! Decodes and dispatches the requests on one peer's stream. Frames that arrive together are handled as a batch, with
+//! one clock reading and one write.
+//!
+//! A check is decided at once if this node holds all of its slots. Otherwise it is *deferred* to a task that waits for
+//! the handoff or relays it. A peer sends each rule once, as a numbered *shape*, and then refers to the number. An
+//! unknown request gets a fault and the stream continues; a malformed one ends the stream.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -29,7 +33,6 @@ use crate::{
     transport::frames::{FrameReader, FramesError, StreamError},
 };
 
-/// The state of one stream.
 #[derive(Debug)]
 pub(super) struct Stream {
     peer: NodeId,

@@ -1,5 +1,8 @@
-//! Saves what the next recovery must know about the membership: the *manifest*, which names the
-//! processes that hold the counters, and the *departures* of processes that the cluster has outlived.
+//! Saves the two facts about the membership from which the next recovery tells whether a log is stale.
+//!
+//! - The *manifest* names the processes that hold the counters. It is saved once a view is stable and fully replicated.
+//! - A *departure* states that the cluster continued without a process, so that its log is outdated. It is recorded
+//!   when the process has been gone for [`LOSS_WINDOW`] and this node is active in a majority.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -107,8 +110,7 @@ impl History {
         self.unsaved_since = Some(now);
     }
 
-    /// Returns a new manifest once the view is stable, its handoffs are complete and its replicas are
-    /// copied.
+    /// Returns a new manifest once the view is stable, its handoffs are complete and its replicas are copied.
     pub(super) fn poll_manifest(
         &mut self,
         now: Nanos,

@@ -1,7 +1,11 @@
-//! Decides which saved counters are still needed, and reports them to their current owners.
+//! Decides after a restart which saved counters are still needed, and reports them to their current owners.
 //!
-//! A slot is stale if another of its holders outlived the process that saved it. Merging it could
-//! undo a reset or refund whose tombstone is gone, so it is discarded.
+//! The saved *manifest* lists the members at the time of saving. A *survivor* is one of them that outlived this node's
+//! previous process: it still runs, or a *departure* record shows that it continued. A slot is stale, and discarded, if
+//! a survivor held it too: merging it could undo a reset or refund whose tombstone is gone.
+//!
+//! The other slots are *released* for reporting a few at a time. Recovery is complete when at most one member has
+//! neither survived nor restored its state (see `has_enough_state`), or after [`MISSING_TIMEOUT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,7 @@
-//! Rebuilds saved counters by merging each record at the time it was made.
+//! Rebuilds saved counters from the log, by merging each record into an empty store at the time it was made.
 //!
-//! Ages come from log time, which is monotonic. The wall clock only measures the downtime.
+//! Ages come from *log time*, a monotonic clock that continues across restarts. The wall clock only measures the
+//! downtime: log time resumes at that of the last record plus the wall time since then.
 
 use tollgate_limit::{Nanos, SHARD_COUNT, SlotSet, Store, StoreConfig};
 use tollgate_wire::replica::saved::{Departure, Record, Timestamp};

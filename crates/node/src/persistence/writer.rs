@@ -1,5 +1,8 @@
-//! Appends the journal to storage, and replaces the log with a snapshot when it has outgrown the
-//! live state or lacks changes.
+//! The task that appends the journal (the buffer of changed counters) to the log on disk, and compacts the log.
+//!
+//! It replaces the log with a snapshot of the store once after recovery, when the log is [`GROWTH`] times the live
+//! state, and when the log has a *gap*: changes lost to a failed write or a full journal. Failed writes are retried
+//! with exponential backoff. *Trimming* deletes the log from before a snapshot, and must wait until recovery allows it.
 
 use std::{
     io,
@@ -268,6 +271,7 @@ impl Writer {
     }
 }
 
+/// The number of *cells*, the store's entries: counters, series of other writers, and tombstones.
 fn cells(store: &Store) -> usize {
     let stats = store.stats();
     usize::try_from(stats.keys + stats.foreign + stats.voids).unwrap_or(0)

@@ -1,4 +1,5 @@
-//! Encoded changes that wait for the disk.
+//! The journal: a buffer of encoded changes that wait for the disk. It takes bans, used receipts, and counters whose
+//! window is at least `min_window`. If the disk falls behind, changes are dropped and a snapshot replaces them.
 //!
 //! The journal is fed by replication, which already exports every changed counter, so a check does
 //! no extra work. Its lock is never held during I/O.

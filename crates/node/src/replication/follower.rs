@@ -1,4 +1,7 @@
-//! The follower's end of a replication stream: sends orders to one source and merges its deliveries.
+//! The receiving end of a replication stream. This node is the *follower*, and the peer that it copies the *source*.
+//!
+//! It sends the queued *orders* (subscriptions, handoff requests, reports) and handles the source's *deliveries* in
+//! sequence: counters are merged into the store, and the end of a copy or handoff goes to the handoff state machine.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Reports to owners the charges that this node made as a standby or in its fallback shares, and the
+//! Reports to owners the charges that this node made as a standby or in its *shares* (local fallback counters), and the
 //! counters that it restored from disk.
 //!
 //! [`Reports`] chooses the slots, the recipient and the time. A share's counts are withdrawn when
@@ -28,6 +28,8 @@ pub(super) fn send_due(owner: &Owner, shares: &LocalShares, routes: &Routes, now
     }
 }
 
+/// Collects a report's counts from the shares, the restored counters and the replica, and queues them for the owner.
+/// `reports` keeps the counts withdrawn from shares, since no other copy is left to resend.
 fn send(
     owner: &Owner,
     shares: &LocalShares,

@@ -1,4 +1,8 @@
-//! The source's end of a replication stream: handles one follower's orders and sends it deliveries.
+//! The sending end of a replication stream. This node is the *source*, and the peer that copies from it the *follower*.
+//!
+//! The follower sends *orders*: subscriptions to slots, handoff requests, and reports of its failover counts. The
+//! source sends *deliveries*: changed counters, the end of a copy or handoff, and acknowledgements of reports. With
+//! persistence, it also sends its recovery status, first and at each change.
 //!
 //! Each follower has a task that is paced by the stream's flow control. Unsent changes wait in the
 //! follower's bounded queue.
