@@ -29,7 +29,7 @@ mod algorithm;
 mod calendar;
 mod counter;
 mod decision;
-mod direct;
+mod envoy_redis;
 mod key;
 mod policy;
 mod question;
@@ -45,7 +45,7 @@ mod verdict;
 pub use self::{
     calendar::{CalendarUnit, Zone},
     decision::{CheckId, Decision, LimitDecision, NodeId},
-    direct::{CounterOperation, CounterState, DirectCounter, KeySpace},
+    envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
         Application, Applied, AppliedLimits, Call, CheckError, Limit, MAX_LIMITS_PER_POLICY,

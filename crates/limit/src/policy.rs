@@ -3,12 +3,12 @@
 //! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 
+mod attribute_comparison;
 mod compile;
-mod field;
 mod limit;
+mod matching;
 mod networks;
 mod pattern;
-mod selector;
 pub(crate) mod spec;
 mod tally;
 mod tiers;
@@ -19,9 +19,9 @@ use smallvec::SmallVec;
 
 pub use self::{
     limit::{Application, Limit},
+    matching::{Mismatch, MismatchCause},
     networks::parse_network,
     pattern::Pattern,
-    selector::{Mismatch, MismatchCause},
     tally::Tally,
 };
 use crate::{

@@ -8,7 +8,7 @@ use super::tiers::{TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
-        field::Field,
+        attribute_comparison::Field,
         spec::{
             AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
             SpecError, TierNumber,

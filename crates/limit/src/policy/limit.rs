@@ -9,9 +9,10 @@ use std::{borrow::Cow, sync::Arc};
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
-        CheckError, Tally, compile,
-        field::{Field, Syntax},
-        selector::{Condition, Mismatch, Selector},
+        CheckError, Tally,
+        attribute_comparison::{Field, Syntax},
+        compile,
+        matching::{Condition, Mismatch, Selector},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::Tiers,
     },

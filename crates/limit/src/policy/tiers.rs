@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::{
     policy::{
-        field::{Field, Syntax},
+        attribute_comparison::{Field, Syntax},
         parse_network,
     },
     request::{Attributes, parse_address},

@@ -4,7 +4,7 @@
 
 use super::{
     Pattern,
-    field::{Field, Syntax},
+    attribute_comparison::{Field, Syntax},
     networks::{Networks, parse_network},
 };
 use crate::{
