@@ -2,8 +2,7 @@
 //!
 //! The zone data is bundled, so all nodes of one build agree on any machine.
 //!
-//! Invariant (`INV-CALENDAR-PARTITION`): the windows of one unit and zone have no gaps and no overlaps, even
-//! across clock changes.
+//! Invariant (`INV-CALENDAR-PARTITION`): a unit's windows in one zone have no gaps or overlaps, even at clock changes.
 
 use std::{cell::RefCell, sync::LazyLock};
 
@@ -119,7 +118,6 @@ impl Zone {
         self.0
     }
 
-    /// The inverse of [`number`](Self::number).
     pub(crate) fn from_number(number: u64) -> Option<Self> {
         let number = u16::try_from(number).ok()?;
         (usize::from(number) < NAMES.len()).then_some(Self(number))

@@ -1,7 +1,8 @@
-//! Operations on one counter: read, decide, charge and refund.
+//! Reads, decides, charges and refunds one counter, by dispatching from its [`Rule`] to the algorithm.
 //!
-//! This module dispatches from a [`Rule`] to its algorithm, and [`merge`] does the same for replication. The
-//! store passes in the counter's words and the time.
+//! A check reads the counter's usage, asks [`Admission`] whether the cost fits, and charges it only if so. The store
+//! passes in the time and the counter's state, a slice of `u64` *words*. A charge returns its *position*, such as its
+//! time slice, by which a refund finds it. [`merge`] does the same dispatch for replication.
 //!
 //! Invariants: a refusal or a peek writes nothing (P4). A refund never exceeds the charges that still count,
 //! so it cannot cause admissions beyond the algorithm's guarantee.
@@ -199,7 +200,6 @@ pub(crate) fn peek(
     }
 }
 
-/// Whether a check with this outcome changes the counter.
 pub(crate) fn should_charge(outcome: Outcome, cost: Cost, mode: Mode) -> bool {
     outcome == Outcome::Allow && mode == Mode::Consume && cost > Cost::ZERO
 }
@@ -251,8 +251,7 @@ pub(crate) fn decide(
     }
 }
 
-/// Charges `units` without checking the limit. `number` identifies a permit. Returns the charge's position,
-/// for [`refund_at`].
+/// Charges `units` without checking the limit. `number` identifies a permit. Returns the position for [`refund_at`].
 pub(crate) fn charge(
     rule: &Rule,
     counter: CounterMut<'_>,
@@ -361,9 +360,8 @@ pub(crate) fn refund_at(
     }
 }
 
-/// Refunds a charge whose position is unknown, from the oldest counts and down to zero. A bucket uses the
-/// charge's `age` instead. Returns whether the state changed. Permits are unaffected: they are released by
-/// number.
+/// Refunds a charge whose position is unknown, from the oldest counts and down to zero. A bucket uses the charge's
+/// `age` instead. Returns whether the state changed. Permits are unaffected: they are released by number.
 pub(crate) fn refund(
     rule: &Rule,
     counter: CounterMut<'_>,

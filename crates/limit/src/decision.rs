@@ -1,4 +1,7 @@
-//! The response to a check: each limit's verdict and decider, and how they combine into one result.
+//! The response to a check: each limit's verdict, and how they combine. Also defines the ids of checks and nodes.
+//!
+//! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. Shadow limits are only
+//! reported. A *boot* is a number that identifies one run of a node's process.
 
 use std::{fmt, sync::Arc};
 
@@ -111,9 +114,8 @@ impl Decision {
 
     /// The limit that represents the whole response; `None` if no enforced limit applies.
     ///
-    /// For a refused check, this is the refusing limit with the longest wait, where "never" is longest. For
-    /// an admitted check, it is the limit with the least remaining, and among equals the one that resets
-    /// last.
+    /// For a refused check, this is the refusing limit with the longest wait, where "never" is longest. For an admitted
+    /// check, it is the limit with the least remaining, and among equals the one that resets last.
     #[must_use]
     pub fn headline(&self) -> Option<&LimitDecision> {
         let enforced = || self.limits.iter().filter(|limit| limit.rule.is_enforced());

@@ -1,4 +1,8 @@
-//! Counters that a protocol addresses directly, by arbitrary bytes and without a policy.
+//! The counters of Envoy descriptors and Redis `CL.THROTTLE` keys: their rules, hashed keys and names in reports.
+//!
+//! These protocols address a counter directly, by arbitrary bytes and without a policy, and send its limit with each
+//! request. An Envoy counter is a fixed window that also counts refused requests. A Redis counter is a token bucket.
+//! The key is a hash of the protocol, the window and those bytes, so changing only the limit keeps the counts.
 
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},

@@ -28,8 +28,7 @@ impl std::fmt::Debug for HashKey {
     }
 }
 
-/// The 128-bit key of a counter. The high half selects the slot and shard, and the low half the position in a
-/// hash table.
+/// The 128-bit key of a counter. The high half selects the slot and shard, and the low half the hash table position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash {
     high: u64,

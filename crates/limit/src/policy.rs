@@ -1,5 +1,8 @@
 //! Policies: named groups of compiled limits, and the selection of those that apply to a check.
 //!
+//! Every limit that matches the check's attributes applies, unless one of them is an *exemption* (`unlimited = true`),
+//! which lifts the whole policy. Concurrency limits apply only when the caller acquires permits.
+//!
 //! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 

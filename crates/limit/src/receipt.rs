@@ -1,8 +1,8 @@
-//! Receipts, which record what a check charged, and the actions that use them: refund, settle, report and
-//! release.
+//! Receipts, which record what a check charged, and the actions that use them: refund, settle, report and release.
 //!
-//! A receipt is sealed with the cluster's key and returned as the check's id. No node has to remember the
-//! checks that it answered, and any node can act on any receipt.
+//! A receipt is sealed with the cluster's key and returned as the check's id. No node has to remember the checks that
+//! it answered, and any node can act on any receipt. It is valid while a charge may still count, for at most one hour.
+//! A *boot* is a number that identifies one run of a node's process.
 
 use std::sync::Arc;
 
@@ -131,8 +131,7 @@ impl Receipt {
     }
 }
 
-/// An action on a receipt. Each receipt allows one action, once. Releases may be repeated and then have no
-/// effect.
+/// An action on a receipt. Each receipt allows one action, once. Releases may be repeated and then have no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Refunds all charges except permits.

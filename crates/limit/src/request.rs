@@ -1,4 +1,7 @@
-//! Derives the attributes of an HTTP request.
+//! Derives the attributes of an HTTP request, which are the named values that limits match on and count by.
+//!
+//! Every request gets `ip`, `method`, `path` and `host`, and those `header.NAME`, `query.NAME` and `cookie.NAME`
+//! attributes that its policy uses. Of repeated values, the first counts by default.
 //!
 //! Forward-auth, the log readers and the tower layer all call [`AttributeRules::extract`]. Its
 //! output is canonical: extracting it again changes nothing. Settings that make further spellings
@@ -6,7 +9,7 @@
 
 pub(crate) mod address;
 mod attributes;
-mod credentials;
+pub(crate) mod credentials;
 pub(crate) mod headers;
 pub(crate) mod path;
 #[cfg(test)]
@@ -46,8 +49,7 @@ pub struct AttributeRules {
     pub trim: Vec<String>,
     /// Which value of a repeated header, query parameter or cookie counts.
     pub repeated: Repeated,
-    /// The header, in lower case, in which a trusted proxy passes the client address. `None` means
-    /// `X-Forwarded-For`.
+    /// The header, in lower case, in which a trusted proxy passes the client address. `None` means `X-Forwarded-For`.
     pub client_ip_header: Option<String>,
     /// Attributes that are masked in reports, in addition to those that [`is_credential`] finds.
     pub mask: Vec<String>,
@@ -71,9 +73,8 @@ pub enum Repeated {
 impl AttributeRules {
     /// Returns `ip`, `method`, `path`, `host` and the `wanted` attributes of a request.
     ///
-    /// `field` returns the raw values of a field, in the order received. [`fields`](Self::fields)
-    /// lists the fields that it is asked for. `path` is the request target: it may have a query or
-    /// be an absolute URL. No value is an error.
+    /// `field` returns the raw values of a field, in the order received. [`fields`](Self::fields) lists the fields that
+    /// it is asked for. `path` is the request target: it may have a query or be an absolute URL. No value is an error.
     pub fn extract<'a, I>(&self, wanted: &'a [String], field: impl Fn(&str) -> I) -> Attributes<'a>
     where
         I: IntoIterator<Item = Cow<'a, str>>,
@@ -156,7 +157,6 @@ impl AttributeRules {
         attribute == "ip" || headers.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
     }
 
-    /// The `path` attribute of a request target.
     pub(crate) fn path<'t>(&self, target: &'t str) -> Cow<'t, str> {
         let path = path::Target::split(target).path;
         if self.raw_path {

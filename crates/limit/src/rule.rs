@@ -1,7 +1,10 @@
-//! Rules: everything that an owner needs to decide a limit, without its name, key or policy.
+//! Rules: an algorithm and its parameters, which is all that a node needs to decide a limit on a counter.
 //!
-//! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate
-//! them.
+//! A rule has no name, key or policy. Its *capacity* is the most that it admits at once: a window's limit, a token
+//! bucket's burst, or a leaky bucket's queue plus one. A rule with an *overdraft* also counts the checks that it
+//! refuses, as Envoy expects.
+//!
+//! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate them.
 
 mod algorithm_kind;
 
@@ -102,8 +105,7 @@ impl Rule {
         Some(end.saturating_sub(unix))
     }
 
-    /// The value that a counter records when this rule charges it: a bucket's ceiling, or otherwise the
-    /// capacity.
+    /// The value that a counter records when this rule charges it: a bucket's ceiling, or otherwise the capacity.
     pub(crate) const fn recorded_capacity(&self) -> u64 {
         match &self.algorithm {
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => self.ceiling,
@@ -164,7 +166,7 @@ pub enum Algorithm {
     SlidingLog(SlidingLog),
     /// One counter that restarts with each window.
     FixedWindow(FixedWindow),
-    /// A level that drains at a steady rate and admits bursts.
+    /// Tokens that refill at a steady rate and can be spent in a burst.
     TokenBucket(TokenBucket),
     /// A queue that drains at a steady rate and delays admitted requests.
     LeakyBucket(LeakyBucket),
@@ -260,8 +262,7 @@ pub const MAX_SLICES: u8 = 60;
 /// How to count the slice that is only partly inside the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OldestSlice {
-    /// By the share still inside (`hard = false`). Admits at most the limit in any span of `window * (1 -
-    /// 1/slices)`.
+    /// By the share still inside (`hard = false`). Admits at most the limit in any span of `window * (1 - 1/slices)`.
     Weighted,
     /// In full (`hard = true`). Admits at most the limit in any window, and needs at least two slices.
     Full,

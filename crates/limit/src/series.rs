@@ -1,8 +1,8 @@
 //! Series: one writer's contribution to a counter, and the unit of replication, handoff and persistence.
 //!
-//! A counter has one series for each writer. Only that writer changes the series, and it increments the
-//! version each time. Every store keeps the highest version, so reordered and repeated deliveries give the
-//! same state. `counter::merge` combines the series into a total.
+//! A *writer* is a node that charges the counter, and each has one series. Only that writer changes the series, and it
+//! increments the version each time. Every store keeps the highest version, so reordered and repeated deliveries give
+//! the same state. `counter::merge` combines the series into the *total*, on which checks are decided.
 //!
 //! Times in a series are on its writer's clock, whose current reading is sent along. The receiver preserves
 //! their age, so counts expire late by the delivery delay and never early.
@@ -50,8 +50,7 @@ pub type SeriesWords = SmallVec<[u64; 12]>;
 /// The content of a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// All of the writer's counts. A negative count, in two's complement, is a refund of another writer's
-    /// charge.
+    /// All of the writer's counts. A negative count, in two's complement, is a refund of another writer's charge.
     Counts {
         /// The capacity of the rule that last charged the counter; for a bucket, its ceiling.
         seen: u64,
@@ -127,7 +126,7 @@ impl<'a> SeriesRef<'a> {
     }
 }
 
-/// The writers of a counter that have no live foreign series in this store.
+/// The writers of a counter for which this store holds no live series from another node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Writers<'a> {
     /// The local writer.

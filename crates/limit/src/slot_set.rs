@@ -1,4 +1,4 @@
-//! Sets of slots, as a bitmap with one 64-bit word for each shard.
+//! Sets of slots (the 65,536 partitions of the key space), as a bitmap with one word for each *shard* of 64 slots.
 //!
 //! A node keeps several sets for each peer, and in a large cluster each has only a few slots. Such a set stores
 //! just its non-zero words, so memory and time follow its size. A large set takes 8 KiB.

@@ -73,13 +73,11 @@ pub enum Outcome {
 pub struct Verdict {
     /// Admitted or refused.
     pub outcome: Outcome,
-    /// Units used in the window that ends now, rounded up; may exceed the capacity after the
-    /// limit was lowered.
+    /// Units used in the window that ends now, rounded up; may exceed the capacity after the limit was lowered.
     pub used: u64,
     /// Units that still fit, `0 <= remaining <= capacity`.
     pub remaining: u64,
-    /// Time until the same cost is admitted, assuming no other charges; zero if it fits now, `None` if
-    /// waiting does not help.
+    /// Time until the same cost is admitted without other charges; zero if it fits now, `None` if it never will.
     pub retry_after: Option<Nanos>,
     /// Time until at least one more unit is free than now; zero if the counter is empty.
     pub more_after: Nanos,
@@ -108,7 +106,7 @@ pub enum DecidedBy {
     Owner,
     /// The key's standby, from its replica.
     Standby,
-    /// The entry node, from its negative cache.
+    /// The entry node, from its cache of recent refusals.
     Cached,
     /// The entry node, by the limit's fallback: local share, allow or deny.
     Fallback,

@@ -1,5 +1,8 @@
 //! Decides whether a cost fits and computes the verdict, in the same way for every algorithm.
 //!
+//! A cost fits if `used + cost <= capacity - set_aside`, where `set_aside` is reserved for other callers. A zero cost
+//! is always admitted, and so is any cost under a rule with an overdraft, which counts beyond its limit.
+//!
 //! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9); `retry_after` is the wait
 //! for a request of the same cost.
 
@@ -14,11 +17,9 @@ pub(crate) trait Usage {
     /// Units used, rounded up.
     fn used(&self) -> u64;
 
-    /// The exact time until at most `room` units are used, assuming no further charges; zero if that is
-    /// already so.
+    /// The exact time until at most `room` units are used, assuming no further charges; zero if that is already so.
     fn wait_until_within(&self, room: u64) -> Nanos;
 
-    /// Time until nothing is used.
     fn wait_until_empty(&self) -> Nanos;
 }
 
@@ -26,7 +27,6 @@ pub(crate) trait Usage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Admission {
     capacity: u64,
-    /// The capacity minus what is set aside for other callers.
     open_capacity: u64,
     reason_when_full: Reason,
     has_overdraft: bool,

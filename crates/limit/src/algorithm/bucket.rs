@@ -1,7 +1,8 @@
-//! Token and leaky buckets: a level that rises with each charge and drains at `limit / window`.
+//! Token and leaky buckets. The *level* is the used capacity: it rises with each charge and drains at `limit / window`.
 //!
-//! Both use the same level. The token bucket limits its height; the leaky bucket also delays each request
-//! until the level below it has drained (the two forms of the generic cell rate algorithm, ITU-T I.371).
+//! The token bucket admits while the level stays within its capacity; the leaky bucket also delays each request until
+//! the level below it has drained (the two forms of the generic cell rate algorithm, ITU-T I.371). Tiers can share a
+//! bucket, and the *ceiling* is their largest capacity. A level above it is *debt*. A *writer* is a node that charges.
 //!
 //! The level is measured in parts. One unit is as many parts as the window has nanoseconds, so exactly
 //! `limit` parts drain per nanosecond and nothing is rounded.
@@ -29,20 +30,17 @@ use crate::{
     units::{Cost, Nanos, Window},
 };
 
-/// The number of words in a bucket.
 pub(crate) const WORDS: usize = history::END;
 /// The index of the cumulative charges. They start at the time of the first charge, in nanoseconds, which
 /// keeps them above the positions issued by an earlier counter of the same key.
 const CUMULATIVE: usize = 4;
 /// The index of the units that this writer has charged. Refunds do not reduce them.
 const CHARGED: usize = 5;
-/// The index of the time at which this writer's totals started. It changes if the counter is dropped and
-/// recreated.
+/// The index of the time at which this writer's totals started. It changes if the counter is dropped and recreated.
 const STARTED_AT: usize = 6;
 /// The index of the amount that this writer has refunded, of any writer's charges.
 const REFUNDED: usize = 7;
-/// Refund totals are counted in `1 / REFUND_SCALE` of a unit, rounded down, so a replica may miss that
-/// fraction of a refund.
+/// Refund totals are in `1 / REFUND_SCALE` of a unit, rounded down, so a replica may miss that fraction of a refund.
 const REFUND_SCALE: u64 = 1024;
 
 /// The parameters of a token or leaky bucket.
@@ -81,7 +79,6 @@ impl BucketParams {
         u64::try_from(parts.div_ceil(self.parts_per_unit().max(1))).unwrap_or(u64::MAX)
     }
 
-    /// The parts that drain in `time`.
     fn drained(&self, time: Nanos) -> u128 {
         u128::from(self.limit).saturating_mul(u128::from(time.as_nanos()))
     }
@@ -188,7 +185,6 @@ pub(crate) fn charge(words: &mut [u64], usage: &BucketUsage, now: Nanos, units: 
     history::position(slice, add_cumulative(words, now, units))
 }
 
-/// Adds to this writer's charged total.
 fn record_charged(words: &mut [u64], now: Nanos, units: u64) {
     if let Some([cumulative, charged, started_at]) = words.get_mut(CUMULATIVE..=STARTED_AT) {
         start_totals((cumulative, started_at), now);
@@ -196,7 +192,6 @@ fn record_charged(words: &mut [u64], now: Nanos, units: u64) {
     }
 }
 
-/// Adds to this writer's refunded total.
 fn record_refunded(words: &mut [u64], now: Nanos, params: &BucketParams, parts: u128) {
     if let Some([cumulative, _, started_at, refunded]) = words.get_mut(CUMULATIVE..=REFUNDED) {
         start_totals((cumulative, started_at), now);
@@ -215,7 +210,6 @@ fn start_totals((cumulative, started_at): (&mut u64, &mut u64), now: Nanos) {
     }
 }
 
-/// Adds to the cumulative charges and returns the new value.
 fn add_cumulative(words: &mut [u64], now: Nanos, units: u64) -> u64 {
     let Some(cumulative) = words.get_mut(CUMULATIVE) else {
         return 0;
@@ -228,8 +222,7 @@ fn add_cumulative(words: &mut [u64], now: Nanos, units: u64) -> u64 {
     *cumulative
 }
 
-/// Refunds what the charge at `position`, at most `age` old, still contributes to the level. Returns whether
-/// the state changed.
+/// Refunds what the charge at `position`, at most `age` old, still adds to the level. Returns whether the level fell.
 ///
 /// There are three lower bounds on that contribution, and the largest is refunded:
 /// - the level minus all later charges, because older charges drain first;

@@ -14,7 +14,6 @@ use crate::{
     units::{Cost, Nanos},
 };
 
-/// The number of words in a fixed window.
 pub(crate) const WORDS: usize = 3;
 
 /// A fixed window's usage at one instant.
@@ -87,8 +86,7 @@ pub(crate) fn charge(words: &mut [u64], usage: &FixedUsage, units: u64) {
     }
 }
 
-/// Refunds a charge if its window, identified by `start`, is still current. Returns whether the state
-/// changed.
+/// Refunds a charge if its window, identified by `start`, is still current. Returns whether the state changed.
 pub(crate) fn refund_at(words: &mut [u64], usage: &FixedUsage, start: u64, cost: Cost) -> bool {
     if usage.start() != start {
         return false;

@@ -1,4 +1,4 @@
-//! A log of timed entries, used by the sliding log and for concurrency permits.
+//! The sliding log and concurrency permits: one timed entry per charge. Usage is the sum of the unexpired entries.
 //!
 //! Word 0 packs the ring's length (high half) and head index, and word 1 is the sum of the costs. The ring
 //! follows, with [`ENTRY_WORDS`] words for each entry. An entry made at `t` counts until just before `t +
@@ -21,13 +21,10 @@ use crate::{
 const HEADER_WORDS: usize = 2;
 /// An entry's instant, cost and number.
 pub(crate) const ENTRY_WORDS: usize = 3;
-/// The capacity of the smallest ring.
 const MIN_ENTRIES: usize = 3;
 
-/// The number of words in the smallest log.
 pub(crate) const MIN_WORDS: usize = words_for(MIN_ENTRIES);
 
-/// The number of words in a log with room for `entries`.
 pub(crate) const fn words_for(entries: usize) -> usize {
     entries
         .saturating_mul(ENTRY_WORDS)
@@ -45,12 +42,10 @@ struct Entry {
 }
 
 impl Entry {
-    /// The cost, or zero if it is negative.
     const fn units(&self) -> u64 {
         units_of(self.cost)
     }
 
-    /// The cost plus `units`.
     const fn cost_with(&self, units: u64) -> u64 {
         let sum = self.cost.cast_signed().saturating_add_unsigned(units);
         sum.cast_unsigned()
@@ -210,7 +205,6 @@ pub(crate) fn refund(
     remaining < cost.units()
 }
 
-/// Copies the entries into a longer ring.
 pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
     longer.fill(0);
     let old = Ring::of(words);
@@ -358,8 +352,7 @@ impl<'a> RingMut<'a> {
         taken
     }
 
-    /// Removes a zero-cost entry by shifting the older ones, which costs no more than the search that found
-    /// it.
+    /// Removes a zero-cost entry by shifting the older ones, which costs no more than the search that found it.
     fn remove(&mut self, at: usize) {
         for index in (0..at).rev() {
             if let Some(entry) = self.view().entry(index) {

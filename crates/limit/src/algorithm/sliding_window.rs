@@ -11,8 +11,7 @@
 //! Invariants:
 //! - A refusal or a peek writes nothing (P4).
 //! - The state is what was used, never what remains.
-//! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each
-//!   slice.
+//! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each slice.
 //! - No arithmetic overflows.
 //! - If the clock goes back, time stands still at the last charge.
 
@@ -120,8 +119,7 @@ pub(crate) fn since(
     })
 }
 
-/// Refunds from one slice, down to zero. Returns whether the state changed; it does not if the slice is empty
-/// or has left the window.
+/// Refunds from one slice, down to zero. Returns false if the slice is empty or has left the window.
 pub(crate) fn refund_at(
     rule: &SlidingWindow,
     counters: &mut [u64],

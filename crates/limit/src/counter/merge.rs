@@ -1,6 +1,7 @@
-//! Converts between a counter's series and its total, for any algorithm (decision 8).
+//! Merges the replicas of a counter, by dispatching from its rule to the algorithm (decision 8).
 //!
-//! Checks are decided on the total: the local writer's counts plus the foreign series that the store holds.
+//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. Checks are decided on the
+//! *total* of all series. The store holds the total and the foreign series, but not the local one.
 //! - [`combine`] builds a total from series.
 //! - [`local_series`] recovers the local writer's series: the total minus the foreign series.
 //! - [`replace`] recovers the local series and combines it again, with one foreign series updated.
@@ -27,8 +28,8 @@ use crate::{
     units::Nanos,
 };
 
-/// Builds a total from all `series` of a counter. `total` must be zeroed. Counts of `tombstoned` writers are
-/// excluded.
+/// Builds a total from all `series` of a counter. `total` must be zeroed. Counts of `tombstoned` writers, whose series
+/// were reset or compacted, are excluded.
 pub(crate) fn combine(
     rule: &Rule,
     total: CounterMut<'_>,
@@ -55,7 +56,7 @@ pub(crate) fn combine(
     }
 }
 
-/// The local writer's series: the total minus the `foreign` series. For a bucket it is the whole level, with
+/// The local writer's series: the total minus the `foreign` series. For a bucket it is the whole usage, with
 /// each writer's running totals.
 pub(crate) fn local_series(
     rule: &Rule,
@@ -129,8 +130,7 @@ pub(crate) fn replace(
     false
 }
 
-/// Compacts two series into one for a synthetic writer. Returns its last charge and its words, on the local
-/// clock.
+/// Compacts two series into one for a synthetic writer. Returns its last charge and its words, on the local clock.
 pub(crate) fn compact(
     rule: &Rule,
     at: Moment,
@@ -175,7 +175,7 @@ pub(crate) fn finalize(series: &mut Series) {
     }
 }
 
-/// Attributes a newly seeded total to another writer. Only a bucket records its own charges; for the other
+/// Attributes a new total's initial usage to another writer. Only a bucket records its own charges; for the other
 /// algorithms it is enough to store a foreign series equal to the total.
 pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     match &rule.algorithm {
@@ -189,8 +189,7 @@ pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     }
 }
 
-/// The words that a total needs in order to merge `series`. Only a log's size varies: it needs room for every
-/// entry, up to a bound.
+/// The words that a total needs to merge `series`. Only a log's size varies: it holds every entry, up to a bound.
 pub(crate) fn words_needed(rule: &Rule, total: Option<&[u64]>, series: &[SeriesRef<'_>]) -> usize {
     match &rule.algorithm {
         Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {

@@ -1,4 +1,10 @@
-//! An attribute as a limit reads it, with the policy's [`AttributeRules`] applied.
+//! Decides which values of an attribute are equal, when a limit matches on it or counts by it.
+//!
+//! A [`Field`] passes both the request's value and the policy file's values through the *folds* that the policy's
+//! [`AttributeRules`] enable, in this order: trim, drop path parameters, drop a trailing slash, lower the case.
+//!
+//! A path is *ambiguous* if servers disagree about its meaning, as with `/a%2F..%2Fb`. Its second interpretation is its
+//! *alternative*. Limits match either one, while exemptions never match an ambiguous path.
 
 use std::borrow::Cow;
 
@@ -16,10 +22,10 @@ type Step = fn(&str) -> Cow<'_, str>;
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) syntax: Syntax,
-    /// What extraction does to a request's value, in the form that suits a pattern.
-    canonical: Option<Step>,
-    /// The same for a value that a caller passed; set only with `normalize_checks`.
-    normalize: Option<Step>,
+    /// Brings a pattern from the policy file into the form that values extracted from HTTP requests have.
+    pattern_step: Option<Step>,
+    /// Does the same for a value that the caller of a check passed. Set only with `normalize_checks`.
+    value_step: Option<Step>,
     /// The optional equivalences, for values and patterns alike.
     folds: Vec<Step>,
 }
@@ -39,6 +45,7 @@ impl Field {
             _ if rules.is_address(name) => Syntax::Address,
             _ => Syntax::Text,
         };
+        // The step for patterns, then the step for values.
         let steps: Option<[Step; 2]> = match name {
             "path" if !rules.raw_path => {
                 Some([path::normalize, |it| AttributeRules::default().path(it)])
@@ -76,8 +83,8 @@ impl Field {
         Self {
             name: name.to_owned(),
             syntax,
-            canonical: steps.map(|[pattern, _]| pattern),
-            normalize: steps
+            pattern_step: steps.map(|[pattern, _]| pattern),
+            value_step: steps
                 .filter(|_| rules.normalize_checks)
                 .map(|[_, value]| value),
             folds: folds.collect(),
@@ -91,14 +98,14 @@ impl Field {
 
     #[inline]
     pub(super) fn fold<'a>(&self, value: &'a str) -> Cow<'a, str> {
-        let steps = self.normalize.iter().chain(&self.folds);
+        let steps = self.value_step.iter().chain(&self.folds);
         steps.fold(Cow::Borrowed(value), chain)
     }
 
-    /// A value from the policy file as written, which callers of a check may pass, and in canonical
-    /// form, which requests have.
+    /// The two folded forms of a value from the policy file: as written, which a caller of a check may pass, and
+    /// normalised, as in an HTTP request.
     pub(super) fn spellings(&self, written: &str) -> [String; 2] {
-        let canonical = match self.canonical {
+        let canonical = match self.pattern_step {
             // Decoding a literal star would turn it into a wildcard.
             Some(step) if step(written).matches('*').count() <= written.matches('*').count() => {
                 step(written)
@@ -117,7 +124,7 @@ impl Field {
             .value(AMBIGUOUS_PATH)
             .map(Cow::Borrowed)
             .or_else(|| {
-                let given = self.normalize.and_then(|_| attributes.value(&self.name))?;
+                let given = self.value_step.and_then(|_| attributes.value(&self.name))?;
                 path::alternative(path::Target::split(given).path).map(Cow::Owned)
             });
         alternative.map(|it| chain(it, |it| self.fold(it)))
@@ -132,7 +139,7 @@ impl Field {
             return false;
         };
         self.alternative(attributes).is_some()
-            || (self.normalize.is_none() && path::is_ambiguous(given))
+            || (self.value_step.is_none() && path::is_ambiguous(given))
     }
 
     /// The value to count by, before [`fold`](Self::fold).
@@ -144,9 +151,9 @@ impl Field {
         let value = attributes.value(&self.name)?;
         if self.syntax == Syntax::Path && self.alternative(attributes).is_some() {
             let canonical = AttributeRules::default().path(value);
-            let exposed = path::expose(&canonical);
-            if exposed != canonical.replace("%2F", "/") {
-                return Some(exposed.into());
+            let resolved = path::resolve_leniently(&canonical);
+            if resolved != canonical.replace("%2F", "/") {
+                return Some(resolved.into());
             }
         }
         Some(value.into())

@@ -1,6 +1,8 @@
-//! Validates a [`LimitSpec`] and compiles it into rules. Every bound on a spec is checked here.
+//! Validates a [`LimitSpec`], fills in its defaults and compiles it into rules. Every bound on a spec is checked here.
 //!
-//! Errors name fields as they are written in a policy file.
+//! Each *tier* (a number that an attribute selects, such as 60 for `plan = free`) gets two rules: one with the full
+//! capacity, and one for callers that may not use the `set_aside` share. The first error is returned, and names the
+//! field as it is written in a policy file.
 
 use std::collections::HashSet;
 
@@ -23,16 +25,13 @@ use crate::{
     units::{MAX_UNITS, Nanos, Window},
 };
 
-/// The maximum number of attributes in a key.
 const MAX_KEY_ATTRIBUTES: usize = 16;
 /// The maximum number of values in `limit.values` or `set_aside.values`.
 const MAX_VALUES: usize = 1024;
-/// The default of `ban.max`: 24 hours.
 const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
 /// Shares are stored in millionths.
 const MILLION: u64 = 1_000_000;
 
-/// Validates a spec and builds the rules of each tier.
 pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers, SpecError> {
     let compiler = TierCompiler {
         algorithm: &spec.algorithm,

@@ -1,8 +1,11 @@
-//! A compiled limit, which maps a check's attributes to a key, a rule and a cost.
+//! A compiled limit, which maps a check's attributes to a counter's key, a rule and a cost.
 //!
-//! Invariant: the key's prefix depends only on the limit's origin, policy, name, algorithm and window (with
-//! its slices or calendar). Changing `limit` or `hard` keeps the counter, and changing the window starts a
-//! new one.
+//! The key hashes a fixed prefix, then the name and value of each key attribute. If one is missing, the check skips the
+//! limit, or is invalid if the limit is `required` or inline. The rule is that of the check's *tier*: the number that
+//! an attribute such as `plan` selects.
+//!
+//! Invariant: the key's prefix depends only on the limit's origin, policy, name, algorithm and window (with its slices
+//! or calendar). Changing `limit` or `hard` keeps the counter, and changing the window starts a new one.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -16,13 +19,10 @@ use crate::{
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::Tiers,
     },
-    request::{AttributeRules, Attributes, address, chain, is_credential, same_name},
+    request::{AttributeRules, Attributes, address, chain, credentials, is_credential, same_name},
     rule::{Algorithm, Alignment, Rule},
     units::Cost,
 };
-
-/// A masked value shows its last four characters only if it has at least this many.
-const MIN_LENGTH_FOR_SUFFIX: usize = 20;
 
 /// A compiled limit.
 #[derive(Debug)]
@@ -200,8 +200,7 @@ impl Limit {
             .chain(self.key.iter().map(String::as_str))
     }
 
-    /// The rule of the default tier, or of another tier if the default is unlimited. `None` if every tier is
-    /// unlimited.
+    /// The rule of the default tier, or of another tier if the default is unlimited. `None` if every tier is unlimited.
     #[must_use]
     pub fn usual_rule(&self) -> Option<&Rule> {
         self.tiers.representative().map(|rules| &rules.privileged)
@@ -242,7 +241,6 @@ impl Limit {
         &self.rules
     }
 
-    /// A hash of the spec and options that it was compiled from.
     pub(super) const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
@@ -304,21 +302,8 @@ impl Limit {
         })
     }
 
-    /// Masks a secret. The last characters of a long one help to recognise it, and a keyed hash tells secrets
-    /// apart.
     pub(crate) fn mask(&self, secret: &str) -> String {
-        let length = secret.chars().count();
-        // The end of Basic credentials is the end of a password.
-        let shown = if length < MIN_LENGTH_FOR_SUFFIX || secret.starts_with("Basic ") {
-            0
-        } else {
-            4
-        };
-        let suffix: String = secret.chars().skip(length.saturating_sub(shown)).collect();
-        let mut hasher = self.prefix.clone();
-        hasher.part(secret.as_bytes());
-        hasher.part(b"mask");
-        format!("***{suffix}#{:08x}", hasher.finish().high() >> 32)
+        credentials::mask(secret, self.prefix.clone())
     }
 
     #[inline]
@@ -367,8 +352,7 @@ impl Limit {
         Ok(cost.map(|cost| Application { key, rule, cost }))
     }
 
-    /// The counter's key for these attributes. `None`, tallied as skipped, if an optional attribute is
-    /// missing.
+    /// The counter's key for these attributes. `None`, tallied as skipped, if an optional attribute is missing.
     ///
     /// # Errors
     /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the missing attribute is the caller's fault.
@@ -425,8 +409,7 @@ impl Limit {
     }
 }
 
-/// Hashes the fixed parts of a limit's key. Parameters that may change without restarting the counter are
-/// left out.
+/// Hashes the fixed parts of a limit's key. Parameters that may change without restarting the counter are left out.
 fn key_prefix(
     policy: &str,
     origin: Origin,

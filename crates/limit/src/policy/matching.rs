@@ -1,6 +1,9 @@
-//! Decides which checks a limit applies to: `match`, `except` and `absent`.
+//! Decides which checks a limit applies to: every `match` condition holds, no `except` table holds in full, and every
+//! attribute in `absent` is missing.
 //!
-//! Invariant: an ambiguous path never satisfies a condition that lifts a limit.
+//! Servers disagree about the meaning of an *ambiguous* path such as `/a%2F..%2Fb`, so doubt is resolved towards
+//! limiting. A condition that imposes a limit needs to hold for only one interpretation. One that lifts a limit, which
+//! is an `except` or the `match` of an *exemption* (`unlimited = true`), never holds for an ambiguous path.
 
 use super::{
     Pattern,
@@ -139,7 +142,6 @@ impl Condition {
         condition
     }
 
-    /// A condition without wildcards.
     pub(super) fn literal(name: &str, values: &[String], rules: &AttributeRules) -> Self {
         let field = Field::new(name, rules);
         let mut exact: Vec<_> = values.iter().flat_map(|it| field.spellings(it)).collect();
@@ -178,6 +180,7 @@ impl Condition {
             && (self.is_exact(&value) || self.accepts(&path::without_parameters(&value)))
     }
 
+    /// Compares an address with the networks and patterns, and any other value with the exact values and patterns.
     fn accepts(&self, value: &str) -> bool {
         let matches = |text: &str| self.patterns.iter().any(|pattern| pattern.matches(text));
         if let Some(networks) = &self.networks

@@ -1,4 +1,7 @@
-//! Sets of IP networks.
+//! Parses CIDR networks, and tests whether an IP address is in a set of them.
+//!
+//! The networks become sorted, disjoint address ranges. An index divides their span into about as many equal buckets as
+//! there are ranges, so a lookup computes the address's bucket and binary-searches only the ranges that touch it.
 
 use std::net::IpAddr;
 
@@ -6,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::request::parse_address;
 
-/// Parses an address or a CIDR network. Host bits are cleared, and IPv4 in IPv6 is IPv4.
+/// Parses an address or a CIDR network. Host bits are cleared, and an IPv4-mapped network becomes IPv4.
 #[must_use]
 pub fn parse_network(text: &str) -> Option<IpNet> {
     let text = text.trim();
@@ -47,7 +50,7 @@ impl Networks {
     }
 }
 
-/// Sorted, disjoint address ranges, with an index that divides their span into equal buckets.
+/// The ranges of one address family. An address is in bucket `(address - base) >> shift`.
 #[derive(Debug)]
 struct Ranges {
     ranges: Vec<Range>,

@@ -1,7 +1,6 @@
 //! A limit as it is written, before validation.
 //!
-//! The TOML, JSON and binary parsers each build a [`LimitSpec`]. Compiling it reports an invalid field as a
-//! [`SpecError`].
+//! The TOML, JSON and binary parsers each build a [`LimitSpec`]. Compiling reports an invalid field as a [`SpecError`].
 
 use std::sync::Arc;
 
@@ -137,7 +136,7 @@ pub enum AlgorithmSpec {
         /// The name of a time zone such as `Europe/Berlin`; `None` is UTC.
         time_zone: Option<String>,
     },
-    /// A level that drains at limit / window.
+    /// Tokens that refill at limit / window.
     TokenBucket {
         /// The window.
         window: Nanos,

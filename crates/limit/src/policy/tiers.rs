@@ -1,7 +1,9 @@
-//! Tiers: selects a limit's rule by the value of an attribute.
+//! Tiers: selects a limit's rule by the value of an attribute, such as 60 for `plan = free` and 600 for `plan = pro`.
 //!
-//! The tier is not part of the key. Checks of different tiers may share a counter, and each is decided by its
-//! own rule.
+//! An address selects the tier of the longest network prefix that contains it, and any other value the tier with that
+//! exact value. A missing or unlisted value gets the default tier.
+//!
+//! The tier is not part of the key. Checks of different tiers may share a counter, and each is decided by its own rule.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -119,7 +121,7 @@ impl Tiers {
                         .get(&*value)
                         .or_else(|| values.get(&*field.alternative(attributes)?)),
                 };
-                // An ambiguous path must not select an unlimited tier.
+                // A path that servers interpret differently must not select an unlimited tier.
                 let tier = tier.filter(|tier| tier.is_some() || !field.is_ambiguous(attributes));
                 tier.unwrap_or(default).as_ref()
             }
@@ -127,7 +129,6 @@ impl Tiers {
         }
     }
 
-    /// The attribute that selects the tier.
     pub(super) fn attribute(&self) -> Option<&str> {
         match self {
             Self::By { field, .. } => Some(&field.name),

@@ -1,8 +1,7 @@
 //! Client addresses: parsing, grouping for keys, and finding the client in a forwarding header.
 //!
-//! One client gets one counter however its address is written. IPv4-mapped addresses become IPv4, ports and
-//! zones are removed, and IPv6 addresses are grouped by prefix because a client has at least a /64 (RFC
-//! 6177).
+//! One client gets one counter however its address is written. IPv4-mapped addresses become IPv4, ports and zones are
+//! removed, and IPv6 addresses are grouped by prefix because a client has at least a /64 (RFC 6177).
 
 use std::{
     borrow::Cow,
@@ -66,7 +65,7 @@ pub fn client_address(
         // Quotes are not tracked: a client's open quote must not swallow what a proxy appended.
         let hops = line.as_ref().rsplit(',').map(str::trim);
         for hop in hops.filter(|hop| !hop.is_empty()) {
-            let hop = node(header, hop);
+            let hop = hop_address(header, hop);
             match parse_address(hop) {
                 Some(address) if is_trusted(address) => last_trusted = Some(address),
                 Some(address) => return Some(address.to_string()),
@@ -77,8 +76,7 @@ pub fn client_address(
     last_trusted.map(|address| address.to_string())
 }
 
-/// The part of a list element that identifies the hop.
-fn node<'a>(header: &str, element: &'a str) -> &'a str {
+fn hop_address<'a>(header: &str, element: &'a str) -> &'a str {
     if header.eq_ignore_ascii_case("forwarded") {
         let mut pairs = element.split(';').filter_map(|pair| pair.split_once('='));
         let pair = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("for"));

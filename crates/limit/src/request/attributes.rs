@@ -1,7 +1,6 @@
 //! Attributes: the names and values that describe a request in a check.
 //!
-//! Values passed by a caller are UTF-8 without control characters and at most 1 KiB long. An empty value
-//! counts as absent.
+//! A caller's values are UTF-8 without control characters and at most 1 KiB long. An empty value counts as absent.
 
 use std::borrow::Cow;
 
@@ -31,7 +30,6 @@ impl<'a> Attributes<'a> {
         Self::default()
     }
 
-    /// An empty set for a proxied request.
     pub(crate) fn proxied() -> Self {
         Self {
             proxied: true,

@@ -1,5 +1,9 @@
-//! Recognises attributes that hold credentials.
+//! Recognises credentials by the name of their attribute, and masks their values for reports.
 
+use crate::key::KeyHasher;
+
+/// A masked value shows its last four characters only if it has at least this many.
+const MIN_LENGTH_FOR_SUFFIX: usize = 20;
 /// Parts of a name that indicate a credential wherever they appear.
 const FRAGMENTS: [&str; 13] = [
     "apikey",
@@ -27,4 +31,19 @@ pub fn is_credential(attribute: &str) -> bool {
     let mut words = name.split(|it: char| !it.is_ascii_alphabetic());
     FRAGMENTS.iter().any(|fragment| name.contains(fragment))
         || words.any(|word| WORDS.contains(&word) || word.ends_with("key"))
+}
+
+/// Masks a secret. The last characters of a long one help to recognise it, and a keyed hash tells secrets apart.
+pub(crate) fn mask(secret: &str, mut hasher: KeyHasher) -> String {
+    let length = secret.chars().count();
+    // The end of Basic credentials is the end of a password.
+    let shown = if length < MIN_LENGTH_FOR_SUFFIX || secret.starts_with("Basic ") {
+        0
+    } else {
+        4
+    };
+    let suffix: String = secret.chars().skip(length.saturating_sub(shown)).collect();
+    hasher.part(secret.as_bytes());
+    hasher.part(b"mask");
+    format!("***{suffix}#{:08x}", hasher.finish().high() >> 32)
 }

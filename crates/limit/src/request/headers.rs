@@ -1,4 +1,8 @@
-//! Normalises methods, hosts, header values and cookies.
+//! Normalises methods, hosts, header values and cookies, so that a client cannot get a new counter by respelling one.
+//!
+//! Methods become upper case, hosts become lower case without a port, and authorization schemes get their usual
+//! spelling. The lines of a list header such as `Accept` are joined. For other headers and cookies, [`Repeated`]
+//! chooses among repeated values.
 
 use std::borrow::Cow;
 
@@ -25,8 +29,7 @@ const SCHEMES: [&str; 9] = [
     "Api-Key", "ApiKey", "AWS", "DPoP", "HMAC", "JWT", "NTLM", "OAuth", "SSWS",
 ];
 
-/// Decodes a header value. A byte that is not valid UTF-8 is read as Latin-1, and does not affect
-/// the text around it.
+/// Decodes a header value. A byte that is not valid UTF-8 is read as Latin-1, and does not affect the text around it.
 #[must_use]
 pub fn header_text(value: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(value) {
@@ -89,11 +92,12 @@ pub(super) fn value<'a>(
     if LISTS.contains(&attribute.strip_prefix(HEADER)?) {
         return Repeated::Join.choose(lines);
     }
-    repeated.choose(lines.map(|line| chain(line, |line| unfold(attribute, line, repeated))))
+    repeated.choose(lines.map(|line| chain(line, |line| split_joined(attribute, line, repeated))))
 }
 
-/// Separates repeated lines that a proxy has joined with commas, where that is unambiguous.
-fn unfold<'a>(attribute: &str, line: &'a str, repeated: Repeated) -> Cow<'a, str> {
+/// Chooses one value from a line that a proxy may have joined from several. The line is split at its commas only if
+/// they cannot belong to a value: it is a credential token, or all of its parts are equal.
+fn split_joined<'a>(attribute: &str, line: &'a str, repeated: Repeated) -> Cow<'a, str> {
     let canonical = |value: &'a str| {
         if is_authorization(attribute) {
             authorization(value)

@@ -1,8 +1,11 @@
-//! Normalises request paths, and detects those that servers interpret differently.
+//! Normalises request paths, and detects *ambiguous* ones, which servers interpret differently.
 //!
-//! The canonical form is the one that browsers send: non-ASCII and unsafe bytes are percent-encoded
-//! in upper case, and all others are literal. Because `%25` stays encoded, no escape is ever decoded
-//! twice. Every function takes time linear in the length of the path.
+//! Normalising merges repeated slashes, resolves `.` and `..`, and encodes as browsers do: non-ASCII and unsafe bytes
+//! are percent-encoded in upper case, and all others are literal. Because `%25` stays encoded, no escape is ever
+//! decoded twice. Every function takes time linear in the length of the path.
+//!
+//! A path is ambiguous if it hides structure that only some servers see, as `/a%2Fb` and `/a/..;/b` do. [`alternative`]
+//! returns the path that those servers would serve.
 
 use std::borrow::Cow;
 
@@ -58,7 +61,7 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
 pub(crate) fn alternative(path: &str) -> Option<String> {
     let encoded = encode(path);
     if path.contains('#') || has_hidden_structure(&encoded) {
-        return Some(expose(&encoded));
+        return Some(resolve_leniently(&encoded));
     }
     if !encoded.contains("//") {
         return None;
@@ -74,8 +77,8 @@ pub(crate) fn is_ambiguous(path: &str) -> bool {
     has_hidden_structure(&encoded) || encoded.split('/').any(is_dot)
 }
 
-/// Resolves the separators and dot segments that only some servers recognise.
-pub(crate) fn expose(encoded: &str) -> String {
+/// Reads a path as the most lenient server would: `%2F` and `%5C` become `/`, parameters go, and dot segments resolve.
+pub(crate) fn resolve_leniently(encoded: &str) -> String {
     let path = encoded.replace("%2F", "/").replace("%5C", "/");
     resolve(&without_parameters(&path), Slashes::Merge).into_owned()
 }

@@ -1,13 +1,12 @@
 //! A bucket's recent charges by time slice, which bound how much of a charge can be refunded (decision 14).
 //!
-//! Without a given charge, the level would be lower by its whole cost, unless the bucket would have emptied
-//! since. In that case the level would be the charges after that instant minus the drain since (Lindley's
-//! recursion for queues, 1952). The maximum of this over all instants after the charge is the floor below
-//! which a refund must not take the level. Slices overestimate the floor by at most one slice's drain, in
-//! total rather than per refund, and refunds may come in any order.
+//! A refund must not take the *level* (the used capacity) below what later charges alone would have produced. That
+//! *floor* is the maximum, over all instants `t` since the refunded charge, of `charges since t - drain since t`
+//! (Lindley's recursion for queues, 1952). Slices overestimate the floor by at most one slice's drain, in total rather
+//! than per refund, and refunds may come in any order.
 //!
-//! The history is the last ten words of a bucket: the span, the time at which recording started, and the
-//! eight counters of a sliding window that divides the span into seven slices.
+//! The history is the last ten words of a bucket: the *span* of time that it covers, the time at which recording
+//! started, and the eight counters of a sliding window that divides the span into seven slices.
 //!
 //! Invariant: the counts from any slice onwards are at least the unrefunded charges since that slice began,
 //! so the floor is never too low.
@@ -22,7 +21,6 @@ use crate::{
     units::{Cost, Nanos, Window},
 };
 
-/// The index of the span.
 const SPAN: usize = REFUNDED + 1;
 /// The index of the time since which the slices are complete.
 const STARTED_AT: usize = SPAN + 1;
@@ -49,7 +47,6 @@ pub(super) const fn position(slice: u64, cumulative: u64) -> u64 {
     slice.unbounded_shl(CUMULATIVE_BITS) | (cumulative & CUMULATIVE_MASK)
 }
 
-/// The units charged after `position`.
 pub(super) const fn charged_after(position: u64, cumulative: u64) -> u64 {
     cumulative.wrapping_sub(position) & CUMULATIVE_MASK
 }
@@ -106,6 +103,7 @@ pub(super) fn remove(
             if age.as_nanos() / UNAMBIGUOUS_SPANS >= grid.window.span().as_nanos() {
                 return None;
             }
+            // The position holds the slice number modulo 256. Take the most recent slice that matches.
             let newest = sliding_window::slice_at(&grid, usage.latest, now);
             let slices_ago = newest.wrapping_sub(position.unbounded_shr(CUMULATIVE_BITS));
             let slice = newest.checked_sub(slices_ago & (u64::MAX >> CUMULATIVE_BITS))?;
@@ -122,8 +120,7 @@ pub(super) fn remove(
             if !is_within {
                 return None;
             }
-            // The charge is in this slice or a later one. Removing the oldest counts first keeps the
-            // invariant.
+            // The charge is in this slice or a later one. Removing the oldest counts first keeps the invariant.
             sliding_window::refund_since(&grid, slices, instants, (slice, cost));
             slice
         }
@@ -142,8 +139,8 @@ fn floor(params: &BucketParams, since: impl Iterator<Item = sliding_window::Slic
     highest
 }
 
-/// Initialises a new total's history from another writer's series, dating each slice as late as possible.
-/// Then records the `unseen` units, which that series lacks, as charged now.
+/// Initialises a merged bucket's history from one writer's replicated state, dating each slice as late as possible.
+/// Then records the `unseen` units, which that state lacks, as charged now.
 pub(super) fn adopt(
     words: &mut [u64],
     window: Window,

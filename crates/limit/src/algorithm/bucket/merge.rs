@@ -1,17 +1,17 @@
-//! Merges the series of a bucket. Decision 8 has a worked example.
+//! Merges the replicas of a bucket. Decision 8 has a worked example.
 //!
-//! Levels cannot be added: each includes the charges that its writer has merged, and each has drained at the
-//! full rate. A bucket's series therefore holds a level, its writer's running totals of charges and refunds,
-//! and the totals of the other writers that the level includes.
+//! Each writer (a node that charges) publishes a *series*: its *level* (used capacity), its running totals of charges
+//! and refunds, and the totals of the other writers that the level includes. Series of other nodes are *foreign*, and a
+//! *tombstoned* writer's series was reset or compacted. The *total* is the merged bucket, on which checks are decided.
 //!
-//! Comparing totals shows which charges and refunds a level has not seen, and [`estimate`] applies them. Unseen
-//! charges are capped at the current level of the series that reports them, because the rest has drained.
+//! Levels cannot be added: each includes the charges that its writer has merged, and each has drained at the full rate.
+//! Instead, [`estimate`] corrects each level by the charges and refunds that it has not seen, and takes the smallest
+//! result. Unseen charges are capped at the level of the series that reports them, because the rest has drained.
 //!
 //! The result under-counts by what disconnected writers drained independently. It also under-counts if one
 //! writer refunds a charge that would have drained before another writer's charge.
 //!
-//! Invariant: merged charges count as later than all existing ones, so refunding an existing charge never
-//! removes them.
+//! Invariant: merged charges count as later than all existing ones, so refunding an existing charge never removes them.
 
 mod estimate;
 
@@ -114,8 +114,7 @@ fn set_params(words: &mut [u64], from: BucketState) {
     }
 }
 
-/// Builds a total from `series`, with the parameters of the [`newest`]. The local writer's totals start at
-/// zero.
+/// Builds a total from `series`, with the parameters of the [`newest`]. The local writer's totals start at zero.
 pub(crate) fn combine<'a>(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -150,8 +149,7 @@ pub(crate) fn combine<'a>(
     *latest = now;
 }
 
-/// The most recently charged series. Series without parameters come last: their zero limit would stop the
-/// drain.
+/// The most recently charged series. Series without parameters come last: their zero limit would stop the drain.
 pub(crate) fn newest<'a>(
     series: impl Iterator<Item = SeriesRef<'a>>,
     now: Nanos,
@@ -175,8 +173,7 @@ fn lowest_limit_since<'a>(
     limits.min().unwrap_or(u64::MAX)
 }
 
-/// The local writer's series: the total's words without any seed, followed by the totals of the other writers
-/// that it includes.
+/// The local writer's series: the total's words minus any [`SEED`] usage, then the other writers' included totals.
 pub(crate) fn local_series<'a>(
     (words, latest): (&[u64], Nanos),
     now: Nanos,
@@ -202,8 +199,7 @@ pub(crate) fn local_series<'a>(
     local
 }
 
-/// The other writers' totals that a level built from `estimates` includes, directly or through a third
-/// writer.
+/// The other writers' totals that a level built from `estimates` includes, directly or through a third writer.
 fn included_by(estimates: &[Estimate], own: u64, tombstoned: &[u64]) -> Included {
     let mut included = Included::default();
     for estimate in estimates {
@@ -219,8 +215,8 @@ fn included_by(estimates: &[Estimate], own: u64, tombstoned: &[u64]) -> Included
     included
 }
 
-/// The level to store at `latest` so that only the part above the seed remains at `now`. The seed drains
-/// first.
+/// The level to store at `latest` so that `total - seed` remains at `now`. The seed is usage that the counter was
+/// initialised with and that must not be replicated. It drains first.
 fn level_above_seed(seed: SeriesRef<'_>, total: BucketState, latest: Nanos, now: Nanos) -> u128 {
     let total_now = total.drained_for(now.saturating_sub(latest)).level;
     // The seed drains at the same limit as the total.
@@ -237,8 +233,7 @@ fn level_above_seed(seed: SeriesRef<'_>, total: BucketState, latest: Nanos, now:
     above_seed.saturating_add(drained)
 }
 
-/// Updates a total when one writer's series changes from `old` to `new`. Returns whether the total adopted
-/// the parameters of `new`.
+/// Updates a total when one writer's series changes from `old` to `new`. Returns whether it adopted `new`'s parameters.
 pub(crate) fn replace<'a>(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -360,8 +355,7 @@ pub(crate) fn clear_local_charges(words: &mut [u64]) {
     }
 }
 
-/// One window after the series has drained. Until then its totals are needed to tell new charges from old
-/// ones.
+/// One window after the series has drained. Until then its totals are needed to tell new charges from old ones.
 pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
     let bucket = BucketState::of(source.words);
     let drain = match bucket.level {
@@ -383,7 +377,6 @@ pub(crate) const fn words_in_use(cell: usize) -> usize {
     cell.saturating_sub(spare)
 }
 
-/// Whether a series has a valid length, limit and capacity.
 pub(crate) fn is_valid(words: &[u64]) -> bool {
     let bucket = BucketState::of(words);
     let extra_words = words.len().checked_sub(WORDS);

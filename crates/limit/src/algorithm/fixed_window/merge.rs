@@ -1,6 +1,9 @@
-//! Merges the series of a fixed window.
+//! Merges the replicas of a fixed window by adding the counts of the latest window.
 //!
-//! Windows are in wall time, so all writers share their boundaries. Counts of the latest window are added.
+//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. The *total*, on which
+//! checks are decided, is the sum of all series.
+//!
+//! Windows are in wall time, so all writers share their boundaries. A series is three words: start, end and count.
 //! Earlier windows are ignored: they have ended, or their writer's clock is behind.
 
 use crate::{
@@ -31,7 +34,6 @@ fn sum<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> (u64, u64, i64) {
     (window.0, window.1, sum)
 }
 
-/// Builds a total from `series`.
 pub(crate) fn combine<'a>(
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,

@@ -1,4 +1,8 @@
-//! Merges the series of a sliding log or of a limit's permits.
+//! Merges the replicas of a sliding log, or of a concurrency limit's permits, into one list of entries.
+//!
+//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. The *total*, on which
+//! checks are decided, is the sum of all series. The local series is not stored: an update recovers it as
+//! `total - old foreign series`, then adds the new foreign series.
 //!
 //! Entries are converted to the local clock and sorted. In a sliding log, entries of the same instant are
 //! added. A negative entry is a refund of another writer's charge and lowers the entry of its instant. If it
@@ -161,13 +165,13 @@ fn rebuild<'a>(
     let last = series.clone().map(|source| source.local_latest(now)).max();
     let before = local.as_ref().map_or(Nanos::ZERO, |_| *latest);
     *latest = last.map_or(*latest, |last| last.max(before));
-    let is_exact = series.clone().all(|source| source.offset == 0);
+    let has_same_clocks = series.clone().all(|source| source.offset == 0);
     let mut entries = sum(kind, now, series);
     if let Some(local) = local {
         // A local refund needs the tolerance too. In a newer series its charge may have another instant,
         // which the writer derived from the refund through a different clock offset.
         entries.extend(local.into_iter().map(|entry| LocalEntry {
-            tolerance: if entry.cost < 0 && !is_exact {
+            tolerance: if entry.cost < 0 && !has_same_clocks {
                 REFUND_TOLERANCE.as_nanos()
             } else {
                 entry.tolerance
@@ -191,7 +195,6 @@ fn rebuild<'a>(
     }
 }
 
-/// Builds a total from `series`.
 pub(crate) fn combine<'a>(
     kind: EntryKind,
     total: (&mut [u64], &mut Nanos),
@@ -280,8 +283,8 @@ pub(crate) fn replace(
     rebuild(kind, (words, latest), now, after, Some(local));
 }
 
-/// Moves local refunds along with the foreign entries that they cancel when the clock offset changes.
-/// Otherwise those entries would count again.
+/// Re-dates local refunds of foreign entries. Each delivery has its own clock offset, so an entry can have another
+/// local instant in `new` than in `old`. Its refund must follow it, or the entry would count again.
 fn move_refunds(
     kind: EntryKind,
     local: &mut Entries,
@@ -310,8 +313,9 @@ fn move_refunds(
         let (Some(refund), Some(newer)) = (sorted.get_mut(at), newer) else {
             continue;
         };
-        let both = entry.cost.cast_signed().min(newer.cost.cast_signed());
-        let cost = both.min(refund.cost.saturating_neg()).max(0);
+        // Move no more than the entry costs in both versions, and no more than was refunded.
+        let cost_in_both = entry.cost.cast_signed().min(newer.cost.cast_signed());
+        let cost = cost_in_both.min(refund.cost.saturating_neg()).max(0);
         refund.cost = refund.cost.saturating_add(cost);
         local.push(LocalEntry {
             instant: new.local_time(newer.instant, now),

@@ -1,4 +1,7 @@
-//! Arithmetic on a sliding window's grid: slice numbers, ring indices and the weight of the oldest slice.
+//! Arithmetic on a sliding window's time slices: their numbers, their ring indices and the weight of the oldest.
+//!
+//! Time `t` is in slice `t / width`, whose counter is at index `slice mod (slices + 1)`. The oldest slice is only
+//! partly inside the window. If weighted, it counts as `ceil(count * (width - t mod width) / width)`.
 //!
 //! Invariant: the effective time is never before the last charge, so `newest <= slice`.
 
@@ -46,7 +49,6 @@ impl Cursor {
         }
     }
 
-    /// The width of a slice, in nanoseconds.
     pub(super) const fn width(self) -> u64 {
         self.width.get()
     }
@@ -112,8 +114,7 @@ impl Cursor {
     }
 }
 
-/// The counts still in the window, from slice `slice - slices` to `newest`. They form two runs because the
-/// ring wraps.
+/// The counts still in the window, from slice `slice - slices` to `newest`. They form two runs because the ring wraps.
 pub(super) fn live_counts(counters: &[u64], cursor: Cursor) -> [&[u64]; 2] {
     let head = index_of(cursor.newest, counters.len());
     let (younger, older) = match counters.split_at_checked(head.saturating_add(1)) {
@@ -161,7 +162,6 @@ pub(super) const fn units_of(counter: u64) -> u64 {
     }
 }
 
-/// The index of a slice in a ring of `length` counters.
 pub(super) fn index_of(slice: u64, length: usize) -> usize {
     let length = NonZeroU64::new(to_u64(length)).unwrap_or(NonZeroU64::MIN);
     usize::try_from(slice % length).unwrap_or(0)

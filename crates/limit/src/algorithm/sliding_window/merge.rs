@@ -1,15 +1,17 @@
-//! Merges the series of a sliding window, slice by slice.
+//! Merges the replicas of a sliding window by adding their counts, time slice by time slice.
 //!
-//! Each writer's slices are on the grid of its own clock. A foreign slice is dated at its end, or at the
-//! writer's last charge if that is earlier, and added to the local slice that contains that instant. Its
-//! count therefore expires at most one slice late and never early. If the clocks agree, so do the grids, and
-//! sums are exact.
+//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. The *total*, on which
+//! checks are decided, is the sum of all series.
+//!
+//! Each writer's slices are on the grid of its own clock. A foreign slice is dated at its end, or at the writer's last
+//! charge if that is earlier, and added to the local slice that contains that instant. Its count therefore expires at
+//! most one slice late and never early. If the clocks agree, so do the grids, and sums are exact.
 //!
 //! A negative count is a refund of another writer's charge. That charge is in one of the local slices that
 //! the refund's slice overlaps, so the refund lowers those, oldest first.
 //!
 //! Invariants: the local series is exactly the total minus the sum of the foreign series, so the order of
-//! deliveries does not affect the total. A slice's sum does not depend on the frame in which it is read.
+//! deliveries does not affect the total. A slice's sum does not depend on which slices the ring currently holds.
 
 use smallvec::SmallVec;
 
@@ -143,18 +145,18 @@ impl Sums {
 
     fn add_to(&self, words: &mut [u64], frame: Frame) {
         for (slice, count) in self.in_frame(frame) {
-            change(words, slice, |word| word.saturating_add(count));
+            update_slice(words, slice, |word| word.saturating_add(count));
         }
     }
 
     fn subtract_from(&self, words: &mut [u64], frame: Frame) {
         for (slice, count) in self.in_frame(frame) {
-            change(words, slice, |word| word.saturating_sub(count));
+            update_slice(words, slice, |word| word.saturating_sub(count));
         }
     }
 
-    /// Matches the remaining refunds against local charges: a refund that left its first slice negative moves
-    /// to its second slice, as far as that has charges.
+    /// Matches the remaining refunds against local charges. Each was placed in slice `from`; as much of it as left that
+    /// slice negative moves to slice `to`, up to the charges there.
     fn match_refunds(&self, words: &mut [u64], frame: Frame) {
         let length = words.len();
         for (from, to, unmatched) in &self.unmatched {
@@ -168,20 +170,19 @@ impl Sums {
             };
             let deficit = at(*from).max(*unmatched).min(0).saturating_neg();
             let moved = deficit.min(at(*to).max(0));
-            change(words, *from, |word| word.saturating_add(moved));
-            change(words, *to, |word| word.saturating_sub(moved));
+            update_slice(words, *from, |word| word.saturating_add(moved));
+            update_slice(words, *to, |word| word.saturating_sub(moved));
         }
     }
 }
 
-fn change(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) {
+fn update_slice(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) {
     let length = words.len();
     if let Some(word) = words.get_mut(index_of(slice, length)) {
         *word = change(word.cast_signed()).cast_unsigned();
     }
 }
 
-/// Builds a total from `series`.
 pub(crate) fn combine<'a>(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -267,9 +268,9 @@ fn move_refunds(
             .max(0);
         *deficit = deficit.saturating_add(count);
         if after.contains(mapped.to) {
-            change(words, mapped.to, |word| word.saturating_add(count));
+            update_slice(words, mapped.to, |word| word.saturating_add(count));
         }
-        change(words, moved.to, |word| word.saturating_sub(count));
+        update_slice(words, moved.to, |word| word.saturating_sub(count));
     }
 }
 

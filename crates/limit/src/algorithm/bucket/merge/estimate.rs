@@ -143,6 +143,7 @@ impl Estimate {
     }
 }
 
+/// The estimates of one bucket, and the writers whose series were reset or compacted (`tombstoned`).
 pub(super) struct Estimates<'a> {
     fullest_first: SmallVec<[Estimate; 2]>,
     tombstoned: &'a [u64],
@@ -183,7 +184,8 @@ impl<'a> Estimates<'a> {
         unseen
     }
 
-    /// An upper bound: `level` plus the charges and minus the refunds that `included` lacks.
+    /// An upper bound on the true level: `level + charged - refunded`, over the totals that `included` lacks, clamped
+    /// to `undrained..=level + undrained`. `undrained` is the part of `charged` that may not have drained yet.
     pub(super) fn bound(&self, level: u128, mut included: Included) -> u128 {
         let unit = parts_per_unit(self.window);
         let (mut charged, mut refunded, mut undrained) = (0_u128, 0_u128, 0_u128);
@@ -212,8 +214,7 @@ impl<'a> Estimates<'a> {
         if self.tombstoned.is_empty() {
             return least.unwrap_or(0);
         }
-        // A level may still contain a tombstoned writer's charges. The live writers' totals do not, so they
-        // give another bound.
+        // A level may still contain a tombstoned writer's charges. Live writers' totals do not, so they bound it too.
         let charged = self.bound(0, Included::default());
         least.map_or(charged, |least| least.min(charged))
     }
