@@ -5,7 +5,7 @@
 //! refuted within a round trip. It also keeps them while packets still arrive from it ([`VETO`]),
 //! because one node that cannot receive would report every other node down.
 //!
-//! An identity's *boot* is one run of the node's process, and its *phase* is joining, active or leaving.
+//! An identity has a *boot* (one run of the process), a *phase* (joining, active, leaving) and a rising *generation*.
 //!
 //! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The
 //! placement is computed from the active members, including this node.

@@ -129,8 +129,8 @@ impl Placement {
         Self::from_ranks(members, table)
     }
 
-    /// The same owners, with each standby outside its owner's zone if a member is. A member without
-    /// a zone shares it with no other. The other `with_*` methods return placements without zones.
+    /// Keeps the owners, and puts each standby in another zone than its owner where possible. A member without a zone
+    /// counts as a zone of its own. The other `with_*` methods return placements without zones.
     #[must_use]
     pub fn with_zones(self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Self {
         let zones = effective_zones(&self.members, zone_of);

@@ -1,10 +1,10 @@
 //! Delivers *adjustments*, which are later changes to a charge (rollbacks, refunds, releases), to the node that holds
 //! the counter, and reads counters there. `actions` creates them from a client's request.
 //!
-//! The recipient is the key's owner. The exception is a charge that a standby made during failover: it is rolled back
-//! on that standby while the standby is a member and has the charge. If only this node cannot reach the standby, the
-//! owner takes the rollback after [`STANDBY_TIMEOUT`]. Undelivered adjustments wait in the [`AdjustmentBacklog`], and
-//! are retried at each change of the routes and every [`RETRY_INTERVAL`].
+//! The recipient is the key's owner, unless a standby made the charge during failover: that standby rolls it back while
+//! it is a member and has the charge. If it is unreachable for [`STANDBY_TIMEOUT`], a remote owner gets the rollback.
+//! A charge records its *boot*, the run of a node's process that made it. Undelivered adjustments wait in the
+//! [`AdjustmentBacklog`], and are retried at each change of the routes and every [`RETRY_INTERVAL`].
 
 mod actions;
 mod single_use_receipts;
@@ -84,8 +84,8 @@ impl Adjuster {
         }
     }
 
-    /// Sends a release to the standby that granted the permit, in addition to the owner. Otherwise the
-    /// standby's next report would restore the permit. If the standby is gone, so is its series.
+    /// Sends a release to the standby that granted the permit, in addition to the owner. Otherwise the standby's next
+    /// report of its counts would restore the permit. A standby that has left the cluster is skipped.
     pub(crate) fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Adjustment) {
         match self.charging_standby(&self.routes.load(), release.ask.key.slot(), granted_by) {
             Some(Target::Local) => self.owner.amend_replica(now, &release),
@@ -94,8 +94,8 @@ impl Adjuster {
         }
     }
 
-    /// Sends an adjustment to the counter's owner and returns the state after it. An undeliverable
-    /// adjustment is queued if it has a reservation, and dropped otherwise.
+    /// Sends `change`, if any, to the counter's owner and returns the counter's state after it. An undeliverable change
+    /// is queued if it has a `reservation` (room in the backlog), and dropped otherwise.
     pub(crate) async fn apply(
         &self,
         now: Nanos,
@@ -108,8 +108,8 @@ impl Adjuster {
             self.owner.await_handoff(&[ask], deadline).await;
         }
         let routes = self.routes.load_full();
-        // A receipt lives as long as its longest window, so a shorter one's charge may have expired.
-        // Only the boot that made it can tell: any other owner would refund a newer charge instead.
+        // A receipt can outlive the charge of its shortest window. Only the boot that made the charge knows whether it
+        // still counts. Any other owner would refund a newer charge instead, so it gets no expired adjustment.
         let holder = routes
             .owner(ask.key.slot())
             .and_then(|it| routes.view.boot_of(it));
@@ -184,9 +184,8 @@ impl Adjuster {
         })
     }
 
-    /// Applies an adjustment to a counter that this node holds, or to its own charge on a replica. Returns false if a
-    /// handoff has just closed the slot, or if another *boot* (run of a node's process) may have made the charge and
-    /// the previous owner's last changes have not arrived.
+    /// Applies an adjustment to a counter that this node holds, or to its own charge on a replica. Returns false if it
+    /// must be retried: the slot is closed, or the charge may be in a handoff's overdue last changes.
     fn apply_locally(&self, now: Nanos, change: Returned) -> bool {
         let Returned {
             amendment, boot, ..
@@ -206,8 +205,8 @@ impl Adjuster {
         is_own
     }
 
-    /// The process `boot`, if it is a member that does not own the slot. Only that process can adjust
-    /// the charges that it made as a standby.
+    /// The standby that made a charge: the member that runs as `boot`, unless it owns the slot. Only that process can
+    /// adjust the charges that it made as a standby.
     fn charging_standby<'a>(
         &self,
         routes: &'a Routes,

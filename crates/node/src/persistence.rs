@@ -37,7 +37,7 @@ use crate::{
 
 /// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
 pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
-    /// Appends blocks durably. A failure may lose everything since the last rotation that was not followed by a trim.
+    /// Appends blocks durably. A failure may lose all blocks since the last `rotate`, unless `trim` has run since.
     fn append(
         &mut self,
         blocks: Vec<Vec<u8>>,
@@ -115,10 +115,10 @@ pub(crate) struct Persister {
     writer: Arc<Mutex<WriterState>>,
     /// Closed when the writer has stopped.
     running: watch::Receiver<()>,
-    /// `None` once the log describes this boot.
+    /// `None` once recovery is complete and this process has saved its first manifest.
     recovery: Mutex<Option<Recovery>>,
     history: Mutex<History>,
-    /// Whether this node started without saved state and may be joining a cluster that is restarting.
+    /// Whether this node started without saved state, and does not know yet whether its peers are restoring theirs.
     is_new: Mutex<bool>,
     is_damaged: bool,
 }
@@ -173,8 +173,8 @@ impl Persister {
         })
     }
 
-    /// Advances recovery, saves membership changes, and updates whether responses are degraded. Returns
-    /// whether it needs another turn soon.
+    /// Advances recovery. Once that is complete and a snapshot has replaced the old log, saves a manifest for each
+    /// stable view. Marks responses as degraded while any member recovers. Returns whether to call it again soon.
     pub(crate) fn turn(&self, now: Nanos, view: &Arc<View>) -> bool {
         let (owner, shared) = (&*self.owner, &*self.shared);
         let mut writer = self.writer.lock();
@@ -201,7 +201,7 @@ impl Persister {
         }
         let mut is_new = self.is_new.lock();
         if *is_new {
-            // Peers announce missing state only once they are active, and this node can be active first.
+            // A peer reports an incomplete recovery only once it is active, so a new node assumes one until then.
             is_incomplete |= view.own.is_none() && view.members.is_empty()
                 || shared.exchange.may_be_restoring(&view.members);
             *is_new = is_incomplete || view.own.is_none();
@@ -244,7 +244,7 @@ impl Persister {
         }
     }
 
-    /// Stops deciding, saves what replication has not exported, and waits for the writer to stop.
+    /// Stops deciding, saves the changes and fallback counts that the journal lacks, and waits for the writer.
     pub(crate) async fn close(&self, shares: &LocalShares) {
         let (store, all, mut series) = (&self.owner.store, SlotSet::all(), Vec::new());
         store.close(&all);

@@ -180,8 +180,8 @@ impl NegativeCache {
         }
     }
 
-    /// Removes the key's entry unless its remaining units are still exact under the rule of `ask`. An entry with units
-    /// left goes stale when a smaller cost takes them. Any entry does when the counter is charged under another rule.
+    /// Removes the key's entry if its count of remaining units may be wrong for `ask`: it has another rule, or it
+    /// refused a cost above one without an overdraft, so that smaller checks may have taken units since.
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| {
             entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())

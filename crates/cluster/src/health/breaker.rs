@@ -19,7 +19,7 @@ pub const PING_INTERVAL: Nanos = Nanos::from_millis(100);
 pub enum Opening {
     /// The connection broke.
     ConnectionLost,
-    /// [`TIMEOUTS_IN_A_ROW`].
+    /// [`TIMEOUTS_IN_A_ROW`] consecutive checks timed out.
     Timeouts,
     /// One timeout during which nothing at all came from the peer.
     Silence,

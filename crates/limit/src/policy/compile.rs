@@ -200,7 +200,7 @@ fn sliding_window(
 
 fn token_bucket(limit: u64, window: Nanos, burst: Option<u64>) -> Result<Algorithm, SpecError> {
     let burst = match (limit, burst) {
-        // Nothing flows, so nothing may burst: a block.
+        // A limit of 0 blocks every check, so it allows no burst either.
         (0, _) => 0,
         (_, None) => limit,
         (_, Some(0)) => return Err(error("burst", "is 0", "at least 1; to block set limit = 0")),

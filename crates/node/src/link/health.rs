@@ -78,7 +78,8 @@ impl Health {
         latest > SHORT_ROUND_TRIP && !self.samples.iter().all(confirms)
     }
 
-    /// Whether a peer that fails to respond is probably still running and serving others.
+    /// Whether an unresponsive peer probably still serves others: it was recently unreliable, or it has been silent for
+    /// so long that gossip would have removed a crashed node.
     pub(crate) fn may_be_deciding(&self, now: Nanos) -> bool {
         now < self.unreliable_until || self.silence(now) > DETECTION_BOUND
     }

@@ -29,7 +29,7 @@ pub(crate) struct HandoffDriver {
     state: Mutex<State>,
     replicator: Arc<Replicator>,
     unreported: Arc<Unreported>,
-    /// The queue of [`throttle`](Self::throttle). It protects no data.
+    /// Makes the callers of [`throttle`](Self::throttle) take turns. It protects no data.
     throttle: tokio::sync::Mutex<()>,
     changed: Notify,
     timer: Notify,

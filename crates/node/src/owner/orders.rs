@@ -1,8 +1,8 @@
-//! The queue of *orders* (subscriptions, handoff requests and reports) to one *source*, a peer from which this node
-//! replicates slots. Consecutive orders of one kind are merged, and a subscription that only shrinks is delayed.
+//! The outgoing queue of *orders* to one *source*, a peer from which this node replicates slots. `Subscribe` replaces
+//! the set of slots to replicate. `Take`, `Offer` and `Acked` request, propose and confirm a handoff of slots, and
+//! `Report` carries counts made during failover or fallback.
 //!
-//! If it overflows, the stream is closed and reopened, and the handoff state machine repeats the orders
-//! that it still needs.
+//! After an overflow the stream is reopened, and the handoff state machine repeats the orders that it still needs.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -13,13 +13,13 @@ use tollgate_wire::replica::Order;
 
 /// The most orders in the queue.
 const MAX_ORDERS: usize = 1_024;
-/// No further report is made while this many series wait. Unacknowledged reports are repeated, so
-/// they would otherwise pile up behind a slow owner.
+/// No further report is made while this many *series* (one node's counts of one key) wait. Unacknowledged reports are
+/// repeated, so they would otherwise pile up behind a slow owner.
 const MAX_SERIES: usize = 4_096;
 
-/// A subscription that only shrinks waits this long, and up to [`LINGER_JITTER_MS`] more, for later ones
-/// to replace it. Every join shrinks the subscription of each member to each other member. The wait
-/// ends before the slots are forgotten, after [`FORGET_AFTER`](tollgate_cluster::FORGET_AFTER).
+/// A `Subscribe` that adds no slot waits this long, plus up to [`LINGER_JITTER_MS`], for a later one to replace it.
+/// Otherwise each join would make every member message every other at once. The wait ends before this node drops its
+/// replicas of the removed slots, after [`FORGET_AFTER`](tollgate_cluster::FORGET_AFTER).
 const LINGER_MS: u64 = 2_000;
 const LINGER_JITTER_MS: u64 = 6_000;
 
@@ -57,13 +57,13 @@ impl State {
 }
 
 impl OrderQueue {
-    /// Appends an order, or merges it into the last one if both are of the same kind.
+    /// Appends an order, or merges it into a last one of the same kind. Reports are never merged.
     pub(crate) fn push(&self, order: Order) {
         let mut state = self.state.lock();
         state.series += series_in(&order);
         let has_room = state.orders.len() < MAX_ORDERS;
         match (state.orders.back_mut(), order) {
-            // A slot that is dropped and added again is copied again only if the source sees both steps.
+            // Merge only if no slot is added: the source recopies a re-added slot only if it saw the removal.
             (Some(Order::Subscribe(last)), Order::Subscribe(slots))
                 if slots.without(last).is_empty() =>
             {

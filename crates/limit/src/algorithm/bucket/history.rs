@@ -1,11 +1,11 @@
 //! A bucket's recent charges by time slice, which bound how much of a charge can be refunded (decision 14).
 //!
-//! A refund must not take the *level* (the used capacity) below what later charges alone would have produced. That
-//! *floor* is the maximum, over all instants `t` since the refunded charge, of `charges since t - drain since t`
-//! (Lindley's recursion for queues, 1952). Slices overestimate the floor by at most one slice's drain, in total rather
-//! than per refund, and refunds may come in any order.
+//! Part of a charge may have drained already, so a full refund could also cancel later charges. The *level* (the used
+//! capacity) must not fall below a *floor*: the level that the later charges alone would have produced. That is
+//! the maximum, over all instants `t` since the refunded charge, of `charges since t - drain since t` (Lindley, 1952).
+//! Slices overestimate it by at most one slice's drain, however many refunds there are and in whatever order.
 //!
-//! The history is the last ten words of a bucket: the *span* of time that it covers, the time at which recording
+//! The history is the last ten `u64` words of a bucket: the *span* of time that it covers, the time at which recording
 //! started, and the eight counters of a sliding window that divides the span into seven slices.
 //!
 //! Invariant: the counts from any slice onwards are at least the unrefunded charges since that slice began,
@@ -35,8 +35,8 @@ const MAX_SPAN: Nanos = Nanos::from_millis(3_600_000);
 /// How far a refund may overstate a charge's age, because receipts record whole seconds.
 const AGE_PADDING: Nanos = Nanos::from_millis(2_500);
 
-/// The low bits of a position hold the cumulative charges: more than any limit admits in a receipt's
-/// lifetime. The high eight bits hold the slice number, modulo 256.
+/// A *position* identifies a charge for its refund. Its low bits hold the bucket's cumulative charges, which cannot
+/// wrap around in a receipt's lifetime. Its high eight bits hold the slice number, modulo 256.
 const CUMULATIVE_BITS: u32 = 56;
 const CUMULATIVE_MASK: u64 = (1 << CUMULATIVE_BITS) - 1;
 /// The age, in spans, below which eight bits identify a position's slice.
@@ -87,8 +87,8 @@ pub(super) fn record(
     sliding_window::charge(&grid, slices, &mut latest, now, units)
 }
 
-/// Removes a charge from the history. Returns the floor of the level without it, in parts, or `None` if the
-/// history does not cover the charge.
+/// Removes a charge from the history. Returns the floor of the level without it, in *parts* (the fractions of a unit
+/// in which levels are measured), or `None` if the history does not cover the charge.
 pub(super) fn remove(
     words: &mut [u64],
     usage: &BucketUsage,
@@ -139,8 +139,8 @@ fn floor(params: &BucketParams, since: impl Iterator<Item = sliding_window::Slic
     highest
 }
 
-/// Initialises a merged bucket's history from one writer's replicated state, dating each slice as late as possible.
-/// Then records the `unseen` units, which that state lacks, as charged now.
+/// Builds a merged bucket's history from that of one replica, `source`, dating each slice as late as possible. Then
+/// records the `unseen` units, which other nodes charged and `source` lacks, as charged now.
 pub(super) fn adopt(
     words: &mut [u64],
     window: Window,

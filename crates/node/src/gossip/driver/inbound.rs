@@ -1,6 +1,6 @@
-//! Handles input from other nodes: checks gossip packets and passes them to foca (the SWIM library); serves, fetches
-//! and merges member lists; marks a peer down when it closes its connection to leave; and runs discovery's rounds,
-//! which are *urgent* while this node is joining or alone, and otherwise *routine*.
+//! Handles input from other nodes: gossip packets, which go to foca (the SWIM library), closed connections, and member
+//! lists. A list is fetched from a known peer, or in a discovery *round*, which contacts seeds and other addresses. An
+//! identity's *boot* is one run of a process, and its *generation* rises with every change, such as a rejoin (`renew`).
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 
@@ -60,8 +60,8 @@ impl Driver {
         self.announce_if_outdated(&header);
     }
 
-    /// Announces the current identity to a peer that addressed an earlier one, whose packets foca ignores. Otherwise
-    /// two nodes that change identity at the same time would ignore each other until both were declared down.
+    /// Announces the current identity to a peer that addressed an earlier one, because foca ignores such packets. Two
+    /// nodes that change identity at the same time would otherwise ignore each other until both were declared down.
     fn announce_if_outdated(&mut self, header: &Header<Gossiped>) {
         let own = self.membership.own();
         let is_outdated = header.dst.0.node == own.node && header.dst.0.generation < own.generation;
@@ -74,9 +74,8 @@ impl Driver {
         }
     }
 
-    /// Rejoins if a packet shows that this node was isolated: it marked members down during a silence, or it
-    /// has no members left and the sender is one that it marked down. A leaving sender proves nothing,
-    /// because it keeps sending after it is marked down.
+    /// Rejoins if this node was isolated and marked members down wrongly: the isolation detector says so, or no member
+    /// is left and the sender is marked down. A leaving sender proves nothing: it keeps sending after it is down.
     fn renew_if_isolated(&mut self, now: Nanos, sender: &Identity) {
         let is_known = self.is_known(sender);
         let was_isolated = self.isolation.handle_heard(now, sender, is_known);
@@ -185,7 +184,8 @@ impl Driver {
         }
     }
 
-    /// Merges a fetched member list, and announces this node to the responder.
+    /// Merges a fetched member list, and announces this node to the responder. If the list has a higher generation for
+    /// this node's id or address, this node first raises its own above it, so that peers accept its identity.
     pub(super) fn merge_member_list(&mut self, now: Nanos, fetched: MemberList) {
         let has_active_member = fetched.has_active_member();
         let MemberList {
@@ -230,7 +230,7 @@ impl Driver {
             .handle_member_list(now, &responder.node, has_active_member);
     }
 
-    /// How urgently this node looks for others; `None` if it has stopped looking.
+    /// Discovery is urgent while this node needs a member list or is alone, and routine otherwise. `None` stops it.
     pub(super) fn urgency(&self) -> Option<Urgency> {
         match self.lifecycle {
             Lifecycle::Member if self.joiner.needs_members() || self.foca.num_members() == 0 => {
@@ -250,7 +250,7 @@ impl Driver {
         }
     }
 
-    /// Times out joining, reports silent active members to the joiner, and starts a round if one is due.
+    /// Prolongs the join while an active member is silent, runs its timeout, and starts a discovery round if due.
     pub(super) fn discover(&mut self, now: Nanos) {
         let is_silent = |member: &Identity| {
             member.phase == Phase::Active
@@ -314,7 +314,7 @@ impl Driver {
     /// Merges the members of a separately started group, and gossips them to this one.
     fn merge_group(&mut self, now: Nanos, fetched: MemberList) {
         let mut known = self.foca.iter_membership_state();
-        // Gossip heals a partition by itself, and decides which side rejoins.
+        // A known responder is a member or is across a partition, which gossip heals by itself.
         if known.any(|it| it.id().0.boot == fetched.responder.boot) {
             return;
         }
@@ -335,8 +335,8 @@ impl Driver {
         }
     }
 
-    /// Applies an identity from a peer's status. A new boot of a known member is accepted only through
-    /// gossip, which it joins after checking that the old process has stopped.
+    /// Applies an identity from a peer's status. A new boot of a known member is ignored: it must arrive by gossip,
+    /// which the new process joins only after checking that the old one has stopped.
     pub(super) fn introduce(&mut self, identity: Identity) {
         let own = self.membership.own();
         let known = self.membership.member(&identity.node);
