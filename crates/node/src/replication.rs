@@ -1,13 +1,12 @@
-//! Replication: the tasks that carry slots and their counts between nodes.
+//! Replication: the tasks that copy the counters of *slots* (fixed parts of the key space) between nodes.
 //!
-//! Each link has a stream on which this node subscribes to slots of the peer (`follower`); `source` serves the other
-//! end. The [`Pump`] does the periodic work: it publishes changed counters, sends `reports` of failover and fallback
-//! counts to their owners, runs the handoff timer, and activates a joining node once it has copied its slots. The state
-//! of all these tasks is in [`Owner`].
+//! A node subscribes to a peer's slots on one stream (`follower`), and the peer serves the other end (`source`). The
+//! [`Pump`] queues changed counters for followers, sends the counts made during an outage to their owners (`reports`),
+//! runs the handoff timer, and activates a joining node. [`Owner`] has the state of all these tasks.
 //!
-//! Invariants: a follower merges a *final delta*, the last changes of a slot that it takes over, before its handoff
-//! state machine learns that the handoff is complete. A source keeps the counters until the new owner acknowledges
-//! them.
+//! The placement names a slot's *owner*. The node that decides its checks *holds* it, and a *handoff* moves it to a new
+//! owner. Invariants: the new owner merges the *final delta* (the old holder's last changes) before its handoff state
+//! machine learns that the handoff is complete. The old holder keeps the counters until they are acknowledged.
 
 mod follower;
 mod reports;
@@ -47,7 +46,7 @@ pub(crate) struct Pump {
 }
 
 impl Pump {
-    /// Sends the changes and reports that are due. Returns whether more changes are due already.
+    /// Queues the changes and reports that are due, with `buffer` as scratch space. Returns whether more are due.
     pub(crate) fn send(&self, buffer: &mut Vec<Series>) -> bool {
         let has_more = self.publish_changes(buffer);
         let (routes, now) = (self.routes.load(), self.owner.clock.now());
@@ -62,7 +61,7 @@ impl Pump {
             series.clear();
             let has_more = owner.replicator.publish_due(store, now, BATCH_SIZE, series);
             if !series.is_empty() {
-                // A change in a slot that another node holds must also be reported to that node.
+                // Changes in slots that this node does not hold are failover charges, which the owner must learn of.
                 let slots = series.iter().map(|series| series.key.slot());
                 let not_held = slots.filter(|slot| !owner.states.holds(*slot));
                 owner.unreported.record_replica_charges(not_held);
@@ -74,7 +73,8 @@ impl Pump {
         true
     }
 
-    /// Ends a waiting period of the fallback shares, so that the oldest become due for reporting.
+    /// Ages the *shares* (local fallback counters) by one period, so that the oldest become due for reporting, and
+    /// tells the handoff state machine which replicas to keep because they have unreported counts.
     pub(crate) fn release_shares(&self) {
         let owner = &*self.owner;
         if !owner.degradation.is_minority() {
@@ -108,8 +108,8 @@ impl Pump {
         }
     }
 
-    /// Repeating handoff requests faster than peers read them would keep a cluster overloaded. A node can have one
-    /// outstanding with every peer, so each member above [`SMALL_CLUSTER`] adds 60 ms, up to 2.4 s.
+    /// The extra delay before a handoff request is repeated, since repeats would prolong an overload: 60 ms per peer
+    /// above [`SMALL_CLUSTER`] (at most 2.4 s), plus the *slack*, which this node adds to timeouts while overloaded.
     fn handoff_backoff(&self) -> Nanos {
         let peers = self
             .routes

@@ -1,4 +1,5 @@
-//! Routing: finds the link to a slot's owner, or to its standby in failover, and broadcasts to all members.
+//! Routing: finds the link (the managed connection) to a slot's owner, or to its *standby*, which keeps a replica and
+//! decides when the owner fails. Also broadcasts the switches and this node's status to all peers.
 //!
 //! [`Routes`] is a snapshot of the membership view with a link to each other member. It is replaced as a whole, so a
 //! check never sees half of a membership change.
@@ -55,7 +56,7 @@ impl RouteTable {
         self.changed.notified()
     }
 
-    /// Waits until the keys have owners and all of them are reachable. Cancel safe.
+    /// Waits until the cluster has an active member, and this node reaches every other active member. Cancel safe.
     pub(crate) async fn owners_reached(&self) {
         loop {
             let changed = self.changed();
@@ -125,14 +126,12 @@ impl Routes {
         self.view.placement.owner(slot)
     }
 
-    /// Whether this node owns a slot.
     #[cfg(test)]
     pub(crate) fn is_own(&self, slot: SlotId) -> bool {
         self.view.own.is_some() && self.owner(slot) == self.view.own
     }
 
-    /// The link for a slot that this node has handed off to `to`. If the placement has since moved the
-    /// slot to another peer, that peer is used instead.
+    /// The link for a slot that this node has handed off to `to`, or to the slot's owner if that is now another peer.
     pub(crate) fn link_given(&self, slot: SlotId, to: &NodeId) -> Option<&Arc<Link>> {
         match self.owner(slot) {
             Some(owner) if self.view.own != Some(owner) => self.link(owner),
@@ -153,7 +152,8 @@ impl Routes {
             .filter(|_| owners.all(|owner| owner == Some(first)))
     }
 
-    /// Where a slot fails over to: the first of its owner and standby that is reachable and has not `failed`.
+    /// Chooses the first of a slot's owner and standby that is reachable and is not the node that `failed`. If `failed`
+    /// is `None` or no longer an active member, only the owner is considered.
     pub(crate) fn failover(&self, slot: SlotId, failed: Option<&NodeId>) -> Target<'_> {
         let placement = &self.view.placement;
         let (owner, standby) = (placement.owner(slot), placement.standby(slot));
@@ -175,7 +175,7 @@ impl Routes {
             .map_or(Target::Nobody, Target::Peer)
     }
 
-    /// Logs a change of the switches and sends it to all peers.
+    /// Logs a change of the cluster-wide kill and shadow switches, and sends it to all peers.
     pub(crate) fn announce_switches(&self, switches: &SwitchBoard) {
         let (kill, shadow) = (switches.is_killed(), switches.is_shadow());
         warn!(kill, shadow, "the switches of the cluster were set");
@@ -184,7 +184,6 @@ impl Routes {
         }
     }
 
-    /// Sends this node's status to all peers.
     pub(crate) fn announce_status(&self, status: &MemberStatus) {
         for link in self.links() {
             link.send_status(status);

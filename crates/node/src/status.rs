@@ -1,8 +1,8 @@
 //! Holds this node's [`MemberStatus`] and the latest one from each peer.
 //!
-//! A status carries what gossip does not: the release, the zone, trusted CAs, *missing voters* (lost members whose
-//! absence leaves the sender in a minority) and *losses* (slots whose counters lost every copy). Nodes send it directly
-//! to each peer. A status counts only for the boot (process run) that sent it.
+//! Nodes send each other directly what gossip does not carry: the release, the zone, trusted CAs, *losses* (slots whose
+//! counters lost every copy) and the missing *voters* (members that count towards a majority) of a node in a minority.
+//! A status is valid only for the *boot* (one run of a node process) that sent it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,7 +23,7 @@ const MAX_NON_MEMBERS: usize = 64;
 pub(crate) struct StatusBoard {
     own: Mutex<MemberStatus>,
     peers: Mutex<BTreeMap<NodeId, MemberStatus>>,
-    /// The voters that an operator has removed, until the next quorum count.
+    /// The voters that an operator has removed. They wait here until this node next checks whether it has a majority.
     forgotten: Mutex<Vec<NodeId>>,
     lost: Arc<LostSlots>,
 }
@@ -41,12 +41,12 @@ impl StatusBoard {
         }
     }
 
-    /// This node's status, without the events in `forgotten` and `losses`.
+    /// This node's status, with `forgotten` and `losses` left empty.
     pub(crate) fn own(&self) -> MemberStatus {
         self.own.lock().clone()
     }
 
-    /// This node's status for a peer that may have missed earlier ones.
+    /// This node's status with every known loss, for a peer that may have missed earlier statuses.
     pub(crate) fn with_all_losses(&self, now: Nanos) -> MemberStatus {
         let mut status = self.own();
         status.losses = self.lost.all(now);
@@ -76,7 +76,7 @@ impl StatusBoard {
         is_new
     }
 
-    /// Stores a peer's status and applies its events.
+    /// Stores a peer's status, and adopts the losses and the removed voters that it lists.
     pub(crate) fn record(&self, now: Nanos, mut status: MemberStatus, view: &View) {
         self.lost
             .merge(now, std::mem::take(&mut status.losses), view);
@@ -110,7 +110,7 @@ impl StatusBoard {
         (status.identity.boot == member.boot).then(|| read(status))
     }
 
-    /// Whether every member that can send a status has, which shows that it knows and reaches this node.
+    /// Whether every member has sent a status, and so reaches this node. Leaving members and old releases are exempt.
     pub(crate) fn has_heard_from_all(&self, view: &View) -> bool {
         view.members.iter().all(|member| {
             member.newest_version < MemberStatus::VERSION

@@ -1,6 +1,6 @@
-//! The QUIC endpoint, which dials and accepts connections for all protocols.
+//! The QUIC endpoint, which dials and accepts connections for all protocols: peer data, gossip, client and HTTP/3.
 //!
-//! It identifies the remote side by the role in its certificate, never by its address.
+//! It identifies the remote side by the *role* in its certificate (a named node or client), never by its address.
 //!
 //! Invariants: every connection that is handed out has passed mutual TLS (optional for clients with
 //! [`Clients::Open`]) and uses a protocol that its role permits; a refused connection gets a close code and
@@ -54,7 +54,7 @@ use crate::{
     credentials::Credentials,
 };
 
-/// How long dialling may take, unless this node is running late.
+/// How long dialling may take. An overloaded node waits longer.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for close frames to be delivered.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -162,7 +162,7 @@ pub(crate) fn may_heal(error: &quinn::ConnectionError) -> bool {
     }
 }
 
-/// The versions agreed on a peer connection; `None` for other kinds of connection.
+/// The protocol versions that ALPN negotiated on a peer data connection; `None` for other kinds of connection.
 pub(crate) fn peer_protocol(connection: &Connection) -> Option<Protocol> {
     PEER.negotiated(&refusal::protocol_of(connection)?)
 }
@@ -179,7 +179,7 @@ const TRANSIENT_CODES: [quinn::TransportErrorCode; 4] = [
 #[derive(Debug)]
 pub struct Transport {
     endpoint: Endpoint,
-    /// The runtime of the connections, and of the tasks that carry checks over them.
+    /// The runtime that drives the connections, and the tasks that carry checks over them.
     pub(crate) workers: Handle,
     pub(crate) activity: Arc<Activity>,
     pub(crate) socket: Arc<DetourSocket>,
@@ -237,6 +237,7 @@ impl Transport {
         self.tls.replace(&self.endpoint, credentials)
     }
 
+    /// Adds `h3` to the ALPN ids of future handshakes, and returns the queue of HTTP/3 connections.
     pub(crate) fn offer_http3(
         &self,
         credentials: &Credentials,
@@ -246,6 +247,7 @@ impl Transport {
         Ok(connections)
     }
 
+    /// Whether this node's own certificate has expired.
     pub(crate) fn is_expired(&self, clock: &TokioClock) -> bool {
         self.tls.client_configs().expires_unix_seconds < clock.calendar_seconds()
     }

@@ -14,25 +14,24 @@ pub struct View {
     pub placement: Arc<Placement>,
     /// This node in the placement; `None` while it is not active.
     pub own: Option<MemberIndex>,
-    /// This node's identity as it is gossiped now, with its phase.
+    /// This node's identity as it is gossiped now, with its phase: joining, active or leaving.
     pub identity: Identity,
     /// All other members in any phase, sorted by id.
     pub members: Arc<[Identity]>,
 }
 
 impl View {
-    /// The boot of a member of the placement; `None` for this node or an unknown member.
+    /// The boot (one run of a node process) of an active member; `None` for this node or an unknown member.
     pub(crate) fn boot_of(&self, member: MemberIndex) -> Option<BootId> {
         Some(self.member(self.placement.member(member)?)?.boot)
     }
 
-    /// Another member, by id.
     pub(crate) fn member(&self, node: &NodeId) -> Option<&Identity> {
         let at = self.members.binary_search_by(|known| known.node.cmp(node));
         self.members.get(at.ok()?)
     }
 
-    /// The same, or this node.
+    /// Like [`member`](Self::member), but also finds this node.
     pub(crate) fn member_or_self(&self, node: &NodeId) -> Option<&Identity> {
         self.member(node)
             .or_else(|| Some(&self.identity).filter(|own| own.node == *node))
@@ -47,7 +46,7 @@ impl View {
 
     /// The newest peer protocol version that all members support, including those joining or leaving.
     ///
-    /// A feature of version `n` may be used while this is at least `n`. It drops again on a rollback.
+    /// A feature of version `n` may be used while this is at least `n`. It falls again if a node is downgraded.
     #[must_use]
     pub fn cluster_version(&self) -> u8 {
         let others = self.members.iter().map(|member| member.newest_version);
@@ -61,9 +60,11 @@ impl View {
     }
 }
 
-/// The parts of a view that matter to a node that is joining or leaving, for cheap comparison.
+/// A cheap summary of a view. A joining or leaving node compares stamps to tell whether "my slots are copied" or "my
+/// slots are handed off" was established for the current view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ViewStamp {
+    /// The generation of this node's identity, which increases at each start and each renewal.
     generation: u64,
     placement: u64,
     /// The number of other members; while the placement is empty, only of those that are leaving.

@@ -1,7 +1,8 @@
 //! The receiving end of a replication stream. This node is the *follower*, and the peer that it copies the *source*.
 //!
-//! It sends the queued *orders* (subscriptions, handoff requests, reports) and handles the source's *deliveries* in
-//! sequence: counters are merged into the store, and the end of a copy or handoff goes to the handoff state machine.
+//! The follower sends *orders* (subscriptions, handoff requests, reports) and handles the source's *deliveries* in
+//! sequence: it merges counters into the store, and passes the end of a copy or handoff to the handoff state machine. A
+//! source with persistence also sends a [`Status`], which says how far it has restored its counters from disk.
 
 use std::sync::Arc;
 
@@ -39,7 +40,7 @@ impl Replicate for Owner {
     }
 }
 
-/// Follows a peer until the connection breaks. Each boot of the peer gets a new stream, because a copy
+/// Follows a peer until the stream ends. Each *boot* (one run of the peer's process) gets a new stream, because a copy
 /// from an earlier boot is not a replica of the current one.
 async fn follow(
     owner: Arc<Owner>,
@@ -61,7 +62,7 @@ async fn follow(
 }
 
 async fn await_restart(identity: &mut watch::Receiver<Identity>, boot: BootId) {
-    // If the peer has left the cluster, its link closes the connection.
+    // An error means that the peer has left the cluster. Its connection is then closed, which ends the stream.
     if identity
         .wait_for(|identity| identity.boot != boot)
         .await
@@ -109,6 +110,7 @@ async fn run_stream(
     }
 }
 
+/// Sends the queued orders. `jitter` varies the delay of unsubscriptions, and differs for each pair of boots.
 async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
     while let Some(order) = orders.next(jitter).await {
@@ -158,7 +160,7 @@ async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), recei
     debug!(%source, "a replication stream ended");
 }
 
-/// The status of a source that starts its stream without one.
+/// The status that is assumed if a source's first frame is not a status: the source has nothing to restore.
 const fn status_without_persistence(boot: BootId) -> Status {
     Status {
         boot,

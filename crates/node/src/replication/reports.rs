@@ -1,8 +1,8 @@
-//! Reports to owners the charges that this node made as a standby or in its *shares* (local fallback counters), and the
-//! counters that it restored from disk.
+//! Sends a slot's owner the counts that it has not seen. This node made them on its replica (as the *standby*, which
+//! decides when the owner fails) or in *shares* (local fallback counters), or restored them from disk.
 //!
-//! [`Reports`] chooses the slots, the recipient and the time. A share's counts are withdrawn when
-//! they are reported, so that they are not counted twice once the owner responds again.
+//! [`Reports`] chooses the slots and the time. Counts travel as *series*: one writer's counts for one key. Reporting
+//! *withdraws* (removes) a share's series, so that they are not counted twice once the owner responds again.
 
 use tollgate_cluster::{Hold, Report, ReportTo, Reports};
 use tollgate_limit::{Nanos, Series, SlotId};
@@ -17,7 +17,6 @@ use crate::{
 /// The most reports in one call of [`send_due`].
 const MAX_REPORTS: usize = 16;
 
-/// Sends the reports that are due.
 pub(super) fn send_due(owner: &Owner, shares: &LocalShares, routes: &Routes, now: Nanos) {
     let mut reports = owner.unreported.reports();
     for _ in 0..MAX_REPORTS {
@@ -28,8 +27,8 @@ pub(super) fn send_due(owner: &Owner, shares: &LocalShares, routes: &Routes, now
     }
 }
 
-/// Collects a report's counts from the shares, the restored counters and the replica, and queues them for the owner.
-/// `reports` keeps the counts withdrawn from shares, since no other copy is left to resend.
+/// Collects a report's series from the shares, the restored counters and the replica, and queues them for the owner.
+/// `reports` keeps the withdrawn series, which have no other copy, and returns them in `report.kept` for a retry.
 fn send(
     owner: &Owner,
     shares: &LocalShares,
@@ -39,6 +38,7 @@ fn send(
 ) {
     let (replicator, unreported) = (&owner.replicator, &owner.unreported);
     let mut withdrawn = std::mem::take(&mut report.kept);
+    // Shares that enforce limits while this node is in a minority must keep their counts.
     let slots = unreported.without_minority_shares(report.slots.clone());
     let skipped = shares.withdraw(now, &slots, report.room, &mut withdrawn);
     unreported.mark_due(&skipped);
@@ -67,7 +67,7 @@ fn send(
 
 fn recipient(owner: &Owner, routes: &Routes, slot: SlotId) -> ReportTo {
     match owner.target(routes, slot) {
-        // Wait until the final delta arrives, or another node turns out to hold the slot.
+        // The handoff to this node is late. Wait until it completes, or another node turns out to hold the slot.
         Target::Local if owner.states.hold(slot) == Hold::Overdue => ReportTo::Later,
         Target::Local => ReportTo::Here,
         // Withdrawing a share for an unresponsive owner would reset the share while it is in use.

@@ -2,10 +2,9 @@
 //!
 //! The follower sends *orders*: subscriptions to slots, handoff requests, and reports of its failover counts. The
 //! source sends *deliveries*: changed counters, the end of a copy or handoff, and acknowledgements of reports. With
-//! persistence, it also sends its recovery status, first and at each change.
+//! persistence, it also sends a [`Status`] (its progress in restoring from disk), first and at each change.
 //!
-//! Each follower has a task that is paced by the stream's flow control. Unsent changes wait in the
-//! follower's bounded queue.
+//! The stream's flow control paces each follower's task. Unsent changes wait in the follower's bounded queue.
 
 use std::sync::{
     Arc,
@@ -32,7 +31,7 @@ use crate::{
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
 };
 
-/// Serves a follower's stream until it ends.
+/// Serves a follower's stream until it ends. `boot` identifies the current run of the follower's process.
 pub(crate) async fn serve_follower(
     owner: &Arc<Owner>,
     send: SendStream,
@@ -42,14 +41,14 @@ pub(crate) async fn serve_follower(
     protocol: Protocol,
 ) -> Result<(), StreamError> {
     let follower = Arc::<Follower>::default();
-    // Both steps are under the handoff lock, so that the next final delta goes to this stream.
+    // Both steps hold the handoff lock, so that the next *final delta* (a handoff's last changes) uses this stream.
     owner.handoff_event(|machine, now| {
         owner.replicator.add_follower(peer, boot, &follower);
         machine.handle_followed(now, peer, boot);
     });
     let _disconnect = OnDrop(|| {
         owner.handoff_event(|machine, now| {
-            // If an older stream takes over, final deltas are sent again on it.
+            // If an older stream of this peer is still open, it takes over, and unacknowledged final deltas are resent.
             if let Some(boot) = owner.replicator.remove_follower(peer, &follower) {
                 machine.handle_followed(now, peer, boot);
             }
@@ -143,7 +142,7 @@ fn handle_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order)
             let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
             let new = replicator.merge(&owner.store, owner.clock.now(), series);
             add(&replicator.counters.reconciled, new);
-            // Only the holder acknowledges. Otherwise the report times out and goes to the new holder.
+            // Acknowledge only if this node decides all these slots. Otherwise the peer times out and reports again.
             if slots.iter().all(|slot| owner.states.holds(slot)) {
                 follower.queue.lock().handle_reported(number);
                 follower.ready.notify_one();

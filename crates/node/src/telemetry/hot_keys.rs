@@ -1,9 +1,9 @@
 //! Finds the most frequently checked keys by sampling, and keeps their names: the store has only hashes.
 //!
-//! One check in `stride` is sampled, and counted `stride` times in a fixed-size top-k [`Sketch`]. The stride doubles
-//! after every [`SAMPLES_PER_PERIOD`] samples, and each period starts with one that suits the previous period's load,
-//! so the cost stays constant. A report covers the last one to two [`PERIOD`]s. An unsampled check costs one atomic
-//! load and one multiplication.
+//! One check in `stride` is sampled, and counted `stride` times in a fixed-size top-k [`Sketch`]. To keep the cost
+//! constant, a [`PERIOD`] starts with `stride` = the previous period's count / [`SAMPLES_PER_PERIOD`], rounded up to a
+//! power of two, and the stride doubles after every [`SAMPLES_PER_PERIOD`] samples. A report covers the current and the
+//! previous period. An unsampled check costs one atomic load and one multiplication.
 
 #[cfg(test)]
 mod tests;
@@ -103,7 +103,7 @@ impl HotKeys {
         })
     }
 
-    /// The same for a check of a directly addressed counter.
+    /// Like [`sample`](Self::sample), for a counter that the caller names directly instead of through a policy.
     pub(crate) fn sample_direct(
         &self,
         number: u64,
@@ -123,7 +123,6 @@ impl HotKeys {
         (mixed & weight.wrapping_sub(1) == 0).then_some(weight)
     }
 
-    /// Counts a sampled check and its outcome.
     pub(crate) fn record(&self, now: Nanos, sample: Sample, decision: &Decision) {
         let Sample { names, weight } = sample;
         let mut periods = self.periods.lock();
@@ -181,7 +180,7 @@ impl HotKeys {
 }
 
 impl Periods {
-    /// Begins a new period if the current one is over.
+    /// Begins a new period if the current one is over. Discards its counts if it began two or more periods ago.
     fn rotate(&mut self, now: Nanos, stride: &AtomicU64) {
         let length = now.saturating_sub(self.since);
         if length < PERIOD {
@@ -228,7 +227,6 @@ fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
     name
 }
 
-/// The capacity of a [`Sketch`].
 const MAX_KEYS: usize = 128;
 
 #[derive(Clone, Debug)]
@@ -237,7 +235,7 @@ struct KeyCount {
     limit: Arc<Limit>,
     name: String,
     checks: u64,
-    /// Never overcounted.
+    /// Never overcounted: unlike `checks`, it is not inherited from an evicted key.
     refused: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The atomic counters and histograms behind the data plane's metrics.
+//! The atomic counters and histograms behind the metrics of checks and forwarding.
 //!
 //! All accesses are relaxed: each value is exact, but two values read together may be one event apart.
 
@@ -12,7 +12,6 @@ pub const LATENCY_BOUNDS_MICROS: [u64; 14] = [
     1_000_000,
 ];
 
-/// A counter that only grows.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -61,22 +60,22 @@ impl Latencies {
 
 #[derive(Debug, Default)]
 pub(crate) struct NodeCounters {
-    /// Checks of peers that this node decided.
+    /// Checks that peers forwarded and this node decided.
     pub(crate) decided_for_peers: Counter,
     /// Duplicate checks from peers that were answered with the earlier decision.
     pub(crate) repeated: Counter,
     /// Checks from peers for keys that this node does not own.
     pub(crate) not_owner: Counter,
-    /// Checks that this node relayed, as a standby or after a handoff.
+    /// Checks from peers that this node passed on to a third node, as a standby or after a handoff.
     pub(crate) relayed: Counter,
-    /// Checks that this node decided from a replica.
+    /// Checks that this node decided from its replica, as the standby of an owner that did not respond.
     pub(crate) decided_as_standby: Counter,
     /// Checks that were rejected because they had waited too long, as during a pause.
     pub(crate) too_late: Counter,
     /// Detected pauses of this process.
     pub(crate) pauses: Counter,
-    /// Admissions that were marked as degraded.
+    /// Admissions, one per limit, that were marked degraded, meaning that the count may be inexact.
     pub(crate) degraded_admissions: Counter,
-    /// Rollbacks that this node applied for peers.
+    /// Charges that this node rolled back at a peer's request.
     pub(crate) given_back: Counter,
 }

@@ -1,4 +1,5 @@
-//! Creates the spans of traced checks: one on the entry node, and a child on each node that decides or relays.
+//! Creates the spans of traced checks: one on the *entry node*, which received the check from the client, and a child
+//! on each node that decides or relays it.
 //!
 //! Invariants: no span is created without an exporter; a slow exporter loses spans and never delays a check.
 
@@ -22,7 +23,7 @@ pub struct Span {
     pub context: TraceContext,
     /// The parent span's id.
     pub parent: NonZeroU64,
-    /// The operation.
+    /// The operation that this node performed.
     pub did: SpanOperation,
     /// The start, in nanoseconds of Unix time.
     pub since: u64,
@@ -35,7 +36,7 @@ pub struct Span {
 /// The operation that a span covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SpanOperation {
-    /// Answered a check as the entry node. Lists each limit as `policy/name`, with its decider.
+    /// Answered a check as the entry node. Lists each limit as `policy/name`, with the source of its decision.
     Answer(Vec<(String, DecidedBy)>),
     /// Decided this many limits for a peer, as owner or standby.
     Decide(usize),
@@ -43,7 +44,6 @@ pub enum SpanOperation {
     Relay(usize),
 }
 
-/// Creates spans and sends them to the exporter, if there is one.
 #[derive(Debug)]
 pub(crate) struct Spans {
     exporter: Option<mpsc::Sender<Span>>,
@@ -60,7 +60,7 @@ pub(crate) struct OpenSpan {
 }
 
 impl Spans {
-    /// `seed` must differ for each boot, so that span ids do.
+    /// Span ids are hashes of a counter that starts at `seed`, which must therefore differ in each run of a node.
     pub(crate) fn new(exporter: Option<mpsc::Sender<Span>>, clock: TokioClock, seed: u64) -> Self {
         Self {
             exporter,

@@ -1,5 +1,5 @@
-//! Accepts connections: completes the handshake, checks the role in the certificate and queues the connection by
-//! protocol. Only other nodes of this cluster may use the peer and gossip protocols; [`Clients`] decides the rest.
+//! Accepts connections: completes the handshake, checks the certificate's role (node or client) and queues them by
+//! protocol. Only other nodes of this cluster may use the peer and gossip protocols; [`Clients`] governs the others.
 //!
 //! Invariants: at most [`MAX_HANDSHAKES`] handshakes run at once, of which at most [`MAX_UNVALIDATED`] have
 //! an unvalidated source address; a full queue closes the connection instead of waiting.
@@ -35,7 +35,7 @@ use crate::{activity::Activity, config::Clients, credentials::chain::RoleError};
 pub(super) const MAX_UNVALIDATED: usize = 256;
 /// The most concurrent handshakes. Further attempts are refused.
 pub(super) const MAX_HANDSHAKES: usize = 4_096;
-/// How long a handshake may take, unless this node is running late.
+/// How long a handshake may take. An overloaded node waits longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -153,7 +153,7 @@ impl Acceptor {
         }
     }
 
-    /// Enforces the maximum age. Gossip connections are exempt, because their pool replaces them.
+    /// Enforces the maximum age. Gossip connections are exempt, because the gossip connection pool renews them itself.
     fn limit_age(&self, connection: &Connection) {
         tokio::spawn(max_age::enforce(connection.clone(), self.next_age()));
     }
@@ -200,6 +200,7 @@ impl Acceptor {
         }
     }
 
+    /// Authorizes a client, and returns the name in its certificate, if any. A node may also act as a client.
     fn client_of(
         &self,
         role: Result<(ClusterName, Role), RoleError>,

@@ -30,11 +30,10 @@ pub struct ClientStream {
 pub struct AuthorizedStream {
     /// The stream.
     pub stream: ClientStream,
-    /// Whether the client may make the calls that can lift a limit.
+    /// Whether the certificate has the *adjust* right, which permits the calls that can lift a limit.
     pub may_adjust: bool,
 }
 
-/// The streams of all clients.
 #[derive(Debug)]
 pub(crate) struct ClientStreams {
     streams: mpsc::Receiver<AuthorizedStream>,
@@ -82,7 +81,7 @@ async fn accept_streams(
     }
 }
 
-/// The transport has already verified the certificate and its cluster.
+/// Reads the adjust right from the certificate. The transport has already verified the certificate and its cluster.
 fn has_adjust_right(connection: &Connection) -> bool {
     let identity = connection.peer_identity();
     let chain = identity.and_then(|it| it.downcast::<Vec<CertificateDer<'static>>>().ok());

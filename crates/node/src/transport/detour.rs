@@ -1,8 +1,8 @@
 //! A UDP socket that can also reach a peer through a third node. Such a path is a *detour*.
 //!
-//! While a peer has a detour, its packets are sent both directly and through a [`Tunnel`], and QUIC
-//! discards the duplicates. Checks, replication, handoffs and gossip therefore need no relay logic
-//! of their own. A detour expires once packets arrive directly in both directions.
+//! While a peer has a detour, its packets are sent both directly and through a [`Tunnel`] (a QUIC stream to the third
+//! node), and QUIC discards the duplicates. Checks, replication, handoffs and gossip therefore need no relay logic of
+//! their own. Once packets arrive directly in both directions, nothing extends the detour, and it expires.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,7 +33,7 @@ use crate::clock::{Clock as _, TokioClock};
 const MAX_DETOURS: usize = 8;
 /// The most relayed packets that wait to be read; further ones are dropped.
 const MAX_INBOX: usize = 1_024;
-/// How long a detour outlives the last sign that it is needed.
+/// How long a detour lasts after it was started or last extended.
 const LIFETIME: Nanos = Nanos::from_millis(3_000);
 /// How long a direct packet counts as proof of a working link: longer than a detour's ping interval.
 const DIRECT_FOR: Nanos = Nanos::from_millis(1_600);
@@ -98,8 +98,8 @@ impl DetourSocket {
         }
     }
 
-    /// Hands a relayed packet to QUIC. If the direct path is broken in either direction, responses detour through
-    /// `back`.
+    /// Hands QUIC a relayed packet from the peer at `from`. Starts or extends a detour through `back` if the peer
+    /// receives no direct packets from this node (`!hears_directly`), or if its detour has seen none lately.
     pub(crate) fn deliver(&self, from: SocketAddr, relayed: Relayed<'_>, back: Option<Tunnel>) {
         let now = self.clock.now();
         let mut state = self.state.lock();
@@ -235,7 +235,7 @@ impl AsyncUdpSocket for DetourSocket {
     }
 }
 
-/// A dual-stack socket reports IPv4 peers with IPv4-mapped addresses.
+/// Converts an IPv4-mapped address, as a dual-stack socket reports it, to IPv4, so that each peer has one map key.
 const fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

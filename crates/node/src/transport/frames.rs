@@ -13,10 +13,12 @@ use tracing::{debug, warn};
 
 use super::close::CloseCode;
 
-/// The initial read size. A node has four streams for each peer, most of them quiet.
+/// The initial buffer size. It is small because a node has four streams for each peer, most of them quiet.
 const FIRST_READ_LENGTH: usize = 256;
+/// The most free space that the buffer grows to. It grows only after a read has filled it.
 const READ_LENGTH: usize = 16 * 1024;
 
+/// Call `fill`, then `next` until it returns `None`, and repeat. `buffer[start..end]` has the unconsumed bytes.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     stream: RecvStream,
@@ -31,14 +33,12 @@ pub(crate) enum FramesError {
     /// The stream or its connection ended.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The bytes are not frames.
     #[error(transparent)]
     Frame(#[from] FrameError),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Filled {
-    /// More bytes are in the buffer.
     More,
     /// The peer has finished the stream.
     Finished,

@@ -25,7 +25,7 @@ pub(crate) fn for_dialled(max_age: Duration, random: &mut StdRng) -> Duration {
     max_age.mul_f64(random.random_range(EARLIEST..1.0))
 }
 
-/// The age for the accepted connection with this sequence number.
+/// The age for the accepted connection with this sequence number. Consecutive numbers get ages that are far apart.
 pub(super) fn for_accepted(max_age: Duration, number: u64) -> Duration {
     let [fraction, ..] = number.wrapping_mul(GOLDEN_RATIO).to_be_bytes();
     let fraction = f64::from(fraction) / 256.0;

@@ -1,7 +1,6 @@
 //! Limits how many outgoing handshakes run at once: a dial waits for one of [`CONCURRENT_DIALS`] turns.
 //!
-//! When many nodes start together, unpaced handshakes share the CPU until all of them time out, and
-//! are then all retried.
+//! When many nodes start together, unpaced handshakes share the CPU until all time out, and are then all retried.
 
 use std::{pin::pin, sync::Arc};
 
@@ -10,7 +9,7 @@ use tollgate_limit::Nanos;
 
 use crate::activity::Activity;
 
-/// The most dials of one kind that run at once.
+/// The most turns of one [`Pacer`]. Data connections share one pacer, and each round of seed discovery has its own.
 pub(crate) const CONCURRENT_DIALS: usize = 4;
 /// A dial gives up its turn after this time (longer under overload), so that dead peers do not block other dials.
 pub(crate) const DIAL_COUNTS_FOR: Nanos = Nanos::from_millis(150);
@@ -29,7 +28,7 @@ impl Pacer {
         }
     }
 
-    /// Runs a dial when it is its turn.
+    /// Waits for a turn and runs `dial`. A dial that outlasts its turn is not cancelled: it continues without one.
     pub(crate) async fn run<T>(&self, dial: impl Future<Output = T>) -> T {
         let turn = self.turns.acquire().await;
         let mut dial = pin!(dial);

@@ -70,6 +70,7 @@ impl Refusal {
         refusal.filter(|refusal| *refusal != Self::Handshake(String::new()))
     }
 
+    /// Classifies a QUIC error code. `about_certificate` builds the refusal if the code is a certificate alert.
     fn of_alert(
         code: TransportErrorCode,
         reason: &str,

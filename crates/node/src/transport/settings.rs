@@ -26,8 +26,8 @@ const IDLE: Duration = Duration::from_secs(30);
 /// Keeps an unused data connection and its firewall state alive. It does not detect failures.
 const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 
-/// The round trip that a healthy dialler assumes, so that it repeats a lost first packet soon. An overloaded
-/// dialler assumes more, and the accepting side keeps QUIC's default: spurious repeats prolong an overload.
+/// A dialler assumes this round trip plus a quarter of its slack, so that it soon repeats a lost first packet unless it
+/// is overloaded. The accepting side keeps QUIC's default, because spurious repeats prolong an overload.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
 /// The most streams that the remote side may open. Their state is allocated in advance.
 const MAX_BIDI_STREAMS: VarInt = VarInt::from_u32(16);
@@ -42,7 +42,7 @@ const MAX_INCOMING: usize = 4_096;
 const INCOMING_BUFFER: u64 = 64 << 10;
 const INCOMING_BUFFER_TOTAL: u64 = 16 << 20;
 
-/// The endpoint's settings. Its other randomness, such as packet numbers, comes from `seed`.
+/// The endpoint's settings. `seed` determines its random choices, such as packet numbers, but no keys.
 ///
 /// The keys of connection ids and resets derive from the node's private key. A restarted node therefore
 /// recognises its old connection ids and sends valid stateless resets, and peers notice the restart at once
@@ -141,10 +141,10 @@ fn connection_id_key(credentials: &Credentials) -> u64 {
         .map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// A handoff sends several slot sets of 10 KB in each direction, often on a new connection. If they
-/// filled both congestion windows, checks would wait behind them until a retransmission timer fires.
+/// The initial congestion window. A handoff sends several 10 KB slot bitmaps each way, often on a new connection. If
+/// they filled both sides' windows, checks would wait behind them until a retransmission timer fires.
 const INITIAL_WINDOW: u64 = 64 << 10;
-/// Ten packets.
+/// The smallest congestion window: ten packets of 1,200 bytes.
 const MIN_WINDOW: u64 = 12_000;
 
 /// Cubic congestion control whose window never falls below [`MIN_WINDOW`].

@@ -1,7 +1,6 @@
 //! Binds the UDP socket, and pins quinn's tasks to one runtime.
 //!
-//! The socket has large buffers: with the kernel's default, a burst that arrives while the process is
-//! descheduled would be dropped.
+//! The socket has large buffers: the kernel's default would drop a burst that arrives while the process is descheduled.
 
 use std::{
     future::Future,
@@ -89,8 +88,8 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Spawns quinn's tasks on the runtime that created it, whichever thread dials. The control thread dials too,
-/// and its connections must outlive it.
+/// Spawns quinn's tasks on the runtime in which this value was created, whichever thread dials. The control thread,
+/// which runs gossip, dials too, and its connections must outlive it.
 #[derive(Debug)]
 pub(super) struct PinnedRuntime {
     inner: Arc<dyn Runtime>,
