@@ -22,7 +22,7 @@ use tollgate_wire::peer::{Register, Switches};
 pub enum Switch {
     /// Everything is admitted, and nothing counted.
     Kill,
-    /// All limits are treated as shadow limits.
+    /// All limits act as shadow limits: they count and report, but refuse nothing.
     Shadow,
 }
 
@@ -118,7 +118,7 @@ impl SwitchBoard {
         self.lock().clone()
     }
 
-    /// Call this under the lock, so that `on` never reflects older registers.
+    /// Copies the registers' values to the atomic `on`. Call this under the lock, so that `on` never goes stale.
     fn publish(&self, registers: &Switches) {
         let on = Switch::ALL.iter().filter(|one| one.register(registers).on);
         let bits = on.fold(0, |bits, switch| bits | switch.bit());

@@ -1,4 +1,4 @@
-//! The counting algorithms, each with the code that merges its replicated series.
+//! The counting algorithms. Each has a `merge` submodule that combines the counts of several nodes.
 //!
 //! An algorithm is a set of pure functions on a counter's state, a borrowed slice of `u64` words. The store
 //! owns the words, and `counter` dispatches from a rule to its algorithm.

@@ -51,7 +51,7 @@ impl CalendarUnit {
         Self::ALL.into_iter().find(|unit| unit.name() == name)
     }
 
-    /// The length reported for it: an hour, 24 hours, 7 days, 31 days or 366 days.
+    /// The window length that responses report for this unit: an hour, 24 hours, 7 days, 31 days or 366 days.
     #[must_use]
     pub const fn nominal(self) -> Window {
         const HOUR: u64 = 3_600_000;
@@ -160,7 +160,7 @@ pub(crate) fn epoch_window_at(window: Window, unix: Nanos) -> (Nanos, Nanos) {
     (start, start.saturating_add(span))
 }
 
-/// A clock change splits an hour, so that each window lies within one local hour.
+/// The window of the local hour that contains `unix`. A clock change, such as for summer time, splits the hour.
 fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
     let at = timestamp(unix)?;
     let local = zone.to_datetime(at).time();

@@ -4,8 +4,8 @@
 //! passes in the time and the counter's state, a slice of `u64` *words*. A charge returns its *position*, such as its
 //! time slice, by which a refund finds it. [`merge`] does the same dispatch for replication.
 //!
-//! Invariants: a refusal or a peek writes nothing (P4). A refund never exceeds the charges that still count,
-//! so it cannot cause admissions beyond the algorithm's guarantee.
+//! Invariants: a refusal or a *peek* (a check that only reads) writes nothing, which is P4 in `docs/guarantees.md`. A
+//! refund never exceeds the charges that still count, so it cannot cause admissions beyond the algorithm's guarantee.
 
 pub(crate) mod merge;
 
@@ -34,7 +34,6 @@ impl Moment {
     }
 }
 
-/// Read access to a counter's state.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CounterRef<'a> {
     /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
@@ -45,7 +44,6 @@ pub(crate) struct CounterRef<'a> {
 }
 
 impl CounterRef<'_> {
-    /// A counter that has never been charged.
     pub(crate) const fn empty(rule: &Rule, now: Nanos) -> Self {
         Self {
             seen: rule.recorded_capacity(),
@@ -55,7 +53,6 @@ impl CounterRef<'_> {
     }
 }
 
-/// Write access to a counter's state.
 #[derive(Debug)]
 pub(crate) struct CounterMut<'a> {
     /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
@@ -184,7 +181,7 @@ pub(crate) fn outcome(
     Admission::of(rule).outcome(&usage, cost, pending)
 }
 
-/// The verdict on `cost` if `pending` were charged first. Charges nothing.
+/// The verdict on `cost` if `pending`, an earlier cost of the same check, were charged first. Charges nothing.
 pub(crate) fn peek(
     rule: &Rule,
     counter: CounterRef<'_>,
@@ -204,7 +201,7 @@ pub(crate) fn should_charge(outcome: Outcome, cost: Cost, mode: Mode) -> bool {
     outcome == Outcome::Allow && mode == Mode::Consume && cost > Cost::ZERO
 }
 
-/// Decides one check, and charges it if it is admitted and not a peek. `number` identifies a permit.
+/// Decides one check, and charges it if it is admitted and not a peek. A concurrency limit's new permit gets `number`.
 pub(crate) fn decide(
     rule: &Rule,
     counter: CounterMut<'_>,
@@ -273,6 +270,7 @@ pub(crate) fn charge(
         Algorithm::FixedWindow(window) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
             let usage = fixed_window::FixedUsage::at(window, words, before, now);
+            // A rule with an overdraft counts beyond its limit, so only this cap bounds the count.
             let units = match rule.has_overdraft() {
                 true => units.min(MAX_UNITS.saturating_sub(admission::Usage::used(&usage))),
                 false => units,
@@ -292,8 +290,8 @@ pub(crate) fn charge(
     }
 }
 
-/// Like [`charge`], for an adjustment of an existing counter. A bucket keeps its stored parameters, because
-/// the adjustment's rule may be outdated.
+/// Like [`charge`], for an extra charge after the check, such as a settled cost above the estimate. A bucket keeps its
+/// stored parameters, because `rule` dates from the check and may be outdated.
 pub(crate) fn charge_adjustment(
     rule: &Rule,
     counter: CounterMut<'_>,

@@ -1,7 +1,7 @@
 //! The response to a check: each limit's verdict, and how they combine. Also defines the ids of checks and nodes.
 //!
-//! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. Shadow limits are only
-//! reported. A *boot* is a number that identifies one run of a node's process.
+//! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. A *shadow* limit is
+//! reported but not enforced. A *boot* is a number that identifies one run of a node's process.
 
 use std::{fmt, sync::Arc};
 
@@ -73,7 +73,7 @@ impl LimitDecision {
     }
 }
 
-/// The id of a check: the entry node's boot and a sequence number.
+/// The id of a check: the boot of the node that received it (the *entry node*), and a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CheckId {
     /// The boot of the entry node.

@@ -17,9 +17,9 @@ use crate::{
     verdict::{DecidedBy, Verdict},
 };
 
-/// A description shows this many entries.
+/// [`DirectCounter::describe`] shows this many entries of an Envoy descriptor.
 const SHOWN_ENTRIES: usize = 8;
-/// A description shows this many bytes of each part.
+/// [`DirectCounter::describe`] shows this many bytes of each domain, key and value.
 const SHOWN_BYTES: usize = 64;
 /// A part of a Redis key with this many bytes may be a credential, whatever precedes it.
 const CREDENTIAL_BYTES: usize = 20;
@@ -169,8 +169,8 @@ impl KeySpace {
     /// All key spaces, in declaration order.
     pub const ALL: &[Self] = &[Self::Envoy, Self::Redis];
 
-    /// The limit that gives this protocol's counters their name in reports, their tally and their
-    /// fallback. Its parameters are unused: each counter brings its own.
+    /// The placeholder limit that gives this protocol's counters their name in reports, their metrics and their
+    /// fallback for an unreachable owner. Its parameters are unused: each counter brings its own.
     ///
     /// # Errors
     /// [`SpecError`] indicates a bug.
@@ -222,7 +222,7 @@ pub struct CounterState {
     pub remaining: u64,
     /// Time until the operation would pass; `None` if it passed or never can.
     pub retry_after: Option<Nanos>,
-    /// Time until the window ends or the bucket is full.
+    /// Time until the window ends or the bucket has all its tokens again.
     pub reset_after: Nanos,
     /// The source of the verdict.
     pub decided_by: DecidedBy,
@@ -231,7 +231,7 @@ pub struct CounterState {
 }
 
 impl CounterState {
-    /// The state that an owner's verdict describes at Unix time `unix`.
+    /// The state that `verdict`, the response of the key's owner to `ask`, describes at Unix time `unix`.
     #[must_use]
     pub fn new(ask: &Ask, verdict: &Verdict, unix: Nanos) -> Self {
         let verdict = ask.rule.for_caller(ask.cost, *verdict);

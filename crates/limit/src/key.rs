@@ -1,7 +1,7 @@
 //! Keys: the identity of a counter as a keyed 128-bit hash, and the slot that it belongs to.
 //!
-//! The hash is SipHash-1-3-128 under the cluster's hash key, so a client cannot target one owner. Parts are
-//! length-prefixed, so different lists of parts never produce the same input.
+//! A *slot* is a range of keys that one node owns. The hash is SipHash-1-3-128 under the cluster's secret, so a client
+//! cannot target one node. Parts are length-prefixed, so different lists of parts never produce the same input.
 
 use std::hash::Hasher as _;
 
@@ -42,7 +42,7 @@ impl KeyHash {
         Self { high, low }
     }
 
-    /// The half that selects the slot and shard.
+    /// The half that selects the slot and the shard (a separately locked part of the store).
     #[must_use]
     pub const fn high(self) -> u64 {
         self.high

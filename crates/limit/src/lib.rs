@@ -1,10 +1,10 @@
 //! Rate limit policies, algorithms and the counter store.
 //!
-//! The crate is pure: callers pass in the time as [`Nanos`] of one monotonic clock. It depends on no clock,
-//! I/O, async runtime or serde, and contains no protocol or cluster code.
+//! The crate is pure: callers pass in the time as [`Nanos`] of one monotonic clock. It depends on no clock, I/O, async
+//! runtime or serde, and contains no wire formats or cluster code.
 //!
-//! In a check, a [`Policy`] selects the limits that apply and hashes their keys, the [`Store`] of each key's
-//! owner returns a [`Verdict`], and a [`Decision`] combines the verdicts.
+//! A *check* asks whether a request may proceed. A [`Policy`] selects the limits that apply and hashes their keys, the
+//! [`Store`] on the node that owns each key returns a [`Verdict`], and a [`Decision`] combines the verdicts.
 
 #![warn(
     clippy::arithmetic_side_effects,

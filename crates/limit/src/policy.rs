@@ -39,7 +39,7 @@ use crate::{
 /// The maximum number of limits in a policy.
 pub const MAX_LIMITS_PER_POLICY: usize = 64;
 
-/// Which of a policy's limits a question uses.
+/// The kind of call, which determines whether a policy's concurrency limits apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Call {
     /// All except concurrency limits, whose permits the caller would never release.
@@ -63,7 +63,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// The request for the key's owner.
+    /// The request to send to the key's owner, the node that holds its counter.
     #[must_use]
     pub const fn ask(&self) -> Ask {
         Ask {
@@ -98,7 +98,7 @@ impl Policy {
         &self.attributes
     }
 
-    /// How it derives, compares and displays attributes.
+    /// The settings by which the policy derives, compares and displays attributes.
     #[must_use]
     pub fn rules(&self) -> &AttributeRules {
         &self.rules
@@ -150,7 +150,7 @@ impl Policy {
                 });
             }
         }
-        // A proxy is not at fault if a request lacks the attributes of the policy's other limits.
+        // A proxy cannot choose its requests, so for a proxy this is an error only if the policy has no rate limit.
         let has_rate_limits = || self.limits.iter().any(|limit| !limit.is_concurrency());
         let is_caller_error = !attributes.are_proxied() || !has_rate_limits();
         if skipped_concurrency && applied.is_empty() && is_caller_error {
@@ -214,7 +214,7 @@ impl Policies {
         Ok(())
     }
 
-    /// Carries over the tallies of the `previous` policies, matching limits by name.
+    /// Carries over the [`Tally`] (the metrics) of each limit of the same name from `previous`, after a reload.
     pub fn inherit(&mut self, previous: &Self) {
         for (name, policy) in &mut self.policies {
             let Some(previous) = previous.policies.get(name) else {

@@ -1,4 +1,4 @@
-//! A check request, independent of the protocol that carried it. Front ends build a [`Question`].
+//! A rate limit check, independent of its protocol. Each protocol's server parses its requests into a [`Question`].
 
 use std::{num::NonZeroU64, sync::Arc};
 
@@ -12,14 +12,14 @@ use crate::{
 /// The policy of a check that names none.
 pub const DEFAULT_POLICY: &str = "default";
 
-/// One check.
+/// The request for one check: its limits, its cost and whether to charge that cost.
 #[derive(Clone, Debug)]
 pub struct Question<'a> {
     /// The limits to check.
     pub subject: Subject<'a>,
-    /// What it costs; with [`Mode::Peek`] what it would cost.
+    /// The units to charge; with [`Mode::Peek`], the units that would be charged.
     pub cost: Cost,
-    /// Whether it charges or only peeks.
+    /// Whether the check charges its cost or only reads the counters.
     pub mode: Mode,
     /// Whether concurrency limits take part.
     pub call: Call,

@@ -1,8 +1,8 @@
 //! Receipts, which record what a check charged, and the actions that use them: refund, settle, report and release.
 //!
-//! A receipt is sealed with the cluster's key and returned as the check's id. No node has to remember the checks that
-//! it answered, and any node can act on any receipt. It is valid while a charge may still count, for at most one hour.
-//! A *boot* is a number that identifies one run of a node's process.
+//! A receipt is sealed with the cluster's key and returned as the check's id, so any node can act on it without having
+//! remembered the check. It is valid while a charge may still count, for at most one hour. The *entry node* is the node
+//! that received the check, and a *boot* is a number that identifies one run of a node's process.
 
 use std::sync::Arc;
 
@@ -38,11 +38,11 @@ pub struct Charge {
 /// The node whose counter holds a charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ChargedAt {
-    /// The key's owner.
+    /// The key's owner: the node that normally decides its checks.
     Owner,
-    /// A standby during failover. Only that standby can remove the charge from its series.
+    /// The node that decided while the owner was unreachable. Only that standby can remove the charge from its counts.
     Standby,
-    /// The entry node's fallback counters, in the boot that the receipt's id names.
+    /// The entry node, which decided alone by the limit's fallback, in the boot that the receipt's id names.
     Local,
 }
 
@@ -62,7 +62,7 @@ pub struct ReceiptItem {
 }
 
 impl ReceiptItem {
-    /// Whether it is a permit.
+    /// Whether the charge is a concurrency limit's permit.
     #[must_use]
     pub const fn is_permit(&self) -> bool {
         matches!(self.charge.rule.algorithm, Algorithm::Concurrency(_))
@@ -144,7 +144,7 @@ pub enum Action {
     Release,
 }
 
-/// The actual costs of a check.
+/// The argument of [`Action::Settle`]: the actual costs, which replace those that the check estimated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settling {
     /// For the limits that took the cost of the request.
@@ -156,9 +156,9 @@ pub struct Settling {
 /// The result of the request that a check admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Ending {
-    /// It succeeded, so the provisional charge is refunded.
+    /// The request succeeded, so the charge that the check made in case of a failure is refunded.
     Success,
-    /// It failed and is counted as a failure.
+    /// The request failed and is counted as a failure.
     Failure,
 }
 
@@ -169,7 +169,7 @@ pub struct AmendedLimit {
     pub limit: Arc<str>,
     /// Its rule.
     pub rule: Rule,
-    /// The verdict of a peek for one unit; `None` if the owner did not respond in time. The adjustment is
+    /// The verdict that a check of one unit would get now; `None` if the owner did not respond in time. The action is
     /// still delivered once the owner is reachable.
     pub now: Option<Verdict>,
     /// The counter's owner, if known.
@@ -207,7 +207,7 @@ mod tests {
         units::{Cost, Nanos, Window},
     };
 
-    /// A reservation must not outlive its receipt.
+    /// A charge must stay refundable while it counts.
     #[test]
     fn a_receipt_lives_as_long_as_its_charges() {
         for (burst, millis) in [

@@ -3,9 +3,9 @@
 //! Every request gets `ip`, `method`, `path` and `host`, and those `header.NAME`, `query.NAME` and `cookie.NAME`
 //! attributes that its policy uses. Of repeated values, the first counts by default.
 //!
-//! Forward-auth, the log readers and the tower layer all call [`AttributeRules::extract`]. Its
-//! output is canonical: extracting it again changes nothing. Settings that make further spellings
-//! equal are applied later, when a limit reads an attribute, so that they cover every front end.
+//! The proxy endpoint (forward-auth), the log readers and the tower layer all call [`AttributeRules::extract`]. Its
+//! output is canonical: extracting it again changes nothing. Settings such as `ignore_case` are applied later, when a
+//! limit reads an attribute, so that they also cover attributes that a caller passes directly.
 
 pub(crate) mod address;
 mod attributes;
@@ -73,8 +73,8 @@ pub enum Repeated {
 impl AttributeRules {
     /// Returns `ip`, `method`, `path`, `host` and the `wanted` attributes of a request.
     ///
-    /// `field` returns the raw values of a field, in the order received. [`fields`](Self::fields) lists the fields that
-    /// it is asked for. `path` is the request target: it may have a query or be an absolute URL. No value is an error.
+    /// `field` returns the raw values of a request field, in the order received; [`fields`](Self::fields) lists the
+    /// names. `path` is the request target, which may have a query or be an absolute URL. Any value is accepted.
     pub fn extract<'a, I>(&self, wanted: &'a [String], field: impl Fn(&str) -> I) -> Attributes<'a>
     where
         I: IntoIterator<Item = Cow<'a, str>>,
@@ -190,7 +190,7 @@ impl Repeated {
     }
 }
 
-/// Applies a normalisation step, and stays borrowed if the value and the result are.
+/// Applies a normalisation step to `value`. Allocates only if `value` is owned or the step has to.
 pub(crate) fn chain<'a>(
     value: Cow<'a, str>,
     step: impl FnOnce(&str) -> Cow<'_, str>,

@@ -1,10 +1,10 @@
 //! Decides whether a cost fits and computes the verdict, in the same way for every algorithm.
 //!
-//! A cost fits if `used + cost <= capacity - set_aside`, where `set_aside` is reserved for other callers. A zero cost
-//! is always admitted, and so is any cost under a rule with an overdraft, which counts beyond its limit.
+//! A cost fits if `used + cost <= open_capacity`, which is the capacity minus the share set aside for other callers. A
+//! zero cost is always admitted, and so is any cost under a rule with an *overdraft*, which counts beyond its limit.
 //!
-//! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9); `retry_after` is the wait
-//! for a request of the same cost.
+//! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9 in `docs/guarantees.md`);
+//! `retry_after` is the wait for a request of the same cost.
 
 use crate::{
     rule::{Algorithm, Rule},
@@ -54,7 +54,7 @@ impl Admission {
         }
     }
 
-    /// Whether `cost` fits on top of the current usage and of `pending`, which is about to be charged.
+    /// Whether `cost` fits on top of `usage` and of `pending`, an earlier cost of the same check, not yet charged.
     pub(crate) fn outcome(&self, usage: &impl Usage, cost: Cost, pending: Cost) -> Outcome {
         let wanted = cost.units().saturating_add(pending.units());
         if cost == Cost::ZERO || self.has_overdraft {

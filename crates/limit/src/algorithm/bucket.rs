@@ -4,8 +4,8 @@
 //! the level below it has drained (the two forms of the generic cell rate algorithm, ITU-T I.371). Tiers can share a
 //! bucket, and the *ceiling* is their largest capacity. A level above it is *debt*. A *writer* is a node that charges.
 //!
-//! The level is measured in parts. One unit is as many parts as the window has nanoseconds, so exactly
-//! `limit` parts drain per nanosecond and nothing is rounded.
+//! The level is measured in *parts*: a unit of cost has as many parts as the window has nanoseconds, so exactly `limit`
+//! parts drain per nanosecond and nothing is rounded. A bucket's state is a slice of `u64` words:
 //!
 //! | Word | Content |
 //! | --- | --- |
@@ -16,8 +16,8 @@
 //! | 8 to 17 | The [`history`] of recent charges |
 //!
 //! Invariants:
-//! - The state is what was used. A changed limit applies from the last charge on, a lowered ceiling clamps
-//!   the level, and debt above the ceiling is preserved.
+//! - The state records usage, not the remaining capacity. A changed limit applies from the last charge on. A lowered
+//!   ceiling clamps the level, but debt is preserved.
 //! - A refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //!   It never removes a later charge, so unrefunded admissions stay within the limit.
 
@@ -31,8 +31,8 @@ use crate::{
 };
 
 pub(crate) const WORDS: usize = history::END;
-/// The index of the cumulative charges. They start at the time of the first charge, in nanoseconds, which
-/// keeps them above the positions issued by an earlier counter of the same key.
+/// The index of the cumulative charges. A charge's *position* holds their value just after it. They start at the time
+/// of the first charge, in nanoseconds, to stay above the positions issued by an earlier counter of the same key.
 const CUMULATIVE: usize = 4;
 /// The index of the units that this writer has charged. Refunds do not reduce them.
 const CHARGED: usize = 5;
@@ -43,7 +43,6 @@ const REFUNDED: usize = 7;
 /// Refund totals are in `1 / REFUND_SCALE` of a unit, rounded down, so a replica may miss that fraction of a refund.
 const REFUND_SCALE: u64 = 1024;
 
-/// The parameters of a token or leaky bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BucketParams {
     /// Units that drain per window.
@@ -55,8 +54,8 @@ pub(crate) struct BucketParams {
 }
 
 impl BucketParams {
-    /// The parameters for an adjustment: those stored in the bucket, because the adjustment's own rule may be
-    /// outdated. `seen` is the stored ceiling.
+    /// The parameters for an adjustment (a refund or an extra charge after the check). These are the stored ones,
+    /// because the adjustment carries the check's rule, which may be outdated. `seen` is the stored ceiling.
     pub(crate) fn as_stored(self, words: &[u64], seen: u64) -> Self {
         Self {
             limit: limit_of(words),
@@ -74,7 +73,6 @@ impl BucketParams {
         self.parts_per_unit().saturating_mul(u128::from(units))
     }
 
-    /// Rounds up.
     fn parts_to_units(&self, parts: u128) -> u64 {
         u64::try_from(parts.div_ceil(self.parts_per_unit().max(1))).unwrap_or(u64::MAX)
     }
@@ -98,7 +96,6 @@ impl BucketParams {
     }
 }
 
-/// A bucket's level at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BucketUsage {
     params: BucketParams,
@@ -106,7 +103,7 @@ pub(crate) struct BucketUsage {
     level: u128,
     /// The time of the last charge.
     latest: Nanos,
-    /// How far `now` is before `latest`. Added to every wait.
+    /// How far the clock has gone back since `latest`. Nothing drains until it catches up, so every wait includes this.
     clock_regression: Nanos,
 }
 
@@ -201,8 +198,8 @@ fn record_refunded(words: &mut [u64], now: Nanos, params: &BucketParams, parts: 
     }
 }
 
-/// Starts this writer's totals, unless they have started. A merge may already have set the cumulative
-/// charges; they must still be above the positions of an earlier counter of this key.
+/// Starts this writer's totals on its first charge or refund. Also raises the cumulative charges, which a merge may
+/// have started already, above the positions of an earlier counter of this key.
 fn start_totals((cumulative, started_at): (&mut u64, &mut u64), now: Nanos) {
     if *started_at == 0 {
         *started_at = now.as_nanos();
@@ -215,7 +212,6 @@ fn add_cumulative(words: &mut [u64], now: Nanos, units: u64) -> u64 {
         return 0;
     };
     if *cumulative == 0 {
-        // Start above the positions of an earlier counter of this key.
         *cumulative = now.as_nanos();
     }
     *cumulative = cumulative.wrapping_add(units);
@@ -227,7 +223,7 @@ fn add_cumulative(words: &mut [u64], now: Nanos, units: u64) -> u64 {
 /// There are three lower bounds on that contribution, and the largest is refunded:
 /// - the level minus all later charges, because older charges drain first;
 /// - the cost minus what can have drained in `age`;
-/// - the level minus the floor that [`history`] computes, which allows for refunds of later charges.
+/// - the level minus what the unrefunded later charges alone would have produced (the *floor*, from [`history`]).
 pub(crate) fn refund_at(
     words: &mut [u64],
     usage: &BucketUsage,
@@ -236,7 +232,7 @@ pub(crate) fn refund_at(
 ) -> bool {
     let cumulative = words.get(CUMULATIVE).copied().unwrap_or(0);
     let started_at = words.get(STARTED_AT).copied().unwrap_or(0);
-    // For a position beyond the cumulative charges, the difference wraps and exceeds the level.
+    // An invalid position, beyond the cumulative charges, wraps to a huge difference, so the first bound is zero.
     let charged_after = history::charged_after(position, cumulative);
     let later_charges = usage.params.units_to_parts(charged_after);
     let requested = usage.params.units_to_parts(cost.units());
@@ -295,7 +291,7 @@ fn lower_level(words: &mut [u64], usage: &BucketUsage, now: Nanos, parts: u128) 
     }
     let taken = usage.level.saturating_sub(level);
     let instants = (usage.latest, now.max(usage.latest));
-    // The caller advances `latest`, so the history must advance with it.
+    // The caller sets `latest` to `now`, so advance the history's slices too, by recording zero units.
     history::record(words, usage.params.window, instants, 0);
     write_level(words, usage, level);
     record_refunded(words, now, &usage.params, taken);

@@ -1,10 +1,10 @@
 //! The fixed window: one count that restarts with each window of wall time.
 //!
-//! The three words are the start and end of the last charge's window, in Unix time, and the count. By design,
-//! up to twice the limit can be admitted around a boundary.
+//! The state is three `u64` words: the start and end of the last charge's window, in Unix time, and the count. By
+//! design, up to twice the limit can be admitted around a boundary.
 //!
-//! A counter stays in its window until that ends, even if only another node's clock has reached its start.
-//! `store::wall_clock` handles clock corrections.
+//! A counter stays in its window until that ends. This holds even for a window that has not yet begun locally, which a
+//! node with a faster clock can replicate here. `store::wall_clock` handles clock corrections.
 
 pub(crate) mod merge;
 
@@ -22,7 +22,7 @@ pub(crate) struct FixedUsage {
     /// The current window, in Unix time.
     start: Nanos,
     end: Nanos,
-    /// Negative if a refund was merged before its charge.
+    /// Negative if another node's refund was replicated before its charge.
     counted: i64,
     /// The caller's Unix time, from which waits are measured.
     requested: Nanos,
@@ -33,8 +33,7 @@ impl FixedUsage {
     pub(crate) fn at(rule: &FixedWindow, words: &[u64], latest: Nanos, requested: Nanos) -> Self {
         let unix = requested.max(latest);
         if let [start, end, used] = *words
-            // A window that starts in the future came from a clock that is ahead, and counts as current. The
-            // last representable window never ends.
+            // A window from a clock that is ahead counts as current. The last representable window never ends.
             && (unix.as_nanos() < end || end == u64::MAX)
         {
             return Self {

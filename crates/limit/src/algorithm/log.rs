@@ -1,15 +1,15 @@
 //! The sliding log and concurrency permits: one timed entry per charge. Usage is the sum of the unexpired entries.
 //!
-//! Word 0 packs the ring's length (high half) and head index, and word 1 is the sum of the costs. The ring
-//! follows, with [`ENTRY_WORDS`] words for each entry. An entry made at `t` counts until just before `t +
-//! window`, so no window of that length contains more than the limit.
+//! The state is `u64` words. Word 0 packs a ring buffer's length (high half) and head index, word 1 is the sum of the
+//! costs, and the entries follow. An entry made at `t` counts until just before `t + window`, so no window contains
+//! more than the limit. A *permit* is a concurrency limit's entry: it has a unique number, and its window is its TTL.
 //!
 //! Invariants:
 //! - Entries are in order of time.
 //! - No entry has a zero cost, so a refunded entry frees its space.
 //! - The sum covers all entries, with negative ones counted as zero.
-//! - If the ring is full and cannot grow, its two oldest entries become one that expires with the younger.
-//!   This errs towards refusing (P7).
+//! - If the ring is full and cannot grow, its two oldest entries become one that expires with the younger. This errs
+//!   towards refusing, so a lack of memory cannot reset a limit (P7 in `docs/guarantees.md`).
 
 pub(crate) mod merge;
 
@@ -35,7 +35,7 @@ pub(crate) const fn words_for(entries: usize) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
     instant: u64,
-    /// In two's complement. Negative for a refund whose charge has not been merged.
+    /// In two's complement. Negative for another node's refund that was replicated before its charge.
     cost: u64,
     /// The permit's number, or zero in a sliding log.
     number: u64,
@@ -136,9 +136,8 @@ impl admission::Usage for LogUsage<'_> {
     }
 }
 
-/// Drops expired entries and appends one without checking the limit. Returns its instant.
-///
-/// Unnumbered entries of the same instant are combined.
+/// Drops expired entries and appends one, or adds to the last if both are unnumbered and of the same instant. Does not
+/// check the limit. Returns the entry's instant.
 pub(crate) fn charge(
     words: &mut [u64],
     window: Window,
@@ -205,6 +204,7 @@ pub(crate) fn refund(
     remaining < cost.units()
 }
 
+/// Copies a log's entries into the larger allocation `longer`, when the ring grows.
 pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
     longer.fill(0);
     let old = Ring::of(words);
@@ -216,7 +216,6 @@ pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
     }
 }
 
-/// Read access to a log's words.
 #[derive(Clone, Copy, Debug)]
 struct Ring<'a> {
     words: &'a [u64],
@@ -268,7 +267,6 @@ impl<'a> Ring<'a> {
     }
 }
 
-/// Write access to a log's words.
 #[derive(Debug)]
 struct RingMut<'a> {
     words: &'a mut [u64],

@@ -1,16 +1,16 @@
 //! The sliding window: a ring of `slices + 1` counters, one for each slice of time.
 //!
-//! A slice is `ceil(window / slices)` wide, and slice `n` starts at `n * width`, so all keys share one grid.
-//! Its counter is at index `n mod (slices + 1)`. The window that ends in slice `s` contains slices `s -
-//! slices + 1 ..= s` in full. Slice `s - slices` counts by the share still inside the window, rounded up
-//! (`OldestSlice::Weighted`), or in full (`OldestSlice::Full`).
+//! A slice is `ceil(window / slices)` wide, and slice `n` starts at `n * width`, so all keys share one grid. Its
+//! counter is at index `n mod (slices + 1)`. If the current slice is `s`, then `s - slices + 1 ..= s` count in full.
+//! The oldest slice, `s - slices`, counts by the share still inside the window, rounded up (`OldestSlice::Weighted`),
+//! or in full (`OldestSlice::Full`).
 //!
-//! A counter can be negative, in two's complement, if a refund was merged before its charge. It counts as
+//! A counter is negative, in two's complement, if another node's refund was replicated before its charge. It counts as
 //! zero and is kept until the charge arrives.
 //!
 //! Invariants:
-//! - A refusal or a peek writes nothing (P4).
-//! - The state is what was used, never what remains.
+//! - A refusal or a peek (a check that only reads) writes nothing. This is P4 in `docs/guarantees.md`.
+//! - The state records usage, not the remaining capacity, so it stays valid if the limit changes.
 //! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each slice.
 //! - No arithmetic overflows.
 //! - If the clock goes back, time stands still at the last charge.
@@ -224,7 +224,7 @@ impl admission::Usage for WindowUsage<'_> {
         if self.used <= room {
             return Nanos::ZERO;
         }
-        // Expire slices from the oldest, until one can shrink to the room that the younger ones leave.
+        // Step through future slices. In each, the oldest count is expiring and the `younger` ones count in full.
         let mut younger = self.total;
         let mut expiry_slice = self.cursor.slice;
         for counts in live_counts(self.counters, self.cursor) {

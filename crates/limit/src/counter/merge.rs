@@ -1,4 +1,4 @@
-//! Merges the replicas of a counter, by dispatching from its rule to the algorithm (decision 8).
+//! Merges the replicas of a counter, by dispatching to its algorithm. See `docs/decisions/0008-series.md`.
 //!
 //! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. Checks are decided on the
 //! *total* of all series. The store holds the total and the foreign series, but not the local one.
@@ -14,7 +14,7 @@
 //! A negative count is one writer's refund of another writer's charge. If it arrives first, it is kept and
 //! counts as zero until the charge follows.
 //!
-//! Words from peers are untrusted. Malformed ones count for little or nothing and never cause a panic.
+//! A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
 
 use super::{CounterMut, CounterRef, Moment, word_count};
 use crate::{
@@ -56,8 +56,8 @@ pub(crate) fn combine(
     }
 }
 
-/// The local writer's series: the total minus the `foreign` series. For a bucket it is the whole usage, with
-/// each writer's running totals.
+/// The local writer's series: the total minus the `foreign` series. A bucket's usage cannot be split by writer, so its
+/// series is the whole usage, with each writer's running totals of charges and refunds.
 pub(crate) fn local_series(
     rule: &Rule,
     total: CounterRef<'_>,
@@ -130,7 +130,7 @@ pub(crate) fn replace(
     false
 }
 
-/// Compacts two series into one for a synthetic writer. Returns its last charge and its words, on the local clock.
+/// Compacts two series into one with a new writer id. Returns its last charge's time on the local clock, and its words.
 pub(crate) fn compact(
     rule: &Rule,
     at: Moment,
@@ -161,7 +161,7 @@ pub(crate) fn compact(
     (latest, local_series(rule, total, at, &[], writers))
 }
 
-/// Marks a series as its writer's last. A bucket then reports only its remaining level as charged, and no refunds.
+/// Makes a series its writer's final version. A bucket then reports only its remaining usage as charged.
 pub(crate) fn finalize(series: &mut Series) {
     let Body::Counts { latest, words, .. } = &mut series.body else {
         return;
@@ -175,8 +175,8 @@ pub(crate) fn finalize(series: &mut Series) {
     }
 }
 
-/// Attributes a new total's initial usage to another writer. Only a bucket records its own charges; for the other
-/// algorithms it is enough to store a foreign series equal to the total.
+/// Removes the local writer's claim to a total's usage, before the store keeps that usage as a foreign series. Only a
+/// bucket records its own charges; for the other algorithms, `total - foreign` is then zero anyway.
 pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     match &rule.algorithm {
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
@@ -203,7 +203,7 @@ pub(crate) fn words_needed(rule: &Rule, total: Option<&[u64]>, series: &[SeriesR
     }
 }
 
-/// The length of the series in a cell, which may be padded.
+/// The length of the series in `cell`, its allocation in the store, which may be padded.
 pub(crate) fn words_in_use(rule: &Rule, cell: &[u64]) -> usize {
     let most = match &rule.algorithm {
         Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => log::merge::words_in_use(cell),

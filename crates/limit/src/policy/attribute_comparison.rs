@@ -4,7 +4,7 @@
 //! [`AttributeRules`] enable, in this order: trim, drop path parameters, drop a trailing slash, lower the case.
 //!
 //! A path is *ambiguous* if servers disagree about its meaning, as with `/a%2F..%2Fb`. Its second interpretation is its
-//! *alternative*. Limits match either one, while exemptions never match an ambiguous path.
+//! *alternative*. Limits match either one, while exemptions (`unlimited = true`) never match an ambiguous path.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,6 @@ use crate::request::{
     AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, chain, headers, path, same_name,
 };
 
-/// One normalisation step.
 type Step = fn(&str) -> Cow<'_, str>;
 
 /// A reference to an attribute, and the steps that make equivalent values equal.
@@ -26,11 +25,11 @@ pub(super) struct Field {
     pattern_step: Option<Step>,
     /// Does the same for a value that the caller of a check passed. Set only with `normalize_checks`.
     value_step: Option<Step>,
-    /// The optional equivalences, for values and patterns alike.
+    /// The folds that the policy enables. They apply to values and patterns alike.
     folds: Vec<Step>,
 }
 
-/// The kinds of attributes that are not compared as plain text.
+/// How an attribute's values are compared: as IP addresses, as URL paths or as plain text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Syntax {
     Address,
@@ -130,7 +129,7 @@ impl Field {
         alternative.map(|it| chain(it, |it| self.fold(it)))
     }
 
-    /// Whether this is a path that must not be exempted from anything.
+    /// Whether the attribute is an ambiguous path. An unnormalised path that may leave its directory counts as one.
     pub(super) fn is_ambiguous(&self, attributes: &Attributes<'_>) -> bool {
         let Some(given) = attributes
             .value(&self.name)
@@ -144,8 +143,8 @@ impl Field {
 
     /// The value to count by, before [`fold`](Self::fold).
     ///
-    /// `/a%2Fb` has its own counter. A path that hides dot segments or empty segments has endless
-    /// spellings, so it counts as the path that it resolves to.
+    /// `/a%2Fb` has its own counter. A path that hides dot segments or empty segments counts as the path that it
+    /// resolves to. Otherwise a client could get a fresh counter from each of its endless spellings.
     #[inline]
     pub(super) fn key<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
         let value = attributes.value(&self.name)?;

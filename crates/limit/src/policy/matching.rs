@@ -19,9 +19,9 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Mismatch<'a> {
-    /// The attribute that decided it.
+    /// The attribute that keeps the limit from applying.
     pub attribute: &'a str,
-    /// How it did.
+    /// The condition that the attribute fails.
     pub cause: MismatchCause,
 }
 
@@ -38,7 +38,6 @@ pub enum MismatchCause {
     Absent,
 }
 
-/// The compiled conditions of a limit.
 #[derive(Debug)]
 pub(super) struct Selector {
     matches: Vec<Condition>,
@@ -113,11 +112,11 @@ impl Selector {
     }
 }
 
-/// An attribute and the values, patterns and networks of which it must match one.
+/// A condition on one attribute: its value must match one of the exact values, patterns or networks.
 #[derive(Debug)]
 pub(super) struct Condition {
     pub(super) field: Field,
-    /// Sorted.
+    /// The values without wildcards, sorted for binary search.
     exact: Vec<String>,
     patterns: Vec<Pattern>,
     networks: Option<Networks>,
@@ -142,6 +141,7 @@ impl Condition {
         condition
     }
 
+    /// A condition in which `*` is an ordinary character.
     pub(super) fn literal(name: &str, values: &[String], rules: &AttributeRules) -> Self {
         let field = Field::new(name, rules);
         let mut exact: Vec<_> = values.iter().flat_map(|it| field.spellings(it)).collect();
@@ -156,7 +156,7 @@ impl Condition {
         }
     }
 
-    /// Whether either interpretation of the attribute matches.
+    /// Whether the value matches, or the second interpretation of an ambiguous path does.
     fn may_hold(&self, attributes: &Attributes<'_>) -> bool {
         self.field
             .read(attributes)

@@ -38,7 +38,7 @@ pub struct LimitSpec {
     pub set_aside: Option<SetAsideSpec>,
     /// Whether the limit is evaluated and counted but not enforced.
     pub shadow: bool,
-    /// What to do when neither owner nor standby responds.
+    /// What to do when neither the key's owner (the node that decides it) nor its standby (the replica) responds.
     pub fallback: Fallback,
     /// Whether a missing key attribute is an error. Otherwise the check skips the limit.
     pub required: bool,
@@ -74,7 +74,7 @@ pub struct LimitOptions {
     pub except: Vec<Vec<(String, Vec<String>)>>,
     /// Attributes that must all be absent for the limit to apply.
     pub absent: Vec<String>,
-    /// The rules of the limit's policy. All limits of a policy should share them.
+    /// How the limit's policy derives and compares attributes. All limits of a policy should share these rules.
     pub rules: Arc<AttributeRules>,
     /// Whether a node on the minority side of a partition applies the fallback instead of deciding.
     pub falls_back_in_minority: bool,
@@ -177,7 +177,7 @@ pub enum Counted {
     Failures,
 }
 
-/// `ban = { for = "1h", escalate = 2.0, max = "24h" }`, unchecked.
+/// A ban as written, before validation: `ban = { for = "1h", escalate = 2.0, max = "24h" }`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BanSpec {
     /// The length of the first ban: `for`.
@@ -188,7 +188,7 @@ pub struct BanSpec {
     pub longest: Option<Nanos>,
 }
 
-/// `set_aside = { by = "priority", values = ["critical"], share = 0.2 }`, unchecked.
+/// A reserved share, before validation: `set_aside = { by = "priority", values = ["critical"], share = 0.2 }`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SetAsideSpec {
     /// The attribute that selects the privileged checks: `by`.
@@ -209,7 +209,7 @@ pub enum Fallback {
     LocalFair,
     /// Admit.
     Allow,
-    /// Refuse, reason `undecided`.
+    /// Refuse with the reason `undecided`.
     Deny,
 }
 

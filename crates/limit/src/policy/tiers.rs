@@ -18,16 +18,15 @@ use crate::{
     rule::Rule,
 };
 
-/// The rules of one tier.
+/// The rules of one tier. They differ only if `set_aside` reserves a share of the capacity for privileged checks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TierRules {
-    /// For the checks that a share is set aside for, and for all checks if there is no such share.
+    /// For the checks that may use the reserved share, and for all checks if there is none.
     pub(super) privileged: Rule,
     /// For all other checks.
     pub(super) others: Rule,
 }
 
-/// The rules of a limit.
 #[derive(Debug)]
 pub(super) enum Tiers {
     /// One tier for all checks.
@@ -53,7 +52,7 @@ pub(super) struct NetworkTiers {
 }
 
 impl Tiers {
-    /// Builds tiers selected by `field`, and sets every rule's ceiling to the largest capacity.
+    /// Builds tiers selected by `field`. Tiers may share a bucket, so each rule's `ceiling` is their largest capacity.
     pub(super) fn by(
         field: Field,
         values: Vec<(String, Option<TierRules>)>,

@@ -88,7 +88,7 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// Whether these come from a proxied request, whose content is not the caller's fault.
+    /// Whether these come from an HTTP request that a proxy passed on. Bad values are then not the caller's fault.
     #[must_use]
     pub const fn are_proxied(&self) -> bool {
         self.proxied

@@ -20,7 +20,7 @@ const FRAGMENTS: [&str; 13] = [
     "signature",
     "token",
 ];
-/// Words that indicate a credential only on their own: `auth`, but not `author`.
+/// Words that indicate a credential only on their own: `auth`, but not `author`. So does any word that ends in `key`.
 const WORDS: [&str; 6] = ["auth", "otp", "pass", "pwd", "sid", "sig"];
 
 /// Whether the name of an attribute suggests a credential, as `header.authorization`, `api_key`,
@@ -33,7 +33,7 @@ pub fn is_credential(attribute: &str) -> bool {
         || words.any(|word| WORDS.contains(&word) || word.ends_with("key"))
 }
 
-/// Masks a secret. The last characters of a long one help to recognise it, and a keyed hash tells secrets apart.
+/// Masks a secret as `***SUFFIX#HASH`. A long secret's suffix helps to recognise it; the keyed hash tells two apart.
 pub(crate) fn mask(secret: &str, mut hasher: KeyHasher) -> String {
     let length = secret.chars().count();
     // The end of Basic credentials is the end of a password.

@@ -1,4 +1,4 @@
-//! Merges the replicas of a bucket. Decision 8 has a worked example.
+//! Merges the replicas of a token or leaky bucket. `docs/decisions/0008-series.md` has a worked example.
 //!
 //! Each writer (a node that charges) publishes a *series*: its *level* (used capacity), its running totals of charges
 //! and refunds, and the totals of the other writers that the level includes. Series of other nodes are *foreign*, and a
@@ -24,12 +24,12 @@ use crate::{
     units::{MAX_UNITS, Nanos, Window},
 };
 
-/// The most other writers that a series lists. A deciding store holds no more series than this.
+/// The most other writers that a series lists. A store that decides checks holds no more series than this.
 pub(crate) const MAX_OTHER_WRITERS: usize = 8;
-/// The words of one [`WriterTotals`]. The list follows the bucket's own words.
+/// The `u64` words of one [`WriterTotals`]. A series is the bucket's own words, followed by a list of these.
 const TOTALS_WORDS: usize = 4;
 
-/// The words of a bucket that merging needs.
+/// The fields of a bucket that merging needs. The parent module describes their layout and units.
 #[derive(Clone, Copy, Debug, Default)]
 struct BucketState {
     level: u128,
@@ -96,7 +96,6 @@ fn parts_per_unit(window: Window) -> u128 {
     u128::from(window.span().as_nanos()).max(1)
 }
 
-/// Rounds up.
 fn parts_to_units(parts: u128, window: Window) -> u64 {
     u64::try_from(parts.div_ceil(parts_per_unit(window))).unwrap_or(u64::MAX)
 }
@@ -114,7 +113,7 @@ fn set_params(words: &mut [u64], from: BucketState) {
     }
 }
 
-/// Builds a total from `series`, with the parameters of the [`newest`]. The local writer's totals start at zero.
+/// Builds a total from `series`, with the limit and capacity of the [`newest`], and sets `latest` to `now`.
 pub(crate) fn combine<'a>(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -122,6 +121,7 @@ pub(crate) fn combine<'a>(
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
     tombstoned: &[u64],
 ) {
+    // The local writer's running totals start at zero.
     words.fill(0);
     let Some(newest) = newest(series.clone(), now) else {
         return;
@@ -135,7 +135,7 @@ pub(crate) fn combine<'a>(
     let level = estimates.total();
     set_level(words, level);
     set_params(words, BucketState::of(newest.words));
-    // Take the history from the series that lacks the fewest charges.
+    // Take the history of recent charges, which bounds refunds, from the series that lacks the fewest charges.
     let unseen_units = |source: &SeriesRef<'_>| {
         let Estimate { own, others, .. } = Estimate::of(*source, now, u64::MAX);
         estimates.unseen_units(Included::of(own, &others))
@@ -173,7 +173,7 @@ fn lowest_limit_since<'a>(
     limits.min().unwrap_or(u64::MAX)
 }
 
-/// The local writer's series: the total's words minus any [`SEED`] usage, then the other writers' included totals.
+/// The local writer's series: the total without any [`SEED`] usage, then the running totals of the writers it includes.
 pub(crate) fn local_series<'a>(
     (words, latest): (&[u64], Nanos),
     now: Nanos,
@@ -205,7 +205,7 @@ fn included_by(estimates: &[Estimate], own: u64, tombstoned: &[u64]) -> Included
     for estimate in estimates {
         included.include(estimate.own);
     }
-    // For a tombstoned writer, second-hand totals may predate the tombstone. Only its own series counts.
+    // A third writer's copy of a tombstoned writer's totals may predate the tombstone, so it is ignored.
     let is_other =
         |totals: &&WriterTotals| totals.writer != own && !tombstoned.contains(&totals.writer);
     let second_hand = estimates.iter().flat_map(|estimate| &estimate.others);
@@ -215,11 +215,10 @@ fn included_by(estimates: &[Estimate], own: u64, tombstoned: &[u64]) -> Included
     included
 }
 
-/// The level to store at `latest` so that `total - seed` remains at `now`. The seed is usage that the counter was
-/// initialised with and that must not be replicated. It drains first.
+/// The level to store at `latest` so that `total - seed` remains at `now`. The *seed* is the owner's count, with which
+/// a node starts its counter if it cannot reach the owner. The seed is never replicated, and it drains first.
 fn level_above_seed(seed: SeriesRef<'_>, total: BucketState, latest: Nanos, now: Nanos) -> u128 {
     let total_now = total.drained_for(now.saturating_sub(latest)).level;
-    // The seed drains at the same limit as the total.
     let seed = BucketState {
         limit: total.limit,
         ..BucketState::of(seed.words)
@@ -243,7 +242,7 @@ pub(crate) fn replace<'a>(
     writers: Writers<'_>,
 ) -> bool {
     let now = now.max(*latest);
-    // The writers' totals that the stored level already includes.
+    // Find the running totals that the stored level already includes.
     let before: SmallVec<[Estimate; 2]> = others
         .clone()
         .chain(old)
@@ -264,7 +263,7 @@ pub(crate) fn replace<'a>(
         ..stored
     }
     .drained_for(now.saturating_sub(*latest));
-    // The stored level is one more estimate, beside those of the foreign series.
+    // Merge the stored level, as one more estimate, with the foreign series.
     let local = Estimate {
         level: stored.level,
         own: stored.totals_of(writers.own),
@@ -280,8 +279,8 @@ pub(crate) fn replace<'a>(
     let estimates = estimates.chain([local.clone()]).collect();
     let estimates = Estimates::new(window, estimates, writers.tombstoned);
     let level = estimates.total();
-    // Find the charges that are new to the total, for its history and cumulative charges. One that was
-    // included second-hand must not count again when its writer's own series arrives.
+    // Find the charges that are new to the total: all of them (`unseen`) for its history, and the undrained ones
+    // (`added`) for its cumulative charges. A charge that a third writer already reported must not count again.
     let mut included = Included::of(local.own, &local.others);
     let others = before.iter().flat_map(|estimate| &estimate.others);
     for totals in others.filter(|totals| !writers.was_tombstoned.contains(&totals.writer)) {
@@ -306,8 +305,8 @@ pub(crate) fn replace<'a>(
     new_params.is_some()
 }
 
-/// Compacts two series into one, as of the later of their last charges. It has the sum of their totals and
-/// lists the other writers that either included.
+/// Compacts two series into one, and returns the time of its last charge and its words. The result has the merged
+/// level, the sum of their running totals, and a list of the other writers that either series included.
 pub(crate) fn compact(
     window: Window,
     now: Nanos,
@@ -336,8 +335,8 @@ pub(crate) fn compact(
     (latest, words)
 }
 
-/// Rewrites the totals of a writer's last series: charged becomes the level after `elapsed`, and refunded
-/// zero. A series that lists other writers is left alone, because its level includes their charges.
+/// Rewrites the running totals of a writer's last series: `charged` becomes the level left after `elapsed`, and
+/// `refunded` zero. A series that lists other writers is left alone, because its level includes their charges.
 pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
     if words.len() != WORDS {
         return;
@@ -355,7 +354,7 @@ pub(crate) fn clear_local_charges(words: &mut [u64]) {
     }
 }
 
-/// One window after the series has drained. Until then its totals are needed to tell new charges from old ones.
+/// A series expires one window after it has drained. Until then a merge needs its totals to tell new charges from old.
 pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
     let bucket = BucketState::of(source.words);
     let drain = match bucket.level {
@@ -371,7 +370,7 @@ pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
         .saturating_add(window.span())
 }
 
-/// The length of the series in a cell, which may have fewer than [`TOTALS_WORDS`] words of padding.
+/// The length of a series whose cell (its allocation in the store) has `cell` words, up to three of them padding.
 pub(crate) const fn words_in_use(cell: usize) -> usize {
     let spare = cell.saturating_sub(WORDS) % TOTALS_WORDS;
     cell.saturating_sub(spare)

@@ -4,16 +4,15 @@
 //! checks are decided, is the sum of all series. The local series is not stored: an update recovers it as
 //! `total - old foreign series`, then adds the new foreign series.
 //!
-//! Entries are converted to the local clock and sorted. In a sliding log, entries of the same instant are
-//! added. A negative entry is a refund of another writer's charge and lowers the entry of its instant. If it
-//! came from another clock, it may instead lower the nearest older entries, then the nearest newer ones,
-//! within [`REFUND_TOLERANCE`]. Permits are added by number, so a release on any node cancels its permit.
+//! Each delivery of a series has a *clock offset*, which converts its entries to the local clock. A sliding log adds up
+//! entries of the same instant. A negative entry refunds another writer's charge, and lowers the entry of its instant.
+//! Offsets vary with the delivery delay, so it may also lower the nearest older entries, then the nearest newer ones,
+//! within [`REFUND_TOLERANCE`]. Permits are added up by their unique number, so any node can release one.
 //!
 //! Invariants:
-//! - The local series is exactly the total minus the sum of the foreign series, so the order of deliveries
-//!   does not affect the total.
+//! - The local series is exactly the total minus the foreign series, so the delivery order does not affect the total.
 //! - An unmatched refund is kept, and counts as zero, until its charge arrives.
-//! - A full ring merges its two oldest entries (P7).
+//! - If the ring buffer is full, its two oldest entries become one. Memory is bounded, and no charge is lost.
 
 use std::cmp::Ordering;
 
@@ -27,7 +26,7 @@ use crate::{
     units::{Nanos, Window},
 };
 
-/// The furthest that a refund can be from its charge. Their delivery delays differ by less than this.
+/// The longest time between a refund's entry and its charge's entry. It bounds the difference of their delivery delays.
 const REFUND_TOLERANCE: Nanos = Nanos::from_millis(250);
 /// How many entries on each side of a refund are searched for its charge.
 const MAX_SEARCH: usize = 64;
@@ -53,7 +52,7 @@ impl EntryKind {
     }
 }
 
-/// An entry on the local clock, with a signed cost.
+/// An [`Entry`] on the local clock. A negative cost is a refund or a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LocalEntry {
     instant: u64,
@@ -71,7 +70,7 @@ fn entries_of(words: &[u64]) -> impl Iterator<Item = Entry> {
     (0..ring.length().min(ring.capacity())).filter_map(move |at| ring.entry(at))
 }
 
-/// The entries of a series on the local clock, clamped to `bound`.
+/// The entries of a series on the local clock. Any entry later than `bound` is dated `bound`.
 fn to_local(
     kind: EntryKind,
     source: SeriesRef<'_>,
@@ -154,7 +153,7 @@ fn drop_expired(kind: EntryKind, now: Nanos, entries: &mut Entries) {
     entries.retain(|entry| now.as_nanos().saturating_sub(entry.instant) < window);
 }
 
-/// Rewrites a total from the foreign `series` and, if there is one, the `local` series.
+/// Rewrites a total as the sum of `series` and the `local` entries, and updates `latest`, the time of its last charge.
 fn rebuild<'a>(
     kind: EntryKind,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -168,8 +167,8 @@ fn rebuild<'a>(
     let has_same_clocks = series.clone().all(|source| source.offset == 0);
     let mut entries = sum(kind, now, series);
     if let Some(local) = local {
-        // A local refund needs the tolerance too. In a newer series its charge may have another instant,
-        // which the writer derived from the refund through a different clock offset.
+        // A local refund needs the tolerance too. The charge's writer may have merged the refund under another clock
+        // offset, so its next series can show the charge at a slightly different instant.
         entries.extend(local.into_iter().map(|entry| LocalEntry {
             tolerance: if entry.cost < 0 && !has_same_clocks {
                 REFUND_TOLERANCE.as_nanos()
@@ -245,7 +244,7 @@ pub(crate) fn local_series<'a>(
     words
 }
 
-/// Shortens a series to [`MAX_LOG_LIMIT`] entries: drops the oldest refunds, then merges the oldest charges.
+/// Cuts a series to [`MAX_LOG_LIMIT`] entries, losing no charge: drops the oldest refunds, then merges old charges.
 fn truncated(mut entries: Entries) -> Entries {
     let max_entries = usize::try_from(MAX_LOG_LIMIT).unwrap_or(usize::MAX);
     let mut surplus = entries.len().saturating_sub(max_entries);
@@ -335,7 +334,7 @@ pub(crate) fn words_needed<'a>(rings: impl Iterator<Item = &'a [u64]>) -> usize 
     words_for(entries.clamp(MIN_ENTRIES, max_entries))
 }
 
-/// The length of a series without its cell's padding.
+/// The length of a series without the padding of its cell (its allocation in the store).
 pub(crate) fn words_in_use(words: &[u64]) -> usize {
     words_for(Ring::of(words).length())
 }
@@ -366,7 +365,7 @@ pub(crate) fn is_valid(words: &[u64]) -> bool {
     sum == ring.sum()
 }
 
-/// Whether `words` holds `entries` with no more padding than a cell can add.
+/// Whether `words` words hold `entries` entries, with no more padding than the store can add.
 const fn is_valid_length(words: usize, entries: usize) -> bool {
     words >= words_for(entries) && words <= words_for(entries.saturating_add(MIN_ENTRIES))
 }

@@ -3,9 +3,9 @@
 //! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. The *total*, on which
 //! checks are decided, is the sum of all series.
 //!
-//! Each writer's slices are on the grid of its own clock. A foreign slice is dated at its end, or at the writer's last
-//! charge if that is earlier, and added to the local slice that contains that instant. Its count therefore expires at
-//! most one slice late and never early. If the clocks agree, so do the grids, and sums are exact.
+//! Each writer cuts time into slices by its own clock (its *grid*). A foreign slice is dated at its end, or at the
+//! writer's last charge if that is earlier, and added to the local slice that contains that instant. Its count
+//! therefore expires at most one slice late and never early. If the clocks agree, so do the grids, and sums are exact.
 //!
 //! A negative count is a refund of another writer's charge. That charge is in one of the local slices that
 //! the refund's slice overlaps, so the refund lowers those, oldest first.
@@ -22,13 +22,13 @@ use crate::{
     units::Nanos,
 };
 
-/// The range of local slices that a total's ring holds.
+/// The local slices `oldest..=newest` that a total's ring of counters holds. Each is `width` nanoseconds long.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     oldest: u64,
     newest: u64,
     width: u64,
-    /// Foreign times are clamped to this.
+    /// The latest local time that a foreign charge can get, so that none lies in the future.
     bound: Nanos,
 }
 
@@ -155,8 +155,8 @@ impl Sums {
         }
     }
 
-    /// Matches the remaining refunds against local charges. Each was placed in slice `from`; as much of it as left that
-    /// slice negative moves to slice `to`, up to the charges there.
+    /// Cancels unmatched foreign refunds against local charges. [`Self::add_to`] put each refund in slice `from`. If
+    /// that slice is now negative, the charge may be in slice `to`, so the excess moves there, up to that count.
     fn match_refunds(&self, words: &mut [u64], frame: Frame) {
         let length = words.len();
         for (from, to, unmatched) in &self.unmatched {
@@ -243,8 +243,8 @@ pub(crate) fn replace(
 
 /// Moves local refunds along with the foreign charges that they cancel; otherwise those would count again.
 ///
-/// A foreign slice can map to another local slice in `new` than in `old`, because it is dated by its last
-/// charge and each delivery has its own clock offset.
+/// A foreign slice can map to another local slice in `new` than in `old`: it is dated by its last charge, and the
+/// conversion to the local clock varies with the delivery delay. `deficits` holds the local refunds, by ring index.
 fn move_refunds(
     rule: &SlidingWindow,
     (words, mut deficits): (&mut [u64], SmallVec<[i64; 12]>),

@@ -1,7 +1,7 @@
 //! Merges the levels (used capacity) that several writers report for one bucket.
 //!
-//! An *estimate* is one writer's level and the running totals that it includes. Correcting it by the charges
-//! and refunds that only other estimates include gives an upper bound. The smallest bound is the result.
+//! A *writer* is a node that charges the bucket. Its *estimate* is its level and the running totals that the level
+//! includes. Adding the charges and refunds that it lacks gives an upper bound, and the smallest bound is the result.
 //!
 //! Invariants: a charge that an estimate has not seen is added to it once, however many other estimates
 //! report it. If a writer's counter was dropped and recreated, the later totals supersede the earlier ones.
@@ -72,8 +72,8 @@ impl WriterTotals {
         }
     }
 
-    /// These totals for a level that has never seen them. Refunds are left out: their charges may be unseen
-    /// too, or may have drained long ago.
+    /// What a level lacks if it has never seen this writer: all charges, but no refunds. A refunded charge may have
+    /// drained long ago, and subtracting its refund would then cancel other charges.
     const fn as_unseen(self) -> Unseen {
         Unseen {
             charged: self.charged,
@@ -143,7 +143,7 @@ impl Estimate {
     }
 }
 
-/// The estimates of one bucket, and the writers whose series were reset or compacted (`tombstoned`).
+/// The estimates of one bucket, and the writers whose replicated counts were reset or compacted (`tombstoned`).
 pub(super) struct Estimates<'a> {
     fullest_first: SmallVec<[Estimate; 2]>,
     tombstoned: &'a [u64],
@@ -176,7 +176,7 @@ impl<'a> Estimates<'a> {
     /// Adds an estimate's totals to `included` and returns the part that was new.
     fn include(&self, included: &mut Included, estimate: &Estimate) -> Unseen {
         let mut unseen = included.include(estimate.own);
-        // For a tombstoned writer, second-hand totals may predate the tombstone. Only its own series counts.
+        // A third writer's copy of a tombstoned writer's totals may predate the tombstone, so it is ignored.
         let others = estimate.others.iter();
         for other in others.filter(|it| !self.tombstoned.contains(&it.writer)) {
             unseen = unseen.plus(included.include(*other));
@@ -214,7 +214,7 @@ impl<'a> Estimates<'a> {
         if self.tombstoned.is_empty() {
             return least.unwrap_or(0);
         }
-        // A level may still contain a tombstoned writer's charges. Live writers' totals do not, so they bound it too.
+        // A level may still contain a tombstoned writer's charges. Cap it at the live writers' undrained charges.
         let charged = self.bound(0, Included::default());
         least.map_or(charged, |least| least.min(charged))
     }
