@@ -1,8 +1,8 @@
-//! Starts a check on its *entry node*, the node that received it from the client.
+//! Starts a check (one rate-limit request) on its *entry node*, the node that received it from the client.
 //!
 //! The [`Checker`] selects the limits that apply, sets the deadline, runs the [`Pipeline`], and records hot keys and
-//! trace spans. A check of cost zero charges nothing and tests whether one unit fits. The kill switch admits every
-//! check without counting; the shadow switch counts but never refuses.
+//! trace spans. A check of cost zero charges nothing and tests whether one unit fits. The operator's kill switch admits
+//! every check without counting; the shadow switch counts but never refuses.
 
 mod forward;
 mod local;
@@ -123,7 +123,7 @@ impl Checker {
         }
     }
 
-    /// Unlike a native check, one of cost zero reads the counter without asking whether a unit fits.
+    /// Runs a prepared check. Unlike in [`Self::check`], cost zero reads the counter without testing if a unit fits.
     pub(crate) fn check_direct(
         self: &Arc<Self>,
         now: Nanos,
@@ -192,7 +192,7 @@ impl Checker {
         decision
     }
 
-    /// The limits that apply to a check of that cost.
+    /// The limits that apply to a check of that cost. The shadow switch makes all of them count without refusing.
     pub(crate) fn applied(
         &self,
         question: &Question<'_>,
@@ -237,15 +237,14 @@ impl Checker {
     }
 }
 
+/// Limits in the form that an owner decides: key, rule and cost.
 type Asks = SmallVec<[Ask; 2]>;
 
-/// Why a check is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// A client's request.
     Client,
-    /// Marks a receipt as used. Never fails over, as a slow owner and its standby would each accept
-    /// one use. Never cached or sampled, as each key occurs once.
+    /// Marks a receipt (the token for a refund or release) as used. A claim never fails over, as a slow owner and its
+    /// standby would each accept one use. It is never cached or sampled, as each key occurs once.
     Claim,
 }
 
@@ -258,9 +257,9 @@ struct Request {
     deadline: Nanos,
     mode: Mode,
     purpose: Purpose,
-    /// Whether the check has used up its time to wait for a handoff.
+    /// Whether the check has waited as long as it may for a handoff, the transfer of its counters to a new owner.
     is_handoff_overdue: bool,
-    /// Whether later checks must not overtake this one, so that it cannot wait for a probe of the negative cache.
+    /// Whether later checks must not overtake this one. If so, it never waits for another check to retest a denial.
     is_ordered: bool,
     /// The parent of the spans that peers record.
     trace: Option<TraceContext>,
@@ -280,7 +279,7 @@ impl Request {
     }
 }
 
-/// A check in progress. The stages refer to its limits by their index in `applied`.
+/// A check in progress. `settlement` collects the verdicts. The stages refer to a limit by its index in `applied`.
 #[derive(Clone)]
 struct Check {
     request: Request,
@@ -304,12 +303,12 @@ impl Check {
     reason = "the large variant is the hot path, which must not allocate"
 )]
 enum Outcome {
-    /// One answer per limit; `step` says where the charges are.
+    /// One answer per limit. `step` says which counters were charged, for a rollback.
     Decided {
         step: Step,
         answers: SmallVec<[Answer; 2]>,
     },
-    /// No node decided: the fallback applies.
+    /// No node decided, so each limit's fallback decides on the entry node.
     Undecided,
     /// The limits were retried separately: one outcome per limit.
     Split(Vec<Self>),

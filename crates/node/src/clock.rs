@@ -1,9 +1,7 @@
 //! The node's clock: monotonic nanoseconds since an origin, and wall time as an offset from that origin.
 //!
-//! The origin lies [`ORIGIN_OFFSET`] before the process start, so that older counts from other nodes have a
-//! valid timestamp.
-//!
-//! No other file reads the time. Tokio's clock is the system's in production, and virtual in the simulator.
+//! The origin lies [`ORIGIN_OFFSET`] before the process start, so that older counts from other nodes have a positive
+//! timestamp. No other file reads the time. Tokio's clock is the system's in production, and virtual in the simulator.
 
 use std::{
     sync::{
@@ -17,7 +15,7 @@ use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::time::Instant;
 use tollgate_limit::Nanos;
 
-/// The time from a clock's origin to its start. It exceeds the longest window.
+/// The time from a clock's origin to its start: 11 years, which exceeds the longest window of a limit.
 pub(crate) const ORIGIN_OFFSET: Duration = Duration::from_secs(11 * 366 * 24 * 3600);
 
 /// A smaller difference from the system's wall clock is taken for measurement error.
@@ -46,7 +44,6 @@ pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
 /// A [`Clock`] based on tokio's clock.
 #[derive(Clone, Debug)]
 pub struct TokioClock {
-    /// The instant at which this clock was created.
     start: Instant,
     /// Shared by all clones.
     unix_millis_at_origin: Arc<AtomicU64>,
@@ -99,7 +96,7 @@ impl TokioClock {
         self.unix_millis_at_origin.store(origin, Ordering::Relaxed);
     }
 
-    /// Adopts the system's wall time if that was set, or ran on while the machine was suspended.
+    /// Adopts the system's wall time after a correction or a suspend. Skips a reading during which the thread stalled.
     pub(crate) fn follow_system(&self) {
         if !self.is_system {
             return;

@@ -16,11 +16,11 @@ use crate::{clock::TokioClock, seeds::Resolve, telemetry::spans::Span};
 pub struct NodeConfig {
     /// The cluster's name.
     pub cluster: ClusterName,
-    /// The cluster's secret for hashing keys.
+    /// The secret with which every node hashes rate-limit keys.
     pub hash_key: HashKey,
     /// This node's name, stable over restarts.
     pub node: NodeId,
-    /// Its share of slots relative to the others', at least 1.
+    /// The node's share of the slots (the partitions of the key space), relative to other nodes. At least 1.
     pub weight: u8,
     /// The address that gossip advertises to peers. The socket itself is in [`Surroundings`].
     pub peer_address: SocketAddr,
@@ -28,7 +28,7 @@ pub struct NodeConfig {
     pub api_address: SocketAddr,
     /// The addresses at which to find other members. If it is empty, this node starts a new cluster.
     pub seeds: Vec<Seed>,
-    /// The highest known generation of this node's earlier runs, or 0.
+    /// The highest generation (version of the gossiped identity) of this node's earlier runs, or 0 if none is known.
     pub last_generation: u64,
     /// The memory limit of the counters, in bytes.
     pub max_memory_bytes: u64,
@@ -44,10 +44,10 @@ pub struct NodeConfig {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct NodeOptions {
-    /// The node's failure domain. A slot's standby is placed outside its owner's zone.
+    /// The node's failure domain. A counter's replica is placed outside its owner's zone.
     pub zone: Option<Zone>,
-    /// How old a DNS answer for the seeds may be. Set it only if their names list every node. A new
-    /// node that meets no peer then stays in the joining phase until it has a fresh answer.
+    /// How old a cached DNS answer for the seeds may be. Set it only if their names list every node. A new node that
+    /// meets no peer then waits for a fresh answer before it starts a cluster of its own.
     pub dns_ttl: Option<Duration>,
 }
 
@@ -94,7 +94,7 @@ pub struct Surroundings {
     pub socket: Arc<dyn quinn::AsyncUdpSocket>,
     /// The runtime for quinn's timers and tasks.
     pub runtime: Arc<dyn quinn::Runtime>,
-    /// The seed of all the node's randomness.
+    /// The seed of the node's random number generators.
     pub seed: u64,
     /// Where the control task runs.
     pub control: ControlHost,

@@ -1,8 +1,8 @@
 //! Decides when a response is `degraded`: another node may be deciding the same key, or counts may be missing.
 //!
-//! That is so, for owners and standbys alike, while saved counters are being restored, this node is in a minority or
-//! *contested* (peers may be deciding its keys), or the key's slot has recently lost all copies. The counters that mark
-//! receipts as used are exempt from all but the first. On a healthy node the test costs four atomic reads.
+//! An owner's or standby's decision is degraded while saved counters are being restored, while this node is cut off
+//! from the majority or is *contested* (peers may be deciding its keys), and after the key's slot (its partition of the
+//! key space) has lost all copies. On a healthy node the test costs four atomic reads.
 
 use std::sync::{
     Arc, OnceLock,
@@ -19,8 +19,8 @@ pub(crate) struct Degradation {
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
     pub(crate) lost: Arc<LostSlots>,
-    /// The rules that mark receipts as used. A degraded claim is refused, and releases and refunds
-    /// must keep working after a loss of nodes.
+    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. Only a restore degrades
+    /// them, because a degraded use of a receipt is refused, and refunds must keep working after a loss of nodes.
     pub(crate) exempt: OnceLock<Vec<Rule>>,
     /// Whether saved counters may still be missing.
     is_restoring: AtomicBool,
@@ -46,8 +46,8 @@ impl Degradation {
         self.exempt.get().is_some_and(|rules| rules.contains(rule))
     }
 
-    /// Whether saved counts of this rule may be missing. Used-receipt counters wait only for running nodes: an absent
-    /// one would delay refunds for minutes.
+    /// Whether counts of this rule may still arrive from disk, which has bans and the selected algorithms. An exempt
+    /// rule waits only for running nodes, because an absent one would delay refunds for minutes.
     fn awaits_saved(&self, rule: &Rule) -> bool {
         self.saved.get().is_some_and(|saved| {
             if self.is_exempt(rule) {
@@ -79,7 +79,7 @@ impl Degradation {
         self.minority_of.store(voters, Ordering::Relaxed);
     }
 
-    /// Marks all decisions as degraded until `until`, for example while this node is starved or refused by its seeds.
+    /// Degrades decisions until `until`, for example while this process pauses repeatedly or its seeds refuse it.
     pub(crate) fn set_contested(&self, until: Nanos) {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);

@@ -1,8 +1,8 @@
-//! Operations on counters that a protocol addresses directly: Envoy's and `CL.THROTTLE`'s.
+//! Runs operations on counters that Envoy's protocol or Redis's `CL.THROTTLE` addresses directly, without a policy.
 //!
-//! A charge or read is a check of one limit, and a refund is an adjustment. This module keeps the
-//! operations on one key in order. Forwarded checks of a key share a stream, so they need not wait
-//! for each other; anything else waits for the key's earlier operations.
+//! A charge or read runs as a check of one limit, and a refund goes through the [`Adjuster`]. Operations on one key
+//! stay in order. Forwarded checks of a key share a stream, so they need not wait for each other. A refund waits for
+//! the key's earlier operations; later ones wait for a refund, and for a pending local check.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -30,7 +30,7 @@ use crate::{
 pub enum Counting {
     /// No operation had to wait.
     Now(Vec<CounterState>),
-    /// At least one did.
+    /// At least one operation has to wait.
     Later(BoxFuture<'static, Vec<CounterState>>),
 }
 
@@ -43,7 +43,6 @@ impl fmt::Debug for Counting {
     }
 }
 
-/// Runs batches of [`CounterOperation`]s.
 #[derive(Debug)]
 pub(crate) struct DirectCounters {
     checker: Arc<Checker>,
@@ -97,6 +96,7 @@ impl DirectCounters {
         &self.limits[space as usize]
     }
 
+    /// Runs a batch; different keys run concurrently. `timeout` bounds the batch, and `longest_wait` each operation.
     pub(crate) fn count(
         self: &Arc<Self>,
         operations: &[CounterOperation<'_>],
@@ -166,6 +166,7 @@ impl DirectCounters {
         }
         let ask = check.applied.ask();
         let is_remote = matches!(self.adjuster.owner.hold(&[ask]), Hold::No | Hold::Given(_));
+        // These protocols report the remaining units, so they cannot use a cached denial with an inexact count.
         if is_remote {
             self.checker.pipeline.cache.denials.forget_inexact(&ask);
         }
@@ -176,11 +177,11 @@ impl DirectCounters {
         let this = Arc::clone(self);
         queue.running.push(Box::pin(async move {
             let decision = decision.await;
-            // An earlier operation's refusal may have been cached since this one was sent.
+            // Again, because an earlier operation's denial may have been cached since this one was sent.
             this.checker.pipeline.cache.denials.forget_inexact(&ask);
             (index, this.state_of(this.now(), &ask, &decision))
         }));
-        // A local check that is not decided yet waits for a handoff.
+        // A pending local check waits for its counter to arrive from the previous owner, so it could be overtaken.
         queue.is_blocked = !is_remote;
         None
     }
@@ -231,7 +232,8 @@ impl DirectCounters {
         state
     }
 
-    /// Returns the owner's state after the refund; `None` if the refund will reach the owner later.
+    /// Returns the owner's state after the refund, or `None` without a confirmation. If the owner is unreachable, the
+    /// refund goes to the key's local fallback counter, or else is queued (as a `Returned`) if the queue has room.
     async fn send_refund(&self, deadline: Nanos, ask: Ask) -> Option<Verdict> {
         let Adjuster {
             owner,

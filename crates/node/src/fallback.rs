@@ -1,4 +1,4 @@
-//! Fallback: decisions on the entry node when neither a key's owner nor its standby responds.
+//! Fallback: the node that received a check decides it when neither the key's owner nor its standby (replica) responds.
 //!
 //! A *share* is a local counter that stands in for the owner's, and is later reported to it. Each limit chooses:
 //! - `LocalFull`: the share has the whole limit, and starts from the count in the owner's last response.
@@ -17,7 +17,6 @@ use tollgate_limit::{
     StoreConfig, Verdict,
 };
 
-/// The memory budget of the shares.
 const SHARES_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The fallback counters, and the owners' last responses, from which new ones start.
@@ -35,7 +34,7 @@ impl LocalShares {
         Self {
             counters: Store::new(&StoreConfig {
                 max_bytes: SHARES_BYTES,
-                // Keeps the writer ids apart from those of the main store.
+                // Owners merge counts by the id of the store that wrote them, so this id differs from the main store's.
                 writer: config.writer.wrapping_add(u64::MAX / 2),
                 ..config
             }),
@@ -44,8 +43,7 @@ impl LocalShares {
         }
     }
 
-    /// Records an owner's response as the starting value of a future share. An existing share keeps its
-    /// count until it is reported.
+    /// Records an owner's count as the starting value of a future share. An existing share keeps its own count.
     pub(crate) fn handle_answer(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
         self.last_answers.record(now, key, used, rule.window());
     }
@@ -56,17 +54,17 @@ impl LocalShares {
         self.counters.remove(key);
     }
 
-    /// Adjusts a share. Returns false if it has nothing to roll back, because it has been reported.
+    /// Applies a refund, rollback or other adjustment. Returns `false` if no share has the charge, as after a report.
     pub(crate) fn amend(&self, now: Nanos, amendment: &Adjustment) -> bool {
         let Adjustment { ask, change } = amendment;
-        // A charge that was forced into a full share has no slice, so it is refunded by cost.
+        // A rollback names the time slice that was charged. A charge forced over the limit has none, so refund it.
         let is_rollback = matches!(change, Change::GiveBack { .. });
         self.counters.amend(now, ask, *change)
             || is_rollback && self.counters.amend(now, ask, Change::Refund)
     }
 
-    /// Moves the counts of these slots to `out`, a shard at a time, until it has gained `limit` series.
-    /// Returns the slots that were skipped.
+    /// Moves the shares in `slots` (partitions of the key space) to `out` for reporting, a shard at a time, until `out`
+    /// has gained `limit` series (one store's counts for one key). Returns the slots that were skipped.
     pub(crate) fn withdraw(
         &self,
         now: Nanos,
@@ -85,7 +83,7 @@ impl LocalShares {
             if out.len() < end {
                 let mut series: Vec<Series> = Vec::new();
                 self.counters.withdraw(now, &part, &mut series);
-                // The owner is sent each failure as an adjustment; a share counts it only to ban locally.
+                // Failures that count towards a ban reach the owner as adjustments, so do not report them twice.
                 out.extend(series.into_iter().filter(|series| {
                     !matches!(series.counter, Counter::Failures(_))
                         || NodeMutant::FailuresReportedTwice.is_active()
@@ -114,7 +112,6 @@ impl LocalShares {
         self.last_answers.sweep(now);
     }
 
-    /// The number of keys with a recorded response.
     #[cfg(test)]
     pub(crate) fn last_answers(&self) -> usize {
         self.last_answers.len()
@@ -128,7 +125,7 @@ impl LocalShares {
         }
     }
 
-    /// Starts a new share at the `used` units that this node has as owner or standby, divided by `members` if fair.
+    /// Starts a new share at the `used` units that this node has as owner or standby; `LocalFair` divides by `members`.
     pub(crate) fn seed(&self, now: Nanos, applied: &Applied, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
@@ -142,7 +139,7 @@ impl LocalShares {
         }
     }
 
-    /// A full share starts from the owner's last response, unless that was about an earlier fixed window.
+    /// Starts a `LocalFull` share from the owner's last response, unless that was about an earlier fixed window.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
         let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
             let unix = self.counters.unix_origin().saturating_add(at);
@@ -171,7 +168,9 @@ impl LocalShares {
         verdict
     }
 
-    /// Decides `limits` atomically by their fallbacks, in a cluster of `members` active nodes.
+    /// Decides `limits` by their fallbacks, in a cluster of `members` active nodes, and charges all or none. A
+    /// [`Substitute`] is `Decide` for a local limit, `Count` for `Allow`, or `Say` for a fixed verdict without a
+    /// charge.
     pub(crate) fn fall_back(
         &self,
         now: Nanos,
@@ -237,7 +236,6 @@ impl LocalShares {
     }
 }
 
-/// The result of [`LocalShares::fall_back`].
 pub(crate) struct FallbackVerdicts {
     pub(crate) verdicts: SmallVec<[Verdict; 2]>,
     /// Whether the shares now hold counts that must be reported to the owners.

@@ -1,10 +1,10 @@
 //! The control plane: discovers members, detects failures with SWIM gossip and publishes the membership as a [`View`].
 //!
-//! One task, the `driver`, owns the gossip library (foca), the membership and the join procedure. Other code
-//! reaches it through [`Control`]. Gossip packets are datagrams on dedicated QUIC connections.
+//! One task, the `driver`, owns the gossip library (foca), the membership and the join procedure. The *data plane* (the
+//! code that serves checks) reaches it through [`Control`]. Gossip packets are datagrams on dedicated QUIC connections.
 //!
-//! Invariants: a packet is accepted only if its sender matches the connection's certificate; a node that was declared
-//! down, or was paused for too long, owns no slots until it has rejoined; no check waits for this module.
+//! Invariants: a packet is accepted only if its sender matches the connection's certificate; no check waits for this
+//! module; a node that was declared down or paused for too long owns no *slots* (key partitions) until it has rejoined.
 
 mod codec;
 mod discovery;
@@ -52,7 +52,7 @@ pub trait LastHeard: Send + Sync + 'static {
     /// Asks the data plane to ping a node that gossip suspects.
     fn probe(&self, _node: &NodeId) {}
 
-    /// How long a response from `node` has been outstanding, or `None` if there is no link to it.
+    /// How long `node` has left requests unanswered: zero if it responds, `None` if there is no link to it.
     fn silence(&self, _node: &NodeId) -> Option<Nanos> {
         None
     }
@@ -114,12 +114,12 @@ pub struct Control {
     commands: mpsc::Sender<Command>,
 }
 
-/// Passes identities from the data plane to control, without keeping control running.
+/// Passes identities that the data plane learns from peers to the control task, without keeping that task alive.
 #[derive(Debug)]
 pub(crate) struct Introductions(mpsc::WeakSender<Command>);
 
 impl Introductions {
-    /// If control is busy, gossip delivers the identity later.
+    /// Drops the identity if the command queue is full. Gossip then delivers it later.
     pub(crate) fn send(&self, identity: Identity) {
         if let Some(commands) = self.0.upgrade() {
             drop(commands.try_send(Command::Introduce(Box::new(identity))));
@@ -196,8 +196,7 @@ impl Control {
         self.command(Command::ChangeAddress(ip));
     }
 
-    /// Fetches the member list of a peer whose view differs from this node's. Does nothing if that fetch is
-    /// already in progress.
+    /// Fetches the member list of a peer whose view differs from this node's, unless that fetch is already running.
     pub fn pull(&self, from: &NodeId) {
         self.command(Command::Pull(from.clone()));
     }
@@ -208,14 +207,14 @@ impl Control {
         self.command(Command::Renew);
     }
 
-    /// Reports that the data plane has the counters of the slots that it will own after joining `view`. A
-    /// joining node becomes active once this has been reported for the latest view.
+    /// Reports that this node is *warm*: it has the counters of the slots that it will own after joining `view`. A
+    /// joining node becomes active once it is warm for the latest view.
     pub fn warm(&self, view: &View) {
         self.command(Command::Warm(ViewStamp::of(view)));
     }
 
-    /// Enters the leaving phase, and returns when the view shows it. Failure detection continues until
-    /// [`Control::depart`].
+    /// Enters the leaving phase, in which this node hands off its slots, and returns when the view shows it. Failure
+    /// detection continues until [`Control::depart`].
     pub async fn leave(&self) {
         let (done, completed) = oneshot::channel();
         self.command_and_wait(Command::Leave(done), completed).await;

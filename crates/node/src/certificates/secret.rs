@@ -1,7 +1,7 @@
 //! Derives a cluster's CA, node keys and hash key from one secret, with HKDF-SHA256.
 //!
-//! Counters are addressed by the hash key, so it must outlive the secret. The first secret derives it,
-//! and each successor carries it as a suffix. The derivation is a stored format and must not change.
+//! The *hash key* hashes rate-limit keys into counter addresses, so it must survive a rotation. The first secret
+//! derives it, and each later one carries it as a suffix. The derivation is a stored format and must not change.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -57,7 +57,7 @@ impl ClusterSecret {
         })
     }
 
-    /// The text form, which [`FromStr`] parses.
+    /// The text that [`FromStr`] parses: 64 hexadecimal digits, then, after a rotation, a dot and the hash key.
     #[must_use]
     pub fn reveal(&self) -> String {
         match &self.inherited_hash_key {
@@ -87,8 +87,8 @@ impl ClusterSecret {
         Authority::with_key(cluster, key, Validity::new(0, Duration::MAX))
     }
 
-    /// Issues a node certificate. The key depends only on the secret and the node id, so a restarted
-    /// node can reset its earlier connections.
+    /// Issues a node certificate. The key depends only on the secret and the node id, so a restarted node can end its
+    /// earlier connections with QUIC stateless resets.
     ///
     /// # Errors
     /// As [`Self::authority`].

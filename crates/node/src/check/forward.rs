@@ -1,10 +1,11 @@
-//! Forwards one group of limits to a peer, with retries and failover.
+//! Forwards a *group* (the limits of a check that one node decides together) to its owner, with retries and failover.
 //!
 //! After a failure, [`next_step`] chooses among these steps, each at most once per limit: resend after a lost
-//! connection, ask the new owner, retry the limits separately, refresh the membership, ask the standby, fall back.
+//! connection, ask the new owner, retry the limits separately, refresh the membership, ask the *standby* (the node with
+//! a replica of the counters), use the limit's local fallback.
 //!
-//! The first attempt is sent before anything is awaited, so checks of one key keep their order. Charges in late
-//! responses are rolled back, except the one that the check was answered with.
+//! The first attempt is sent before anything is awaited, so checks of one key keep their order. A peer may charge an
+//! attempt and respond too late. Such charges are rolled back, except the one that the check was answered with.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,7 +40,7 @@ pub(crate) struct Forwarder {
     pub(crate) shares: Arc<LocalShares>,
 }
 
-/// A group of limits and its current destination.
+/// A group and its current destination: `link` leads to the peer, and `way` addresses it as owner or as standby.
 pub(super) struct Forward {
     pub(super) request: Request,
     pub(super) link: Arc<Link>,
@@ -54,7 +55,7 @@ impl Forward {
         self.request.group(&self.asks, self.is_partial)
     }
 
-    /// The id by which peers deduplicate the attempt with this number.
+    /// The id by which peers deduplicate this attempt. An attempt at the standby reuses the id sent to the owner.
     fn id(&self, attempt: u64) -> RequestId {
         match self.way {
             Route::Standby { link, number } if number != 0 => RequestId { link, number },
@@ -66,8 +67,8 @@ impl Forward {
 }
 
 impl Forwarder {
-    /// Sends one attempt. Returns `None` if the link does not accept it, or if no time is left: the
-    /// peer would be blamed for the timeout.
+    /// Sends one attempt; `repeats` is the number of the attempt that it resends. Returns `None` if the link does not
+    /// accept it, or if no time is left, because the peer would be blamed for the timeout.
     pub(super) fn send(
         &self,
         now: Nanos,
@@ -100,7 +101,7 @@ impl Forwarder {
         timeouts::timeout(
             &self.timeouts,
             forward.way,
-            // Failing over multiplies the work of a node that is already late.
+            // A node that runs late itself waits longer, because a failover would multiply its work.
             forward.link.round_trip().max(self.owner.activity.delay()),
             budget,
         )
@@ -133,7 +134,7 @@ impl Forwarder {
             Ok(Response::Failed(failure)) => return Err(failure),
             Err(_no_longer_a_member) => return Err(Failure::BreakerOpen),
         };
-        // Unless the response names a node, the peer decided as owner with complete counts.
+        // A response without a `decider` means that the peer decided as owner, with complete counts.
         let node = decider
             .as_ref()
             .and_then(|decider| NodeId::new(&decider.node));
@@ -165,7 +166,7 @@ impl Forwarder {
     }
 }
 
-/// A forwarded group after its first failure.
+/// A forwarded group after its first failure. `attempts` has the steps taken; `apart` means that it is a single limit.
 struct Retry<'a> {
     forwarder: &'a Forwarder,
     forward: &'a mut Forward,
@@ -201,7 +202,7 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Boxed because it is recursive, large and rarely needed.
+    /// Takes steps, starting with `first`, until one has an outcome. Boxed because it is recursive, large and rare.
     fn run(mut self, mut first: Option<NextStep>) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
             loop {
@@ -226,7 +227,7 @@ impl<'a> Retry<'a> {
         }
         let (now, deadline) = (owner.clock.now(), self.forward.request.deadline);
         let left = deadline.saturating_sub(now);
-        // Waiting for a connection or a view must leave time for the standby.
+        // A wait for a connection or a member list takes at most half the time left; the rest is for the standby.
         let wait =
             Duration::from(self.forwarder.timeout(self.forward)).min(Duration::from(left) / 2);
         let routes = table.load_full();
@@ -275,10 +276,10 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Decides the group here if this node has become its owner, after waiting for the counters.
+    /// Decides the group here if this node has become its owner, once the previous owner has handed off the counters.
     async fn decide_after_handoff(&self) -> Option<Outcome> {
         let (owner, Forward { asks, request, .. }) = (&self.forwarder.owner, &*self.forward);
-        // Only the peer that may have accepted a claim can deduplicate it.
+        // A claim (the one use of a receipt) stays with the peer that may have accepted it, which can deduplicate it.
         if request.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
             return None;
         }
@@ -292,7 +293,7 @@ impl<'a> Retry<'a> {
         None
     }
 
-    /// The node that now decides all keys of the group.
+    /// The node that now decides all keys of the group. `Hold::Given` means that this node has handed them off.
     fn current_owner<'r>(&self, routes: &'r Routes) -> Target<'r> {
         let asks = &self.forward.asks;
         let link = match self.forwarder.owner.hold(asks) {
@@ -305,8 +306,8 @@ impl<'a> Retry<'a> {
         link.map_or(Target::Nobody, Target::Peer)
     }
 
-    /// Asks the group's standby, with the id of the last unanswered attempt, so that a relayed copy is not charged
-    /// twice. Splits the group if its limits have no standby in common.
+    /// Asks the group's standby, which first tries to relay to the owner. The request has the id of the last unanswered
+    /// attempt, so that the owner charges only once. Splits the group if its limits have no standby in common.
     async fn fail_over(&mut self, now: Nanos, routes: &Routes) -> Option<Outcome> {
         self.attempts.standby = true;
         let Forward { asks, link, .. } = &*self.forward;
@@ -315,6 +316,7 @@ impl<'a> Retry<'a> {
             .map(|ask| routes.failover(ask.key.slot(), Some(link.peer())))
             .reduce(|all, one| if all == one { all } else { Target::Nobody });
         let left = self.forward.request.deadline.saturating_sub(now);
+        // A request to the standby is pointless if one network hop takes longer than the time left.
         let is_out_of_time =
             self.failure == Failure::Timeout && left < self.forwarder.owner.activity.delay();
         match common.unwrap_or(Target::Nobody) {
@@ -353,6 +355,7 @@ impl<'a> Retry<'a> {
         Outcome::Split(join_all(parts).await)
     }
 
+    /// Sends one attempt and awaits the response. After a failure, records it and returns `None`.
     async fn attempt(&mut self, repeats: Option<u64>) -> Option<Outcome> {
         let now = self.forwarder.owner.clock.now();
         let Some(mut sent) = self.forwarder.send(now, self.forward, repeats) else {
@@ -381,6 +384,7 @@ impl<'a> Retry<'a> {
         }
     }
 
+    /// Makes the links roll back what the attempts in doubt have charged, except for the charge that `outcome` uses.
     fn roll_back_late_charges(self, outcome: &Outcome) {
         if self.forward.request.mode == Mode::Peek
             || self.in_doubt.is_empty()

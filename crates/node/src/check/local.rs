@@ -1,7 +1,7 @@
-//! Decides a group of limits on this node's own counters, as their owner or as their standby.
+//! Decides limits on this node's own counters, as their owner or as their standby (the node with their replica).
 //!
-//! After a pause of this process, another node may have taken over, so nothing is decided and the fallback applies. A
-//! standby's decision is `degraded` (possibly inexact) unless its replica is complete.
+//! After a pause of this process, another node may have taken over, so this node decides nothing and the limit's
+//! fallback applies. A standby's decision is `degraded` (possibly inexact) unless its replica is complete.
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
@@ -10,8 +10,8 @@ use tollgate_limit::{DecidedBy, Nanos, Reason, Rule, Verdict};
 use super::Outcome;
 use crate::{link::Group, owner::Owner, routes::Routes};
 
-/// Decides in slots that this node holds. Returns `None`, with nothing charged, if a handoff has
-/// just closed one of them.
+/// Decides as the owner. Returns `None`, with nothing charged, if this node has just begun to hand off one of the keys'
+/// slots (the partitions of the key space).
 pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Option<Outcome> {
     if owner.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(Outcome::Undecided);
@@ -36,7 +36,7 @@ pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Op
     })
 }
 
-/// Decides on this node's replica, which `is_stale` if another node is known to be counting.
+/// Decides on this node's replica. `is_stale` says that another node is known to be counting the same keys.
 pub(super) fn decide_as_standby(
     owner: &Owner,
     now: Nanos,
@@ -59,7 +59,6 @@ pub(super) fn decide_as_standby(
     }
 }
 
-/// Attributes a verdict to this node.
 pub(super) fn answer(
     owner: &Owner,
     verdict: Verdict,

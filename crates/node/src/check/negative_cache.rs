@@ -1,7 +1,7 @@
 //! The negative cache: denials by owners, which this node repeats without forwarding.
 //!
-//! The caching rules are in [`NegativeCache`]. When an entry expires, one check probes the owner while
-//! the others of its key wait; this module wakes them.
+//! The caching rules are in [`NegativeCache`]. When an entry expires, only one check, the *probe*, goes to the owner.
+//! The key's other checks wait for its result, and this module wakes them.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ impl SharedNegativeCache {
     }
 }
 
-/// Held by the check that tests whether a denial is over. Dropping it wakes the waiting checks.
+/// Held by the probe. Dropping it wakes the waiting checks; without a call of `answered`, the next one probes instead.
 pub(super) struct Probe {
     cache: Arc<SharedNegativeCache>,
     ticket: ProbeTicket,

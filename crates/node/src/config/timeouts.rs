@@ -8,7 +8,7 @@ use tollgate_wire::peer::Route;
 
 /// The part of a check's deadline that is reserved for responding, since a timer can fire a millisecond late.
 const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
-/// Allows for timer granularity and processing at both ends.
+/// What an adaptive timeout adds to the round trips, for timer granularity and processing at both ends.
 const MARGIN: Duration = Duration::from_millis(4);
 /// An adaptive wait for the owner leaves this much of the deadline to a standby on this node.
 pub(crate) const LOCAL_FAILOVER: Duration = Duration::from_millis(2);
@@ -42,8 +42,8 @@ impl Timeouts {
         }
     }
 
-    /// How long a check or an adjustment may wait for other nodes: the deadline less [`RESPONSE_RESERVE`],
-    /// but at least three quarters of it.
+    /// How long a check or an adjustment (such as a refund) may wait for other nodes: the deadline less
+    /// [`RESPONSE_RESERVE`], but at least three quarters of the deadline.
     pub(crate) fn longest_wait(&self) -> Nanos {
         let reserve = RESPONSE_RESERVE.min(self.check_deadline / 4);
         self.check_deadline.saturating_sub(reserve).into()
@@ -74,14 +74,14 @@ pub struct TimeoutAdvice {
     pub needed: Duration,
 }
 
-/// How long to wait for a peer in a check that may take `budget` in all. An adaptive timeout is two round
-/// trips (four for a standby) plus [`MARGIN`], capped by the budget, but never below the default. A budget
-/// that is shorter than usual scales a configured timeout, or that default, down in proportion.
+/// How long to wait for a peer, addressed as owner or standby (`way`), in a check that may take `budget` in all.
+/// An adaptive timeout is `max(default, min(trips * round_trip + MARGIN, budget - LOCAL_FAILOVER))`. A budget below
+/// [`Timeouts::longest_wait`] scales a configured timeout down in proportion; the default scales likewise.
 pub(crate) fn timeout(timeouts: &Timeouts, way: Route, round_trip: Nanos, budget: Nanos) -> Nanos {
     let defaults = Timeouts::default();
     let (configured, default) = match way {
         Route::Owner | Route::Relayed { .. } => (timeouts.forward, defaults.forward),
-        // Only the fallback follows, so the standby may use all the time that the owner leaves.
+        // Only the local fallback, which takes no time, follows. So the standby gets all that the owner leaves.
         Route::Standby { .. } => (
             timeouts.standby,
             Duration::from(defaults.longest_wait()) - defaults.forward,

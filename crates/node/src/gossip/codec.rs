@@ -9,7 +9,6 @@ use tollgate_wire::{CodecError, decode_gossip, encode_gossip, identity::Identity
 
 use super::identity::Gossiped;
 
-/// The codec for a packet's header and member updates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GossipCodec;
 

@@ -1,13 +1,14 @@
-//! Discovery: finds members through the seeds (configured addresses or DNS names), decides when a new node has looked
-//! for long enough to become active, and words the operator's warnings about seeds.
+//! Discovery: finds members through the seeds (configured addresses or DNS names), decides when a joining node may
+//! become active, and words the operator's warnings about seeds.
 //!
 //! A round looks up the seeds' names and fetches member lists from the addresses that `dial_targets` chooses. A node
 //! that is joining or alone runs an *urgent* round every second. Other members run a *routine* round every few seconds
 //! and dial only non-members, so groups that have never met merge, and a complete cluster sends only the lookups.
 //!
-//! Joining ends when a fetched member list names an active member and the counters have arrived, when every
-//! target has responded and none is active (a cold start), or after the join timeout. With `dns_ttl`, the
-//! last two also need a DNS answer that cannot predate the running members.
+//! Joining ends when a fetched list names an active member and this node's counters have arrived, when every target has
+//! responded and none is active (a *cold start*), or after the join timeout. With `dns_ttl` (the maximum age of a
+//! cached DNS answer), the last two also need an answer that cannot predate the running members. A node stays joining
+//! while it is *refused*: its seeds reject it (for other settings or certificates), or another process has its id.
 
 mod attempts;
 mod dial_targets;
@@ -33,18 +34,18 @@ use crate::{config::Seed, telemetry::OnceAMinute, transport::DialError};
 
 /// The time between routine rounds, in milliseconds.
 const ROUTINE_PERIOD_MS: std::ops::Range<u64> = 3_000..5_000;
-/// A fixed seed that has never been a member is reported after this much silence.
+/// The operator is warned of a seed address that has never been a member and has been silent for this long.
 const SILENT_ADDRESS: Nanos = Nanos::from_millis(8_000);
 /// The same for an address from DNS, which may be stale for a while.
 const SILENT_NAME: Nanos = Nanos::from_millis(60_000);
 /// In a cold start with `dns_ttl`, a node lets each node with a lower id go first for this many milliseconds.
 const TURN_MS: u64 = 2_000;
-/// It waits for at most this many of them.
+/// The most turns that a node waits for.
 const MAX_RANK: usize = 4;
-/// Gossip has declared a crashed member down by then.
+/// The longest time that gossip takes to declare a crashed member down.
 const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 
-/// What discovery has found out, for the data plane and for `status`.
+/// What discovery has found out, for the code that serves checks and for the `status` output.
 #[derive(Debug, Default)]
 pub(crate) struct Discovery {
     /// The addresses that have left the seeds' DNS answers.
@@ -56,7 +57,6 @@ pub(crate) struct Discovery {
     pub(crate) warnings: Vec<String>,
 }
 
-/// The members that gossip knows.
 #[derive(Debug)]
 pub(super) struct KnownMembers {
     /// This node, then the current members.
@@ -65,7 +65,6 @@ pub(super) struct KnownMembers {
     pub(super) addresses: BTreeSet<SocketAddr>,
 }
 
-/// How often a node dials its seeds, and how many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
     /// The node is joining or alone.
@@ -83,13 +82,13 @@ pub(super) struct Joiner {
     dns_ttl: Option<Nanos>,
     /// When the node started, while a stale DNS answer may be hiding its peers.
     awaits_dns_since: Option<Nanos>,
-    /// When the answers first showed that no member is running.
+    /// When DNS first could not be hiding a running member. The turns of a cold start count from then.
     dns_settled_at: Option<Nanos>,
-    /// When joining began, or began again.
+    /// When joining began or began again, and later when the wait for the counters began.
     began: Nanos,
-    /// The addresses of the members at the time of a renewal that have not responded since.
+    /// The members from before a rejoin that have not responded since. Once all have, the cluster counts as found.
     awaited: BTreeSet<SocketAddr>,
-    /// Nodes found since joining began.
+    /// The nodes whose member list has been fetched since joining began.
     found: BTreeSet<NodeId>,
     /// Where another process has this node's id. This node sends no gossip meanwhile.
     duplicate: Option<SocketAddr>,
@@ -155,7 +154,7 @@ impl Joiner {
         }
     }
 
-    /// Starts joining again. `knew_others` includes former members; `up` has the current ones.
+    /// Starts joining again. `knew_others` says whether this node ever knew a member; `up` has the current members.
     pub(super) fn restart(&mut self, now: Nanos, knew_others: bool, up: BTreeSet<SocketAddr>) {
         let has_others = knew_others || !self.seed_addresses.seeds().is_empty();
         let others = if has_others { Seeds::Some } else { Seeds::None };
@@ -193,13 +192,13 @@ impl Joiner {
         }
     }
 
+    /// With `dns_ttl`, expects DNS to list a new member's address within that time.
     pub(super) fn handle_new_member(&mut self, now: Nanos, address: SocketAddr) {
         if let Some(ttl) = self.dns_ttl {
             self.seed_addresses.expect(address, now.saturating_add(ttl));
         }
     }
 
-    /// A member list was fetched from `node`.
     pub(super) fn handle_member_list(
         &mut self,
         now: Nanos,
@@ -214,7 +213,7 @@ impl Joiner {
         }
     }
 
-    /// This node knows the members that hold the counters.
+    /// Ends the search for members, because they are known or none is active, and starts the wait for the counters.
     pub(super) fn handle_cluster_found(&mut self, now: Nanos) {
         self.awaits_dns_since = None;
         if self.joining.needs_members() {
@@ -223,19 +222,20 @@ impl Joiner {
         self.joining.handle_copied(now);
     }
 
-    /// The counters of this node's future slots have arrived.
+    /// The counters that this node will own have arrived.
     pub(super) fn handle_warm(&mut self) {
         self.joining.handle_warm();
     }
 
-    /// An active member does not respond. Its standbys have its counters, and can send them once it
-    /// is declared down, so this node waits for that.
+    /// Extends the wait for the counters while an active member is silent, for about [`DETECTION_BOUND`] at most. The
+    /// nodes with its replicas can send them once it is declared down.
     pub(super) fn handle_silent_member(&mut self, now: Nanos) {
         if now < self.began.saturating_add(DETECTION_BOUND) {
             self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
         }
     }
 
+    /// Ends a wait that has timed out, and logs why. `slack` is the extra time allowed while this node runs late.
     pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
         if !self.may_time_out() {
             return;
@@ -264,7 +264,7 @@ impl Joiner {
     pub(super) fn poll_timeout(&self, urgency: Option<Urgency>, slack: Nanos) -> Option<Nanos> {
         let deadline = self.joining.poll_timeout().filter(|_| self.may_time_out());
         let deadline = deadline.map(|at| at.saturating_add(slack));
-        // The driver's heartbeat is frequent enough for routine rounds.
+        // Routine rounds need no timer, because the driver wakes at least every `HEARTBEAT`.
         let round = (urgency == Some(Urgency::Urgent) && self.current.is_none())
             .then_some(self.next_urgent);
         round.into_iter().chain(deadline).min()
@@ -301,7 +301,7 @@ impl Joiner {
         });
     }
 
-    /// The urgency of a round, unless it has been aborted.
+    /// The urgency of the round with this number, or `None` if it has ended or was aborted.
     pub(super) fn urgency_of(&self, round: u64) -> Option<Urgency> {
         let current = self
             .current
@@ -336,6 +336,7 @@ impl Joiner {
         }
     }
 
+    /// Records a failed dial or fetch: as silence if the error may be transient, and otherwise as a refusal.
     pub(super) fn handle_failure(
         &mut self,
         now: Nanos,
@@ -370,7 +371,7 @@ impl Joiner {
         }
     }
 
-    /// Ends the round, and returns what is known now.
+    /// Ends the round and returns its findings. Joining restarts if the process with this node's id has gone.
     pub(super) fn handle_done(&mut self, now: Nanos, known: &KnownMembers) -> Discovery {
         if let Some(round) = self
             .current
@@ -437,7 +438,8 @@ impl Joiner {
         }
     }
 
-    /// A refused node never times out into the active phase; its timeout only logs the refusal.
+    /// Whether the join timeout runs. It pauses for a duplicate id or a fresh DNS answer. If seeds refuse this node, it
+    /// runs, but only logs the refusal.
     fn may_time_out(&self) -> bool {
         self.duplicate.is_none() && (self.awaits_dns_since.is_none() || self.is_refused())
     }
@@ -449,7 +451,6 @@ impl Joiner {
                 && self.attempts.refusals().next().is_some()
     }
 
-    /// Summarizes the state of discovery, with warnings for the operator.
     fn discovery(&self, now: Nanos, known: &KnownMembers) -> Discovery {
         let (seeds, is_refused) = (self.seed_addresses.addresses(), self.is_refused());
         let mut warnings = Vec::new();

@@ -1,16 +1,15 @@
-//! The control task's event loop: runs foca (the SWIM gossip library), the membership and discovery, and publishes
-//! views. Each pass handles events and due timers, sends foca's packets, and publishes any membership change.
+//! The control task's event loop: runs foca (the SWIM gossip library), the membership and discovery. Each pass handles
+//! events and due timers, sends foca's packets, and publishes any change as a *view*, a snapshot of the membership.
 //!
-//! A suspect is declared down only if its link for checks has been silent too. A joining node becomes active once
-//! discovery is done and it is *warm*: it has the counters of its future slots. *Slack* is the time added to timeouts
-//! while this node runs late itself.
+//! A suspect is declared down only if it is also silent on the *data plane*, the connections that carry checks. A
+//! joining node becomes active once discovery is done and it is *warm*: it has the counters of its future slots (key
+//! partitions). *Slack* is the time added to timeouts while this task or the data plane runs late.
 //!
 //! Invariants:
 //! - Queued events are handled before due timers, so an ack that has arrived is not counted as missing.
 //! - All of foca's output (packets, timers and notifications) is processed before the next wait.
 //! - After a pause longer than the suspicion timeout, the node rejoins before it handles anything else.
-//! - The membership learns of members only through foca. After a rejoin, it treats the members that foca no
-//!   longer knows as down.
+//! - The membership learns of members only through foca. After a rejoin, those that foca no longer knows are down.
 
 mod inbound;
 mod lifecycle;
@@ -53,7 +52,6 @@ const EVENT_BATCH: usize = 256;
 
 type Swim = Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>;
 
-/// The state of the control task.
 pub(super) struct Driver {
     clock: TokioClock,
     fingerprint: u64,
@@ -75,17 +73,18 @@ pub(super) struct Driver {
     publisher: Publisher,
     /// Whether the membership has changed since the last published view.
     unpublished: bool,
-    /// Changes of other members wait until then, so that a burst of them causes one rebalance.
+    /// No view with changes of other members is published before this time, so that a burst causes one rebalance.
     coalesce_until: Option<Nanos>,
     /// foca's periodic gossip timer, held back while there are no updates to spread.
     idle_gossip: Option<Timer<Gossiped>>,
+    /// This task's recent lateness, from which the slack follows.
     health: LocalHealth,
     /// The peers whose member list is being fetched.
     fetching: BTreeSet<NodeId>,
     /// The nodes with other cluster settings that have been logged.
     logged_mismatches: BTreeSet<NodeId>,
     duplicate_log: OnceAMinute,
-    /// The last view for which the data plane was warm: it had the counters of its future slots.
+    /// The last view for which this node was warm.
     warm: Option<ViewStamp>,
     lifecycle: Lifecycle,
     isolation: IsolationDetector,
@@ -177,7 +176,7 @@ impl Driver {
         );
         let mut now = self.clock.now();
         while !self.lifecycle.is_over() {
-            // From the last wake-up, so that a pause while handling it counts as lateness too.
+            // `now` is still the time of the last wake-up, so a pause during the last pass counts as lateness too.
             let deadline = self.next_deadline(now);
             let wake = self.wait(deadline).await;
             now = self.clock.now();
@@ -262,7 +261,7 @@ impl Driver {
         }
     }
 
-    /// Runs due timers. One that would declare a suspect down waits until its link has been silent for as long.
+    /// Runs due timers. A suspect is declared down only after a whole suspicion timeout of silence on the data plane.
     fn handle_timers(&mut self, now: Nanos) {
         while let Some(timer) = self.timers.pop_due(now) {
             if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
@@ -384,7 +383,8 @@ impl Driver {
             && self.warm.is_some_and(|warm| self.is_current(warm))
         {
             let is_vacant = self.membership.placement().members().is_empty();
-            // With an empty placement, being warm means that the leaving members have offered every slot.
+            // No member is active. Being warm then means that the leaving members have offered all their slots to this
+            // node, so it need not look for an active member.
             if is_vacant
                 && self
                     .membership
@@ -424,7 +424,7 @@ impl Driver {
         }
     }
 
-    /// Whether `warm` matches the current membership.
+    /// Whether `warm` identifies the view of the current membership.
     fn is_current(&self, warm: ViewStamp) -> bool {
         let members = self.membership.peers().map(|member| member.identity);
         warm == ViewStamp::new(self.membership.own(), &self.membership.placement(), members)
@@ -480,8 +480,8 @@ impl Driver {
         }
     }
 
-    /// Lets packets from the data plane or gossip veto pending Down verdicts, then applies those whose grace
-    /// period has ended.
+    /// A member that foca reports down keeps its slots for a grace period. Pings those members, and removes each whose
+    /// period has ended, unless its packets still arrive through the data plane or gossip.
     fn resolve_pending_down(&mut self, now: Nanos) {
         let pending = self.membership.peers().filter(|member| match member.state {
             MemberState::DownPending => true,

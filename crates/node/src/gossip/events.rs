@@ -17,7 +17,6 @@ use crate::{
     view::ViewStamp,
 };
 
-/// A request from [`Control`](super::Control).
 #[derive(Debug)]
 pub(super) enum Command {
     /// Fetch a member's list of members.
@@ -26,9 +25,9 @@ pub(super) enum Command {
     Renew,
     /// Rejoin at another IP address.
     ChangeAddress(IpAddr),
-    /// A peer's status named this identity.
+    /// Tell gossip of an identity that a peer reported on its connection for checks.
     Introduce(Box<Identity>),
-    /// The counters of this node's future slots have arrived, for this view.
+    /// The counters that this node will own have arrived, for this view of the membership.
     Warm(ViewStamp),
     /// Enter the leaving phase.
     Leave(oneshot::Sender<()>),
@@ -55,12 +54,11 @@ pub(super) struct ConnectionRef {
 #[derive(Debug)]
 pub(super) struct MemberListRequest {
     pub(super) source: ConnectionRef,
-    /// The requester's cluster fingerprint.
+    /// The hash of the requester's cluster settings.
     pub(super) fingerprint: u64,
     pub(super) response: SendStream,
 }
 
-/// A report from an I/O task.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A dial that the pool started has ended.
@@ -73,7 +71,6 @@ pub(super) enum Event {
         packet: Bytes,
     },
     MemberListRequest(MemberListRequest),
-    /// A connection has ended.
     Closed {
         source: ConnectionRef,
         error: ConnectionError,
@@ -99,6 +96,7 @@ impl Event {
     }
 }
 
+/// The steps of a discovery round: the DNS lookups, one response for each dialled address, and the end.
 #[derive(Debug)]
 pub(super) enum Progress {
     Resolved(Vec<Lookup>),

@@ -1,8 +1,8 @@
-//! Creates this node's identities, and adapts [`Identity`] to foca, the SWIM gossip library. An identity's *generation*
-//! orders it among those of its node. It follows Unix time in milliseconds, so it also grows across restarts.
+//! Creates this node's [`Identity`], the record that it gossips, and adapts it to foca, the SWIM library. A record's
+//! version is its *generation*, which follows Unix time in milliseconds and so also grows across restarts.
 //!
-//! Invariants: of two identities with the same address, the higher generation wins; each new identity of a
-//! node has a higher generation than all its known earlier ones.
+//! Invariants: of two identities with the same address, the higher generation wins; each new identity of a node has a
+//! higher generation than all its known earlier ones.
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,7 @@ use crate::{
 /// The minimum increase of the generation on a rejoin. It exceeds any number of phase changes, which each add one.
 const GENERATION_STEP: u64 = 1 << 20;
 
-/// The identity with which a node starts, in the joining phase.
+/// The identity with which a node starts, in the joining phase. `boot` identifies this run of the process.
 #[must_use]
 pub fn first_identity(config: &NodeConfig, boot: BootId, clock: &TokioClock) -> Identity {
     Identity {
@@ -36,7 +36,7 @@ pub fn first_identity(config: &NodeConfig, boot: BootId, clock: &TokioClock) -> 
     }
 }
 
-/// A generation above `last`, and not below the Unix time in milliseconds.
+/// The larger of `last + GENERATION_STEP` and the Unix time in milliseconds.
 pub(super) fn generation_after(last: u64, clock: &TokioClock) -> u64 {
     let now = clock.now().as_nanos() / 1_000_000;
     let unix_millis = clock.unix_millis_at_origin().saturating_add(now);

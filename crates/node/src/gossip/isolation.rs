@@ -1,9 +1,8 @@
-//! Detects that this node is isolated: it has received no gossip for [`ISOLATED_AFTER`], although it may be able to
-//! send.
+//! Detects that this node is *isolated*: it has received no gossip for [`ISOLATED_AFTER`], though it may still send.
 //!
-//! All probes of such a node fail. If it broadcast Down, every healthy peer would have to rejoin under a new identity.
-//! So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down verdicts to itself. If a
-//! known member is heard afterwards, the node concludes that it was isolated and rejoins (decision 15).
+//! All SWIM probes of such a node fail. If it broadcast Down, every healthy peer would have to rejoin under a new
+//! identity. So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down verdicts to
+//! itself. If it hears a known member afterwards, it concludes that those verdicts were wrong and rejoins.
 //!
 //! Invariant: an isolated node never broadcasts Down.
 
@@ -24,7 +23,7 @@ pub(super) struct IsolationDetector {
     last_heard: Nanos,
     /// Whether a member was marked down during the current silence.
     marked_any: bool,
-    /// Includes earlier silences, because a member that was running all along may be heard much later.
+    /// The members marked down in this or an earlier silence. One that was running all along may be heard much later.
     marked_down: VecDeque<Identity>,
 }
 
@@ -58,8 +57,8 @@ impl IsolationDetector {
         self.marked_down.push_back(member.clone());
     }
 
-    /// Records gossip from `sender`. Returns whether it shows that this node was isolated and marked members
-    /// down wrongly.
+    /// Records gossip from `sender`. Returns whether this node marked members down wrongly: `sender` is one of them, or
+    /// a silence with such a verdict ends with an identity that gossip already has (`is_known`).
     pub(super) fn handle_heard(&mut self, now: Nanos, sender: &Identity, is_known: bool) -> bool {
         self.last_heard = now;
         let marked_any = std::mem::take(&mut self.marked_any);
@@ -67,8 +66,8 @@ impl IsolationDetector {
     }
 }
 
-/// Removes the Down updates from an outgoing packet. Returns `None` for `TurnUndead`, which itself notifies
-/// the recipient that it is down.
+/// Removes the Down updates from an outgoing packet (a header, a `u16` count, the updates). Returns `None` for a
+/// malformed packet and for `TurnUndead`, which itself notifies the recipient that it is down.
 pub(super) fn strip_down_updates(packet: &Bytes) -> Option<Bytes> {
     let mut rest = &**packet;
     let header = GossipCodec.decode_header(&mut rest).ok()?;

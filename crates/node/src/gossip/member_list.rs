@@ -75,7 +75,7 @@ pub(super) enum FetchError {
     /// The responder's cluster has another name, hash key or number of slots.
     #[error("the node has other cluster settings (name, slots or hash key)")]
     OtherCluster,
-    /// The list has a running process with the id of another one: this node, or one of its members.
+    /// Two running processes have one node id. `is_own` says whether that is this node's id or another member's.
     #[error("another node with the id {node} is running at {address}")]
     DuplicateId {
         node: NodeId,
@@ -98,7 +98,7 @@ impl FetchError {
         }
     }
 
-    /// Where another process has this node's id, if dialling `seed` failed for that reason.
+    /// The address of another process with this node's id, if dialling `seed` failed for that reason.
     pub(super) fn duplicate_at(&self, seed: SocketAddr) -> Option<SocketAddr> {
         if let Self::DuplicateId {
             address,
@@ -115,7 +115,7 @@ impl FetchError {
     pub(super) fn advice(&self, seed: SocketAddr) -> String {
         const NEW_ID: &str = "stop one of the two, or give it another id: set node_id, or delete \
                               DATA_DIR/node_id if the data directory is a copy";
-        // The peer chooses part of this text.
+        // The peer chooses part of this text, so remove control characters and limit the length.
         let error: String = self
             .to_string()
             .chars()

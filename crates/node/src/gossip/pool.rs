@@ -32,7 +32,7 @@ use crate::transport::{
 
 /// The most concurrent dials. A packet that would need another one is dropped.
 const MAX_DIALS: usize = 64;
-/// With connections to this many peers, only packets that expect a reply cause a dial to a further peer.
+/// Once this many peers are connected, only a *request* (a packet that expects a reply) dials a further peer.
 const ENOUGH_FOR_UPDATES: usize = 12;
 /// The pause after a dial that was refused or failed.
 const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
@@ -129,7 +129,7 @@ impl Pool {
         }
     }
 
-    /// Records a packet that `boot` sent on this connection.
+    /// Records a packet on this connection. `boot` identifies the run of the peer's process that sent it.
     pub(super) fn handle_heard(&mut self, now: Nanos, source: &ConnectionRef, boot: BootId) {
         if let Some(peer) = self.peers.get_mut(&source.node) {
             peer.handle_heard(now, source.id, boot);
@@ -161,7 +161,8 @@ impl Pool {
         None
     }
 
-    /// Resends overdue requests on new connections, and closes the connections that were replaced.
+    /// Resends overdue requests on new connections, and closes the connections that were replaced. `slack` is the extra
+    /// time that a reply gets while this node runs late.
     pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
         let age = self.transport.connection_age().into();
         for peer in self.peers.values() {
@@ -224,8 +225,8 @@ impl Pool {
         self.peers.values().filter(|peer| peer.is_in_use()).count()
     }
 
-    /// Whether an optional dial may start: fewer than [`CONCURRENT_DIALS`] recent dials to other peers are running, or
-    /// none if this node is overloaded. Older dials do not count, since their peers are probably dead.
+    /// Whether a dial for an update or a resend may start: fewer than [`CONCURRENT_DIALS`] recent dials to other peers
+    /// are running, or none if this node is overloaded. Older dials do not count, since their peers are probably dead.
     fn may_dial(&self, now: Nanos, to: &Identity) -> bool {
         let slack = self.transport.activity.slack();
         let since = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));

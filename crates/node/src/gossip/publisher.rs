@@ -19,7 +19,7 @@ pub(super) struct Published {
     pub(super) discovery: Arc<ArcSwap<Discovery>>,
 }
 
-/// The driver's side.
+/// The control task's side. `views` serves reads, and `changes` wakes subscribers.
 #[derive(Debug)]
 pub(super) struct Publisher {
     views: Arc<ArcSwap<View>>,

@@ -32,7 +32,7 @@ const ANNOUNCE_DOWN_MEMBERS: usize = 2;
 /// How many times each member transmits an update. That takes 1.6 s, nearly the suspicion timeout, so that
 /// after a short outage a node still receives suspicions about itself and refutations of its own.
 const MAX_TRANSMISSIONS: u8 = 48;
-/// A larger cluster gossips, refreshes fingerprints and repeats handoff requests less often.
+/// Above this many members, nodes gossip, ping peers after a membership change and repeat handoff requests less often.
 pub(crate) const SMALL_CLUSTER: usize = 16;
 /// How long a down member is remembered and contacted.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -63,7 +63,7 @@ pub(super) fn config(members: usize) -> Config {
     Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
-        // The preset's is 4 * max(1, log10 N) s.
+        // Half of the LAN preset's value: 2 * max(1, log10 N) seconds for N members.
         suspect_to_down_after: lan.suspect_to_down_after / 2,
         remove_down_after: Some(REMOVE_DOWN_AFTER),
         max_transmissions: NonZeroU8::new(transmissions).unwrap_or(lan.max_transmissions),
@@ -80,8 +80,8 @@ pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
 }
 
-/// The minimum time between two views: 5 ms for each member above eight, up to 500 ms, plus a quarter of
-/// the node's `slack`. Every view costs messages to all members.
+/// The minimum time between two published memberships, each of which costs messages to all members: none up to eight
+/// members, then 5 ms for each further one (at most 500 ms) plus a quarter of `slack`, this node's lateness allowance.
 pub(super) fn coalescing(members: usize, slack: Nanos) -> Option<Nanos> {
     let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
     (above > 0).then(|| Nanos::from_millis(5 * above + slack.ceil_millis() / 4))

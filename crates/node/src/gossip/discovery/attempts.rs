@@ -7,7 +7,7 @@ use tollgate_limit::{Nanos, NodeId};
 
 use crate::gossip::member_list::FetchError;
 
-/// How many items a list names; the others are counted.
+/// How many items [`list`] names; it counts the others.
 const NAMED: usize = 4;
 
 /// The results by address. The joiner keeps only the addresses that it may still dial.
@@ -53,8 +53,8 @@ impl Attempts {
         !last.is_some_and(|last| matches!(last.outcome, Outcome::Refused(_)))
     }
 
-    /// A refusal outlasts silence if `is_joining`, because the seed would refuse again after a
-    /// restart. The exception is a duplicate id, which ends with the other process.
+    /// Records a transient failure. If `is_joining`, an earlier refusal stays, because the seed would refuse again once
+    /// it is back. The exception is a duplicate id, which ends with the other process.
     pub(super) fn handle_silence(
         &mut self,
         at: Nanos,

@@ -9,7 +9,7 @@ use super::{Joiner, KnownMembers};
 
 /// The most addresses that a node dials in one round while it is joining or alone.
 const MAX_TARGETS: usize = 64;
-/// The same for other members.
+/// The most addresses that any other member dials in one round.
 const MAX_ROUTINE_TARGETS: usize = 4;
 
 impl Joiner {
@@ -49,8 +49,8 @@ impl Joiner {
         let non_members = &self.seed_addresses.addresses() - members;
         self.attempts
             .retain(|address| non_members.contains(address));
-        // A seed may be another address of a member, or a load balancer. The cluster as a whole dials
-        // such a seed about once a period, so that its load does not grow with the cluster.
+        // A seed that led to a member is its second address or a load balancer. Each of N members dials it with
+        // probability 1/N, so that the seed gets about one dial per round whatever the cluster's size.
         let is_my_turn = self.random.random_range(0..known.members.len()) == 0;
         let is_member = |node: &NodeId| known.members.iter().any(|member| member.node == *node);
         let mut targets = Vec::from_iter(non_members);

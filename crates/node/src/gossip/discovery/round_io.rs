@@ -27,7 +27,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most duplicate ids that are probed for one member list.
 const MAX_PROBES: usize = 4;
 
-/// What the tasks of a round need.
+/// What the tasks of a round need. `fingerprint` is the hash of the cluster's settings, which both sides must share.
 #[derive(Clone, Debug)]
 pub(in crate::gossip) struct Round {
     pub(in crate::gossip) number: u64,
@@ -85,7 +85,8 @@ impl Round {
         }
     }
 
-    /// Fetches a member list, and rejects it if merging it would put two running processes under one id.
+    /// Fetches a member list. Rejects it if it has a known node id with another boot (run of a process) and address,
+    /// and both processes are running. A restart at a new address passes, because the old process does not respond.
     async fn request(
         &self,
         address: SocketAddr,
@@ -119,7 +120,7 @@ impl Round {
         Ok(fetched)
     }
 
-    /// Whether a process with this member's id is running at its address.
+    /// Whether a process with this member's id runs at its address. `SameName` shows one that has this node's own id.
     async fn responds(&self, member: &Identity) -> bool {
         let dial = self
             .transport

@@ -1,7 +1,7 @@
 //! Tracks the addresses of the seeds (the configured contact points), and detects those that DNS has stopped listing.
 //!
 //! An address is *delisted* after [`MISSES`] successful lookups in a row without it; a failed lookup changes nothing. A
-//! member that is down and delisted was removed on purpose, so the quorum stops counting it.
+//! member that is down and delisted was removed on purpose, so the test for a majority of members stops counting it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use crate::{config::Seed, gossip::events::Lookup};
 
 /// One miss is not enough, because the caches of two DNS servers may differ.
 const MISSES: u8 = 2;
-/// How long an unlisted address is remembered: longer than a lost member counts in the quorum.
+/// How long an unlisted address is remembered: longer than a down member counts in the test for a majority.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(600_000);
 const MAX_ENTRIES: usize = 8_192;
 
@@ -70,7 +70,7 @@ impl SeedAddresses {
         &self.failures
     }
 
-    /// Treats a new member as listed, although cached answers may lack it until `by`.
+    /// Expects DNS to list a new member. Lookups before `by` do not count as misses, since their answers may be cached.
     pub(super) fn expect(&mut self, address: SocketAddr, by: Nanos) {
         if self
             .entries
@@ -111,7 +111,7 @@ impl SeedAddresses {
                     .seed
                     .map_or(all_answered, |seed| answered.contains(&seed));
             entry.misses = entry.misses.saturating_add(is_missed.into());
-            // A running member that never appeared is not one that these names list.
+            // Forget a running member that DNS has never listed: its absence from DNS says nothing about its removal.
             let is_external = is_missed && entry.seed.is_none() && members.contains(address);
             !is_external && started.saturating_sub(entry.listed_at) < REMEMBERED_FOR
         });

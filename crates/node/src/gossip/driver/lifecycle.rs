@@ -1,9 +1,9 @@
 //! Changes this node's own gossiped identity: its phase (joining, active, leaving), rejoining, and departure. Each
-//! change raises the identity's *generation*, so that peers prefer it to the old one. A node rejoins (`renew`) after a
-//! long pause, an isolation, a Down verdict on itself, an address change, or finding another process with its id.
+//! change raises the identity's *generation* (version), so that peers prefer it. A node rejoins (`renew`) after a long
+//! pause, an isolation, being declared down, an address change, or finding another process with its id.
 //!
-//! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an
-//! isolation are less reliable than those of any member.
+//! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an isolation
+//! are less reliable than those of any member.
 
 use std::{
     collections::BTreeSet,
@@ -30,9 +30,9 @@ use crate::{
 pub(super) enum Lifecycle {
     /// The node is joining or active.
     Member,
-    /// The node is handing off its slots, and still detects failures.
+    /// The node is handing its counters to their next owners, and still detects failures.
     Leaving,
-    /// The node is announcing its departure.
+    /// The handoff is over, and the node is announcing its departure.
     Departing {
         /// The remaining announcements.
         remaining: u32,
@@ -102,7 +102,7 @@ impl Driver {
         self.set_identity(renewed);
     }
 
-    /// Takes a generation above `newest`, which peers remember for this node because its clock has gone back.
+    /// Takes a generation above `newest`, which peers remember from an earlier run of this node whose clock was ahead.
     pub(super) fn raise_generation(&mut self, newest: u64) {
         let own = self.membership.own();
         let generation = generation_after(newest, &self.clock);
@@ -158,7 +158,7 @@ impl Driver {
         if let Err(error) = self.foca.change_identity(gossiped, &mut self.outbox) {
             tracing::warn!(%error, "cannot announce the new phase");
         }
-        // A change of identity leaves foca disconnected. An empty update makes it resume.
+        // foca (the SWIM library) goes idle after a change of identity. An empty update makes it resume.
         self.apply_members(std::iter::empty(), true);
         self.set_identity(entered);
     }
@@ -187,8 +187,8 @@ impl Driver {
         };
     }
 
-    /// Returns whether `other` is another running process with this node's id, and logs it. An earlier boot
-    /// of this node would have a lower generation or the same address.
+    /// Returns whether `other` is another running process with this node's id, and logs it. An earlier boot (run of
+    /// this node's process) would have a lower generation or the same address.
     pub(super) fn detect_duplicate(&mut self, now: Nanos, other: &Identity) -> bool {
         let own = self.membership.own();
         let is_duplicate = other.node == own.node
@@ -252,6 +252,7 @@ impl Driver {
         others.map(|identity| identity.peer).collect()
     }
 
+    /// Adopts the identity. The next view publishes it at once, without waiting for further changes.
     pub(super) fn set_identity(&mut self, own: Identity) {
         self.membership.handle_own(own);
         self.unpublished = true;

@@ -44,7 +44,7 @@ struct OpenConnection {
     opened_at: Nanos,
     /// When it was opened or last delivered a packet.
     active_at: Nanos,
-    /// The boot of the sender of its last packet.
+    /// The boot (run of the peer's process) that sent its last packet; `None` until it has delivered one.
     boot: Option<BootId>,
 }
 
@@ -169,7 +169,7 @@ impl Peer {
         });
     }
 
-    /// Takes the unanswered request after a lost connection, unless its probe period is over.
+    /// Takes the unanswered request after a lost connection, unless it is older than [`PROBE_PERIOD`] and so obsolete.
     pub(super) fn take_request(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
         let request = self.request.take()?;
         let is_fresh = now.saturating_sub(request.at) < PROBE_PERIOD.into();
