@@ -1,8 +1,8 @@
 //! Rules: an algorithm and its parameters, which is all that a node needs to decide a limit on a counter.
 //!
-//! A rule has no name, key or policy. Its *capacity* is the most that it admits at once: a window's limit, a token
-//! bucket's burst, or a leaky bucket's queue plus one. A rule with an *overdraft* also counts the checks that it
-//! refuses, as Envoy expects.
+//! A rule has no name, key or policy. Its *capacity* is the most units that it admits at once: a window's limit, a
+//! token bucket's burst, or a leaky bucket's queue plus one. A limit of 0 is a *block*, which refuses all. A rule with
+//! an *overdraft* also counts the checks that it refuses, as Envoy expects.
 //!
 //! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate them.
 
@@ -23,14 +23,14 @@ const OVERDRAFT: u64 = u64::MAX;
 pub struct Rule {
     /// The algorithm and its parameters.
     pub algorithm: Algorithm,
-    /// Units reserved for other callers; at most the capacity.
+    /// Units of the capacity that this check may not use, because they are reserved for other callers.
     pub set_aside: u64,
     /// Whether refusals are enforced.
     pub enforcement: Enforcement,
     /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
-    /// The largest capacity among the limit's tiers, including this one, and so the most that their shared
-    /// bucket may hold. A fixed window uses it only to mark [an overdraft](Self::with_overdraft).
+    /// The largest capacity among the limit's *tiers* (its values for different callers), and so the most that their
+    /// shared bucket may hold. A fixed window uses it only to mark [an overdraft](Self::with_overdraft).
     pub ceiling: u64,
 }
 
@@ -49,8 +49,8 @@ impl Rule {
 
     /// An epoch-aligned fixed window that is charged even beyond its limit, up to 2^53.
     ///
-    /// A store admits every charge, so "admitted" still means "charged" to deduplication and rollback.
-    /// The entry node then applies the limit with [`for_caller`](Self::for_caller).
+    /// The store admits every charge, so deduplication and rollback can still take "admitted" to mean "charged". The
+    /// node that received the check then applies the limit with [`for_caller`](Self::for_caller).
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
         Self {
@@ -68,8 +68,8 @@ impl Rule {
         self.ceiling == OVERDRAFT && matches!(self.algorithm, Algorithm::FixedWindow(_))
     }
 
-    /// Turns a store's verdict on `cost` into the caller's: an overdrawn counter refuses. Idempotent,
-    /// and without effect unless the rule has an overdraft.
+    /// Applies an overdraft rule's limit to a store's verdict on `cost`: the result refuses if `used` exceeds the
+    /// limit. Idempotent. Returns the verdict of any other rule unchanged.
     #[must_use]
     #[inline]
     pub fn for_caller(&self, cost: Cost, verdict: Verdict) -> Verdict {
@@ -204,8 +204,7 @@ impl Algorithm {
         }
     }
 
-    /// The time to regain the full capacity, rounded up, so that capacity divided by this is the rate. It
-    /// differs from the window only for a bucket with a non-zero limit.
+    /// The time to regain the full capacity: `window * capacity / limit`, rounded up, or `window` if the limit is 0.
     #[must_use]
     pub fn refill(&self) -> Nanos {
         let window = self.window().span();
@@ -250,7 +249,7 @@ pub struct SlidingWindow {
     pub limit: u64,
     /// The window.
     pub window: Window,
-    /// Slices of the window, 1 to [`MAX_SLICES`].
+    /// The number of equal parts of the window that are counted separately, 1 to [`MAX_SLICES`].
     pub slices: u8,
     /// How the oldest slice counts.
     pub oldest: OldestSlice,
@@ -344,7 +343,7 @@ impl LeakyBucket {
 /// The parameters of a concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Concurrency {
-    /// Permits held at once, 0 (a block) to [`MAX_LOG_LIMIT`].
+    /// The most permits (one per request in progress) held at once, 0 (a block) to [`MAX_LOG_LIMIT`].
     pub limit: u64,
     /// The time after which an unreleased permit expires.
     pub ttl: Window,
@@ -357,7 +356,7 @@ pub struct Ban {
     pub length: Nanos,
     /// The factor by which each further ban grows, in thousandths: 1000 to [`MAX_ESCALATION`].
     pub escalation: u32,
-    /// The longest ban, at least `length`. The escalation level falls after this long without a ban.
+    /// The longest ban, at least `length`. Each period of this length without a ban undoes one escalation.
     pub longest: Nanos,
 }
 

@@ -4,14 +4,14 @@
 //! increments the version each time. Every store keeps the highest version, so reordered and repeated deliveries give
 //! the same state. `counter::merge` combines the series into the *total*, on which checks are decided.
 //!
-//! Times in a series are on its writer's clock, whose current reading is sent along. The receiver preserves
-//! their age, so counts expire late by the delivery delay and never early.
+//! Times in a series are on its writer's monotonic clock. The sender attaches that clock's reading, and the receiver
+//! shifts the times by `now - clock`. Counts therefore expire late by the delivery delay, and never early.
 
 use smallvec::SmallVec;
 
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// The author of a series: one boot of a node, until it drops the slot.
+/// A writer's id. A node gets a new one when it restarts, and for each slot (range of keys) whose counts it drops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Writer(u64);
 
@@ -29,8 +29,8 @@ impl Writer {
     }
 }
 
-/// Identifies one of a key's counters, by the algorithm's kind, window and slices. The other parameters are
-/// those that the writer used last.
+/// Identifies one of a key's counters. Only the algorithm's kind, window and slices distinguish counters; its other
+/// parameters are those that the writer used last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Counter {
     /// The charges of checks.
@@ -41,10 +41,10 @@ pub enum Counter {
     Ban,
 }
 
-/// The version of a writer's final series, which nothing can supersede.
+/// The highest version. It marks a series that can never change, such as the sum of two old ones.
 pub(crate) const LAST_VERSION: u64 = (1 << 48) - 1;
 
-/// The words of a series. Most have at most twelve.
+/// The counts of a series as `u64` words, in its algorithm's layout. Up to twelve need no allocation.
 pub type SeriesWords = SmallVec<[u64; 12]>;
 
 /// The content of a series.
@@ -52,14 +52,14 @@ pub type SeriesWords = SmallVec<[u64; 12]>;
 pub enum Body {
     /// All of the writer's counts. A negative count, in two's complement, is a refund of another writer's charge.
     Counts {
-        /// The capacity of the rule that last charged the counter; for a bucket, its ceiling.
+        /// The capacity of the rule that last charged the counter; for a bucket, its `Rule::ceiling`.
         seen: u64,
         /// The time of the last charge.
         latest: Nanos,
         /// The counts, in the layout of the counter's algorithm.
         words: SeriesWords,
     },
-    /// A tombstone: the series was reset, or compacted into another.
+    /// A tombstone: the series is deleted up to this version, by a reset or because it was summed into another.
     Void,
 }
 
@@ -74,7 +74,7 @@ pub struct Series {
     pub writer: Writer,
     /// Incremented with each write; below 2^48.
     pub version: u64,
-    /// The writer's clock at the time of export. Arithmetic on it wraps, because either clock may be ahead.
+    /// The writer's clock at the time of export. Differences from it wrap, because either clock may be ahead.
     pub clock: u64,
     /// The counts, or a tombstone.
     pub body: Body,
@@ -105,7 +105,7 @@ pub(crate) struct SeriesRef<'a> {
 }
 
 impl<'a> SeriesRef<'a> {
-    /// Treats a local total as a series.
+    /// Wraps the words of a total as a series on the local clock. Its writer is a placeholder.
     pub(crate) const fn from_total(latest: Nanos, words: &'a [u64]) -> Self {
         Self {
             writer: SEED,
@@ -115,7 +115,7 @@ impl<'a> SeriesRef<'a> {
         }
     }
 
-    /// Converts one of the writer's times to the local clock, clamped between the origin and `bound`.
+    /// Converts a time on the writer's clock to the local clock, clamped to `0..=bound`.
     pub(crate) fn local_time(&self, instant: u64, bound: Nanos) -> u64 {
         shifted(instant, self.offset).min(bound.as_nanos())
     }
@@ -126,7 +126,7 @@ impl<'a> SeriesRef<'a> {
     }
 }
 
-/// The writers of a counter for which this store holds no live series from another node.
+/// The ids of the local and the deleted writers of a counter. Only buckets use them when they merge.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Writers<'a> {
     /// The local writer.
@@ -137,8 +137,7 @@ pub(crate) struct Writers<'a> {
     pub(crate) was_tombstoned: &'a [u64],
 }
 
-/// The pseudo-writer of a seed: usage that a counter was initialised with, not charged. No store has this
-/// number, and its series is never sent.
+/// The writer id of a *seed*: initial usage that another store has counted. No store has this id or sends a seed.
 pub(crate) const SEED: u64 = u64::MAX;
 
 /// Adds a two's complement `offset` to an instant, saturating at both ends.
@@ -149,8 +148,8 @@ pub(crate) fn shifted(instant: u64, offset: u64) -> u64 {
     }
 }
 
-/// The [`SeriesRef::offset`] of a series that was sent at `clock` and arrives at `now`. If a faulty clock
-/// dates the last charge after `clock`, that charge is dated `now`.
+/// The [`SeriesRef::offset`] of a series that was sent at `clock` and arrives at `now`: `now - clock`. If a faulty
+/// writer dates its `latest` charge after `clock`, it is `now - latest`, so that no charge lies in the future.
 pub(crate) fn clock_offset(now: Nanos, clock: u64, latest: Nanos) -> u64 {
     let ahead = latest.as_nanos().wrapping_sub(clock).cast_signed().max(0);
     let clock = clock.wrapping_add(ahead.unsigned_abs());

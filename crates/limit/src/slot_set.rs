@@ -161,7 +161,7 @@ impl SlotSet {
         rest
     }
 
-    /// The slots of one of the 1,024 shards, as bits.
+    /// The set's word for one of the 1,024 shards: bit `i` stands for slot `64 * shard + i`.
     #[must_use]
     pub fn of_shard(&self, shard: usize) -> u64 {
         match &self.words {
@@ -238,7 +238,7 @@ impl SlotSet {
         before
     }
 
-    /// Combines each stored word with the other set's word for the same shard.
+    /// Sets each word to `join(own, other)`. A sparse set skips its zero words, so there `join(0, _)` must be 0.
     fn zip(&mut self, other: &Self, join: impl Fn(u64, u64) -> u64) {
         match &mut self.words {
             Words::Sparse(words) => words.retain_mut(|(shard, word)| {
@@ -316,7 +316,7 @@ impl FromIterator<SlotId> for SlotSet {
     }
 }
 
-/// The word of a slot, and its bit in it.
+/// The shard of a slot, and the slot's bit in that shard's word.
 fn locate(slot: SlotId) -> (usize, u64) {
     let bit = u32::from(slot.number()) % u64::BITS;
     (slot.index() / BITS, 1_u64.rotate_left(bit))

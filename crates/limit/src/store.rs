@@ -1,8 +1,8 @@
-//! The counter store: all counters of a node within a fixed memory budget (P7), and atomic checks of several limits.
+//! The counter store: all counters of a node within a fixed memory budget, and atomic checks of several limits.
 //!
 //! A key hashes to one of 65,536 *slots*, and 64 consecutive slots form a *shard* with its own lock. No counter is used
-//! outside that lock, so an eviction or a handoff cannot lose an update (P1). A check of several limits locks all their
-//! shards, tests every limit, and then charges all of them or none (P4).
+//! outside that lock, so an eviction or a transfer to another node cannot lose an update (guarantee P1). A check of
+//! several limits locks all their shards, tests every limit, and then charges all of them or none (guarantee P4).
 //!
 //! Each store that charges a counter is a *writer*, and its versioned counts are a *series*; those of other writers are
 //! *foreign*. A *tombstone* records that a series was deleted. A *cell* is the unit in which all of these are stored.
@@ -12,7 +12,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `decide` | Checks and adjustments on one shard |
-//! | `replication` | Exporting, merging, compacting and deleting series; open and closed slots |
+//! | `replication` | Exporting, merging, compacting and deleting series; which slots this store decides |
 //! | `shard` | The state behind one lock: memory budget, writer ids and versions |
 //! | `eviction`, `wall_clock` | Which counters to drop; fixed windows after a clock correction |
 //! | `ban` | The length and escalation of bans |
@@ -63,10 +63,10 @@ const INLINE_ASKS: usize = 4;
 pub struct StoreConfig {
     /// The Unix time at which the monotonic clock read zero. Used only to align fixed windows. Default 0.
     pub unix_origin: Nanos,
-    /// The store's first writer id; it also uses the ids that follow. Pass a boot id, so that no
-    /// two stores write the same series. Default 1.
+    /// The store's first writer id; it also uses the ids that follow. Pass the boot id, which is unique to this run of
+    /// the process, so that no two stores write the same series. Default 1.
     pub writer: u64,
-    /// The first permit number. Pass a random value, so that no two stores issue the same permit. Default 1.
+    /// The first number for a concurrency permit. Pass a random value, so that stores issue different ones. Default 1.
     pub first_permit: u64,
     /// The memory budget in bytes, including indexes and bookkeeping, divided equally among the shards. Default 256
     /// MiB. Clamped to [`StoreConfig::MIN_BYTES`] and [`StoreConfig::MAX_BYTES`].
@@ -91,7 +91,7 @@ impl Default for StoreConfig {
     }
 }
 
-/// One limit of a check, in the form that the key's owner decides.
+/// A request to charge one counter. A check has one ask for each limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ask {
     /// The counter's key.
@@ -112,12 +112,10 @@ impl Ask {
 /// An adjustment: a change to a counter other than a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Refunds the cost from the slice that was charged, down to zero, or releases a permit. Has
-    /// no effect once the charge has expired.
+    /// Rolls back one charge of this store, down to zero, or releases a permit. Does nothing once the charge expired.
     ///
-    /// A bucket drains its oldest charges first and does not refund what has drained. It treats
-    /// refunds of later charges as drain, up to the amount that can drain in `age`. The refund may
-    /// therefore be too small, but is never too large.
+    /// A bucket drains its oldest charges first, and refunds only what has not drained. It cannot tell drain from
+    /// refunds of later charges, so it counts both, up to what can drain in `age`. It never refunds too much.
     GiveBack {
         /// The [`Verdict::charged_slice`] of the charge.
         slice: u64,
@@ -126,10 +124,9 @@ pub enum Change {
     },
     /// Refunds the cost from the oldest counts, down to zero. Releases no permit.
     Refund,
-    /// Like `Refund`, for a charge made by another store, whose slice numbers do not apply here.
+    /// Like `Refund`, for a charge that another store made, whose [`Verdict::charged_slice`] means nothing here.
     ///
-    /// A bucket withholds the part of the charge that would have drained from an otherwise empty
-    /// bucket. The refund may be too small, but is never too large.
+    /// A bucket refunds the cost minus what can drain in `age`: possibly too little, never too much.
     RefundOf {
         /// The time since the charge.
         age: Nanos,
@@ -145,7 +142,7 @@ pub enum Change {
 /// Gauges and totals of a store. The shards are read one after another, not atomically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Counters that this store has decided on or adjusted; pure replicas are not included.
+    /// Counters that this store has decided on or adjusted, without those that it only holds a replica of.
     pub keys: u64,
     /// Bytes allocated for cells, indexes, lists and the shards themselves.
     pub bytes: u64,
@@ -159,11 +156,11 @@ pub struct StoreStats {
     pub evicted_at_limit: u64,
     /// Stored series of other writers.
     pub foreign: u64,
-    /// Stored tombstones.
+    /// Stored tombstones (records of deleted series).
     pub voids: u64,
     /// Counters queued for replication, possibly with duplicates.
     pub due: u64,
-    /// Pairs of series compacted into one because their counter had too many.
+    /// Compactions: how often two series were replaced by their sum because their counter had too many.
     pub folded: u64,
     /// Received series that were rejected as malformed or because their counter had too many.
     pub refused: u64,
@@ -221,9 +218,9 @@ impl Store {
 
     /// Decides all limits of one check atomically, and appends one verdict for each ask, in order.
     ///
-    /// If an enforced limit refuses, nothing is charged, and the other verdicts report the usage
-    /// without this check. A shadow limit that refuses skips only its own charge. The costs of asks
-    /// for the same counter add up. Allocates only for checks of more than four limits.
+    /// If an enforced limit refuses, nothing is charged, and the other verdicts report the usage without this check. A
+    /// shadow (unenforced) limit that refuses skips only its own charge. The costs of asks for the same counter add up.
+    /// Allocates only for checks of more than four limits.
     pub fn decide_all(&self, now: Nanos, asks: &[Ask], mode: Mode, out: &mut impl Extend<Verdict>) {
         if let [ask] = asks {
             out.extend([self.decide(now, ask, mode)]);
@@ -281,8 +278,7 @@ impl Store {
         }
     }
 
-    /// Starts a counter at `used` units that another store has counted. They count against the
-    /// limit but are never exported. Has no effect if the counter exists.
+    /// Starts a new counter at `used` units that another store has counted. They apply here but are never exported.
     pub fn seed(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
         self.lock(shard_of(key)).seed(now, key, rule, used);
     }
@@ -311,8 +307,8 @@ impl Store {
         Nanos::new(self.unix_origin.load(Ordering::Relaxed))
     }
 
-    /// Follows a corrected wall clock. A step back visits every counter, one shard at a time, and
-    /// gives no key a new allowance.
+    /// Applies a correction of the wall clock, without giving any key a new allowance. Once the clock has been set
+    /// back, each call visits every counter, one shard at a time.
     pub fn set_unix_origin(&self, now: Nanos, origin: Nanos) {
         self.unix_origin.store(origin.as_nanos(), Ordering::Relaxed);
         for shard in &self.shards {

@@ -8,7 +8,7 @@ use thiserror::Error;
 /// The largest limit or cost: 2^53, up to which JSON numbers are exact.
 pub const MAX_UNITS: u64 = 1 << 53;
 
-/// Nanoseconds: a span, or an instant of a monotonic clock counted from that clock's origin.
+/// Nanoseconds: a span, or an instant counted from the origin of a monotonic clock or, where stated, of Unix time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Nanos(u64);
 
@@ -86,7 +86,7 @@ impl Cost {
     /// A cost of `units`.
     ///
     /// # Errors
-    /// [`OutOfRange`] above [`MAX_UNITS`]: the caller's fault, nothing was done.
+    /// [`OutOfRange`] if `units` is above [`MAX_UNITS`].
     pub const fn new(units: u64) -> Result<Self, OutOfRange> {
         if units > MAX_UNITS {
             return Err(OutOfRange { max: MAX_UNITS });

@@ -20,9 +20,9 @@ pub enum Reason {
     LimitExceeded,
     /// The cost is above the capacity: waiting does not help.
     CostExceedsLimit,
-    /// The limit is 0, a block: waiting does not help.
+    /// The limit is 0: waiting does not help.
     LimitIsZero,
-    /// Neither the owner nor a standby answered, and the limit's fallback is to deny.
+    /// Neither the key's owner nor its standby responded (see [`DecidedBy`]), and the limit's fallback is to deny.
     Undecided,
     /// The queue of a leaky bucket has no room.
     QueueFull,
@@ -64,7 +64,7 @@ impl Reason {
 pub enum Outcome {
     /// The limit admits the check.
     Allow,
-    /// The limit refuses it; nothing was consumed (P4).
+    /// The limit refuses it and charges nothing (guarantee P4), unless its rule has an overdraft.
     Refuse(Reason),
 }
 
@@ -102,15 +102,15 @@ impl Verdict {
 /// The source of a verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DecidedBy {
-    /// The key's owner.
+    /// The key's owner: the node that normally decides all its checks.
     Owner,
-    /// The key's standby, from its replica.
+    /// The key's standby: the node that holds a replica and decides while the owner does not respond.
     Standby,
-    /// The entry node, from its cache of recent refusals.
+    /// The node that received the check, from its cache of recent refusals.
     Cached,
-    /// The entry node, by the limit's fallback: local share, allow or deny.
+    /// The node that received the check, by the limit's fallback: count against a local share, allow or deny.
     Fallback,
-    /// The kill switch.
+    /// The kill switch, with which an operator turns off all counting.
     Switch,
 }
 

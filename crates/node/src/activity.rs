@@ -1,6 +1,6 @@
 //! Wakes the maintenance task, which sleeps while the node is idle, and shares the slack that it measures.
 //!
-//! Slack is the time that a node adds to its failure detection timeouts while it is overloaded itself.
+//! *Slack* is the time that an overloaded node adds to its timeouts, so that it does not blame peers for its own delay.
 
 use std::{
     pin::pin,
@@ -22,7 +22,7 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// Call this after changing a counter. Under load this costs one atomic read.
+    /// Marks the node as busy and wakes the task. Call it after changing a counter; under load it is one atomic read.
     #[inline]
     pub(crate) fn touch(&self) {
         if !self.is_busy.load(Ordering::Relaxed) {
@@ -36,7 +36,7 @@ impl Activity {
         self.is_busy.swap(false, Ordering::Relaxed)
     }
 
-    /// Signals that a link needs attention.
+    /// Wakes the task without marking the node as busy, as when a connection to a peer needs attention.
     pub(crate) fn wake(&self) {
         self.wake.notify_one();
     }
@@ -50,7 +50,7 @@ impl Activity {
         Nanos::new(self.slack.load(Ordering::Relaxed))
     }
 
-    /// Waits for `limit`, and then for the slack that the node has by that time.
+    /// Runs `work` with a timeout of `limit` plus the slack, which is read only once `limit` has passed.
     pub(crate) async fn timeout<T>(
         &self,
         limit: Duration,
@@ -63,7 +63,7 @@ impl Activity {
         }
     }
 
-    /// The recent delay of one network hop. The slack allows for four, as in an indirect probe.
+    /// The recent delay of one network hop: a quarter of the slack, which covers the four hops of an indirect probe.
     pub(crate) fn delay(&self) -> Nanos {
         Nanos::new(self.slack().as_nanos() / 4)
     }

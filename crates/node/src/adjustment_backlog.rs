@@ -1,11 +1,11 @@
 //! The queue of counter adjustments (rollbacks, refunds, releases) that cannot be delivered yet.
 //!
-//! An adjustment waits here while its owner is unknown, has too much outstanding, or has rejected it.
-//! It is in one place at a time (here, in one link's queue, or applied) and is dropped when it expires.
+//! An adjustment waits here while its key's *owner* (the node that decides the key) is unknown, has too many
+//! unacknowledged ones, or has rejected it. It is in one place at a time: here, queued on one *link* (a connection to a
+//! peer), or applied. It is dropped when it expires.
 //!
-//! At most [`MAX_WAITING`] wait. An adjustment with a [`Reservation`] is never turned away, and keeps the
-//! reservation until its owner acknowledges it. One without is logged and lost if the queue is full;
-//! a permit that is not released for that reason ends with its TTL.
+//! At most [`MAX_WAITING`] wait. The queue always accepts an adjustment with a [`Reservation`], which it keeps until
+//! the owner acknowledges it. Without one, a full queue logs and drops it; a permit then lasts until its TTL.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -18,8 +18,8 @@ use tracing::warn;
 
 /// The capacity, including reservations and the adjustments that hold one while on a link.
 pub(crate) const MAX_WAITING: usize = 4_096;
-/// Stands for the boot that made a fallback charge. It matches no process, so the adjustment goes to
-/// the key's owner, which has received the charge in a report.
+/// The *boot* (one run of a node process) given for a charge that a node made locally, with the owner unreachable, and
+/// has since reported to the owner. It matches no process, so the adjustment goes to the owner.
 pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
 /// How often undelivered adjustments are retried.
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
@@ -45,7 +45,7 @@ impl Reservation {
 
 #[derive(Debug)]
 pub(crate) struct QueuedAdjustment {
-    /// The change, with its expiry and the boot that made the charge.
+    /// The adjustment itself, with its expiry and the boot that made the charge.
     pub(crate) returned: Returned,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
@@ -102,7 +102,7 @@ impl AdjustmentBacklog {
         self.put(now, reservation, returned);
     }
 
-    /// Queues adjustments that a peer has not applied.
+    /// Queues adjustments that `peer` has not applied. That peer is not tried again for [`RETRY_INTERVAL`].
     pub(crate) fn hand_back(
         &self,
         now: Nanos,
@@ -153,7 +153,7 @@ impl AdjustmentBacklog {
     }
 }
 
-/// The rollback of a charge that is at most `age` old.
+/// The adjustment that undoes a charge. `age` is an upper bound on the time since it, or `Nanos::MAX` if unknown.
 pub(crate) const fn rollback_of(charge: &Charge, age: Nanos) -> Adjustment {
     Adjustment {
         ask: Ask {

@@ -24,7 +24,7 @@ const LISTS: [&str; 11] = [
     "via",
     "x-forwarded-for",
 ];
-/// Authentication schemes whose usual spelling is neither capitalised nor hyphenated upper case.
+/// Authentication schemes with a fixed spelling. Others are capitalised (`Bearer`), or upper case if hyphenated.
 const SCHEMES: [&str; 9] = [
     "Api-Key", "ApiKey", "AWS", "DPoP", "HMAC", "JWT", "NTLM", "OAuth", "SSWS",
 ];
@@ -52,7 +52,7 @@ pub(crate) fn method(method: &str) -> Cow<'_, str> {
     Cow::Borrowed(method)
 }
 
-/// The host in lower case, without port and final dot. Of a list, the nearest proxy's entry.
+/// The host in lower case, without port and final dot. In a list, the last entry counts: the nearest proxy's.
 pub(crate) fn host(host: &str) -> Cow<'_, str> {
     let host = host.rsplit(',').next().unwrap_or(host).trim();
     let name = match host.rsplit_once(':') {

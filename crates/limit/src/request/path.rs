@@ -71,7 +71,7 @@ pub(crate) fn alternative(path: &str) -> Option<String> {
     (strict != normalize(&encoded)).then(|| strict.into_owned())
 }
 
-/// Whether a path, taken as it is, may name a resource outside the directory that it starts with.
+/// Whether a path that is not normalised could escape its directory, by a dot segment or by hidden structure.
 pub(crate) fn is_ambiguous(path: &str) -> bool {
     let encoded = encode(before(path, '?'));
     has_hidden_structure(&encoded) || encoded.split('/').any(is_dot)
@@ -147,8 +147,7 @@ fn resolve(path: &str, slashes: Slashes) -> Cow<'_, str> {
     Cow::Owned(format!("/{}", segments.join("/")))
 }
 
-/// Finds encoded separators and control characters, doubly encoded dots and separators, overlong
-/// UTF-8, and dot segments or empty segments with a parameter.
+/// Finds escaped separators or controls, double encoding, overlong UTF-8, and `;` after a dot or empty segment.
 fn has_hidden_structure(encoded: &str) -> bool {
     const ESCAPES: [&str; 10] = [
         "2F", "5C", "0", "1", "C0", "C1", "252E", "252F", "255C", "2525",

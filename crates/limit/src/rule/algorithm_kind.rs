@@ -1,6 +1,6 @@
 //! The names of the algorithms, and the fields that each accepts.
 //!
-//! The parsers of policy files and inline limits both use this table, and word their own errors.
+//! The parsers of policy files and of inline limits (defined in a request) share this table, but not their errors.
 
 /// An algorithm without its parameters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

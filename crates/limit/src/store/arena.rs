@@ -1,8 +1,8 @@
 //! An arena: dense storage for *cells* (records of `u64` words) of one length, and the [`Handle`] that locates a cell.
 //!
-//! Cell `i` lies in chunk `i / chunk_cells`. A full chunk nearly fills a power of two bytes, because the allocator
-//! rounds other sizes up. The first few chunks are listed inline, which saves a cache miss. Only the last chunk grows,
-//! by a *step*: about 1 KiB or a sixteenth of its size, whichever is more. Removal moves the last cell into the gap.
+//! Cells lie in *chunks* (vectors), cell `i` in chunk `i / chunk_cells`. A full chunk is just under a power of two
+//! bytes, because the allocator rounds other sizes up. The first few are listed inline to save a cache miss. Only the
+//! last grows, by a *step*: the larger of about 1 KiB and 1/16 of its size. Removal moves the last cell into the gap.
 //!
 //! Invariants: every chunk but the last is full, and the last has at most two steps of spare capacity.
 
@@ -20,7 +20,7 @@ const SMALL_STEP_BYTES: usize = 1024;
 const WORD_BYTES: usize = 8;
 const LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
 
-/// A cell's location in a shard: six bits of arena, twenty of index. Any removal from the arena may invalidate it.
+/// A cell's location: its arena's number (6 bits) and its index there (20 bits). A removal may invalidate it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Handle(u32);
 
@@ -63,7 +63,7 @@ pub(super) struct Arena {
     chunk_cells: NonZeroUsize,
     /// The cells in use.
     cells: usize,
-    /// The capacity of all chunks.
+    /// The bytes allocated for all chunks.
     chunk_bytes: usize,
 }
 
@@ -97,7 +97,7 @@ impl Arena {
         self.chunk_bytes.saturating_add(self.list_bytes())
     }
 
-    /// The fewest additional bytes that `push` can allocate.
+    /// The fewest bytes that the next `push` must allocate.
     pub(super) fn bytes_for_one_more(&self) -> usize {
         if self.has_room() {
             return 0;
@@ -185,8 +185,8 @@ impl Arena {
         }
     }
 
-    /// Reserves one step, starting a new chunk if the last is full. Reserves fewer cells, but at least one, if the step
-    /// exceeds `spare_bytes` or the rest of the chunk.
+    /// Reserves one step, in a new chunk if the last is full. `spare_bytes` and the end of the chunk cap the step, but
+    /// it is at least one cell.
     fn grow(&mut self, spare_bytes: usize) {
         let within = self.cells % self.chunk_cells;
         if within == 0 {

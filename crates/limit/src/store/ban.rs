@@ -43,7 +43,7 @@ pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
     }
 }
 
-/// The combined ban of all writers for a key, or `None` if it has no record of one.
+/// The three words of a key's ban, combined over all writers, or `None` if no writer has a record of one.
 #[inline]
 pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
     let mut combined = None;
@@ -63,8 +63,7 @@ pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WO
     combined
 }
 
-/// Merges another writer's ban into `words`, keeping the later end and the higher level. `offset`
-/// converts that writer's clock to the local one.
+/// Merges another writer's ban into `words`. Adding `offset` converts that writer's times to the local clock.
 ///
 /// Merging is idempotent and order-independent, except that the level may decay by one step less.
 pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
@@ -91,7 +90,7 @@ pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
     }
 }
 
-/// When the level will have fallen to zero, on the local clock.
+/// When the level reaches zero: `end + level * longest`. Adding `offset` converts `end` to the local clock.
 pub(super) fn forgotten_at(words: &[u64], offset: u64) -> Nanos {
     let [until, level, longest] = *words else {
         return Nanos::ZERO;

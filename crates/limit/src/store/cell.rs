@@ -8,14 +8,14 @@
 //! | --- | --- | --- | --- |
 //! | 0, 1 | the key's high and low half | the same | the same |
 //! | 2 | `meta`: slice count, algorithm kind, flags, version | the same | the same |
-//! | 3 | the window | the same | the same |
-//! | 4 | `seen`: the capacity under the last rule (for a bucket, of its largest tier) | the same | the same |
+//! | 3 | the window in nanoseconds, or a calendar unit and zone | the same | the same |
+//! | 4 | `seen`: the last rule's capacity (for a bucket, [`Rule::ceiling`]) | the same | the same |
 //! | 5 | `latest`: the time of the last charge | the same, on the writer's clock | the expiry |
 //! | 6 | units written since it was last sent | the writer | the writer |
 //! | body | the algorithm's words | the clock offset, then the writer's words | nothing |
 //!
-//! Invariants: a cell's [`CounterId`] and role never change, while its limit follows the most
-//! recent rule. A foreign series has exactly the version and words that its writer sent.
+//! Invariants: a cell's [`CounterId`] and [`Role`] never change, while `seen` follows the most recent rule. A foreign
+//! series has exactly the version and words that its writer sent.
 
 mod identity;
 
@@ -136,7 +136,7 @@ pub(super) fn counter_words(cell: &mut [u64]) -> &mut [u64] {
     }
 }
 
-/// Whether the cell has changed since it was last sent to the followers.
+/// Whether the cell has changed since it was last sent to the followers, the nodes that hold its replicas.
 pub(super) fn is_unsent(cell: &[u64]) -> bool {
     match role(cell) {
         Role::Total => word(cell, UNSENT) > 0,
@@ -219,8 +219,8 @@ pub(super) enum Written {
     Nothing,
 }
 
-/// Runs a local change on a total. If the closure wrote, this raises the version and adds the units
-/// to the unsent count. Returns the closure's result and whether to queue the counter for sending.
+/// Applies a local check or adjustment to a total. If `change` wrote, this raises the version and adds the units (at
+/// least one) to the unsent count. Returns the result of `change` and how soon the counter must be sent.
 #[inline]
 pub(super) fn write<T>(
     total: &mut [u64],
@@ -256,7 +256,7 @@ pub(super) fn write<T>(
     Some((result, urgency))
 }
 
-/// Changes the foreign part of a total. The local series is unaffected, so the version stays.
+/// Applies a change that comes from a foreign series. This store's own counts stay the same, and so does the version.
 pub(super) fn write_unversioned<T: Default>(
     total: &mut [u64],
     change: impl FnOnce(CounterMut<'_>) -> T,
@@ -424,12 +424,12 @@ impl Snapshot {
     }
 }
 
-// Cell lengths. Each length needs an arena, and a shard has fewer than 64, so long bodies are rounded up.
+// Cell lengths. Each length needs its own arena (allocator), of which a shard has under 64, so long bodies round up.
 
 /// The longest body that is not rounded.
 const MAX_EXACT_BODY: usize = 34;
 const LENGTH_STEP: usize = 4;
-/// Aligns the steps so that a ring fills its cell exactly after each doubling.
+/// Shifts the rounded lengths so that a ring (see [`uses_ring`]) fills its cell exactly after each doubling.
 const STEP_OFFSET: usize = 2;
 
 const MIN_RING_ENTRIES: usize = 3;

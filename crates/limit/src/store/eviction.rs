@@ -1,4 +1,4 @@
-//! Eviction: which counters a shard drops when its memory is full (P7).
+//! Eviction: which counters a shard (one lock's part of the store) drops when its memory is full.
 //!
 //! Evicting a counter lets its key start again from zero, so the counters that lose the least go first:
 //!
@@ -7,10 +7,10 @@
 //! 3. Counters at their limit, only when no others are left. They go one at a time, starting with the first to
 //!    *recover*: to have room for one more unit.
 //!
-//! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their limits too. Ranking
-//! needs a scan of the shard. To spread its cost over many inserts, a scan evicts a *batch*: all of class 1, topped up
-//! from class 2 to 1/16 of the cells. If only class 3 remains, a [`VictimCache`] keeps the ranking, and lists the keys
-//! written since then as *dirty*: they may now be in class 1 or 2.
+//! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their limits too
+//! (guarantee P7). Ranking needs a scan of the shard. To spread its cost over many inserts, a scan evicts a *batch*:
+//! all of class 1, topped up from class 2 to 1/16 of the shard. If only class 3 remains, a [`VictimCache`] keeps the
+//! ranking, and lists the keys written since then as *dirty*: they may now be in class 1 or 2.
 //!
 //! A counter is stored as *cells*: a *total*, on which checks are decided, and a *foreign series* with the counts of
 //! each other store. A total is evicted together with its foreign series.
@@ -53,8 +53,7 @@ pub(super) struct Evictor<'a> {
 }
 
 impl Evictor<'_> {
-    /// Evicts at least one cell of a table that is not empty. Tries the cache, then a batch, and takes a cell at its
-    /// limit only if neither offers another.
+    /// Evicts at least one cell unless the table is empty. Uses the cache if it is valid, and scans otherwise.
     pub(super) fn evict(&mut self) {
         if self.evict_cached() {
             return;
@@ -103,8 +102,7 @@ impl Evictor<'_> {
         if cache.is_dirty_list_full() {
             self.refresh(&mut cache);
         }
-        // If the list is still full, a whole batch of keys is below its limit. A new scan then
-        // pays for itself, so the cache is dropped.
+        // If the list is still full, a batch of keys is below its limit. A scan is then worth it, so drop the cache.
         if !cache.is_dirty_list_full() {
             cache.mark_dirty(key);
             *self.victims = Some(cache);
@@ -214,7 +212,7 @@ impl Evictor<'_> {
         true
     }
 
-    /// Pops cache entries until one still matches the recovery time of a cell.
+    /// Finds the next victim in the cache. Skips entries that are outdated: no cell of the key recovers at that time.
     fn first_to_recover(&self, cache: &mut VictimCache) -> Option<(Handle, KeyHash)> {
         while let Some((recovers_at, key)) = cache.pop() {
             let mut found = None;

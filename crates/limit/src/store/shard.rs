@@ -1,14 +1,13 @@
 //! One shard: the state behind one of the store's locks, with its memory budget, writer ids and first versions.
 //!
-//! Its table stores *cells*: each counter's *total*, and the *foreign series* (counts) and *tombstones* (deletions) of
-//! other stores. Every insertion goes through the shard, which first evicts until the cell fits. Changed keys are
-//! queued in the *outbox* for replication. This store's counts are sent as a *series* under a *writer id*, and a
-//! receiver keeps the highest *version* from each writer. A *slot* is one of the shard's 64 ranges of keys.
+//! A shard has 64 *slots* (ranges of keys). Each store sends its counts as a *series* under a *writer id*, and a
+//! receiver keeps the highest *version* from each writer. The shard's table stores *cells*: each counter's *total* (the
+//! sum of all series), the *foreign series* of other stores, and *tombstones* (deleted series). Every insertion goes
+//! through the shard, which first evicts until the cell fits. The *outbox* queues changed keys for replication.
 //!
 //! Invariants:
 //! - `INV-BUDGET`: allocated memory stays within the budget, except while the index is resized.
-//! - A total that is created again starts above every version that this writer has used in the
-//!   shard, so replicas accept it.
+//! - A total that is created again starts above every version of a removed total, so that replicas accept it.
 //! - After a slot is *forgotten* (emptied), its counts get a new writer id. Restarting a series at zero would
 //!   overwrite the counts that other stores hold for it.
 
@@ -46,7 +45,7 @@ pub(super) struct Shard {
     pub(super) corrections: Corrections,
     /// A slot's writer id is this plus the slot's epoch.
     base_writer: u64,
-    /// How often each slot has been forgotten. Allocated on first use.
+    /// Each slot's *epoch*: how often it has been forgotten. Allocated on first use.
     epochs: Option<Box<[u32; SLOTS_PER_SHARD]>>,
     /// When the first total was created. Versions count microseconds from here, so a clock with a
     /// distant origin does not use up their 48 bits.
@@ -74,7 +73,7 @@ impl Shard {
         }
     }
 
-    /// Makes this shard number `number` of a store.
+    /// Attaches the shard to a store as shard `number`, with `writer` as its first writer id.
     pub(super) fn in_store(self, signals: Arc<Signals>, number: usize, writer: u64) -> Self {
         Self {
             outbox: Outbox::new(signals, number),
@@ -160,9 +159,9 @@ impl Shard {
 
     // Insertion.
 
-    /// Adds an empty total with a body of `words`, evicting other cells if necessary. `seen` is the rule's limit and
-    /// `latest` the time of the last charge. Its version is the shard's age in microseconds (see `first_total_at`), or
-    /// one above the versions of all removed totals if that is higher.
+    /// Adds an empty total with a body of `words`, evicting if necessary. `seen` is the rule's recorded capacity and
+    /// `latest` the time of the last charge. The version is `max(microseconds since first_total_at, retired + 1)`,
+    /// where `retired` is the highest version of a removed total.
     pub(super) fn insert_total(
         &mut self,
         now: Nanos,
@@ -171,7 +170,7 @@ impl Shard {
         words: usize,
     ) -> &mut [u64] {
         let length = cell::length(words);
-        // Eviction may retire versions, so it comes first.
+        // Evicting a total may raise `retired_version`, so eviction comes before the version is chosen.
         self.make_room(now, length);
         let age = now.saturating_sub(*self.first_total_at.get_or_insert(now));
         let microseconds = age.as_nanos() / NANOS_PER_MICROSECOND;
@@ -210,8 +209,7 @@ impl Shard {
 
     /// Moves a total's ring (the entries of a sliding log or a concurrency limit) to a cell with a body of `words`.
     ///
-    /// Growth never evicts a counter at its limit. Without room the ring keeps its size, and a
-    /// further charge merges its two oldest entries.
+    /// Never evicts a counter at its limit. A ring that cannot grow merges its two oldest entries at the next charge.
     pub(super) fn grow_ring(&mut self, now: Nanos, id: CounterId, words: usize) {
         let words = words.min(cell::MAX_RING_WORDS);
         let Some(total) = self.table.total(id) else {

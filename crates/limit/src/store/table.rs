@@ -28,7 +28,7 @@ pub(super) struct Table {
     arenas: SmallVec<[Arena; 1]>,
     foreign_count: usize,
     tombstone_count: usize,
-    /// An upper bound on the versions that this store gave to totals that are gone.
+    /// An upper bound on the versions of all removed totals, kept so that this store never reuses a version.
     retired_version: u64,
 }
 
@@ -206,7 +206,7 @@ impl Table {
         });
     }
 
-    /// All cells, each arena backwards, so removing cells in this order never moves one that is still to come.
+    /// All cells, each arena from its end. Removing cells in this order never moves one that is still to come.
     pub(super) fn cells(&self) -> impl Iterator<Item = (Handle, &[u64])> {
         self.arenas.iter().enumerate().flat_map(|(at, arena)| {
             let indexes = (0..arena.len()).rev();

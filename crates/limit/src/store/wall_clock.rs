@@ -1,9 +1,11 @@
 //! Keeps fixed windows correct when the wall clock is set back.
 //!
 //! Fixed windows are aligned to Unix time, which is `unix_origin` plus the monotonic `now`. A *correction* changes that
-//! origin; a *step back* or *rewind* lowers it. After a step into the previous window, keys stay in the later one, so
-//! neither is granted twice. After a longer step, waiting for the clock to catch up could lock keys out for days, so
-//! their counts move into the current window instead, and back again if the step is undone.
+//! origin, and a *step back* or *rewind* lowers it. For a limit per minute:
+//!
+//! - After a step from 12:01:10 to 12:00:50, keys stay in the 12:01 window, so none gets the allowance of 12:00 again.
+//! - After a longer step, waiting for the clock could lock keys out for days. Their counts move into the current
+//!   window instead, and move back if a later correction undoes the step.
 
 use super::{
     cell::{self, Role, Written},
@@ -47,8 +49,8 @@ impl Corrections {
         }
     }
 
-    /// The start and end of the window in which a new counter must begin, if not the current one. After a step into the
-    /// previous window, that window has already ended once, so the key's count in it may have been dropped. Until the
+    /// The start and end of the window in which a new counter must begin, or `None` for the current one. After a step
+    /// into the previous window, a key may have used that window already and its counter may have expired. Until the
     /// clock catches up, new counters therefore begin in the later window.
     pub(super) fn window_after_rewind(&self, at: Moment, rule: &Rule) -> Option<(Nanos, Nanos)> {
         let Algorithm::FixedWindow(rule) = &rule.algorithm else {
@@ -65,8 +67,8 @@ impl Corrections {
 
     /// Moves counts into the current window after a correction, and returns the keys to replicate.
     ///
-    /// A count moves if its window now lies beyond the next one. It also moves if the correction
-    /// ended its window by returning the clock to the window that it had been set back from.
+    /// A count moves if its window starts after the current one ends. It also moves if this correction undoes a step
+    /// back (`has_returned`) and thereby jumps past the end of the count's window (`was_cut_short`).
     pub(super) fn carry_counts(
         &self,
         table: &mut Table,
@@ -103,7 +105,7 @@ impl Corrections {
                 }
                 _ => continue,
             }
-            // A new version replaces the standby's copy.
+            // An empty write raises the version, so that replicas accept the moved window.
             if cell::role(cell) == Role::Total {
                 let written = cell::write(cell, &rule, |_| ((), Written::Adjustment(1)));
                 let urgency = written.map(|((), urgency)| urgency);

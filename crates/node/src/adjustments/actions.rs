@@ -1,20 +1,20 @@
-//! Client actions on earlier charges: refund, settle, report, release and reset.
+//! Client actions on earlier charges: refund, settle (correct the cost), report (an outcome), release and reset.
 //!
-//! A receipt is self-contained, so any node can act on it:
+//! A check returns a *receipt* that lists its charges, so any node can act on it. The node turns the action into one
+//! *adjustment* for each counter, which the counter's *owner* (the node that decides its key) applies:
 //!
-//! 1. Reserve capacity in the adjustment queue for every affected counter. If there is none, the action
-//!    fails as unreachable and the receipt stays valid.
-//! 2. Claim the receipt, so that it is used only once. If the claim's owner does not respond, the action
-//!    is reported as pending and retried in the background.
-//! 3. Send each adjustment to its counter's owner, and read the counter on the same stream, so that the
-//!    response reflects the adjustment.
+//! 1. Reserve room in the adjustment backlog for every affected counter. If there is none, the action fails as
+//!    unreachable and the receipt stays valid.
+//! 2. *Claim* the receipt: mark it as used, in a counter of its own. If that counter's owner does not respond, report
+//!    the action as pending and retry in the background.
+//! 3. Send each adjustment, and read its counter on the same stream, so that the response reflects the adjustment.
 //!
-//! After the claim, an adjustment is lost only if this node is. It keeps its reservation and is resent to
-//! the slot's current owner until it is acknowledged or its window has passed.
+//! After the claim, an adjustment is lost only if this node fails. It keeps its reservation and is resent to the key's
+//! current owner until it is acknowledged or its window has passed.
 //!
-//! A rollback names a time slice of the *boot* (process) that made the charge; any other owner applies it as a refund
-//! of the same cost. Permits are released by number on any owner. Charges, failures and refunds without a receipt go to
-//! the current owner.
+//! A *rollback* undoes one charge. It names a time slice on the clock of the *boot* (one run of a node process) that
+//! made the charge, so any other owner applies it as a refund of the same cost. Any owner can release a *permit* (a
+//! place under a concurrency limit) by its number. Charges, failures and refunds without a receipt go to the owner.
 //!
 //! Invariant: an action gets its response within the check deadline.
 
@@ -45,7 +45,7 @@ use crate::{
     config::NodeConfig,
 };
 
-/// The interval between claims of a pending action. It allows a late claim to be rolled back first.
+/// The interval between attempts to claim a pending action's receipt. It lets a timed-out attempt roll back first.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Turns actions on receipts and keys into adjustments of counters.
@@ -70,7 +70,7 @@ struct Timing {
 /// The updates of one action, one for each counter.
 type Updates = SmallVec<[Update; 2]>;
 
-/// The adjustment of one counter. Without an `amendment`, the counter is only read.
+/// The adjustment (`amendment`) of one counter. Without one, the counter is only read.
 #[derive(Clone, Debug)]
 struct Update {
     limit: Arc<str>,
@@ -227,8 +227,9 @@ impl Actions {
         join_all(applying.collect::<Vec<_>>()).await
     }
 
-    /// Sends one update to where its charge is: this node's fallback counter (*share*), the standby that made it, or
-    /// the owner. Only the owner returns the counter's new state.
+    /// Sends one update to the counter that holds its charge: this node's *share* (a fallback counter for when the
+    /// owner is unreachable), the *standby* (the replica that decided during a failover), or the owner. Only the owner
+    /// returns the counter's new state.
     async fn apply_one(
         &self,
         timing: Timing,
@@ -253,7 +254,7 @@ impl Actions {
             && amendment.life_left(timing.age) > Nanos::ZERO
             && !self.checker.pipeline.shares.amend(timing.now, amendment)
         {
-            // The share has been reported, so the charge is now at the owner.
+            // This node has already handed the share's counts to the owner, so the charge is there now.
             (is_for_owner, boot) = (true, Some(FALLBACK_BOOT));
         }
         if let (true, Some(granted_by), Some(release)) =
@@ -306,8 +307,8 @@ impl Actions {
         }
     }
 
-    /// As [`timing`](Self::timing), with the receipt's age. Receipts record whole seconds, so the age
-    /// is rounded down by one.
+    /// As [`timing`](Self::timing), with the receipt's age. Receipts record whole seconds, so the difference may be up
+    /// to a second too high; subtracting one makes it a lower bound.
     fn receipt_timing(&self, now: Nanos, receipt: &Receipt) -> Timing {
         let seconds = self.clock.unix_seconds(now).saturating_sub(receipt.made);
         Timing {
@@ -350,8 +351,8 @@ impl PendingAction {
             };
             let now = actions.clock.now();
             let mut timing = actions.receipt_timing(now, &self.receipt);
-            // The receipt's whole seconds understate its age. The charge may have left a short window
-            // during the wait, and a rollback would then remove another request's.
+            // The age from whole seconds is too low, so also count the time waited. Otherwise a charge that has left a
+            // short window would seem live, and its rollback would remove another request's charge.
             let waited = now.saturating_sub(self.requested.now);
             timing.age = timing.age.max(self.requested.age.saturating_add(waited));
             if timing.age >= self.receipt.life() {
@@ -378,8 +379,8 @@ impl PendingAction {
     }
 }
 
-/// Prepares the updates of a receipt from another process. Only that process can adjust its fallback
-/// charges, so they are an error, except for failures, which go to the owner.
+/// Checks the updates of a receipt that another boot issued. Only that boot holds its fallback charges, so adjusting
+/// one is an error. Failures are redirected to the owner instead.
 fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionError> {
     for update in updates
         .iter_mut()
@@ -393,8 +394,9 @@ fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionErr
     Ok(())
 }
 
-/// The updates that an action requires. A refund rolls back all but permits, and a release only permits. Settling
-/// adjusts by actual minus charged cost. A report rolls back a success, and counts a failure.
+/// The updates that an action requires. A refund rolls back every charge except permits, and a release only permits.
+/// Settling adjusts by actual minus charged cost. A report affects only limits that count failures: a success rolls
+/// back the charge, and a failure is counted.
 fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
     let mut updates = Updates::new();
     for item in &receipt.items {

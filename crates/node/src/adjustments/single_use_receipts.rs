@@ -1,12 +1,12 @@
-//! Ensures that a receipt is redeemed only once. A *claim* is a check against a limit of one, keyed by the receipt's
-//! id, so the first use wins on whichever node it is made.
+//! Ensures that a *receipt* (the list of a check's charges, with which a client can refund them) is used only once. A
+//! *claim* is a check against a limit of one, keyed by the receipt's id, so the first use on any node wins.
 //!
-//! The record of a use is an ordinary counter. It expires one to two windows after the use: never before the receipt
-//! does, and after about two hours and two minutes at most. Being at its limit, it is among the last to be evicted, so
-//! millions of used receipts can displace counters that are below theirs.
+//! The record of a use is an ordinary counter, whose window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
+//! It expires one to two windows after the use: never before the receipt does, and after 2 * 61 minutes at most. Being
+//! at its limit, it is among the last to be evicted, so millions of used receipts can displace other counters.
 //!
-//! A claim never fails over, because a slow owner and its standby would each accept one use. Without
-//! the owner it stays undecided.
+//! Only the key's *owner*, the node that decides its checks, decides a claim. A claim never fails over, because a slow
+//! owner and its replica would each accept one use. Without the owner it stays undecided.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ const ID: &str = "id";
 pub(super) enum Claim {
     /// This is the receipt's first use.
     First,
-    /// No node with complete counts has responded, and no use was recorded.
+    /// The owner did not respond, or may be missing counts. The receipt is not marked, and the caller may retry.
     Undecided,
 }
 
@@ -92,7 +92,7 @@ impl Claims {
         }
     }
 
-    /// Marks a receipt as used.
+    /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was.
     pub(super) async fn claim(&self, now: Nanos, receipt: &Receipt) -> Result<Claim, ActionError> {
         let mut key = Attributes::new();
         key.insert(ID, receipt.id.to_string())
@@ -118,7 +118,7 @@ impl Claims {
         } else if !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active() {
             Err(ActionError::Used)
         } else if decision.is_degraded() {
-            // The owner may have missed an earlier use. Roll this one back, so that a retry can succeed.
+            // Degraded: the owner may have missed an earlier use. Roll this one back, so that a retry can succeed.
             self.roll_back(now, &decision);
             Ok(Claim::Undecided)
         } else {

@@ -1,8 +1,7 @@
 //! Identifies a counter by its key, [`Part`], algorithm, window and slice count, and encodes these in two header words
 //! of each stored *cell*: `window` and the bit fields of `meta`. [`rule_of`] decodes a cell's header back into a rule.
 //!
-//! These determine a cell's layout, so changing one of them starts a new counter. The limit is not
-//! part of the identity, so a changed limit applies to the existing counts.
+//! A change to any of these starts a new counter. The limit is not among them, so a new limit keeps the counts.
 
 use super::{
     FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, Role, SLICES_MASK,
@@ -90,7 +89,7 @@ impl Identity {
         )
     }
 
-    /// Whether changes are sent to followers, rather than only in a handoff.
+    /// Whether changes are sent to the replicas. If not, the counter is sent only when its key moves to another node.
     pub(in crate::store) const fn is_replicated(self) -> bool {
         outbox::is_replicated(self.window)
     }
@@ -162,8 +161,8 @@ impl Kind {
     }
 }
 
-/// Encodes a window as its length in nanoseconds. A calendar window is encoded as its unit and zone
-/// instead, which gives a value below the shortest length.
+/// Encodes a window as its length in nanoseconds, or a calendar window as `unit << 16 | zone`. The two cannot collide,
+/// because the latter is below the shortest length, 1 ms.
 fn window_word(algorithm: &Algorithm) -> u64 {
     if let Algorithm::FixedWindow(rule) = algorithm
         && let Alignment::Calendar(unit, zone) = rule.alignment
@@ -185,8 +184,8 @@ fn alignment_of(word: u64) -> Option<Alignment> {
     Some(Alignment::Calendar(*CalendarUnit::ALL.get(unit)?, zone))
 }
 
-/// Reconstructs the rule that last charged a cell. Returns `None` for a ban. The limit is the header word `seen`,
-/// except that a bucket keeps its rate and capacity in its body.
+/// Reconstructs the rule that last charged a cell, or `None` for a ban. The header word `seen` holds the limit, except
+/// for a bucket: there it is the [`Rule::ceiling`], and the body holds the rate and capacity.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, seen, _, _, words @ ..] = cell else {
         return None;

@@ -1,4 +1,4 @@
-//! Classifies a stored cell for eviction (P7): empty, below its limit (with the fraction used), or at its limit.
+//! Classifies a stored cell for eviction: empty, below its limit (with the fraction used), or at its limit.
 //!
 //! A cell is a counter's *total* (the sum of all stores' counts), a *foreign series* (the counts of one other store,
 //! its *writer*) or a *tombstone* (a record of a deleted series). Counts are measured against the rule recorded in the
@@ -33,8 +33,7 @@ pub(in crate::store) enum CellUsage {
 }
 
 impl CellUsage {
-    /// The usage of any cell. Returns `None` for a live foreign series that is part of a total,
-    /// because it is evicted only with that total.
+    /// The usage of any cell, or `None` for a live foreign series that has a total and is evicted only with it.
     pub(in crate::store) fn of(table: &Table, cell: &[u64], at: Moment) -> Option<Self> {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, at)),
@@ -56,8 +55,8 @@ impl CellUsage {
             return Self::of_ban(state.words, at.now);
         };
         let counted = CounterUsage::at(&rule, state, at);
-        // A total of zero may hold refunds that cancel foreign series, or that the followers have
-        // not received yet. It must then stay until the refunded charges would have expired.
+        // A zero total may hide local refunds, which cancel foreign counts or have not been replicated yet. Dropping it
+        // would undo them, so it stays until the refunded charges expire.
         let is_needed = || {
             (cell::includes_foreign(cell) || cell::is_unsent(cell))
                 && at.now
@@ -85,8 +84,7 @@ impl CellUsage {
         if has_negative_count(&rule, series) {
             return Self::lowest(local_latest);
         }
-        // A fixed window stores Unix times, so it is read on the local clock. The others store
-        // times of the writer's clock.
+        // A fixed window stores Unix times, so it is read on the local clock. The others use the writer's clock.
         let (latest, now) = match &rule.algorithm {
             Algorithm::FixedWindow(_) => (local_latest, at.now),
             Algorithm::SlidingWindow(_)
@@ -134,7 +132,7 @@ impl CellUsage {
         }
     }
 
-    /// For a cell that must not expire yet, but is evicted before any that has a count.
+    /// The lowest usage that is not `Empty`: a sweep keeps the cell, but eviction takes it before any with a count.
     const fn lowest(latest: Nanos) -> Self {
         Self::BelowLimit {
             used: 0,

@@ -1,4 +1,4 @@
-//! A cache of the next eviction victims, for a shard in which every counter is at its limit.
+//! A cache of the next eviction victims, for a shard (one lock's part of the store) with every counter at its limit.
 //!
 //! Such counters are evicted one at a time, starting with the first to *recover*: to have room for one more unit.
 //! Without the cache, each insert would scan the shard. The cache has two bounded lists: a *queue* of the keys that
@@ -31,7 +31,7 @@ pub(super) enum KeyState {
 }
 
 impl VictimCache {
-    /// Queues the `capacity` entries of a scan that recover first.
+    /// Queues the `capacity` keys that recover first, out of the recovery times and keys that a scan has found.
     pub(super) fn new(mut at_limit: Vec<(Nanos, KeyHash)>, capacity: usize) -> Self {
         let capacity = capacity.max(MIN_CAPACITY);
         if capacity < at_limit.len() {

@@ -1,13 +1,14 @@
 //! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
 //!
 //! A *series* is the versioned counts of one *writer*: one run of one store. Every restart adds a writer, so series
-//! accumulate. From the eighth on, expired series are dropped, or else the owner compacts the two that have been idle
-//! the longest, if both have been for an hour. At the maximum it compacts two regardless of their age. Both inputs get
-//! a *tombstone*, which rejects delayed copies. Only *foreign* series, those of other writers, are compacted.
+//! accumulate. When a series arrives at a counter that has eight, the key's *owner* (the node that decides its checks)
+//! drops the expired ones. If there are none, it compacts the two longest idle, provided that both have been idle for
+//! an hour or the counter is at its maximum. Both inputs get a *tombstone*, which rejects delayed copies. Only
+//! *foreign* series, those of other writers, are compacted.
 //!
-//! The result is immutable, and its writer id and contents depend only on the inputs. If two owners
-//! compact the same pair during a partition, they produce the same series, which counts once when
-//! the partition heals. Adding the pair to each owner's own series would count it twice.
+//! The result is immutable, and its writer id and contents depend only on the inputs. Two owners that compact the same
+//! pair during a partition thus produce the same series, which counts once when the partition heals. Adding the pair to
+//! each owner's own series would count it twice.
 //!
 //! Invariants: compaction adds no count that was not in its inputs. Replicas never compact.
 
@@ -26,8 +27,8 @@ use crate::{
     units::Nanos,
 };
 
-/// The number of series, including the local one, at which an owner starts to compact idle ones.
-/// It is also the maximum for a bucket, each of whose series has an entry for every other writer.
+/// The number of series, including the local one, at which an owner starts to compact idle ones. It is also a bucket's
+/// maximum, because each series of a bucket needs an entry for every other writer.
 pub(super) const COMPACT_THRESHOLD: usize = 8;
 /// The most series that an owner keeps for the other algorithms.
 pub(super) const MAX_OWNER_SERIES: usize = 24;
@@ -66,15 +67,14 @@ pub(super) fn make_room_for_series(shard: &mut Shard, at: Moment, id: CounterId)
     }
     candidates.sort_unstable();
     match *candidates.as_slice() {
-        // Concurrent owners may know different recent series, and would choose different pairs.
+        // Put it off while there is room: concurrent owners may know different recent series and pick different pairs.
         [_, second, ..] if second.is_recent && count < max => true,
         [first, second, ..] => compact(shard, at, id, [first.writer, second.writer]),
         _ => count < max,
     }
 }
 
-/// The number of a counter's series. The total counts as one, because a receiver of this counter
-/// needs room for the local series too.
+/// The number of a counter's series. The total (the sum of all) counts as one, since it holds the local series.
 fn series_count(table: &Table, id: CounterId) -> usize {
     let mut count = 0_usize;
     table.visit_counter(id, |_, cell| {
@@ -83,7 +83,7 @@ fn series_count(table: &Table, id: CounterId) -> usize {
     count
 }
 
-/// A foreign series that can be compacted. The smallest in the derived order go first.
+/// A foreign series that can be compacted. The field order is the preference: idle, then final, then oldest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     is_recent: bool,
@@ -118,8 +118,7 @@ fn classify(table: &Table, at: Moment, id: CounterId) -> (Vec<Candidate>, Vec<u6
     (candidates, expired)
 }
 
-/// Replaces the series of two writers with their sum, which takes the rule of the second. The
-/// total does not change. Returns false if either series is missing.
+/// Replaces two writers' series with their sum, under the second's rule. Returns false if either is missing.
 fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool {
     let [Some(first), Some(second)] = pair.map(|writer| shard.table.writer_cell(id, writer)) else {
         return false;

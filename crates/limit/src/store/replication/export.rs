@@ -24,7 +24,7 @@ use crate::{
     units::Nanos,
 };
 
-/// A scan of a shard is expensive, so it may export this many counters even if the caller asked for fewer.
+/// A scan visits every cell of a shard, so it may export this many counters even if the caller asked for fewer.
 const MIN_SCAN_BATCH: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) enum Scope {
     LocalWriter,
 }
 
-/// Exports the counters of the slots in `mask`, without marking them as sent.
+/// Exports the counters of some slots (ranges of keys), one per bit of `mask`, without marking them as sent.
 pub(super) fn slots(
     shard: &Shard,
     now: Nanos,
@@ -61,7 +61,7 @@ pub(super) fn slots(
     }
 }
 
-/// Exports about `most` due counters and marks them as sent. Returns their number.
+/// Exports about `most` counters that the outbox has ready to send, and marks them as sent. Returns their number.
 pub(super) fn take_due(shard: &mut Shard, now: Nanos, most: usize, out: &mut Vec<Series>) -> usize {
     let mut sent = 0_usize;
     while sent < most
@@ -185,7 +185,7 @@ fn export_foreign(
     for role in [Role::Foreign, Role::Tombstone] {
         for cell in cells().filter(|cell| cell::role(cell) == role) {
             let writer = cell::writer(cell);
-            // `SEED` holds initial usage that another store has counted. A total supersedes the local tombstone.
+            // A seed is usage that its source already counts. The local total is newer than a local tombstone.
             if writer == SEED || (writer == local && has_total) {
                 continue;
             }

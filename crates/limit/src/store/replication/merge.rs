@@ -1,12 +1,12 @@
 //! Validates and merges what another store has sent: a *series* (the versioned counts of one store, its *writer*) or a
 //! *tombstone* (the deletion of a series up to a version).
 //!
-//! The highest version from each writer wins. A newer series replaces the stored one, and the counter's *total* (the
-//! sum on which checks are decided), if it has one, changes by the difference between the two. The key's owner also
-//! passes the series on to its followers. The stored series of other writers are called *foreign*.
+//! The highest version from each writer wins. A newer series replaces the stored (*foreign*) one, and the counter's
+//! *total* (the sum on which checks are decided), if it has one, changes by the difference between the two. If this
+//! store is the key's *owner*, which decides its checks, it also passes the series on to the replicas.
 //!
 //! Invariants: merging is idempotent and commutative, so duplicated or reordered updates give the same state. A peer's
-//! data is validated and cannot cause a panic. `compact` and `tombstone` bound the number of cells in a counter.
+//! data is validated and cannot cause a panic. `compact` and `tombstone` bound what one counter stores.
 
 use smallvec::SmallVec;
 
@@ -72,8 +72,7 @@ fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) ->
         return Merged::Own;
     };
     shard.table.remove_total(incoming.id);
-    // The stored tombstone takes the total's version. The peer's may be higher, and would then
-    // delete this store's future writes too.
+    // Keep the total's version: the peer's may be higher, and would then delete this store's future writes too.
     let tombstone = incoming.tombstone(at, version, None);
     tombstone::insert(shard, at.now, incoming.id, &tombstone);
     shard.note_write(at.now, incoming.id.key);
@@ -106,8 +105,8 @@ fn update_total(
         shard.grow_ring(at.now, id, words);
     }
 
-    // Buckets need to know which writers are deleted before and after this update. The local writer is live despite any
-    // tombstone, because its total is newer.
+    // A bucket's series has an entry for each other writer, so its merge needs the deleted writers before and after
+    // this update. The local writer is live despite any tombstone, because its total is newer.
     let local = shard.local_writer(id.key);
     let mut deleted_before = shard.table.deleted_writers(id);
     deleted_before.retain(|deleted| *deleted != local);
@@ -146,7 +145,7 @@ fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[Snapsho
 }
 
 /// The words that a total's *ring* (the entries of a sliding log or a concurrency limit) needs once `new` has replaced
-/// `old`: room for this store's own entries, those of `others` and those of `new`. A cheap upper bound comes first.
+/// `old`: room for the local entries, `others` and `new`. Returns an upper bound if that already fits.
 fn ring_words_needed(
     total: &[u64],
     rule: &Rule,
@@ -169,8 +168,8 @@ fn ring_words_needed(
     if upper_bound <= state.words.len() {
         return upper_bound;
     }
-    // That bound counts foreign entries twice, so compute the local series before growing. It also
-    // has an entry for each foreign charge that this store has refunded.
+    // The bound counts foreign entries twice, as the total includes them. Recount from the local series, which has this
+    // store's charges and an entry for each foreign charge that it has refunded.
     let local = merge::local_series(rule, state, at, &series, UNUSED);
     series.truncate(others.len());
     series.extend(new);

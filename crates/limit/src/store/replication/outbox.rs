@@ -1,8 +1,8 @@
 //! Decides when a changed counter is replicated, and queues it until then.
 //!
-//! A write makes a counter *due* within [`SEND_AFTER`], or *urgent* once its unsent units reach
-//! 1/32 of its limit. When a shard's oldest write is due, all its changed counters are sent, so one
-//! visit to the shard serves many. [`Signals`] lets the sender find such shards without locking them.
+//! A write makes a counter *due* within [`SEND_AFTER`], or *urgent* (to be sent at once) when its unsent units reach
+//! 1/32 of its limit. Each *shard* (one lock's part of the store) has one deadline, set by its oldest write, so one
+//! visit sends all its changes. [`Signals`] lets the replication task, the *sender*, find ready shards without locks.
 //!
 //! The queues are only hints, since each *cell* (a stored piece of a counter) records whether it is unsent. A duplicate
 //! entry costs one lookup, and an entry that does not fit causes a scan of the shard.
@@ -22,8 +22,8 @@ use crate::{
 
 /// The longest time from a charge until it is due to be sent.
 pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
-/// Counters with a shorter window are not replicated, because they would expire before a replica
-/// is useful. They are still handed off.
+/// Counters with a shorter window are not replicated, because they would expire before a replica is useful. They are
+/// still transferred when their key moves to another node.
 pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
 
 /// A counter is urgent when its unsent units reach its limit divided by this.
@@ -47,8 +47,8 @@ pub(in crate::store) enum Urgency {
 }
 
 impl Urgency {
-    /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only
-    /// the first write and the one that crosses the threshold queue it. `window` is as in [`is_replicated`].
+    /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only the first write and
+    /// the one that crosses [`urgent_threshold`] queue the counter. `window` is as in [`is_replicated`].
     #[inline]
     pub(in crate::store) fn after_write(window: u64, limit: u64, before: u64, after: u64) -> Self {
         let threshold = urgent_threshold(limit);
@@ -73,8 +73,8 @@ pub(in crate::store) const fn urgent_threshold(limit: u64) -> u64 {
     if units == 0 { 1 } else { units }
 }
 
-/// Whether a cell with this window word is replicated. Values below the shortest window encode
-/// bans and calendar windows, which always are.
+/// Whether a counter is replicated, given its cell's `window` header word: a length in nanoseconds or, below
+/// `Window::MIN`, the code of a ban or a calendar window. Those two are always replicated.
 #[inline]
 pub(in crate::store) const fn is_replicated(window: u64) -> bool {
     window < Window::MIN.as_nanos() || window >= MIN_REPLICATED_WINDOW.as_nanos()
@@ -193,7 +193,7 @@ impl Outbox {
         }
     }
 
-    /// Raises the shard's signals again for the work that remains after a visit.
+    /// Signals the work that remains after a visit, because [`Signals::take_if_ready`] has cleared the shard's signals.
     pub(super) fn signal_remaining(&self) {
         let Some((signals, shard)) = &self.signals else {
             return;
@@ -329,8 +329,8 @@ impl Signals {
     }
 }
 
-/// An atomic bit for each shard. A writer sets the bit while it holds the shard's lock, and the
-/// sender clears it before taking that lock, so no write is missed.
+/// An atomic bit for each shard. A thread that changes a counter sets the bit under the shard's lock, and the sender
+/// clears it before taking that lock, so it misses no write.
 #[derive(Debug, Default)]
 struct ShardSet([AtomicU64; BITSET_WORDS]);
 

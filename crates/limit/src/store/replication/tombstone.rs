@@ -4,9 +4,9 @@
 //! series up to a version, so that a delayed copy cannot bring it back; a later version replaces the tombstone. A
 //! reset, the start of a ban and compaction (summing two old series) leave one for each series that they delete.
 //!
-//! Invariant: a counter has at most [`MAX_TOMBSTONES`]; the one that expires first makes way for a
-//! new one. A tombstone is also dropped if storing it would evict a counter at its limit. In both
-//! cases a delayed copy may count again, which errs towards refusing.
+//! Invariant: a counter has at most [`MAX_TOMBSTONES`]; a new one replaces the one that expires first. A tombstone is
+//! also dropped if storing it would evict a counter at its limit. A delayed copy may then count again, which can only
+//! cause extra refusals.
 
 use smallvec::SmallVec;
 
@@ -45,7 +45,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
     let mut tombstones: SmallVec<[Tombstone; 4]> = SmallVec::new();
     shard.table.visit_counter(id, |_, cell| {
         let (writer, version, series) = match cell::role(cell) {
-            // The total holds this store's own series. Deleting it is a write, so it gets a version above any sent.
+            // The total (the sum of all series) holds the local one. Deleting it is a write, so the version rises.
             Role::Total => (
                 local,
                 cell::version(cell).saturating_add(1),
@@ -82,7 +82,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
     }
 }
 
-/// Stores a tombstone in place of its writer's previous series or tombstone. An owner passes it on to its followers.
+/// Replaces a writer's series or tombstone with `tombstone`. If this store decides the key, it tells the replicas.
 pub(super) fn insert(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
     let was_queued = shard.table.has_unsent_foreign(id);
     shard.table.remove_writer(id, tombstone.writer);
@@ -121,8 +121,8 @@ fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
     }
 }
 
-/// When a tombstone may be dropped, because every copy of the deleted series has expired. `rule` is
-/// `None` for a ban, and `deleted` is `None` if this store does not have the series.
+/// When a tombstone may be dropped: after `max(2 * window, refill time)`, and not before the `deleted` series expires,
+/// if this store has it. No copy can count by then. `rule` is `None` for a ban.
 pub(super) fn expiry(at: Moment, rule: Option<&Rule>, deleted: Option<SeriesRef<'_>>) -> Nanos {
     let Some(rule) = rule else {
         let earliest = at.now.saturating_add(BAN_TOMBSTONE_LIFETIME);

@@ -1,8 +1,8 @@
 //! Builds a counter's *total*, on which checks are decided, by summing its *foreign series*: the counts received from
 //! other stores (*writers*). Also *seeds* a counter: starts it from usage that another store has counted.
 //!
-//! A replica stores only foreign series. A peek sums them into a temporary total, and the first consuming check or
-//! adjustment stores (*materializes*) one. From then on `merge` keeps it up to date.
+//! A replica stores only foreign series. A peek (a read-only check) sums them into a temporary total, and the first
+//! charge or adjustment stores (*materializes*) one. From then on `merge` keeps it up to date.
 //!
 //! Invariant: a total marked `includes_foreign` contains exactly the stored version of each foreign
 //! series, so subtracting them yields this store's own counts, the *local series*.
@@ -66,8 +66,8 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
     }
 }
 
-/// Moves a new total's counts to the pseudo-writer [`SEED`], so that they count against the limit but
-/// are never sent. A node that cannot reach the owner starts its counter this way, from the owner's count.
+/// Moves a new total's counts to the pseudo-writer [`SEED`], so that they count against the limit but are never sent. A
+/// node that cannot reach the key's owner starts its own counter this way, from the owner's count.
 pub(in crate::store) fn convert_to_seed(shard: &mut Shard, now: Nanos, id: CounterId) {
     let Some(total) = shard.table.total_mut(id) else {
         return;
@@ -126,8 +126,8 @@ impl Sum {
     }
 }
 
-/// For a bucket, the *ceiling* (the largest capacity among the limit's tiers) at the most recent charge of any writer.
-/// The next check compares it with the current one, to clamp the bucket's usage if the limit has been lowered.
+/// For a bucket, the [`Rule::ceiling`] (the most that it may hold) at the most recent charge of any writer. The next
+/// check compares it with the current one, to clamp the bucket's usage if the limit has been lowered.
 fn last_bucket_ceiling(
     table: &Table,
     now: Nanos,
