@@ -1,9 +1,8 @@
 //! Adjustments: later changes to a counter, such as a rollback (`GiveBack`), refund or reset, that its owner must apply
 //! once. This file decides how long one stays relevant, and how it is rewritten when the key gets another owner.
 //!
-//! The entry node resends an adjustment until the owner acknowledges it or the charge has expired from
-//! the counter (`queue`). The owner deduplicates by sequence number (`dedup`). A lost rollback
-//! over-counts, so failures err towards refusing.
+//! The *entry node*, which received the client's request, resends an adjustment until the owner acknowledges it or the
+//! charge expires (`queue`). The owner deduplicates (`dedup`). A lost rollback errs towards refusing.
 
 mod dedup;
 mod queue;
@@ -16,8 +15,8 @@ pub use self::{
     queue::{AdjustmentQueue, QueueFull},
 };
 
-/// Added to a charge's age when it is sent: a receipt's whole seconds can understate the age by two,
-/// and delivery takes time. Too low an age would refund units that have already drained from a bucket.
+/// Added to a charge's age when it is sent. A refund receipt stores whole seconds, so it can understate the age by two
+/// seconds, and delivery takes time. Too low an age would refund units that have already drained from a bucket.
 const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
 /// A change to a counter that its owner must apply once.
@@ -30,8 +29,8 @@ pub struct Adjustment {
 }
 
 impl Adjustment {
-    /// How long the adjustment stays relevant: as long as a new charge stays in the counter. That is
-    /// the window, or a full bucket's drain time if longer. A reset also lasts as long as the longest ban.
+    /// How long the adjustment stays relevant, which is as long as a new charge stays in the counter: the longer of the
+    /// window and a full bucket's drain time. A reset also lasts as long as the longest ban, which it must lift.
     #[must_use]
     pub fn life(&self) -> Nanos {
         let rule = &self.ask.rule;
@@ -62,8 +61,9 @@ impl Adjustment {
 
     /// Whether a different owner can apply this adjustment unchanged.
     ///
-    /// A rollback names a slice of the charging owner's clock, which means nothing elsewhere. The
-    /// exceptions are permits, whose numbers are unique, and fixed windows, which follow Unix time.
+    /// A rollback names its charge by *slice*, an interval on the charging owner's clock, which means nothing
+    /// elsewhere. The exceptions are concurrency permits, whose numbers are unique, and fixed windows, which follow
+    /// Unix time.
     #[must_use]
     pub const fn outlives_owner(&self) -> bool {
         match self.change {
@@ -123,11 +123,11 @@ impl Adjustment {
 /// An undelivered adjustment, as a queue returns it for rerouting to the next owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Returned {
-    /// The adjustment.
+    /// The adjustment (formerly called an amendment).
     pub amendment: Adjustment,
     /// When the adjustment becomes irrelevant.
     pub expires: Nanos,
-    /// The only boot that can apply it unchanged; `None` if any owner of the key can.
+    /// The only *boot* (run of a node process) that can apply it unchanged; `None` if any owner of the key can.
     pub boot: Option<BootId>,
 }
 

@@ -1,4 +1,4 @@
-//! The rules that a check follows between its entry node and the nodes that decide its limits.
+//! The rules for a *check* (a rate-limit request) between its *entry node*, which the client asked, and key owners.
 //!
 //! | Module | Runs on | Decides |
 //! | --- | --- | --- |
@@ -6,7 +6,7 @@
 //! | `negative_cache` | entry node | whether a recent refusal is repeated without asking the owner |
 //! | `in_flight` | entry node | when a forwarded check times out |
 //! | `retry_and_failover` | entry node | whether to resend, ask the standby or fall back after a forward fails |
-//! | `fallback` | entry node | the verdict when neither owner nor standby responds |
+//! | `fallback` | entry node | the verdict when neither the owner nor its standby (replica) responds |
 //! | `combine` | entry node | the overall result, and which charges to roll back |
 //! | `decide_or_relay` | receiving node | whether to decide, wait, relay or reject |
 //! | `dedup` | receiving node | whether a request is a retry of one already decided |

@@ -1,17 +1,17 @@
-//! Handoff: how a slot and its counters move from one node to another.
+//! Handoff: how a *slot* (one of 65,536 partitions of the keys) and its counters move from one node to another.
 //!
-//! The placement names each slot's *owner*. The node that currently decides its checks is the *holder*. When the
-//! two differ, the slot is handed off over the replication stream, on which the holder is the *source* and the
-//! owner is the *follower*:
+//! A node's *view* (its member list and placement) names each slot's *owner*. The node that currently decides the
+//! slot's checks is the *holder*. When the two differ, the holder hands the slot off over the replication stream, on
+//! which it is the *source* and the owner is the *follower*:
 //!
 //! 1. The owner sends `Take` to the holder. A holder that sees the new placement first prompts it with `Offer`.
-//! 2. The holder closes the slot, sends the final delta (`Final`), and relays later checks to the owner.
-//! 3. The owner opens the slot and sends `Acked`. Only then may the old holder drop its counters.
+//! 2. The holder *closes* the slot (stops deciding), sends its last changes and `Final`, and relays later checks.
+//! 3. The owner *opens* the slot (starts deciding) and sends `Acked`. Only then may the old holder drop its counters.
 //!
 //! Every message is idempotent, and is repeated until it is answered. If the holder has gone, the owner asks the
 //! next member that may have the counters, and finally opens the slot on its own replica.
 //!
-//! Each slot is in one [`Hold`] state:
+//! Each slot is in one [`Hold`] state, which says whether this node holds it. The actions are [`HandoffAction`]s:
 //!
 //! | State | Event | Next state | Action |
 //! | --- | --- | --- | --- |
@@ -34,8 +34,7 @@
 //! INV-ONE-HOLDER: the old holder stops before the new one starts. Two nodes hold a slot only while their views
 //! differ, or if one of them wrongly considers the other down.
 //!
-//! INV-ACK-BEFORE-FORGET: a node drops the counters of a slot that it held only after another node has
-//! acknowledged them.
+//! INV-ACK-BEFORE-FORGET: a node drops the counters of a slot that it held only after another node acknowledges them.
 
 mod assignment;
 mod by_member;

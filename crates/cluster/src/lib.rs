@@ -1,5 +1,7 @@
 //! The cluster's decision logic: placement, membership, failover, replication and handoff.
 //!
+//! Keys hash to *slots*. The *placement* gives each slot an *owner*, which decides its checks, and a *standby* replica.
+//!
 //! Everything here is a pure state machine. Events go in through `handle_*`, and actions come out as return values or
 //! through `poll_*`. The caller passes `now` from one monotonic clock. The crate has no sockets, tasks, timers, clocks
 //! or randomness, and depends on neither the gossip library nor the encoding of messages.

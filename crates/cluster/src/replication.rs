@@ -1,7 +1,7 @@
 //! Copying counters between nodes.
 //!
-//! `sender` streams a node's series to one follower, and `receiver` merges them there. `reports`
-//! covers the opposite direction: counts made during failover or fallback go back to the owner.
+//! `sender` streams *series* (one node's part of a counter) to a member that keeps replicas, and `receiver` merges them
+//! there. `reports` sends counts that a node made during failover or fallback back to the key's owner.
 
 pub(crate) mod receiver;
 pub(crate) mod reports;

@@ -1,7 +1,6 @@
 //! Mutants: deliberate bugs that a test can switch on, to show that the simulator catches them.
 //!
-//! Each has a hook in the code that it breaks. Without the `sabotage` feature the hooks are constant
-//! and compile to nothing.
+//! Each has a hook in the code that it breaks. Without the `sabotage` feature the hooks compile to nothing.
 
 /// A mutant in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -10,7 +9,7 @@ pub enum Sabotage {
     DeleteBeforeAck,
     /// Owners send no replicas to their standbys.
     NoReplication,
-    /// A series that is received twice is counted twice.
+    /// A series (one node's part of a counter) that is received twice is counted twice.
     MergeTwice,
     /// A merge ignores refunds, so refunded units count again.
     MergeUndoesRefund,
@@ -53,7 +52,7 @@ impl Sabotage {
 pub enum NodeMutant {
     /// After a long pause, a node decides as owner before it knows whether it was replaced.
     PausedOwnerDecides,
-    /// The entry node does not mark the charges of a multi-owner check as provisional.
+    /// The entry node does not mark the charges of a multi-owner check as provisional (subject to rollback).
     PartialChargeIsFinal,
     /// A charge whose reply arrives after the timeout is not rolled back.
     LateChargeKept,
@@ -61,7 +60,7 @@ pub enum NodeMutant {
     FallbackNotReported,
     /// A receipt that was already redeemed is accepted again.
     ReceiptReusable,
-    /// Failures counted by a local share are reported to the owner a second time.
+    /// Failures that a node counted locally during fallback are reported to the owner a second time.
     FailuresReportedTwice,
 }
 

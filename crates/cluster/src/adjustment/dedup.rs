@@ -1,4 +1,4 @@
-//! The owner's deduplication of adjustments (rollbacks, refunds, resets), which entry nodes resend until acknowledged.
+//! The owner's deduplication of adjustments (rollbacks, refunds, resets), which other nodes resend until acknowledged.
 //!
 //! For each of a sender's last [`AMEND_WINDOW`] sequence numbers, two bits record whether it was seen and whether it
 //! was rejected. A duplicate gets the original's response. An older number is acknowledged but never applied.
@@ -20,7 +20,7 @@ pub enum Acceptance {
     TooOld,
 }
 
-/// The sequence numbers seen on one link, as a sliding bitmap like the anti-replay window of DTLS.
+/// The sequence numbers seen from one sender, as a sliding bitmap like the anti-replay window of DTLS.
 ///
 /// INV-GIVEN-BACK-ONCE: in any order of arrival, a sequence number is `Fresh` at most once, and never
 /// after it was `Refused`.
@@ -50,7 +50,7 @@ impl AdjustmentWindow {
         self.record(sequence, Acceptance::Fresh)
     }
 
-    /// Records an adjustment that this node cannot apply, such as one for a slot that it does not hold.
+    /// Records an adjustment that this node cannot apply, such as one for a key that it does not decide.
     pub fn refuse(&mut self, sequence: u64) -> Acceptance {
         self.record(sequence, Acceptance::Refused)
     }

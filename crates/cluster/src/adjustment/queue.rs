@@ -1,7 +1,7 @@
-//! The entry node's queue of adjustments (rollbacks, refunds, resets) for one owner, resent until acknowledged.
+//! A node's queue of adjustments (rollbacks, refunds, resets) for one key owner, resent until that owner acknowledges.
 //!
-//! Adjustments that the owner can no longer apply are returned for rerouting. The original charge
-//! reaches the next owner with the slot's other counts, so it can be refunded there.
+//! If the owner restarts, leaves or loses the key, the queue returns the adjustment, and the caller reroutes it. The
+//! next owner receives the original charge with the key's other counts, so it can refund that charge.
 //!
 //! An adjustment in flight to a failed owner may or may not have been applied. It is rerouted anyway,
 //! because a crash loses its effect. It is applied twice only if a one-way partition let the request
@@ -66,7 +66,7 @@ impl<H> AdjustmentQueue<H> {
         }
     }
 
-    /// Records the owner's current boot. If it has restarted, returns every adjustment for rerouting.
+    /// Records the owner's boot. If the owner has restarted, removes and returns every adjustment for rerouting.
     pub fn handle_owner(&mut self, owner: BootId) -> Vec<(Returned, H)> {
         if owner == self.owner {
             return Vec::new();
@@ -85,7 +85,7 @@ impl<H> AdjustmentQueue<H> {
         entries.map(|entry| entry.returned(self.owner)).collect()
     }
 
-    /// Returns one adjustment for rerouting, because the owner does not hold its slot.
+    /// Removes and returns one adjustment for rerouting, because the owner responded that it does not decide that key.
     pub fn take_back(&mut self, sequence: u64) -> Option<(Returned, H)> {
         let taken = self.take(sequence)?;
         Some(taken.returned(self.owner))

@@ -3,7 +3,7 @@
 //! A *step* is a group of limits that one node decides atomically, so a step with a refusal charges nothing. A shadow
 //! limit is not enforced, so its refusal affects only that limit: it is not charged, and the others are.
 //!
-//! INV-REFUSAL-KEEPS-NOTHING (P4): if an enforced limit refuses, exactly the charges that the check's
+//! INV-REFUSAL-KEEPS-NOTHING (guarantee P4): if an enforced limit refuses, exactly the charges that the check's
 //! other steps made are listed for rollback.
 
 use smallvec::SmallVec;
@@ -16,11 +16,11 @@ use tollgate_limit::{
 pub struct Answer {
     /// The verdict.
     pub verdict: Verdict,
-    /// The role in which the node decided.
+    /// The role in which the node decided, such as owner or standby.
     pub decided_by: DecidedBy,
     /// The node that decided.
     pub node: NodeId,
-    /// The boot of that node.
+    /// The *boot* of that node: the id of the process run that decided.
     pub boot: u64,
     /// Whether counts may have been missing from the decision.
     pub degraded: bool,
@@ -35,11 +35,11 @@ pub enum Step {
     Fallback,
     /// In the counters of the peer that the answers name.
     Peer,
-    /// In no counter: the verdict is fixed or comes from the negative cache.
+    /// In no counter: the verdict is fixed, or repeats a refusal from the negative cache.
     Nowhere,
 }
 
-/// A charge to roll back, and where it was made.
+/// A charge to roll back (*give back*), and where it was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GiveBackTo {
     /// In this node's store.

@@ -1,14 +1,14 @@
 //! What the receiver of a forwarded check does: decide it, wait for a handoff, relay it or reject it.
 //!
-//! A node that *holds* the check's slots (has their live counters) decides, and one that awaits their handoff waits.
-//! Otherwise the action depends on the role in which the node was addressed:
+//! A node that *holds* the check's *slots* (key partitions) has their live counters and decides. A node that awaits
+//! their handoff waits. Any other node acts by whether it was addressed as owner or as *standby* (the owner's replica):
 //!
 //! | Addressed as | Can relay | Cannot relay, or the relay fails |
 //! | --- | --- | --- |
 //! | owner | relays to the slots' holder | responds `NotOwner` |
 //! | standby | relays, because its replica lags | decides from its replica |
 //!
-//! A relayed check is never relayed again, so the longest path is entry node, standby, owner.
+//! No node relays a relayed check, so the longest path is entry node (which the client asked), standby, owner.
 
 use tollgate_limit::{Nanos, NodeId};
 
@@ -29,14 +29,14 @@ pub enum AskedAs {
     Relayed,
 }
 
-/// The slots' owner in this node's placement, and this node's connection to it.
+/// The slots' owner in this node's *placement* (its map from slots to members), and this node's connection to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnerStatus {
     /// The owner.
     pub owner: NodeId,
     /// Whether the connection is up and the circuit breaker closed.
     pub is_usable: bool,
-    /// Whether this node has a complete replica of the check's slots from the owner's current boot.
+    /// Whether this node has a complete replica of the check's slots from the owner's current process.
     pub has_copy: bool,
 }
 
@@ -81,8 +81,7 @@ impl Disposition {
             (AskedAs::Standby, Hold::Given(to)) => {
                 Self::Relay(to.clone(), standby_relay_deadline(now, until))
             }
-            // The caller may have a newer placement. Until the handoff, the owner in this node's
-            // placement still decides.
+            // The sender may have a newer placement, but this node's owner still decides until the handoff.
             (AskedAs::Owner, Hold::No) => match route {
                 Some(route) if route.is_usable => {
                     Self::Relay(route.owner.clone(), owner_relay_deadline(now, until))
@@ -112,8 +111,8 @@ impl Disposition {
 }
 
 impl Hold {
-    /// The combined state of a check's slots, which are decided atomically: the weakest of their
-    /// states. It is `No` if only some were handed off, or if they went to different nodes.
+    /// The combined state of a check's slots, which are decided atomically: the first of `No`, `Awaiting`, `Overdue`
+    /// and `Yes` that any slot has. It is `Given` if all went to the same node, and `No` if only some did.
     #[must_use]
     pub fn of_all(holds: impl IntoIterator<Item = Self>) -> Self {
         let mut holds = holds.into_iter();
@@ -136,8 +135,7 @@ fn may_relay(route: &OwnerStatus, (now, until): (Nanos, Nanos)) -> bool {
     route.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)
 }
 
-/// Reserves the last quarter of the time for reporting a failed relay. Otherwise the entry node would
-/// consider this node unresponsive.
+/// Keeps the last quarter of the time for reporting a failed relay, so that the entry node does not time out.
 fn owner_relay_deadline(now: Nanos, until: Nanos) -> Nanos {
     let left = until.saturating_sub(now).as_nanos();
     now.saturating_add(Nanos::new(left.saturating_sub(left / 4)))

@@ -1,9 +1,9 @@
 //! Deduplication of forwarded checks: an owner remembers its recent verdicts by request number.
 //!
-//! INV-DECIDED-ONCE: each request number of a caller (one link of one boot of an entry node) is
-//! decided at most once. Verdicts are kept for two check deadlines, after which the sender has given
-//! up and no longer retries. A rejection for lateness counts as a decision. If a caller uses more
-//! than [`MAX_RING`] numbers in that time, the oldest entry is overwritten and the loss is counted.
+//! INV-DECIDED-ONCE: the owner decides each request number of a *caller* (one link from one run of a forwarding node)
+//! at most once. It keeps verdicts for two check deadlines, after which the caller no longer retries. A rejection for
+//! lateness counts as a decision. If a caller uses more than [`MAX_RING`] numbers in that time, the ring overwrites the
+//! oldest entry and counts the loss.
 
 use smallvec::SmallVec;
 use tollgate_limit::{Nanos, Verdict};
@@ -79,7 +79,7 @@ impl DedupRing {
         }
     }
 
-    /// Marks a recorded decision as degraded, so that a retry is reported as degraded too.
+    /// Marks a recorded decision as *degraded* (made with counts possibly missing), so that a retry reports the same.
     pub fn mark_degraded(&mut self, number: u64) {
         let entry = self.index_of(number);
         let entry = entry.and_then(|index| self.entries.get_mut(index));

@@ -1,4 +1,4 @@
-//! Fallback: how the entry node decides a limit when neither owner nor standby responds.
+//! Fallback: how a node decides a client's check when neither the key's owner nor its replica (the *standby*) responds.
 //!
 //! [`substitute_for`] applies the limit's `fallback` setting. `LocalFull` enforces the whole limit on this node, and
 //! `LocalFair` the limit divided by the number of members. `Allow` admits but still counts, and `Deny` refuses.
@@ -14,7 +14,7 @@ use super::key_map::KeyMap;
 /// The retry delay of a refusal by `fallback = "deny"`.
 pub const UNDECIDED_RETRY_AFTER: Nanos = Nanos::from_millis(1_000);
 
-/// How the entry node decides in place of the owner.
+/// How this node decides a limit in place of the unreachable owner.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Substitute {
     /// Decide locally with this rule, under the limit's key.
@@ -29,7 +29,8 @@ pub enum Substitute {
 }
 
 impl Substitute {
-    /// The final verdict, given that of the local counter. `None` if it needs a local verdict and has none.
+    /// The verdict for the client, given the verdict that the local counter `decided`. `Count` keeps only its
+    /// `charged_slice`, which names the charge for a rollback. `None` for `Decide` without a local verdict.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -75,9 +76,9 @@ pub fn substitute_for(rule: &Rule, fallback: Fallback, members: usize) -> Substi
     }
 }
 
-/// Divides the rule's numbers by the member count. A positive number stays at least 1. `set_aside`, the units reserved
-/// for other callers, becomes `share(capacity) - share(capacity - set_aside)`: dividing it directly could leave this
-/// caller nothing.
+/// Gives this node its share of a rule: `share(n) = n / members`, but at least 1 if `n > 0`. `set_aside`, the units
+/// reserved for other callers, becomes `share(capacity) - share(capacity - set_aside)`, because dividing it directly
+/// could leave this caller nothing.
 fn fair_share(rule: &Rule, members: usize) -> Rule {
     let members = u64::try_from(members).unwrap_or(u64::MAX).max(1);
     let share_of = |number: u64| {

@@ -1,4 +1,4 @@
-//! The requests in flight to one peer, with a single timer for all their deadlines.
+//! The forwarded checks that await one peer's response, with a single timer for all their deadlines.
 //!
 //! Request numbers are dense and increasing, so requests are stored in a ring indexed by number.
 //! Deadlines mostly arrive in order and go into a FIFO queue; the few that do not go into a heap. With
@@ -15,7 +15,7 @@ use std::{
 use thiserror::Error;
 use tollgate_limit::Nanos;
 
-/// The most checks in flight to one peer, and the widest span of their numbers.
+/// The most checks in flight to one peer, and the widest span of their request numbers.
 pub const MAX_IN_FLIGHT: usize = 65_536;
 
 /// Too many checks are in flight to the peer, or the number is in flight or too far from the others.

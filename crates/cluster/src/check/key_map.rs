@@ -1,4 +1,4 @@
-//! A bounded concurrent map by key hash, for an entry node's caches. When full, it drops new keys.
+//! A bounded concurrent map by key hash, for a node's caches of owners' responses. When full, it drops new keys.
 
 use std::{
     hash::{BuildHasherDefault, Hasher},

@@ -1,31 +1,31 @@
 //! The plan of a check: its limits, grouped by the node that decides them.
 //!
-//! The entry node decides its own limits first, then those without an owner by fallback. If none
-//! refuses, it sends the remaining groups to their owners in parallel.
+//! The *entry node*, which received the check, first decides the limits that it owns, then those without an owner by
+//! their `fallback` setting. If none refuses, it sends the remaining groups to their owners in parallel.
 //!
 //! Invariant: every applied limit is in exactly one group, and groups keep the order of the limits.
 
 use smallvec::SmallVec;
 use tollgate_limit::{AppliedLimits, Mode, SlotId};
 
-/// Indices into the applied limits of a check, in ascending order.
+/// Indices into a check's *applied limits* (the limits that match the request), in ascending order.
 pub type Indices = SmallVec<[usize; 2]>;
 
-/// Where a slot is decided, as the entry node sees it.
+/// Where a *slot* (a partition of the keys) is decided, as the entry node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// On this node.
     Here,
     /// Nowhere: no member is active.
     Nobody,
-    /// On the peer with this index in the caller's list.
+    /// On the peer with this index. The caller of [`Plan::new`] chooses how to number its peers.
     At(usize),
 }
 
 /// The limits that one peer decides, atomically and in one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// The peer's index in the caller's list.
+    /// The peer's index, from [`Place::At`].
     pub owner: usize,
     /// The limits.
     pub limits: Indices,

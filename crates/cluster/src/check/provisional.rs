@@ -1,12 +1,12 @@
 //! Tracks keys with *provisional* charges: those of a check that still awaits the verdicts of other owners.
 //!
-//! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can cause a check that fits to
-//! be refused (an exception to P9). The owner therefore *flags* the key, meaning that [`ProvisionalCharges::are_at`] is
-//! true for it. Entry nodes cache a refusal of a flagged key for only [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
+//! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can make the owner refuse a
+//! check that fits (an exception to guarantee P9). The owner therefore *flags* the key: see
+//! [`ProvisionalCharges::are_at`]. Nodes that forward checks cache a flagged key's refusal for only
+//! [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
 //!
-//! The owner is never told that a charge became final, so a key stays flagged for [`PROVISIONAL_FOR`]
-//! after its last provisional charge. Keys share hash buckets; a false positive only makes entry nodes
-//! refresh a cached refusal more often.
+//! The owner never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_FOR`] after its last
+//! provisional charge. Keys share hash buckets; a false positive only makes a cached refusal expire sooner.
 //!
 //! Invariant: every refusal that counted a provisional charge sees the flag.
 
@@ -44,8 +44,7 @@ impl ProvisionalCharges {
         }
     }
 
-    /// Runs `decide` with the keys of `asks` flagged. They stay flagged if it returns true, meaning
-    /// that it charged them.
+    /// Runs `decide` with the keys of `asks` flagged. They stay flagged if it returns true: it charged them.
     pub fn charge(&self, now: Nanos, asks: &[Ask], decide: impl FnOnce() -> bool) {
         let buckets = || asks.iter().filter_map(|ask| self.bucket(ask.key));
         for bucket in buckets() {
@@ -61,7 +60,7 @@ impl ProvisionalCharges {
         }
     }
 
-    /// Whether a key has charges that may be rolled back. Call this after the refusal. A charging thread sets the flag
+    /// Whether a key is flagged as having provisional charges. Call it after refusing. A charging thread sets the flag
     /// before it takes the counter's lock, so a refusal that counted its charge also sees its flag.
     #[must_use]
     pub fn are_at(&self, now: Nanos, key: KeyHash) -> bool {

@@ -1,11 +1,12 @@
-//! What the entry node does after a forwarded check times out or fails: retry, fail over to the standby, or fall back.
+//! What the *entry node* (which the client asked) does when a check that it forwarded to a key's owner fails: retry,
+//! fail over to the *standby* (the member with the replica), or fall back to deciding alone.
 //!
 //! - After a timeout, a `TooLate` response or an open circuit breaker, it fails over at once.
 //! - After a lost connection, it resends once and then fails over.
-//! - After `NotOwner`, it first seeks the owner: in the newest placement, limit by limit, or in the peer's member list.
+//! - After `NotOwner`, it first tries the newest owner, then each limit separately, then the peer's member list.
 //! - If the failover fails too, or time runs out, each limit's fallback decides.
 //!
-//! The check must finish by its deadline (P3) without being counted twice. A retry is safe in three cases:
+//! The check must finish by its deadline (guarantee P3) without being counted twice. A retry is safe in three cases:
 //!
 //! - It reuses the request number, which the owner deduplicates.
 //! - The peer responded that it counted nothing.
@@ -19,9 +20,9 @@ pub const LEAST_TIME_TO_ASK: Nanos = Nanos::from_millis(1);
 /// Why a forwarded check returned no verdicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
-    /// The peer has a different placement. It counted nothing.
+    /// The peer has a different *placement* (map from key slots to members). It counted nothing.
     NotOwner,
-    /// The peer was paused. It counted nothing.
+    /// The request may have waited through a pause of the peer's process. The peer counted nothing.
     TooLate,
     /// No reply in time. Whether it was counted is unknown.
     Timeout,
@@ -31,7 +32,7 @@ pub enum Failure {
     BreakerOpen,
 }
 
-/// The steps already tried for one group of limits.
+/// The steps already tried for one *group*: the limits of a check that share an owner and travel in one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(
     clippy::struct_excessive_bools,

@@ -1,9 +1,9 @@
-//! Derives from a *view* (the member list and placement) which slots this node should own and replicate. Comparing two
-//! such assignments shows which slots must move, and from whom to request their counters.
+//! Derives from a *view* (the member list and placement) which *slots* (partitions of the keys) this node should own
+//! and replicate. Comparing two such assignments shows which slots must move, and which member has their counters.
 //!
-//! A gained slot is requested from the first of its previous owner, standby and successor that *survives*: that is
-//! still a member with the same boot (run of its process). The *successor* is the member that would own the slot
-//! without its owner.
+//! This node requests a gained slot from the first of its previous owner, *standby* (the member with its replica) and
+//! *successor* (the member that would own it without the owner) that *survives*: that is still a member with the same
+//! *boot* (run of its process). A member's phase is joining, active or leaving, and only active members own slots.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,7 +23,7 @@ pub struct HandoffView {
     pub placement: Arc<Placement>,
     /// This node's index in `placement`, if it is active.
     pub own: Option<MemberIndex>,
-    /// This node's phase.
+    /// Whether this node is joining, active or leaving.
     pub phase: Phase,
     /// While this node is joining: the placement that will include it.
     pub prospective: Option<Arc<Placement>>,
@@ -114,7 +114,6 @@ impl Assignment {
         Some(SlotSet::which(|slot| prospective.owner(slot) == own))
     }
 
-    /// Groups slots by owner, and leaves out those without one.
     pub(super) fn by_owner(&self, slots: &SlotSet) -> SlotsByMember {
         SlotsByMember::group(&self.placement, slots, |slot| self.placement.owner(slot))
     }
@@ -141,9 +140,9 @@ impl Assignment {
         slots.iter().filter(owned).collect()
     }
 
-    /// The members from which to request the `slots` gained since `before`: see [`Self::newest_copy`]. Slots are left
-    /// out if this node has the newest copy or no member has one. If this node was not active and the owner has gone,
-    /// it asks the slot's current successor. If `before` had no active member, `last_active` is used instead.
+    /// Picks the member to ask for each of the `slots` gained since the view `before`: its [`Self::newest_copy`] there.
+    /// Omits a slot if this node has that copy or no member has one. But a node that was not active asks the current
+    /// successor for a slot without a copy. If `before` had no active member, `last_active` replaces it.
     pub(super) fn sources(
         &self,
         before: Option<&Self>,
@@ -166,7 +165,6 @@ impl Assignment {
             newest_copy(slot).filter(|member| before.index != Some(*member))
         });
         if !was_active {
-            // Ask the member that would own the slot without this node.
             let orphans = slots
                 .iter()
                 .filter(|slot| newest_copy(*slot).is_none())
@@ -182,8 +180,8 @@ impl Assignment {
         self.index.is_some()
     }
 
-    /// The surviving member with the newest counters of a slot, which may be this node: the owner, else the standby,
-    /// else the successor. The last two count only if this node is active in this view.
+    /// The member with the newest counters of a slot: the first of its owner, standby and successor that is this node
+    /// or is marked in `survivors`. Standby and successor count only if this node is active in this view.
     fn newest_copy(&self, slot: SlotId, survivors: &[bool]) -> Option<MemberIndex> {
         let replicas = [self.placement.standby(slot), self.placement.successor(slot)];
         let replicas = replicas.into_iter().filter(|_| self.is_active());
@@ -205,6 +203,7 @@ impl Assignment {
         self.placement.members().is_empty()
     }
 
+    /// Whether any member could take slots from this node: an active or a joining one.
     pub(super) fn has_recipients(&self) -> bool {
         !self.is_vacant() || self.members.values().any(|m| m.1 == Phase::Joining)
     }
@@ -224,7 +223,7 @@ impl Assignment {
         member.is_some_and(|(_, phase)| *phase == Phase::Leaving)
     }
 
-    /// The processes of this view that have left or restarted in a later one.
+    /// The boots of this view that are missing from the later view `after`, because the member left or restarted.
     pub(super) fn gone_in(&self, after: &Self) -> Vec<(NodeId, BootId)> {
         let members = self.members.iter();
         let lost = members.filter(|(node, (boot, _))| after.boot(node) != Some(*boot));
@@ -242,7 +241,7 @@ impl Assignment {
         rejoining.map(|(node, _)| node.clone()).collect()
     }
 
-    /// The slots that move away from other members, which are still running in the later view and must hand them off.
+    /// The slots that peers must hand off: their owner survives in the later view `after`, but no longer owns them.
     pub(super) fn moving_from_peers(&self, after: &Self) -> SlotSet {
         if self.placement.fingerprint() == after.placement.fingerprint() {
             return SlotSet::new();
@@ -262,7 +261,7 @@ impl Assignment {
         SlotSet::which(is_moving)
     }
 
-    /// For each member of this placement, whether a later view still has the same process.
+    /// For each member index of this placement, whether `after` has the same boot. False for this node.
     fn survivors(&self, after: &Self) -> Vec<bool> {
         let members = self.placement.members().iter();
         let survives = |node: &NodeId| {

@@ -1,9 +1,9 @@
-//! The handoff state machine: moves each slot from its *holder*, which decides its checks, to its *owner*, which this
-//! node's *view* (its member list and placement) names. The parent module has the state table.
+//! The handoff state machine: moves each *slot* (a partition of the keys) from its *holder*, which decides its checks,
+//! to its *owner*, which this node's *view* (member list and placement) names. The parent module has the state table.
 //!
-//! The owner sends `Take`, unprompted or after the holder's `Offer`. The holder closes the slot, and sends its last
-//! changes (the *final delta*) and `Final`. The owner opens the slot and sends `Acked`. Unanswered messages are
-//! repeated.
+//! The owner sends `Take`, unprompted or after the holder's `Offer`. The holder *closes* the slot (stops deciding it),
+//! and sends its last changes (the *final delta*) and `Final`. The owner *opens* the slot (starts deciding it) and
+//! sends `Acked`. Both repeat unanswered messages. Checks see a slot's state once it is *published* in [`SlotStates`].
 //!
 //! On a replication stream the *source* sends counters and the *follower* receives them. A *transfer* records the slots
 //! given to one follower, its *recipient*. A *boot* is one run of a process. A view without active members is *vacant*.
@@ -37,7 +37,7 @@ const ANSWER_DELAY: Nanos = Nanos::from_millis(1_000);
 /// A transfer that stays unacknowledged for this long is offered and sent again.
 const ACK_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
-/// How long checks are still relayed after a transfer with which the view agrees.
+/// How long this node keeps relaying checks after an acknowledged transfer of slots that it no longer owns.
 const RELAY_FOR: Nanos = Nanos::from_millis(1_000);
 
 /// How long the view may lag behind a handoff. After that, a node reclaims slots that its view still assigns to
@@ -47,7 +47,7 @@ const MAX_VIEW_LAG: Nanos = Nanos::from_millis(2_000);
 /// The most followers, and the most pending requests. Further ones are ignored.
 const MAX_FOLLOWERS: usize = 2 * MAX_MEMBERS;
 
-/// A command for the driver of the state machine.
+/// A command that the *driver*, the caller of [`Handoff`], must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandoffAction {
     /// Let the store decide checks of these slots.
@@ -56,7 +56,7 @@ pub enum HandoffAction {
     Close(SlotSet),
     /// Drop the counters of these slots.
     Forget(SlotSet),
-    /// Replace this node's subscription at a source.
+    /// Replace the set of slots whose counters this source streams to this node.
     Subscribe(NodeId, SlotSet),
     /// Ask a source to hand off these slots.
     Take(NodeId, SlotSet),
@@ -103,7 +103,7 @@ pub struct Handoff {
     held: SlotSet,
     /// Slots that this node does not hold, with counters that no other node has acknowledged.
     unacknowledged: SlotSet,
-    /// Slots that this node charged as a standby or by fallback, and has yet to report to their owners.
+    /// Slots that this node charged while their owners were unreachable, and has yet to report to those owners.
     unreported: SlotSet,
 
     /// Slots that this node owns and does not hold, by the member that must hand them off.
@@ -112,9 +112,9 @@ pub struct Handoff {
     requested: SlotsByMember,
     /// Awaited members that are neither in the view nor connected, and since when.
     unknown_since: BTreeMap<NodeId, Nanos>,
-    /// Offers of slots that this node does not own. They name the holders while no member is active.
+    /// Offered slots that this node does not own, by the offering member. In a vacant view, checks go to that member.
     holders: SlotsByMember,
-    /// Offers that may be ahead of this node's view, and when the last one arrived.
+    /// Offers that this node could not accept yet. A new view within [`RETRY`] of `last_offer_at` retries them.
     early_offers: SlotsByMember,
     last_offer_at: Nanos,
 
@@ -122,14 +122,13 @@ pub struct Handoff {
     offered: SlotSet,
     pending_takes: BTreeMap<NodeId, PendingTake>,
     transfers: Transfers,
-    /// Slots that other members were still handing off at a view change, and the time of the last such change.
+    /// Slots that a third member may hold after the view change at `held_elsewhere_at`. A `Take` for them is delayed.
     held_elsewhere: SlotSet,
     held_elsewhere_at: Nanos,
 
     subscriptions: Subscriptions,
     retention: Retention,
     retry_at: Option<Nanos>,
-    /// Added to [`RETRY`].
     backoff: Nanos,
 }
 
@@ -147,7 +146,7 @@ impl Handoff {
         Arc::clone(&self.states)
     }
 
-    /// Lengthens the [`RETRY`] interval, and expects followers to do the same.
+    /// Adds `backoff` to [`RETRY`] and to the timeouts that depend on it, because followers back off too.
     pub const fn set_backoff(&mut self, backoff: Nanos) {
         self.backoff = backoff;
     }
@@ -236,7 +235,7 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// A follower asks this node to hand off `slots`.
+    /// Handles a `Take`: hands off the held `slots` at once, and keeps the others pending. Skips slots in flight.
     pub fn handle_take(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
         let boot = self.boot_of_follower(follower);
         if self.transfer_to(follower).is_some_and(|it| it.boot != boot) {
@@ -285,8 +284,8 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// Checks of `slots` have reached their deadline. Opens those that are still awaited on this node's replica,
-    /// and returns them. The caller must report what it counts there, in case another member keeps them.
+    /// Checks of `slots` have reached their deadline. Opens the slots that are still awaited, using this node's
+    /// replica, and returns them. The caller must report what it counts in them, in case another member keeps them.
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
         let is_awaited = |slot: &SlotId| self.states.hold(*slot) == Hold::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
@@ -295,7 +294,7 @@ impl Handoff {
         overdue
     }
 
-    /// Replaces the set of slots with unreported counts, whose counters must not be dropped.
+    /// Sets the *owed* slots, whose counts this node must still report to their owner and so must not drop.
     pub fn handle_owed(&mut self, now: Nanos, slots: &SlotSet) {
         self.unreported = slots.clone();
         self.finish_event(now);
@@ -327,7 +326,8 @@ impl Handoff {
         self.output.poll(&self.states)
     }
 
-    /// Whether a joining node has copied all the slots that it will own. True in the other phases.
+    /// Whether a joining node is *warm*: it has a complete replica of each slot that it will own, and either knows
+    /// those slots or has had an offer for every slot. False before the first view, and true in the other phases.
     #[must_use]
     pub fn is_warm(&self) -> bool {
         let Some(view) = &self.view else { return false };
@@ -374,7 +374,7 @@ impl Handoff {
         (self.awaited.all().len(), self.outgoing().len())
     }
 
-    /// Runs after every event, and starts whatever the new state requires.
+    /// Ends an event: answers pending `Take`s, sends first offers, and updates subscriptions, retention and the timer.
     fn finish_event(&mut self, now: Nanos) {
         self.answer_pending_takes(now);
         let outgoing = self.outgoing();
@@ -407,7 +407,6 @@ impl Handoff {
         outgoing
     }
 
-    /// The slots whose counters must not be dropped.
     fn needed(&self) -> SlotSet {
         let view = self.view.as_ref();
         let mut needed = view.map_or_else(SlotSet::new, |view| view.owned_or_replicated.clone());
@@ -460,7 +459,7 @@ impl Handoff {
         // Some of them may have been opened as overdue.
         self.output
             .push(HandoffAction::Close(no_longer_owned.clone()));
-        // This node was the last known holder of its unacknowledged slots.
+        // No other member counts as holding the unacknowledged slots, because this node was their last known holder.
         moving_from_peers.subtract(&self.unacknowledged);
         for slots in [&no_longer_owned, &moving_from_peers] {
             if !slots.is_empty() {
@@ -472,7 +471,7 @@ impl Handoff {
         let mut gained = owned.without(&self.held);
         gained.subtract(&self.awaited.all());
         if let Some(before) = before {
-            // A follower with a newer view took these. They are reclaimed only after `MAX_VIEW_LAG`.
+            // Skip slots that a follower with a newer view has taken. `expire_transfers` reclaims them later.
             gained.subtract(&self.transfers.union(|it| &it.slots).common(&before.owned));
         }
         self.acquire(&gained, before);
@@ -521,13 +520,13 @@ impl Handoff {
         holders
     }
 
-    /// Leaves the routing of `slots` to the placement, unless their checks are relayed after a transfer.
+    /// Publishes `No` for `slots`, so that their checks go to the owner. Skips slots that a transfer still relays.
     fn stop_routing(&mut self, slots: &SlotSet) {
         let relayed = self.transfers.union(|it| &it.relayed);
         self.output.publish(&slots.without(&relayed), NewState::No);
     }
 
-    /// A process has left the view, or has been replaced by a restart.
+    /// Forgets a boot that has left the view or restarted, and recovers the slots that were moving to or from it.
     fn lose_member(&mut self, node: &NodeId, boot: BootId) {
         self.holders.remove(node);
         self.lose_source(node);
@@ -568,7 +567,7 @@ impl Handoff {
         }
     }
 
-    /// Makes checks wait for `slots`. Relaying a check of a slot that is on its way back would cross the final delta.
+    /// Makes checks wait for `slots`, and stops relaying them: the recipient may already be handing the slots back.
     fn hold_checks(&mut self, slots: &SlotSet) {
         for transfer in self.transfers.by_recipient.values_mut() {
             transfer.relayed.subtract(slots);
@@ -583,8 +582,8 @@ impl Handoff {
         }
     }
 
-    /// Requests the offered slots that this node owns. The rest are remembered for the next view, because checks
-    /// cannot wait until the offer is repeated.
+    /// Requests the offered slots that this node owns, even those that it holds, to get the member's counts. Keeps the
+    /// rest in `early_offers` for the next view, because checks cannot wait until the member repeats its offer.
     fn accept_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
         let Some(view) = self.view.as_ref() else {
             return;
@@ -604,7 +603,7 @@ impl Handoff {
             self.hold_checks(&missing);
         }
         self.early_offers.add(member, &slots.without(&accepted));
-        // An offer often crosses the request. A second request would delay the first response.
+        // The offer may have been sent before this node's `Take` arrived. A second `Take` would delay the response.
         let requested = self.requested.of(member).common(&self.awaited.of(member));
         self.request(member, &accepted.without(&requested));
     }
@@ -618,8 +617,8 @@ impl Handoff {
         self.await_from(&next);
     }
 
-    /// The member to which this node handed a slot, or else the member that would own it without this node. That
-    /// one may have received it from `gone`, or taken it over first.
+    /// Picks a new source for each slot awaited from `gone`: the member to which this node once handed it, or else the
+    /// member that would own it without this node. That member may have got it from `gone`, or taken it over first.
     fn next_sources(&self, orphans: &SlotSet, gone: &NodeId) -> SlotsByMember {
         let mut next = SlotsByMember::default();
         let Some(view) = &self.view else { return next };
@@ -640,7 +639,7 @@ impl Handoff {
 
 // Outgoing slots.
 impl Handoff {
-    /// Stops deciding altogether, and keeps the counters for the next owners.
+    /// Closes every held slot, because a joining node must hold none. Keeps the counters for the next owners.
     fn close_all(&mut self) {
         let held = std::mem::take(&mut self.held);
         self.output.publish(&held, NewState::No);
@@ -734,7 +733,7 @@ impl Handoff {
                 answered.subtract(&given_to_others);
             }
             answered.extend(&slots.common(&self.held));
-            // A request that had to wait may be outdated, so it needs the view's agreement.
+            // A `Take` that had to wait may be outdated, so give only slots that the view assigns to no other member.
             if let Some(view) = &self.view {
                 answered = view.owned_by(&follower, &answered);
             }
@@ -749,7 +748,7 @@ impl Handoff {
         boot.unwrap_or(BootId(0))
     }
 
-    /// The recipient of a transfer has gone, so this node opens the slots that it owns on its old counters.
+    /// Cancels the transfer to a recipient that has gone, and reopens this node's own slots with its old counters.
     fn lose_recipient(&mut self, recipient: &NodeId) {
         if let Some((owned, boot)) = self.cancel_transfer(recipient) {
             self.open(&owned);
@@ -757,7 +756,7 @@ impl Handoff {
         }
     }
 
-    /// The recipient of a transfer is joining again. It holds nothing, but has the newest counters.
+    /// Requests this node's slots back from a recipient that is joining again: it has the newest counts.
     fn reclaim_from(&mut self, recipient: &NodeId) {
         if let Some((owned, _)) = self.cancel_transfer(recipient) {
             self.output.publish(&owned, NewState::Awaiting);
@@ -766,7 +765,7 @@ impl Handoff {
         }
     }
 
-    /// Returns the slots of the transfer that this node owns. The others will be offered to their owners.
+    /// Removes a transfer, and returns its slots that this node owns. The others will be offered to their owners.
     fn cancel_transfer(&mut self, recipient: &NodeId) -> Option<(SlotSet, BootId)> {
         let transfer = self.transfers.by_recipient.remove(recipient)?;
         let owned = transfer.slots.common(&self.owned());
@@ -813,7 +812,8 @@ impl Handoff {
         }
     }
 
-    /// Resends unacknowledged transfers, stops relaying, and reclaims slots that this node still owns.
+    /// Ages idle transfers. After [`ACK_TIMEOUT`] their slots may be sent again. After [`RELAY_FOR`] relaying ends for
+    /// acknowledged slots that this node does not own. After [`MAX_VIEW_LAG`] it awaits those that it still owns.
     fn expire_transfers(&mut self, now: Nanos) {
         let (owned, awaited) = (self.owned(), self.awaited.all());
         for (recipient, transfer) in &mut self.transfers.by_recipient {

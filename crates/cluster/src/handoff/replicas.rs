@@ -1,8 +1,8 @@
-//! The replicas that this node keeps of other members' slots, and when it drops counters that it no longer needs.
+//! This node's replicas of other members' *slots* (key partitions), and when it drops counters that it no longer needs.
 //!
-//! [`Subscriptions`] asks each *source* (a member that streams counters) for the slots that this node replicates or
-//! awaits from it. A replica is *complete* from the source's full copy until the subscription drops the slot or the
-//! source's process ends. [`Retention`] expires a slot's counters [`FORGET_AFTER`] after the node last needed them.
+//! A *subscription* asks a *source* member to stream the slots that this node replicates or awaits from it. A replica
+//! is *complete* from the source's full copy until the subscription drops the slot or the source's *boot* (run of its
+//! process) ends. [`Retention`] expires a slot's counters [`FORGET_AFTER`] after the node last needed them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,14 +22,14 @@ const MAX_DEADLINES: usize = 64;
 pub(super) struct Subscriptions {
     /// The subscription that each source was sent on its current stream.
     sent: SlotsByMember,
-    /// The sources whose subscription may be out of date.
+    /// The sources whose subscription `update` must recompute.
     stale: BTreeSet<NodeId>,
-    /// The complete replicas, and the process that each came from.
+    /// The complete replicas, by source, with the boot that sent them.
     complete: BTreeMap<NodeId, (BootId, SlotSet)>,
 }
 
 impl Subscriptions {
-    /// Any subscription may be out of date, because the view has changed.
+    /// Marks every subscription as stale after a view (member list or placement) change.
     pub(super) fn invalidate<'a>(&mut self, connected: impl Iterator<Item = &'a NodeId>) {
         self.stale.extend(connected.cloned());
         self.stale.extend(self.complete.keys().cloned());
@@ -59,7 +59,7 @@ impl Subscriptions {
         complete.extend(&slots);
     }
 
-    /// Stops treating the replicas from `source` as complete if they came from a process that `has_ended`.
+    /// Stops treating the replicas from `source` as complete if they came from a boot that `has_ended`.
     pub(super) fn discard_if(
         &mut self,
         states: &SlotStates,
@@ -73,7 +73,7 @@ impl Subscriptions {
         }
     }
 
-    /// The slots of which this node has a complete replica from that process.
+    /// The slots of which this node has a complete replica from that boot of `source`.
     pub(super) fn complete(&self, source: &NodeId, boot: BootId) -> Option<&SlotSet> {
         let (from, slots) = self.complete.get(source)?;
         (*from == boot).then_some(slots)

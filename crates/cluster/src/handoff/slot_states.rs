@@ -1,4 +1,4 @@
-//! The handoff state of every slot, which each check reads with one atomic load.
+//! The handoff state of every *slot* (partition of the keys), which each check reads with one atomic load.
 //!
 //! Each slot has one 32-bit word: its [`Hold`] state in bits 0-2, the member that it was given to (the *recipient*) in
 //! bits 3-15, and the member from which this node has a complete replica (the *source*) in bits 16-28. Members are
@@ -14,12 +14,12 @@ use tollgate_wire::identity::BootId;
 
 use crate::placement::MAX_MEMBERS;
 
-/// The handoff state of a slot on this node.
+/// Whether this node *holds* a slot (has its live counters and decides its checks), and if not, what a check does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hold {
     /// This node holds the slot and decides its checks.
     Yes,
-    /// Checks go to the owner that the placement names.
+    /// This node does not hold the slot. Checks go to the owner that the placement names.
     No,
     /// This node owns the slot and awaits its counters. A check waits as long as its deadline allows.
     Awaiting,
@@ -229,7 +229,7 @@ impl PeerIndex {
     }
 }
 
-/// One process of a member.
+/// A member and its *boot*: one run of its process.
 type Peer = (NodeId, BootId);
 
 /// The processes that slot words refer to. An index is reused after its process is removed. A check that races with the

@@ -1,7 +1,7 @@
-//! The records of a node that hands slots off to *followers*, the members that receive its counters.
+//! The records of a node that hands *slots* (key partitions) off to *followers*, the members that receive its counters.
 //!
-//! A [`PendingTake`] is a follower's request (`Take`) that is still unanswered; it expires unless it is repeated. A
-//! [`Transfer`] is the slots that a follower was sent, kept in order to resend them, relay their checks or take them
+//! A [`PendingTake`] is a follower's unanswered request (`Take`), which expires unless the follower repeats it. A
+//! [`Transfer`] records the slots sent to a follower, so that this node can resend them, relay checks or take them
 //! back.
 
 use std::collections::BTreeMap;
@@ -19,14 +19,14 @@ pub(super) struct Transfers {
     pub(super) by_recipient: BTreeMap<NodeId, Transfer>,
 }
 
-/// The slots that one process was handed. The other sets are subsets of `slots`.
+/// The slots handed to a *recipient*: one boot (process run) of a follower. The other sets are subsets of `slots`.
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub(super) boot: BootId,
     pub(super) slots: SlotSet,
     /// Sent on the current stream and not acknowledged yet. A repeated `Take` does not send them again.
     pub(super) in_flight: SlotSet,
-    /// Slots for which more counters have arrived since. The recipient's acknowledgement does not cover those.
+    /// Slots that gained counters after this node sent them. The recipient's acknowledgement does not cover those.
     pub(super) outdated: SlotSet,
     /// Slots whose checks are relayed to the recipient.
     pub(super) relayed: SlotSet,
@@ -68,7 +68,7 @@ impl Transfers {
         union
     }
 
-    /// The slots of the transfers that are younger than `age`, except those to the `excluded` recipients.
+    /// The slots of the transfers that were updated less than `age` ago, except those to the `excluded` recipients.
     pub(super) fn recent(
         &self,
         now: Nanos,
@@ -106,7 +106,6 @@ pub(super) struct PendingTake {
     /// The slots that were requested since `period_start`.
     repeated: SlotSet,
     period_start: Nanos,
-    /// When the request last gained a slot.
     extended_at: Nanos,
 }
 
@@ -149,7 +148,7 @@ impl PendingTake {
         &self.slots
     }
 
-    /// Whether every slot has been pending for `time`.
+    /// Whether every slot has been pending for `time`, measured from when the request last gained a slot.
     pub(super) fn has_waited(&self, now: Nanos, time: Nanos) -> bool {
         now >= self.extended_at.saturating_add(time)
     }

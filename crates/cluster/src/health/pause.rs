@@ -1,16 +1,15 @@
 //! Detects that this process was paused, for example by a signal, a suspend or CPU starvation. A *pause* is a gap of
 //! more than one check deadline between two heartbeats. A request is *late* if it may have waited through one.
 //!
-//! A paused process wakes with old requests in its buffers. Their senders have since failed over, so
-//! deciding them would count them twice. A request does not reveal its age, because its time budget is
-//! relative and starts when it is read. Only a gap in a steady heartbeat reveals the pause.
+//! A paused process wakes with old requests in its buffers. Their senders have since asked another node, so deciding
+//! them would count them twice. A request does not reveal its age, because its time budget starts when it is read.
 //!
-//! Draining the buffers takes many batches, and the heartbeat may resume before the last one. Every
-//! batch within one check deadline after a pause is therefore late. Anything read after that was sent
-//! after the wake-up, or is discarded by its sender's own deadline.
+//! The node reads its buffers in many batches of requests, and the heartbeat may resume before the last one. Every
+//! batch within one *check deadline* (the time that a sender waits for a response) after a pause is therefore late. A
+//! request read after that was sent after the wake-up, or is discarded by its sender's own deadline.
 //!
-//! Checks from this node's own clients have not failed over. After a pause shorter than
-//! [`REPLACED_AFTER`] the node still owns its slots, and keeps deciding those checks.
+//! Checks from this node's own clients went to no other node. After a pause shorter than [`REPLACED_AFTER`] the node
+//! still owns its keys, and keeps deciding those checks.
 //!
 //! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::is_late`] is true for a batch, the node responds "too
 //! late" and changes no counter. Every batch calls it, so it costs only three atomic loads.
@@ -41,6 +40,7 @@ pub struct PauseWatch {
     drain_time: Nanos,
     last_beat: AtomicU64,
     idle_until: AtomicU64,
+    /// Requests are late until this instant: the end of the last pause plus `drain_time`. All times are nanoseconds.
     late_until: AtomicU64,
     /// Like `late_until`, but only for pauses long enough for this node to be replaced.
     replaced_until: AtomicU64,
@@ -92,7 +92,7 @@ impl PauseWatch {
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }
-        // The beat is loaded first: see `beat`.
+        // `gap` must load `last_beat` before this loads `late_until`: see `beat`.
         self.gap(now) > self.pause_threshold
             || now.as_nanos() < self.late_until.load(Ordering::Acquire)
     }

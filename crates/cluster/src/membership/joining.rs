@@ -1,8 +1,8 @@
-//! Joining: decides when a starting node may become active and own slots.
+//! Joining: decides when a starting node may become *active*, and so own *slots* (partitions of the keys).
 //!
 //! The node contacts its *seeds* (the configured peer addresses), copies a member list, and then waits for the counters
-//! of its future slots (P6), but for at most [`WARM_TIMEOUT`] (P3). It is *warm* once they have arrived. If no seed
-//! responds, it starts alone.
+//! of its future slots, so that no counts are lost (guarantee P6). It is *warm* once they have arrived. It becomes
+//! active without them after [`WARM_TIMEOUT`], so that checks are answered (P3). If no seed responds, it starts alone.
 //!
 //! Invariant: if every node that responded has refused it, no timeout makes it active.
 
@@ -89,7 +89,7 @@ impl Joining {
         }
     }
 
-    /// A node refused this one for a reason that will not resolve itself.
+    /// A peer refused to let this node join, for a reason that will not resolve itself. Ignored after any acceptance.
     pub fn handle_refused(&mut self) {
         if self.progress == Progress::NoResponse {
             self.progress = Progress::Refused;
@@ -127,7 +127,7 @@ impl Joining {
         }
     }
 
-    /// Acts on the deadline if it has passed.
+    /// If the deadline has passed, ends the join, unless this node is being refused. Returns what to log, if anything.
     pub fn handle_timeout(&mut self, now: Nanos) -> Option<JoinNews> {
         if now < self.deadline? {
             return None;

@@ -5,9 +5,8 @@
 //! A majority is more than half of the voters, or exactly half including the lowest node id.
 //!
 //! A node is *delisted* once the DNS name used to find peers no longer returns it. A delisted voter that is down is
-//! removed at once. But DNS may delist one whole side of a partition, which lets the other side form a majority without
-//! it. So a side with delisted voters removes none this way, and also needs a majority of the nodes that are still
-//! listed.
+//! removed at once. But DNS may delist one whole side of a partition, and the other side then forms a majority without
+//! it. So a side with a delisted reachable voter removes none this way, and also needs a majority of the listed nodes.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +15,16 @@ use tollgate_wire::identity::Phase;
 
 /// How long after a voter was declared down a minority stops counting it.
 pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
-/// The same for a majority: long enough to find out whether other voters were lost with it.
+/// The same for a majority: long enough for this node to learn whether it lost other voters at the same time.
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 
-/// The voters of one node. Report every member with [`handle_member`](Self::handle_member), this node included, and
-/// then call [`count`](Self::count) with the same instant.
+/// The voters as one node sees them. Report every member, this node included, with
+/// [`handle_member`](Self::handle_member), then call [`count`](Self::count) with the same instant. A voter not reported
+/// at that instant is down.
 #[derive(Debug, Default)]
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
-    /// Voters removed by `shrink` that DNS may still list, with when each was last seen. They count as absent.
+    /// Voters that `shrink` removed, and when each was last seen. They count as absent while DNS lists them.
     dropped: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }
@@ -59,7 +59,7 @@ impl Quorum {
         }
     }
 
-    /// Forgets the voters that have been down for long enough.
+    /// Removes the voters that have been down for 10 seconds, or for [`MINORITY_TIMEOUT`] on the minority side.
     pub fn shrink(&mut self, now: Nanos) {
         let timeout = if self.is_minority {
             MINORITY_TIMEOUT
@@ -87,7 +87,7 @@ impl Quorum {
     }
 
     /// As [`count`](Self::count), given which nodes are delisted. If a reachable voter is delisted, this side is also a
-    /// minority when some listed nodes are absent and they are at least as many as the listed voters present.
+    /// minority when `absent listed nodes >= max(1, reachable listed voters)`.
     pub fn count_listed(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         let present = self
             .voters
@@ -130,7 +130,7 @@ impl Quorum {
         self.voters.len()
     }
 
-    /// The result of the last count.
+    /// Whether the last count put this node in the minority.
     #[must_use]
     pub const fn is_minority(&self) -> bool {
         self.is_minority

@@ -1,4 +1,4 @@
-//! Zones (failure domains), and the rule that puts a slot's standby in another zone than its owner.
+//! Zones (failure domains), and the rule that keeps a slot's *standby* (its replica) outside its owner's zone.
 //!
 //! The standby is the member with the best rendezvous score outside the owner's zone. If the owner has no zone, or no
 //! member is outside it, the standby is the successor: the second-best member overall. Zones never change the owner.
@@ -49,6 +49,7 @@ impl fmt::Display for Zone {
     }
 }
 
+/// The standby of `slot`, by the rule above. `zones` has one entry per member, and the lower index wins a tie.
 pub(super) fn standby_of(
     members: &[Weighted],
     zones: &[Option<ZoneId>],

@@ -1,7 +1,7 @@
-//! Merges *series* (each one writer's versioned part of a counter) received from another node into the store.
+//! Merges *series* (one node's versioned part of a counter) received from another node into the store.
 //!
 //! The store keeps the newest version of each, so duplicates and reordering are harmless. The caller must pass new
-//! series on to this node's own followers, through [`Source::handle_changed`](crate::Source::handle_changed).
+//! series to the members that replicate this node, through [`Source::handle_changed`](crate::Source::handle_changed).
 
 use tollgate_limit::{Merged, Nanos, Series, Store};
 

@@ -1,12 +1,12 @@
-//! The send queue of the replication stream to one *follower*, a member that keeps replicas of this node's slots.
+//! The send queue of the replication stream to one *follower*, a member that keeps replicas of this node's counters.
 //!
-//! The follower subscribes to slots. Each slot first gets a full copy from the store, and then its changed *series*
-//! (one writer's part of a counter) through the queue. If the queue overflows, the slot gets another full copy instead.
-//! A copy is announced with `Copied` only if this node *holds* the slot (decides its checks); otherwise another node
-//! may have counts that the copy lacks.
+//! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, then the slot's
+//! changed *series* (one node's part of a counter) through the queue, and another full copy if the queue overflows.
+//! `Copied` tells the follower that a copy is complete. This node sends it only if it *holds* the slot (decides its
+//! checks), because otherwise another node may have counts that the copy lacks.
 //!
-//! A handoff closes its slots at once. Their *final delta*, the counts that the follower still lacks, follows
-//! everything already queued, and `Final` follows the delta.
+//! A *handoff* gives slots to the follower. This node *closes* them (stops deciding) at once, and sends everything
+//! already queued, then their *final delta* (the counts that the follower still lacks), then `Final`.
 //!
 //! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in those slots. The
 //! queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most [`MAX_QUEUED_BYTES`].
@@ -27,11 +27,11 @@ pub const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// The most queued handoffs per follower. Further slots are added to the last one.
 const MAX_QUEUED_HANDOFFS: usize = 256;
 
-/// The most queued report acknowledgements. Further ones are dropped, and the follower reports again.
+/// The most queued acknowledgements of reports. Further ones are dropped, and the follower reports again.
 const MAX_QUEUED_ACKS: usize = 4_096;
 
-/// An export scans this many shards (runs of 64 slots) at a time until it has a *chunk* of either size below. Large
-/// chunks are cheaper, because the follower handles each announcement in one step however many slots it covers.
+/// An *export* reads series from the store. It scans this many shards (runs of 64 slots) at a time until it has a
+/// *chunk* of either size below. Large chunks save work: the follower handles one `Copied` or `Final` per chunk.
 const SHARDS_PER_STEP: usize = 64;
 const CHUNK_SERIES: usize = 4_096;
 const CHUNK_BYTES: usize = 4 << 20;
@@ -46,7 +46,7 @@ const CHUNK_BYTES: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub struct Source {
     subscribed: SlotSet,
-    /// Subscribed slots whose exported series have all been sent or queued.
+    /// Subscribed slots whose full copy and later changes are all sent or queued. Their final delta can be small.
     in_sync: SlotSet,
     /// Subscribed slots that await a full copy.
     needs_copy: SlotSet,
@@ -57,7 +57,6 @@ pub struct Source {
     queued_bytes: usize,
     queued_acks: usize,
     queued_handoffs: usize,
-    /// The slots of all queued handoffs.
     handing_off: SlotSet,
     ready: Batches,
     /// The queue and the full copies take turns, so that neither starves.
@@ -144,7 +143,7 @@ impl Source {
         self.queue.push_back(Queued::Handoff(slots));
     }
 
-    /// Queues the acknowledgement of a report that has been merged.
+    /// Queues the acknowledgement of a merged *report*: counts that the follower made while this node was unreachable.
     pub fn handle_reported(&mut self, number: u64) {
         if self.queued_acks < MAX_QUEUED_ACKS {
             self.queued_acks = self.queued_acks.saturating_add(1);
@@ -196,7 +195,6 @@ impl Source {
         })
     }
 
-    /// Moves the front of the queue to `ready`.
     fn send_queued(&mut self, now: Nanos, store: &Store) {
         match self.queue.pop_front() {
             Some(Queued::Changed(since, series)) => self.send_changed(now, since, series),
@@ -209,7 +207,7 @@ impl Source {
         }
     }
 
-    /// Batches consecutive changed series, advancing each one's clock by the time that it waited.
+    /// Batches consecutive changed series. Adds the wait to each `clock`, which must show the time of sending.
     fn send_changed(&mut self, now: Nanos, since: Nanos, series: Series) {
         let mut next = Some((since, series));
         while let Some((since, mut series)) = next.take() {
@@ -230,7 +228,7 @@ impl Source {
     }
 
     /// Sends the final delta and `Final` for one chunk of a handoff, and requeues the other slots. The delta of a slot
-    /// in `in_sync` is its unsent changes; any other slot is exported in full. `sealed` are the slots still closed.
+    /// in `in_sync` is its unsent changes; any other slot is exported in full. `seal` skips slots that are open again.
     fn send_final_delta(&mut self, now: Nanos, store: &Store, mut slots: SlotSet) {
         let (mut series, mut sealed) = (Vec::new(), SlotSet::new());
         let chunk = export_chunk(&slots, &mut series, |step, series| {
@@ -275,6 +273,7 @@ impl Source {
         self.needs_copy.extend(&opened);
     }
 
+    /// Sends the full copy of one chunk of `needs_copy`, and `Copied` for the slots that this node holds.
     fn copy_chunk(&mut self, now: Nanos, store: &Store) {
         let mut series = Vec::new();
         // Read this before the export, so that a slot acquired during it is copied again.
