@@ -9,10 +9,9 @@
 //! - Every request that was sent gets exactly one [`Response`].
 //! - No request waits for a peer whose breaker is open.
 //! - Request numbers are consecutive, and two different checks never share one.
-//! - An accepted adjustment is sent only while the link is usable, and is retransmitted until the peer
-//!   acknowledges it or it expires. It returns to the node's [`AdjustmentBacklog`] if the peer does not own the
-//!   slot, restarts or leaves. A rollback then becomes a refund, because its slice number is valid only on
-//!   the original owner.
+//! - The link sends an accepted adjustment only while it is usable, and retransmits it until the peer acknowledges it
+//!   or it expires. It returns to the node's [`AdjustmentBacklog`] if the peer does not own the key, restarts or
+//!   leaves. A rollback that names a time slice of the peer's clock then becomes a refund.
 
 mod connection;
 mod health;
@@ -60,7 +59,7 @@ use crate::{
 const ADJUSTMENT_BIT: u64 = 1 << 63;
 /// The frame id of a ping is this bit plus its send time.
 const PING_BIT: u64 = 1 << 62;
-/// The frame id of a switches update.
+/// The frame id of an update of the *switches*, the cluster-wide kill and shadow flags.
 const SWITCHES_ID: u64 = ADJUSTMENT_BIT - 2;
 
 /// The frame id of a member status.
@@ -81,13 +80,13 @@ pub(crate) struct Link {
     /// Set if a switches update did not fit the send queue. The next tick sends it.
     switches_pending: AtomicBool,
     statuses: Arc<StatusBoard>,
-    /// The same for this node's status.
+    /// Set if this node's status did not fit the send queue. The next tick sends it.
     status_pending: AtomicBool,
     /// The protocol version of the latest connection.
     version: AtomicU8,
     send_queue: SendQueue,
     state: Mutex<State>,
-    /// Whether the link is connected and its breaker is closed. Readable without the lock.
+    /// A copy of "connected, and the breaker is closed" that checks read without the lock.
     usable: AtomicBool,
     became_usable: Notify,
     /// Wakes the timeout task when the earliest deadline changes.
@@ -122,8 +121,7 @@ struct State {
     in_flight: InFlight<Waiter>,
     breaker: Breaker,
     next_number: u64,
-    /// Unacknowledged adjustments. Each may hold a reservation in the node's [`AdjustmentBacklog`], which is
-    /// released on acknowledgement.
+    /// Unacknowledged adjustments, each with its reserved capacity in the node's [`AdjustmentBacklog`], if any.
     unacked: AdjustmentQueue<Option<Reservation>>,
     /// Set when the peer has left the cluster. New adjustments are then rejected.
     is_retired: bool,
@@ -150,7 +148,7 @@ pub(crate) struct Fingerprints {
 #[derive(Debug)]
 struct Waiter {
     reply_to: oneshot::Sender<Response>,
-    /// The deadline after an interim response.
+    /// Replaces the deadline once the peer replies that the check is still pending.
     extended_deadline: Nanos,
 }
 
@@ -161,7 +159,7 @@ impl Waiter {
     }
 }
 
-/// The limits of one check that one peer decides atomically.
+/// The limits of one check that one peer decides atomically. Each [`Ask`] is a key, a rule and a cost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Group<'a> {
     pub(crate) asks: &'a [Ask],
@@ -177,6 +175,7 @@ pub(crate) struct PeerCheck<'a> {
     pub(crate) deadline: Nanos,
     /// Replaces `deadline` if the peer responds that the check is waiting for a handoff or a relay.
     pub(crate) extended_deadline: Option<Nanos>,
+    /// Whether the peer receives the check as owner, as standby, or from a relaying node.
     pub(crate) way: Route,
     /// The number of an earlier attempt, by which the peer deduplicates this one.
     pub(crate) repeats: Option<u64>,
@@ -185,7 +184,7 @@ pub(crate) struct PeerCheck<'a> {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Response {
-    /// The arrival time, the decider (`None` if it is the peer, as owner) and the verdicts.
+    /// The arrival time, the node that decided (`None` if the peer did, as owner) and one verdict per limit.
     Verdicts(Nanos, Option<Decider>, SmallVec<[Verdict; 1]>),
     /// The state of a counter, in reply to [`Link::read`].
     Counter(Option<Verdict>),
@@ -267,7 +266,7 @@ impl Link {
         self.usable.load(Ordering::Acquire)
     }
 
-    /// Whether the link is usable and no reply is long overdue.
+    /// Whether the link is usable and has not awaited a reply for longer than [`SILENT_AFTER`].
     pub(crate) fn is_responsive(&self, now: Nanos) -> bool {
         self.is_usable() && self.health().silence(now) <= SILENT_AFTER
     }
@@ -354,7 +353,7 @@ impl Link {
         self.finish_send(sent, is_earliest, queued)
     }
 
-    /// Registers a request as in flight. Also returns whether its deadline is now the earliest.
+    /// Registers a request in flight, under `number` or a new one. Also returns whether its deadline is the earliest.
     fn register(
         &self,
         now: Nanos,

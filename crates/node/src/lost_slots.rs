@@ -1,4 +1,4 @@
-//! Tracks slots that have lost every copy of their counters, so that their responses are marked `degraded`.
+//! Tracks slots (groups of keys) that have lost every copy of their counters, to mark their responses `degraded`.
 //!
 //! A slot is lost when its owner disappears and the node that should have had a replica has none. That node announces
 //! the loss. Every member keeps all losses, so the mark applies wherever a slot moves. It lasts for the limit's window,
@@ -18,7 +18,7 @@ use crate::view::View;
 
 /// The longest that a loss marks its slots.
 const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
-/// If a member is still in this node's view this long after a peer lost it, the loss is cancelled.
+/// How much later than a peer this node may declare a member down. If it has not by then, it cancels the loss.
 const DETECTION_SKEW: Nanos = Nanos::from_millis(10_000);
 
 /// The losses that this node has detected or received from its peers.
@@ -27,7 +27,7 @@ pub(crate) struct LostSlots {
     /// No loss applies after this instant, so a healthy node takes no lock.
     end: AtomicU64,
     entries: RwLock<Vec<Entry>>,
-    /// Replicas that were complete when their owner was lost, and have had no running owner since.
+    /// Slots that this node had fully copied when their owner was lost. They are not lost if the next owner fails too.
     inherited: Mutex<SlotSet>,
 }
 
@@ -36,7 +36,7 @@ struct Entry {
     loss: Loss,
     /// The local time at which `loss.age` was correct.
     recorded_at: Nanos,
-    /// False while this node's view still has the member.
+    /// Whether the loss marks its slots. False while the lost process is still in this node's view of the membership.
     applies: bool,
 }
 
@@ -81,8 +81,8 @@ impl LostSlots {
         aged.collect()
     }
 
-    /// Adds losses, one entry per process: a later generation (the member rejoined) replaces the entry, and any other
-    /// adds its slots. Beyond the most entries that a status can carry, the slots join the latest entry.
+    /// Adds losses, one entry per boot (run of a process). A higher generation (the process rejoined and was lost
+    /// again) replaces the entry; any other loss adds its slots. In a full table, a new boot joins the last entry.
     pub(crate) fn merge(&self, now: Nanos, losses: Vec<Loss>, view: &View) {
         let mut entries = self.entries.write();
         for loss in losses {
@@ -112,7 +112,8 @@ impl LostSlots {
         self.review(now, view, |_| false);
     }
 
-    /// Drops the losses that have expired, and those whose member is back or `has_restored` its counters.
+    /// Drops expired losses, and cancels those whose member has its counters: the same process has rejoined or
+    /// outlasted [`DETECTION_SKEW`], or a new process `has_restored` them from disk. Updates which losses apply.
     pub(crate) fn review(&self, now: Nanos, view: &View, has_restored: impl Fn(&Identity) -> bool) {
         if self.entries.read().is_empty() {
             return;
@@ -130,9 +131,9 @@ impl LostSlots {
         });
     }
 
-    /// Finds the slots that were lost with the members that are in `last` and not in `view`: those that this node
-    /// should have replicated or was awaiting from them, minus those of which it has a complete copy. Call it before
-    /// `states` follows the view.
+    /// Finds the slots lost with each member that is in `last` and not in `view`: those that this node should have
+    /// replicated or `awaited_from` it in a handoff, minus those that it holds, has handed on or has fully
+    /// `copied_from` it. Call it before the handoff state machine applies `view` to `states`.
     pub(crate) fn detect(
         &self,
         last: &View,

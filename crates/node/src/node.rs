@@ -89,8 +89,8 @@ impl Node {
         self.checker.check(now, question, Purpose::Client)
     }
 
-    /// Applies independent operations, those of one counter in order. Each ends within the check
-    /// deadline, and all of them within `timeout`.
+    /// Applies independent operations to counters that an Envoy or Redis client names directly, without a policy. Those
+    /// on one counter run in order. Each ends within the check deadline, and all within `timeout`.
     #[must_use]
     pub fn count(
         &self,
@@ -100,7 +100,7 @@ impl Node {
         self.direct.count(operations, timeout)
     }
 
-    /// The limit under which a protocol's counters are reported.
+    /// The limit under which metrics report the [`count`](Self::count) operations of one protocol.
     #[must_use]
     pub fn direct_limit(&self, space: KeySpace) -> &Arc<Limit> {
         self.direct.limit(space)
@@ -226,7 +226,7 @@ impl Node {
         self.control.changes()
     }
 
-    /// Whether this node is in the active phase, and so is assigned slots.
+    /// Whether this node is neither joining nor leaving, and so is assigned slots (groups of keys).
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.view().phase() == Phase::Active
@@ -257,7 +257,7 @@ impl Node {
         self.checker.policies.load_full()
     }
 
-    /// Replaces the policies. Counters are kept, and so is the tally of each limit that keeps its name.
+    /// Replaces the policies. Counters stay, and so does the tally (outcome metrics) of each limit that keeps its name.
     pub fn replace_policies(&self, mut policies: Policies) {
         policies.inherit(&self.checker.policies.load());
         let fingerprint = policies.fingerprint();
@@ -265,8 +265,8 @@ impl Node {
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
     }
 
-    /// Replaces one part of the policies fingerprint that members compare. Front ends with limits of their
-    /// own add a part, with 0 as the first `old`.
+    /// Replaces one part of the fingerprint by which members compare their policies, which is the XOR of all parts. A
+    /// front end with limits of its own adds a part, with 0 as the first `old`.
     pub fn replace_fingerprint_part(&self, old: u64, new: u64) {
         let fingerprint = &self.server.policies_fingerprint;
         fingerprint.fetch_xor(old ^ new, Ordering::Relaxed);
@@ -297,7 +297,7 @@ impl Node {
         self.owner.degradation.set_contested(until);
     }
 
-    /// The outcomes of checks with inline limits.
+    /// The outcomes of checks with inline limits, which come with the request instead of from a policy.
     #[must_use]
     pub const fn inline_tally(&self) -> &Tally {
         self.inline_tally
@@ -314,7 +314,7 @@ impl Node {
         }
     }
 
-    /// Sets a cluster-wide switch. It reaches every node within a second.
+    /// Sets the cluster-wide kill or shadow switch. The change reaches every node within a second.
     pub fn set_switch(&self, switch: Switch, on: bool) {
         let unix_millis = self.clock.unix_millis(self.now());
         let by = (&self.config.node, unix_millis);

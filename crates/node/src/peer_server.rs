@@ -5,7 +5,7 @@
 //! relay is `deferred` to a task of its own. A `Follow` request turns the stream into a replication stream.
 //!
 //! Invariants:
-//! - INV-ONE-OWNER: this node decides as owner only in slots that it holds.
+//! - INV-ONE-OWNER: this node decides as owner only in slots that it *holds*: it has taken over their counters.
 //! - INV-LATE-COUNTS-NOTHING: a request that waited through a pause of this process is rejected.
 //! - INV-DECIDED-ONCE: a duplicate request gets the original verdicts.
 //! - A stream whose first frame is not a valid hello is closed.
@@ -64,6 +64,7 @@ pub(crate) struct PeerServer {
 }
 
 impl PeerServer {
+    /// Records a peer's status, and passes the identities in it that the view lacks to gossip.
     fn handle_status(
         &self,
         now: Nanos,
@@ -154,7 +155,7 @@ async fn serve_stream(
             StreamKind::Replication => {
                 let (owner, peer, boot) =
                     (Arc::clone(&server.owner), peer.clone(), stream.caller.boot);
-                // Replication runs on one thread, so that its events are ordered with the pump's.
+                // Replication runs on one thread, so that its events are ordered with the sending of updates.
                 let serving = server.main.spawn(async move {
                     replication::serve_follower(&owner, send, frames, &peer, boot, protocol).await
                 });

@@ -1,9 +1,9 @@
 //! The state that persistence shares with replication and checks. It is a module of its own to avoid an import cycle.
 //!
 //! - [`Journal`]: changed counters that wait for the disk.
-//! - [`Staging`]: counters read from disk. A slot is reported once recovery releases it, and dropped once acknowledged.
+//! - [`Staging`]: counters read from disk. Recovery *releases* a slot to report it to its owner, and then drops it.
 //! - [`Exchange`]: each member's progress in restoring, and the *departures*: records that the cluster continued
-//!   without a process, which makes that process's log stale.
+//!   without a *boot* (one run of a process), which makes that boot's log stale.
 
 mod journal;
 
@@ -39,7 +39,7 @@ impl PersistenceState {
 /// store because they may turn out to be stale.
 #[derive(Debug)]
 pub(crate) struct Staging {
-    /// Uses log time, which continues across restarts. `None` once recovery has reported everything.
+    /// Uses *log time*, a monotonic clock that continues across restarts. `None` once recovery has reported everything.
     store: Mutex<Option<Store>>,
     /// Log time minus this boot's time.
     offset: Nanos,
@@ -69,7 +69,7 @@ impl Staging {
         self.released.lock().extend(slots);
     }
 
-    /// Drops the released slots that are no longer `due`, and returns how many remain.
+    /// Drops the released slots that are no longer `due`, as their owners have acknowledged. Returns how many remain.
     pub(crate) fn retain(&self, due: &SlotSet) -> usize {
         let mut released = self.released.lock();
         if let Some(store) = &*self.store.lock() {
@@ -87,7 +87,7 @@ impl Staging {
 /// The recovery status of this node and its peers, and the departures that they exchange.
 #[derive(Debug)]
 pub(crate) struct Exchange {
-    /// This node's status. Each follower's stream watches it.
+    /// This node's status. Each outgoing replication stream watches it and sends its changes.
     pub(crate) own: watch::Sender<Status>,
     /// The peers that have sent a frame on their current replication stream.
     pub(crate) peers: Mutex<BTreeMap<NodeId, PeerStatus>>,
@@ -139,7 +139,7 @@ impl Exchange {
             .send_if_modified(|own| merge(&mut own.departures, departures));
     }
 
-    /// Sends this node's status to its followers, if it has changed.
+    /// Sends this node's status if it has changed. `is_incomplete` means that the cluster may still lack saved state.
     pub(crate) fn announce(&self, progress: Progress, is_incomplete: bool) {
         self.own.send_if_modified(|own| {
             let is_new = (own.progress, own.is_incomplete) != (progress, is_incomplete);
@@ -184,7 +184,7 @@ impl Exchange {
     }
 }
 
-/// Keeps the latest departure of each boot, for the latest boots. Returns whether `known` changed.
+/// Keeps the latest departure of each boot, and of those the latest [`MAX_DEPARTURES`]. Returns whether any changed.
 fn merge(known: &mut Vec<Departure>, more: Vec<Departure>) -> bool {
     let mut all: Vec<_> = known.iter().cloned().chain(more).collect();
     all.sort_by_key(|it| (it.boot, Reverse(it.saved_before_ms), it.lost_with.len()));

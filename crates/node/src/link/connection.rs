@@ -48,7 +48,7 @@ const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
 /// Mixed into the seed, so that connection ages are independent of the backoff jitter.
 const AGE_SEED: u64 = 0x6167_6573;
 
-/// Runs the replication stream, which shares a link's connection.
+/// Runs the replication stream on a link's connection. As a trait, it keeps `link` from importing `owner`.
 pub(crate) trait Replicate: Debug + Send + Sync {
     /// Replicates from the peer until the connection breaks.
     fn follow(
@@ -59,6 +59,7 @@ pub(crate) trait Replicate: Debug + Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
+/// The settings and services with which a link dials its peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialler {
     pub(crate) replica: Arc<dyn Replicate>,
@@ -249,7 +250,6 @@ async fn run_sessions(
 #[derive(Debug)]
 struct Session {
     connection: Connection,
-    /// Dropping the set aborts its tasks.
     tasks: JoinSet<()>,
     follower: AbortHandle,
 }
@@ -329,13 +329,13 @@ async fn read(link: Arc<Link>, receive: RecvStream) {
 }
 
 impl Link {
-    /// Records the peer's current boot. After a restart, pending adjustments return to the node's queue.
+    /// Records the peer's boot (process run). After a restart, pending adjustments return to the node's backlog.
     fn handle_boot(&self, boot: BootId) {
         let returned = self.state.lock().unacked.handle_owner(boot);
         self.return_adjustments(returned);
     }
 
-    /// One side rejected the other's certificate or settings.
+    /// Marks the peer as unreliable, because one side rejected the other's certificate or settings.
     fn handle_rejected(&self) {
         self.state.lock().health.handle_unreliable(self.clock.now());
     }
@@ -354,7 +354,7 @@ impl Link {
         self.adjustments.hand_back(now, &self.peer, returned);
     }
 
-    /// Switches the link to a new connection, and sends a ping, the switches and this node's status.
+    /// Moves the link to a new connection, and sends a ping, the kill and shadow switches, and this node's status.
     fn handle_connected(&self, connection: &Connection) -> Arc<StreamHandle> {
         let stream = self.send_queue.connect();
         let version = peer_protocol(connection).map(|protocol| protocol.newest());

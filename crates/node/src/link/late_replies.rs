@@ -1,8 +1,8 @@
 //! Tracks replies that arrive after their check has timed out, so that their charges can be rolled back.
 //!
-//! By then the check has been decided elsewhere. If it was admitted, that count is reported to the owner; if
-//! it was refused, it must leave no charge. In both cases the charge in the late reply is surplus.
-//! Records are bounded in number and age, and a dropped record causes an over-count.
+//! By then a standby or a fallback has decided the check. An admission there is reported to the owner, and a refusal
+//! must leave no charge. Either way, the charge in the late reply is one too many. Records are bounded in number and
+//! age, and a dropped record causes an over-count.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -16,9 +16,7 @@ use tokio::sync::oneshot;
 use tollgate_limit::{Ask, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Decider};
 
-/// The most timed-out checks that are tracked.
 const MAX_LATE: usize = 4096;
-/// How long a timed-out check is tracked.
 const RETENTION: Nanos = Nanos::from_millis(2000);
 
 /// The timed-out checks of one link.
@@ -36,13 +34,13 @@ enum Record {
     Open,
     /// The reply has arrived, and the check is still in progress.
     Arrived(LateReply),
-    /// The check has finished without the reply, which must be rolled back if it arrives.
+    /// The check has finished without the reply. If the reply arrives, the link rolls back its charge.
     Unused(RequestId, Arc<Charges>),
     /// A relaying task is still waiting for the reply.
     Awaited(oneshot::Sender<LateReply>),
 }
 
-/// The decider (`None` if it is the peer, as owner) and the verdicts of a late reply.
+/// The verdicts of a late reply, and the node that decided them (`None` if the peer did, as owner).
 #[derive(Debug)]
 pub(super) struct LateReply {
     pub(super) decider: Option<Decider>,
@@ -158,7 +156,7 @@ impl Charges {
         }
     }
 
-    /// Records a charge. Returns whether it is new, and so must be rolled back.
+    /// Records that the process `boot` charged request `id`. Returns whether that is new, and so needs a rollback.
     pub(super) fn record(&self, boot: BootId, id: RequestId) -> bool {
         let mut known = self.known.lock();
         let is_new = !known.contains(&(boot, id));

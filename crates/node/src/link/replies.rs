@@ -28,9 +28,8 @@ use super::{
 };
 use crate::{adjustment_backlog::Reservation, clock::Clock as _};
 
-/// How much longer a relaying node waits for a reply after the request has timed out.
+/// How much longer a node that relays another node's check waits for the reply after the request has timed out.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
-/// The least time between two warnings about dropped rollbacks.
 const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
 impl Link {
@@ -55,6 +54,7 @@ impl Link {
                 return Ok(());
             }
             Reply::NotOwner { .. } => Response::Failed(Failure::NotOwner),
+            // The peer was paused and never applies this sequence number, so the adjustment gets a new one.
             Reply::TooLate if is_adjustment(id) => {
                 let returned = self.state.lock().unacked.renew(now, id & !ADJUSTMENT_BIT);
                 self.adjustments.hand_back(now, &self.peer, returned);
@@ -146,8 +146,8 @@ impl Link {
         }
     }
 
-    /// Marks a timed-out check as answered by other means. If its late reply reports a charge that is not in
-    /// `charges`, that charge is rolled back.
+    /// Records that a timed-out check has finished without its reply. If that reply reports a charge that is not in
+    /// `charges`, the link rolls the charge back.
     pub(crate) fn discard_late_reply(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
         let unused = self
             .state
@@ -175,7 +175,7 @@ impl Link {
         let Some(unused) = unused else { return };
         let LateReply { decider, verdicts } = unused.late;
         let charges = unused.charges;
-        // Only the recipient of the first reply may roll the charge back.
+        // `repeated` marks the reply to a duplicate. Only the recipient of the first reply may roll the charge back.
         if decider.as_ref().is_some_and(|decider| decider.repeated) {
             return;
         }
@@ -205,11 +205,9 @@ impl Link {
         }
     }
 
-    /// Rolls back a charge of at most `age`. If `boot` is given and the peer has restarted since, the
-    /// rollback becomes a refund.
-    ///
-    /// It is retransmitted until it is acknowledged or the charge's window has passed. If the queue is full,
-    /// the charge stays, so the error is an over-count.
+    /// Queues `amendment`, the rollback of a charge made at most `age` ago by `boot`, one run of the peer's process. If
+    /// the peer has restarted since, the rollback becomes a refund. The link retransmits it until it is acknowledged or
+    /// the charge's window has passed. If the queue is full, the charge stays as an over-count.
     pub(crate) fn roll_back(
         &self,
         now: Nanos,
@@ -231,8 +229,8 @@ impl Link {
         }
     }
 
-    /// Queues an adjustment and returns its sequence number. The link retransmits it, and holds
-    /// `reservation`, until it is acknowledged or expires.
+    /// Queues `change`, an adjustment with its expiry time, and returns its sequence number. The link retransmits it,
+    /// and holds `reservation` (its capacity in the backlog), until it is acknowledged or expires.
     ///
     /// # Errors
     /// [`AdjustmentRejected`]: nothing is sent.
@@ -265,7 +263,7 @@ impl Link {
         Ok(sequence)
     }
 
-    /// Whether the adjustment with this sequence number is no longer outstanding.
+    /// Whether this adjustment has left the queue. That includes one that expired or returned to the backlog.
     pub(crate) fn is_acknowledged(&self, sequence: u64) -> bool {
         !self.state.lock().unacked.is_outstanding(sequence)
     }
@@ -311,7 +309,7 @@ const fn is_adjustment(id: u64) -> bool {
     id & ADJUSTMENT_BIT != 0
 }
 
-/// The rollbacks for the charges of a check. There are none if an enforced limit refused it.
+/// The rollbacks for the charges of a check. A check that an enforced (not shadow) limit refused has charged nothing.
 fn rollbacks(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Adjustment; 2]> {
     let both = || asks.iter().zip(verdicts);
     if both().any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {

@@ -145,8 +145,7 @@ impl SendQueue {
         written.map_err(|_error| SendQueueFull)
     }
 
-    /// Starts a new stream, with no interned rules. Queued frames are left to the previous stream's writer,
-    /// or dropped if there is none.
+    /// Starts a stream with no numbered rules. Queued frames go to the previous stream's writer, if it has one.
     pub(super) fn connect(&self) -> Arc<StreamHandle> {
         let stream = Arc::<StreamHandle>::default();
         let mut queue = self.queue.lock();
@@ -215,13 +214,11 @@ fn copy_unexpired(bytes: &[u8], ends: &[FrameEnd], now: Nanos, out: &mut Vec<u8>
     }
 }
 
-/// The most rules that can be interned on one stream.
+/// The most rules that have a number on one stream.
 pub(crate) const MAX_SHAPES: u16 = 1024;
 
-/// Interns the rules of one stream.
-///
-/// When all numbers are taken, the oldest is reassigned. This is safe for earlier frames because the stream
-/// is ordered, and for the current frame because its numbers are skipped.
+/// Assigns the numbers of the rules on one stream. When all are taken, it reassigns the oldest. That is safe for
+/// earlier frames because the stream is ordered, and for the current frame because its numbers are skipped.
 #[derive(Debug, Default)]
 struct Shapes {
     numbers: HashMap<Rule, u16, BuildHasherDefault<DefaultHasher>>,

@@ -1,8 +1,9 @@
 //! The timed work of a link to a peer: times out requests, pings the peer, retransmits unacknowledged adjustments
-//! (refunds and rollbacks), sends the switches and this node's status, and closes a connection that stays silent.
+//! (refunds and rollbacks), sends the kill and shadow switches and this node's status, and closes a silent connection.
 //!
 //! A timeout counts towards opening the circuit breaker only if the peer is to blame: not if this node ran late, or
-//! allowed no more than a round trip. Slack is the time that a node adds to its timeouts while it runs late itself.
+//! allowed no more than a round trip. *Slack* is the time that a node adds to its timeouts while it runs late itself.
+//! *Silence* is how long the link has awaited a reply without receiving any.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -43,7 +44,7 @@ impl Link {
             return state.in_flight.next_deadline();
         }
         let last_heard = state.health.last_heard.unwrap_or_default();
-        // An overloaded node does not blame a peer for its own delay.
+        // Silence of less than half the slack may be this node's own delay, so it does not count against the peer.
         let is_excused =
             state.health.silence(now).as_nanos() < self.activity.slack().as_nanos() / 2;
         let State {
@@ -119,7 +120,7 @@ impl Link {
         is_failing || has_pending_adjustments
     }
 
-    /// Pings a peer whose health is in doubt, at most once in [`PING_INTERVAL`].
+    /// Pings a peer whose health is in doubt, at most once in [`PING_INTERVAL`] or the slack, whichever is longer.
     pub(crate) fn probe(&self, now: Nanos) {
         if now.saturating_sub(self.health().last_ping) >= PING_INTERVAL.max(self.activity.slack()) {
             self.ping(now);

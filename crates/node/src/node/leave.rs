@@ -19,9 +19,8 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the node relays checks after the handoff.
 const RELAY_PERIOD: Duration = Duration::from_secs(1);
-/// The longest wait for owners to acknowledge adjustments and reports.
+/// The longest wait for owners to acknowledge adjustments (such as refunds) and counts made on their behalf.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often that is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping node waits for its disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +47,7 @@ impl Node {
     }
 
     /// Hands off this node's slots while it keeps serving, and again if more arrive meanwhile. Takes at most 6.3
-    /// seconds.
+    /// seconds (0.3 for the journal, 5 for the handoff, 1 of relaying), or 7.3 if more slots arrive near the end.
     pub async fn hand_over(&self) {
         if self.persister.is_some() && !self.view().members.is_empty() {
             // If all nodes stop at once, this is the last chance for changes to reach a second disk.
@@ -81,7 +80,7 @@ impl Node {
         }
     }
 
-    /// Whether no member can take this node's unsaved counters, and DNS seeds suggest that a new one may start.
+    /// Whether this node has counters that neither a disk nor a member can take, and DNS seeds suggest a new node.
     fn needs_newcomer(&self) -> bool {
         let has_counters = || {
             let stats = self.owner.store.stats();

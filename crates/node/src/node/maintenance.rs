@@ -21,9 +21,9 @@ const BUSY_TICK: Nanos = Nanos::from_millis(50);
 const IDLE_TICK: Nanos = Nanos::from_millis(500);
 /// How long a node counts as loaded after a counter has changed.
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
-/// How often idle fallback counts are released for reporting to their owners.
+/// How often *shares* (local fallback counters) move one step closer to being reported to their owners.
 const SHARES_INTERVAL: Nanos = Nanos::from_millis(1_000);
-/// One shard is swept for each such interval, so that a round takes ten seconds.
+/// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
 const SWEEP_MS_PER_SHARD: u64 = 9;
 /// How often expired entries are dropped from the caches.
 const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
@@ -36,6 +36,7 @@ struct Maintenance {
     pauses: PauseLog,
     resumed_at: Nanos,
     busy_until: Nanos,
+    /// When the monitor and the sweep last ran. They run at most once in [`PING_INTERVAL`].
     last_turn: Nanos,
     next_shares: Nanos,
     next_caches: Nanos,
@@ -97,7 +98,7 @@ impl Maintenance {
         self.resumed_at = now;
     }
 
-    /// Sends due replication updates and reports, and returns when to call it again.
+    /// Sends due changes to replicas, and counts made for other owners to those owners. Returns when to call it again.
     fn replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
         if now >= self.next_shares {
             self.next_shares = now.saturating_add(SHARES_INTERVAL);

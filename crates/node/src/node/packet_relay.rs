@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// The receiving side of the tunnels that carry detours.
+/// Reads *tunnels*: the one-way streams on which peers send relayed packets.
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
     pub(super) routes: Arc<RouteTable>,
@@ -44,7 +44,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Returns `None` if the packet was dropped.
+    /// Delivers or forwards a packet. Returns `None` if it drops it, as for a non-member or a second relay.
     fn route(&self, relayed: Relayed<'_>, sender: &NodeId) -> Option<()> {
         let routes = self.routes.load();
         let (source, back) = routes.peers().find(|(member, _)| member.node == *sender)?;

@@ -15,10 +15,10 @@ use crate::{
     view::View,
 };
 
-/// A snapshot of a node's metrics. Two counters may be one event apart.
+/// A snapshot of a node's metrics. They are not read atomically, so two of them may be one event apart.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
-    /// Fingerprint of its placement.
+    /// Fingerprint of its placement: the assignment of slots (groups of keys) to members.
     pub placement: u64,
     /// Fingerprint of its policies.
     pub policies: u64,
@@ -32,7 +32,7 @@ pub struct NodeReport {
     pub local_shares: u64,
     /// The state of replication and handoff.
     pub replicas: ReplicaReport,
-    /// The number of keys in the negative cache.
+    /// The number of keys in the negative cache, which repeats an owner's recent refusals.
     pub known_denials: usize,
     /// Checks of peers that it decided.
     pub decided_for_peers: u64,
@@ -42,7 +42,7 @@ pub struct NodeReport {
     pub not_owner: u64,
     /// Checks from peers that were rejected because they had waited too long, as during a pause.
     pub too_late: u64,
-    /// Times that it was paused.
+    /// How often its process was paused.
     pub pauses: u64,
     /// Rollbacks that it applied for peers.
     pub given_back: u64,
@@ -76,7 +76,7 @@ pub struct PeerReport {
     pub latencies: LatencyReading,
     /// Requests that timed out.
     pub timeouts: u64,
-    /// Times that its breaker opened.
+    /// How often the link's circuit breaker opened.
     pub openings: u64,
     /// Connections made to it.
     pub connects: u64,
@@ -92,7 +92,7 @@ pub struct Connectivity {
     pub minority: bool,
     /// The other members, by id.
     pub peers: Vec<PeerPath>,
-    /// The voters whose absence leaves this node or another member in a minority.
+    /// The members of the last stable membership whose absence leaves this node or another member in a minority.
     pub missing: Vec<NodeId>,
     /// Whether the node is not a member because its seeds refuse it or its id is in use.
     pub is_refused: bool,
@@ -120,7 +120,7 @@ impl MemberDetails {
         }
     }
 
-    /// Each release before 0.3.0 had its own protocol version.
+    /// Infers the release of a member that sends no status: before 0.3.0, release 0.N.0 had protocol version N.
     fn without_status(member: &Identity) -> Self {
         let minor = member.newest_version;
         Self {

@@ -1,5 +1,5 @@
 //! Turns each new view (a snapshot of the membership) into routes: the view plus a link to every other member. It first
-//! records the slots that lost every copy and shows the view to the owner, then starts and drops links.
+//! records the slots that lost every copy, then lets [`Owner`] start the handoffs, then starts and drops links.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

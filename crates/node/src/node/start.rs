@@ -1,7 +1,7 @@
 //! Starts a node: creates its parts, wires them together and spawns their tasks.
 //!
-//! The transport starts first, then the control task, then the data plane. The node answers checks at once;
-//! while it is joining, it forwards them or uses their fallback.
+//! The transport starts first, then the control task (membership), then the data plane (checks and replication). The
+//! node answers checks at once; while it is joining, it forwards them or uses their fallback.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -275,7 +275,7 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
     StoreConfig {
         max_bytes: config.max_memory_bytes,
         unix_origin: clock.unix_origin(),
-        // Boot ids are random, so the writer ids and permit numbers of two boots do not collide.
+        // Each run of a process has a random boot id, so two runs share no writer id or concurrency permit number.
         writer: boot.0,
         first_permit: boot.0.max(1),
     }

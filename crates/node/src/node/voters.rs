@@ -1,8 +1,8 @@
 //! Decides whether this node is in a minority, in which case its responses are marked as degraded.
 //!
 //! The *voters* are the members of the last stable membership, including those lost since. This node is in a minority
-//! if [`Quorum`] finds that it reaches no majority of them, or if the members that it joined report that they are one.
-//! A lost voter stops counting after a timeout, when DNS no longer lists it (*delisted*), when another member takes its
+//! if [`Quorum`] finds that it reaches no majority of them, or if it joined members that report being in a minority. A
+//! lost voter stops counting after a timeout, when DNS no longer lists it (*delisted*), when another member takes its
 //! address, or when an operator calls [`Node::forget_member`].
 
 use std::{
@@ -24,7 +24,7 @@ pub(super) struct Voters {
     quorum: Quorum,
     /// The last address of each member and absent voter.
     addresses: BTreeMap<NodeId, SocketAddr>,
-    /// The members that were present while this node was joining.
+    /// The processes that were members while this node was joining. It inherits a minority only from them.
     prior_members: BTreeSet<BootId>,
     has_joined: bool,
 }
@@ -33,7 +33,7 @@ pub(super) struct Voters {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ForgetError {
-    /// It is running, or has not been declared down yet.
+    /// The node is running, or has not been declared down yet.
     #[error("the node is still a member")]
     StillMember,
     /// The id is wrong, or the cluster has a majority without that node.
@@ -79,7 +79,7 @@ impl Voters {
             self.addresses
                 .retain(|id, _| view.member_or_self(id).is_some() || absent.contains(id));
         }
-        // In a minority, the size of the whole cluster, by which `LocalFair` divides a limit. Otherwise `None`.
+        // In a minority, the size of the whole cluster, by which the `LocalFair` fallback divides a limit.
         let voters = match self.quorum.is_minority() {
             true => Some(self.quorum.voters()),
             false => self

@@ -20,7 +20,7 @@ use tracing::debug;
 use super::{replicator::Replicator, unreported::Unreported};
 use crate::view::{View, ViewStamp};
 
-/// How often a leaving node polls for acknowledged reports, which cause no handoff event.
+/// How often a leaving node checks whether owners have acknowledged its counts, which causes no handoff event.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Moves slots between this node and its peers.
@@ -125,12 +125,12 @@ impl HandoffDriver {
         tokio::task::yield_now().await;
     }
 
-    /// Completes at the first event after this call.
+    /// Completes at the state machine's first event after this call.
     pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
-    /// Sets the backoff of repeated orders, and returns when the next timed work is due.
+    /// Sets the backoff for resending handoff requests to peers, and returns when the next timed work is due.
     pub(crate) fn poll_timeout(&self, backoff: Nanos) -> Option<Nanos> {
         let machine = &mut self.state.lock().machine;
         machine.set_backoff(backoff);
@@ -152,7 +152,7 @@ impl HandoffDriver {
         self.state.lock().machine.awaited_from(source)
     }
 
-    /// The slots that this node has replicated from that boot of `source`.
+    /// The slots that this node has replicated from `boot`, one run of the process of `source`.
     pub(crate) fn copied_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
         self.state.lock().machine.copied_from(source, boot)
     }
@@ -177,8 +177,8 @@ impl HandoffDriver {
         state.view == ViewStamp::of(view) && state.machine.is_warm()
     }
 
-    /// Whether a leaving node has handed off all slots and reported all counts. False unless the
-    /// state machine has exactly this view.
+    /// Whether a leaving node has handed off all slots and reported all counts that it made for other owners, or has no
+    /// member to take them. False unless the state machine has exactly this view.
     pub(crate) fn is_drained_for(&self, view: &View) -> bool {
         let is_reported = !view.has_takers() || self.unreported.is_empty();
         let state = self.state.lock();
@@ -193,8 +193,8 @@ impl HandoffDriver {
     }
 }
 
-/// The part of a view that the state machine uses. A joining node derives its prospective placement
-/// from the `previous` one, which is cheaper.
+/// The part of a view that the state machine uses. A joining node adds the *prospective* placement, which includes
+/// itself. Deriving that from the `previous` prospective placement is cheaper than from the view's.
 fn machine_view(view: &View, previous: Option<&Arc<Placement>>) -> HandoffView {
     let phase = view.phase();
     let prospective = (phase == Phase::Joining).then(|| {

@@ -1,11 +1,11 @@
 //! Queues each changed counter for the followers that subscribe to its slot, and for the journal on disk.
 //!
 //! A *follower* is a peer that replicates slots from this node. A *source* is a peer from which this node replicates
-//! slots; its *orders* (subscriptions, handoff requests, reports) are queued here too. A *series* is one writer's part
-//! of a counter. A *final delta* has a slot's last changes, and hands the slot to its new owner.
+//! slots; this node's *orders* to it (subscriptions, handoff requests, reports) are queued here too. A *series* is one
+//! writer's part of a counter. A *final delta* has a slot's last changes, and hands the slot to its new owner.
 //!
 //! Invariant: a slot's final delta is queued after all of its earlier updates. The `followers` lock is held from when a
-//! change is read from the store or merged into it until it is queued, and also while a final delta is sealed.
+//! change is read from the store or merged into it until it is queued, and throughout [`Replicator::send_final`].
 
 use std::{
     borrow::Cow,
@@ -86,7 +86,7 @@ impl Replicator {
         has_more
     }
 
-    /// Merges another node's series and publishes the new ones. Returns their number.
+    /// Merges another node's series into the store, publishes those that changed it, and returns their number.
     pub(crate) fn merge(&self, store: &Store, now: Nanos, mut series: Vec<Series>) -> usize {
         let followers = self.followers.lock();
         series.retain(|one| {
@@ -146,7 +146,7 @@ impl Replicator {
         self.followers.lock().insert(peer, boot, follower);
     }
 
-    /// See [`Followers::remove`].
+    /// Removes a follower's stream. If an older stream takes over, returns its boot (the peer's process run).
     pub(crate) fn remove_follower(&self, peer: &NodeId, follower: &Follower) -> Option<BootId> {
         self.followers.lock().remove(peer, follower)
     }
@@ -224,7 +224,7 @@ struct Stream {
     peer: NodeId,
     boot: BootId,
     follower: Arc<Follower>,
-    /// Stored inline, so that a change skips most followers of a large cluster without locking them.
+    /// The store's shards that have a subscribed slot. A change thus skips most followers without locking their queues.
     subscribed: ShardSet,
 }
 

@@ -2,13 +2,13 @@
 //! standby, or on a *share*, which is a local fallback counter.
 //!
 //! Only the slots are tracked here; [`Reports`] chooses when and to whom their counts are reported. A *period* is the
-//! time between calls of [`Unreported::advance_period`]. A slot can be in several states at once:
+//! time between calls of [`Unreported::advance_period`], about a second. A slot can be in several states at once:
 //!
 //! | State | Entered when | Left when |
 //! | --- | --- | --- |
-//! | `recent` | a fallback share is charged | the period ends, for `aged` |
-//! | `aged` | the period of the charge ends | the next period ends, for `due` |
-//! | `minority` | a share is charged for lack of a majority | the majority returns, for `due` |
+//! | `recent` | a fallback share is charged | the period ends: it becomes `aged` |
+//! | `aged` | the period of the charge ends | the next period ends: it becomes `due` |
+//! | `minority` | a share is charged for lack of a majority | the majority returns: it becomes `due` |
 //! | `due` | the replica is charged, or as above | the owner acknowledges a report, or this node is the owner |
 //! | `urgent` | a replica charge is rolled back | the next report, which skips the usual interval |
 //! | `pinned` | a period ends while the slot is `due` | a period ends while it is not |
@@ -31,7 +31,8 @@ use tollgate_limit::{SlotId, SlotSet};
 pub(crate) struct Unreported {
     /// Locked by checks, so it is only held briefly.
     slots: Mutex<Slots>,
-    /// Held while a report is built. Checks never lock it: they write to `due` and `urgent`, its lock-free inputs.
+    /// Held while a report is built. Checks never lock it: they mark its lock-free inputs `due` and `urgent`, which
+    /// [`Reports`] calls `marked` and `hurried`.
     reports: Mutex<Reports>,
     due: Arc<OwedSlots>,
     urgent: Arc<OwedSlots>,
@@ -126,7 +127,7 @@ impl Unreported {
         self.due.mark_all(slots);
     }
 
-    /// Makes everything due without delay, because this node is leaving.
+    /// Makes every slot with unreported counts `due` and lifts the interval between reports, as this node is leaving.
     pub(crate) fn flush(&self) {
         self.release_minority_shares();
         self.advance_period();
@@ -134,7 +135,7 @@ impl Unreported {
         self.reports().rest_no_more();
     }
 
-    /// Pins exactly the `due` slots, and returns them if that is a change.
+    /// Sets `pinned` to the `due` slots. Returns the new set if it has changed.
     pub(crate) fn poll_pinned(&self) -> Option<SlotSet> {
         let due = self.reports().owed_slots();
         let mut slots = self.slots.lock();

@@ -1,8 +1,8 @@
-//! Deduplicates the checks and adjustments of peers, so that each takes effect at most once: a request whose caller and
-//! number are known gets its earlier result. A request that was once rejected as late stays rejected.
+//! Deduplicates the checks and adjustments (refunds, rollbacks) of peers: a request whose caller and number are known
+//! gets its earlier result. A request that waited through a pause of this process is *late*, and stays rejected.
 //!
-//! A *caller* is one link of one boot (process) of a peer, because each link numbers its own requests. All streams of a
-//! caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer retry them. The sequence
+//! A *caller* is one link of one boot (process run) of a peer, because each link numbers its own requests. All streams
+//! of a caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer retry them. The sequence
 //! numbers of adjustments are kept, because a broken link may resend one minutes later.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -34,7 +34,7 @@ pub(super) struct Arrival {
     pub(super) now: Nanos,
     /// The caller's number for the request, which its retries share.
     pub(super) number: u64,
-    /// Whether the request waited through a pause of this process, so another node may have handled it.
+    /// Whether the request is late. Its caller may have failed over to another node meanwhile.
     pub(super) is_late: bool,
 }
 
@@ -54,15 +54,15 @@ pub(super) struct CallerHistory {
     adjustments: Arc<Mutex<AdjustmentWindow>>,
 }
 
-/// The result of [`CallerHistory::decide_once`].
+/// Whether [`CallerHistory::decide_once`] decided the check or found its earlier verdicts.
 enum Decided {
     Now { is_degraded: bool },
     Earlier { is_degraded: bool },
 }
 
 impl CallerHistory {
-    /// Decides a check in slots that this node holds, or repeats its earlier verdicts. Appends them to
-    /// the empty `verdicts`, and returns their attribution.
+    /// Decides a check in slots that this node holds, or repeats its earlier verdicts, into the empty `verdicts`.
+    /// Returns the [`Decider`] that the reply names; `None` stands for an ordinary first decision by the owner.
     #[inline]
     pub(super) fn decide_as_owner<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
@@ -135,8 +135,8 @@ impl CallerHistory {
         Ok(Decided::Now { is_degraded })
     }
 
-    /// Repeats the verdicts of a check that was decided here before its slots moved away, and returns
-    /// their attribution. A standby's repetition is always degraded.
+    /// Appends the verdicts of a check that this node decided before its slots moved away, and returns the [`Decider`]
+    /// for the reply; `None` if it has no record of the check. A standby's repetition is always degraded.
     pub(super) fn repeat(
         &self,
         owner: &Owner,
@@ -165,10 +165,10 @@ impl CallerHistory {
         let Arrival { now, number, .. } = arrival;
         let (owner, Adjustment { ask, change }) = (&server.owner, amendment);
         let hold = owner.hold(std::slice::from_ref(ask));
-        // An overdue slot lacks its final delta, so only this node's own charges can be adjusted.
+        // `Overdue`: the previous owner's last changes are missing, so this node adjusts only its own charges.
         let holds = hold == Hold::Yes || hold == Hold::Overdue && !amendment.outlives_owner();
         let is_rollback = matches!(change, Change::GiveBack { .. });
-        // An incoming slot is no replica: the charge may only arrive with the final delta.
+        // A slot in handoff to this node is no replica: the charge may still arrive with those last changes.
         let is_for_replica = matches!(hold, Hold::No | Hold::Given(_))
             && is_rollback
             && owner.unreported.has_replica_charges(ask.key.slot());
@@ -187,7 +187,7 @@ impl CallerHistory {
             Acceptance::Refused => return server.not_owner(),
         }
         if is_for_replica {
-            // Only this node can write its series. The owner learns of the change from a report.
+            // Only this node can change the counts that it made on its replica. It then reports them to the owner.
             owner.amend_replica(now, amendment);
         } else if !owner.store.try_amend(now, ask, *change) {
             // A handoff has just closed the slot.
@@ -256,7 +256,6 @@ impl Callers {
         }
     }
 
-    /// Finds or creates the history of a caller.
     pub(super) fn history(&self, caller: Caller) -> Arc<CallerHistory> {
         let Table { entries, lookups } = &mut *self.table.lock();
         *lookups += 1;

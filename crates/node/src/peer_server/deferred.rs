@@ -6,7 +6,7 @@
 //! - A check is not charged here after the sender's deadline.
 //! - INV-DECIDED-ONCE: it is decided here at most once, by whichever route it arrives.
 //! - A relayed check is not relayed again.
-//! - The sender is never told that nothing was charged if another node may have charged it.
+//! - The sender is never told that nothing was charged if another node may have charged the check.
 
 use std::sync::Arc;
 
@@ -31,21 +31,20 @@ use crate::{
 /// Allows for timers that fire late at both ends.
 const TIMER_MARGIN: Nanos = Nanos::from_millis(3);
 
-/// The verdicts of one check.
 pub(super) type Verdicts = SmallVec<[Verdict; 1]>;
 
-/// A check whose response is written after its batch.
+/// A check that is answered later than the requests that arrived with it.
 #[derive(Debug)]
 pub(super) struct DeferredCheck {
     pub(super) server: Arc<PeerServer>,
-    /// The node that sent the check.
+    /// The *sender*: the node from which the check arrived. It differs from `caller` if it relayed the check.
     pub(super) peer: NodeId,
     pub(super) asks: SmallVec<[Ask; 2]>,
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
     pub(super) is_provisional: bool,
     pub(super) way: Route,
-    /// The history of `caller`.
+    /// The recent requests of `caller`, for deduplication.
     pub(super) history: Arc<CallerHistory>,
     /// The node that first sent the check. With `number`, it forms the deduplication key.
     pub(super) caller: Caller,
@@ -64,8 +63,8 @@ pub(super) enum Answer {
 }
 
 impl DeferredCheck {
-    /// Decides or relays the check. Returns `None` if the deadline has passed or a relay got no
-    /// response. `send_no_answer` warns the caller that a response will be late, if one comes at all.
+    /// Decides or relays the check. Returns `None`, and the sender gets no verdicts, if the deadline has passed or a
+    /// relay got no response. When a relay times out, `send_no_answer` tells the sender that verdicts may come late.
     pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         let answer = self.resolve(send_no_answer).await;
         if let (Some(begun), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
@@ -99,7 +98,7 @@ impl DeferredCheck {
         }
     }
 
-    /// Waits for as long as a response can still reach the caller. Returns whether the handoff ended.
+    /// Waits for the handoff, but only while a response can still reach the sender in time. Returns whether it ended.
     async fn await_handoff(&self) -> bool {
         let link = self.server.routes.load().link_to(&self.peer).cloned();
         let round_trip = link.map_or(Nanos::ZERO, |link| link.path_round_trip());
@@ -175,7 +174,7 @@ impl DeferredCheck {
         }
     }
 
-    /// Forwards the check to the node that decides it, and passes that node's response on.
+    /// Relays the check to the node `to` with the deadline `until`, and returns that node's response.
     async fn relay(
         &self,
         now: Nanos,
@@ -305,7 +304,7 @@ impl DeferredCheck {
     }
 }
 
-/// A relayed response. Unless it names a node, it is attributed to the peer that sent it.
+/// The answer for relayed verdicts. Without a `decider`, it names the link's peer, as owner, and that peer's `boot`.
 fn relayed_answer(
     link: &Link,
     boot: BootId,

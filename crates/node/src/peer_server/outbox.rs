@@ -1,8 +1,6 @@
-//! The responses to one stream's *deferred* checks, which wait for a handoff or a relay. The checks' tasks
-//! add them, and the stream's task writes them.
-//!
-//! A check holds a ticket until its response is taken for writing. Without a ticket, it is rejected as
-//! too late and not charged.
+//! The responses to one stream's *deferred* checks, which wait for a handoff or a relay. The checks' tasks add them,
+//! and the stream's task writes them. A check reserves a [`Ticket`], capacity for one response, and holds it until the
+//! response is taken for writing. If no ticket is left, the check is rejected as too late and not charged.
 
 use std::sync::Arc;
 
@@ -41,7 +39,6 @@ impl Outbox {
         }
     }
 
-    /// Returns `None` if no ticket is left.
     pub(super) fn reserve(&self) -> Option<Ticket> {
         Arc::clone(&self.capacity)
             .try_acquire_owned()

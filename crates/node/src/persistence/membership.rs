@@ -1,6 +1,6 @@
 //! Saves the two facts about the membership from which the next recovery tells whether a log is stale.
 //!
-//! - The *manifest* names the processes that hold the counters. It is saved once a view is stable and fully replicated.
+//! - The *manifest* lists the boots (process runs) that hold counters. It is saved for a stable, replicated view.
 //! - A *departure* states that the cluster continued without a process, so that its log is outdated. It is recorded
 //!   when the process has been gone for [`LOSS_WINDOW`] and this node is active in a majority.
 
@@ -44,7 +44,8 @@ struct Loss {
 }
 
 impl History {
-    /// Announces the members that this node has outlived for [`LOSS_WINDOW`], as part of a majority.
+    /// Announces and saves a departure for each process that has been gone for [`LOSS_WINDOW`], if this node is active
+    /// in a majority. Its `lost_with` lists the crashes within that window before or after, so a loss is kept for two.
     pub(super) fn record_departures(
         &mut self,
         now: Nanos,
@@ -138,9 +139,9 @@ impl History {
 
 /// A manifest, with the zones that determine which members were standbys.
 ///
-/// Format 1 has no record for zones, and a new kind of record would prevent a rollback. The zones are
-/// therefore a manifest with a time of zero and zone hashes as boot ids. The real manifest follows
-/// and, for older releases, replaces it.
+/// The log format has no record for zones, and a new kind of record would prevent a downgrade. The zones are therefore
+/// saved as an extra manifest, with a time of zero and zone hashes in place of boot ids. The real manifest follows it,
+/// and an older release keeps only that one.
 #[derive(Clone, Debug)]
 pub(super) struct Roster {
     pub(super) manifest: Manifest,

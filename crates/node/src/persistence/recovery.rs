@@ -1,11 +1,11 @@
 //! Decides after a restart which saved counters are still needed, and reports them to their current owners.
 //!
 //! The saved *manifest* lists the members at the time of saving. A *survivor* is one of them that outlived this node's
-//! previous process: it still runs, or a *departure* record shows that it continued. A slot is stale, and discarded, if
-//! a survivor held it too: merging it could undo a reset or refund whose tombstone is gone.
+//! previous *boot* (process run): it still runs, or a *departure* record shows that it continued. A slot is stale, and
+//! discarded, if a survivor held it too: merging it could undo a reset or refund whose tombstone is gone.
 //!
-//! The other slots are *released* for reporting a few at a time. Recovery is complete when at most one member has
-//! neither survived nor restored its state (see `has_enough_state`), or after [`MISSING_TIMEOUT`].
+//! The other slots are *released* for reporting a few at a time. A member is *missing* if it has neither survived nor
+//! restored its state. Recovery ends once at most one is missing (see `has_enough_state`) or after [`MISSING_TIMEOUT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,15 +28,15 @@ use crate::{
     view::View,
 };
 
-/// How long a node waits for its peers' status before it assumes that its saved state is needed.
+/// How long a node waits for its peers' recovery status before it assumes that its saved state is needed.
 const STATUS_TIMEOUT: Nanos = Nanos::from_millis(5_000);
 /// How long the cluster waits for the saved state of nodes that have not restarted.
 const MISSING_TIMEOUT: Nanos = MINORITY_TIMEOUT;
-/// The same when only one node is missing, since the cluster then lacks only its unreplicated counts.
+/// How long it waits if only one node is missing, since the cluster then lacks only that node's unreplicated counts.
 const LAST_NODE_TIMEOUT: Nanos = Nanos::from_millis(15_000);
-/// About this many series are reported at once, so that checks are served in between.
+/// About this many series (one writer's part of a counter) are reported at once, so that checks run in between.
 const SERIES_IN_FLIGHT: usize = 4_096;
-/// The time allowed for an owner's write, on top of the interval.
+/// The time allowed for an owner to write the reported counters to its disk, on top of the save interval.
 const WRITE_TIME: Nanos = Nanos::from_millis(2_000);
 
 /// The restoration of one boot's saved counters.
@@ -50,21 +50,20 @@ pub(super) struct Recovery {
     is_damaged: bool,
     /// Saved slots that are neither discarded nor released.
     waiting: SlotSet,
-    /// The most slots that are released and not yet acknowledged.
+    /// The most slots that are released and unacknowledged: [`SERIES_IN_FLIGHT`] divided by the mean series per slot.
     slots_in_flight: usize,
     discarded: usize,
-    /// Members of the manifest that outlived its writer.
     survivors: BTreeSet<NodeId>,
     /// Members of the manifest whose saved state the cluster has.
     restored: BTreeSet<NodeId>,
     interval: Nanos,
-    /// When the previous boot's log may be deleted.
+    /// When the previous boot's log may be deleted: once the owners have had time to save the reported counters.
     trim_at: Nanos,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Waiting for the status of peers.
+    /// Waiting for the recovery status of peers, which shows the survivors. The timeout counts from `active_since`.
     AwaitingStatus {
         active_since: Option<Nanos>,
     },
@@ -108,12 +107,11 @@ impl Recovery {
         self.stage == Stage::Complete
     }
 
-    /// Whether the log of the previous boot is no longer needed.
     pub(super) fn may_trim(&self, now: Nanos) -> bool {
         now >= self.trim_at
     }
 
-    /// Returns whether it needs another turn soon.
+    /// Advances the stage and announces the progress. Returns whether it is reporting, and so must run again soon.
     pub(super) fn turn(
         &mut self,
         now: Nanos,
@@ -241,7 +239,7 @@ impl Recovery {
             || now.saturating_sub(active_since) >= STATUS_TIMEOUT
     }
 
-    /// Releases more slots for reporting. Returns whether owners have acknowledged all of them.
+    /// Releases more slots for reporting. Returns whether none is left and owners have acknowledged all released ones.
     fn release_slots(&mut self, owner: &Owner, shared: &PersistenceState) -> bool {
         let due = owner.unreported.reports().owed_slots();
         let in_flight = shared.staging.retain(&due);
@@ -267,7 +265,9 @@ impl Recovery {
         }
     }
 
-    /// Every counter was saved twice, so one member may be missing unless it is about to report.
+    /// Whether the cluster has every saved counter. Owner and standby both save each, so one member may be missing. If
+    /// it is running, this node waits while it restores. If not, a survivor or [`LAST_NODE_TIMEOUT`] ends the wait.
+    /// Without a manifest, only a damaged log makes this node wait, for the status of any peer.
     fn has_enough_state(&self, now: Nanos, peers: &BTreeMap<NodeId, PeerStatus>) -> bool {
         if self.manifest.is_none() {
             return !self.is_damaged || !peers.is_empty();
@@ -288,8 +288,8 @@ impl Recovery {
         }
     }
 
-    /// Announces that the logs of the manifest's members are superseded: this node's at once, and
-    /// those of missing members unless they restart soon.
+    /// Announces departures that mark old logs as stale: that of this node's previous boot at once, and those of
+    /// missing members after [`MISSING_TIMEOUT`], so that they can still restore if they restart before then.
     pub(super) fn finish(self, now: Nanos, owner: &Owner, shared: &PersistenceState) {
         let Some(manifest) = &self.manifest else {
             return;

@@ -28,7 +28,7 @@ impl Replay {
             max_bytes,
             ..StoreConfig::default()
         });
-        // A closed slot never compacts its series: only owners may do that.
+        // Only owners may compact the counts of several writers into one, and closed slots never do.
         store.close(&SlotSet::all());
         Self {
             store,
@@ -67,12 +67,12 @@ impl Replay {
         true
     }
 
-    /// Notes that some blocks were lost.
+    /// Records that some blocks were lost, so that recovery does not announce this node's state as restored.
     pub const fn mark_damaged(&mut self) {
         self.is_damaged = true;
     }
 
-    /// Ages the counters by the downtime. Returns log time minus this boot's time.
+    /// Ages the counters by the downtime. Returns the offset of log time from `now`, this process's monotonic time.
     pub(super) fn resume(&mut self, now: Nanos, unix_origin: Nanos) -> Nanos {
         let Some(last) = self.last else {
             return Nanos::ZERO;

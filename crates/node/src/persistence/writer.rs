@@ -22,7 +22,7 @@ use crate::{
     persistence_state::PersistenceState,
 };
 
-/// How long a change takes to reach the journal.
+/// How long a change takes to reach the journal: the replication delay plus one maintenance tick.
 pub(crate) const JOURNAL_LAG: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));
 /// How often an idle node checks whether most of its log has expired.
 const IDLE_CHECK: Nanos = Nanos::from_millis(60_000);
@@ -33,7 +33,7 @@ const LONGEST_RETRY: Nanos = Nanos::from_millis(16_000);
 const MIN_LOG_BYTES: usize = 2 << 20;
 /// The log may be this many times the size of the live state.
 const GROWTH: usize = 4;
-/// The assumed size of a counter that is newer than the last snapshot.
+/// The assumed size in the log of a *cell* (an entry of the store) that is newer than the last snapshot.
 const BYTES_PER_CELL: usize = 80;
 
 #[derive(Debug)]
@@ -43,9 +43,8 @@ pub(super) struct Writer {
     owner: Weak<Owner>,
     shared: Arc<PersistenceState>,
     clock: TokioClock,
-    /// How long a record may wait in the journal.
+    /// How long a record may wait in the journal: the save interval minus [`JOURNAL_LAG`].
     delay: Nanos,
-    /// Whether the log lacks changes.
     has_gap: bool,
     backoff: Nanos,
     retry_at: Nanos,
@@ -149,13 +148,13 @@ impl Writer {
                 return;
             };
             if self.has_gap && self.needs_snapshot() {
-                // The backlog may be far larger than the snapshot that replaces it.
+                // Drop the journal's records: they may be far larger than the snapshot that replaces them.
                 self.shared.journal.take();
             }
             let last_changes = self.state.lock().last_changes.take();
             if let Some((now, series)) = &last_changes {
                 self.shared.journal.push_series(*now, series);
-                // Dates the shutdown, even if nothing has changed.
+                // This record's timestamp gives recovery the time of the shutdown, even if nothing has changed.
                 self.shared.save_departures(*now);
             }
             self.state.lock().busy_since = Some(self.clock.now());
@@ -199,7 +198,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the log has grown, or the store has shrunk, by more than [`GROWTH`].
+    /// Whether the log is [`GROWTH`] times the estimated size of a snapshot, or the store has shrunk by that factor.
     fn is_bloated(&mut self, store: &Store) -> bool {
         if self.log_bytes < MIN_LOG_BYTES || !self.state.lock().may_trim {
             return false;
@@ -211,7 +210,7 @@ impl Writer {
         self.log_bytes / GROWTH > live_bytes || self.peak_cells / GROWTH > cells
     }
 
-    /// The snapshot goes through the journal, so changes keep being saved while it is written.
+    /// Writes the whole store and trims the older log. It goes through the journal, so changes are saved meanwhile.
     async fn snapshot(&mut self, store: &Store) -> io::Result<()> {
         self.storage.rotate();
         let (shared, now) = (Arc::clone(&self.shared), self.clock.now());

@@ -17,7 +17,7 @@ use crate::clock::TokioClock;
 /// A block is closed at this size, so that it usually fits into a page of 64 KiB.
 const BLOCK_BYTES: usize = 56 << 10;
 const SERIES_PER_RECORD: usize = 48;
-/// This much is written without waiting for the interval.
+/// Once this much is pending, the writer does not wait for the save interval.
 const BATCH_BYTES: usize = 2 << 20;
 /// Beyond this, changes are dropped, and a snapshot replaces them.
 const MAX_BYTES: usize = 32 << 20;
@@ -69,7 +69,7 @@ impl Journal {
         }
     }
 
-    /// Records changed series, unless the disk has fallen too far behind.
+    /// Records changed series (each is one writer's part of a counter). Drops them if [`MAX_BYTES`] are pending.
     pub(crate) fn push_changes(&self, now: Nanos, series: &[Series]) {
         let mut pending = self.pending.lock();
         if pending.bytes >= MAX_BYTES {
@@ -80,7 +80,7 @@ impl Journal {
         self.push_series(now, series);
     }
 
-    /// Records the selected ones of these series, which were exported at `now`.
+    /// Records those of the series, exported at `now`, that [`Selection`] includes. Ignores [`MAX_BYTES`].
     pub(crate) fn push_series(&self, now: Nanos, series: &[Series]) {
         let is_selected = |series: &Series| match &series.counter {
             Counter::Charges(it) | Counter::Failures(it) => self.selection.includes(it),
