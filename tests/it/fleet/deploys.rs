@@ -58,7 +58,10 @@ fn they_are_exact_with_a_30_ms_round_trip() {
 
 fn deploy(round_trip: Duration, settings: &str) {
     let cluster = start(12, LIMIT);
-    let _network = Network::stop_and_interpose(&cluster, round_trip);
+    send_signal(cluster.process_id(), Signal::Stop);
+    // The proxy takes more CPU than the nodes, so it is used only for its delay.
+    let _network =
+        (!round_trip.is_zero()).then(|| Network::stop_and_interpose(&cluster, round_trip));
     stop_all(&cluster, |_, config| format!("{settings}{config}"));
     let mut balancer = Balancer {
         cluster,
