@@ -87,6 +87,8 @@ impl Voters {
                 .map(|it| it + self.quorum.voters()),
         };
         match node.owner.degradation.is_minority() != voters.is_some() {
+            // A leaving node outlives its connections by a moment.
+            true if view.phase() == Phase::Leaving => {}
             true if voters.is_some() => {
                 warn!("lost the majority of the cluster: responses are degraded");
             }
