@@ -86,6 +86,8 @@ pub(super) struct Joiner {
     dns_settled_at: Option<Nanos>,
     /// When joining began or began again, and later when the wait for the counters began.
     began: Nanos,
+    /// Whether this process has been a member before.
+    is_rejoining: bool,
     /// The members from before a rejoin that have not responded since. Once all have, the cluster counts as found.
     awaited: BTreeSet<SocketAddr>,
     /// The nodes whose member list has been fetched since joining began.
@@ -141,6 +143,7 @@ impl Joiner {
             awaits_dns_since: dns_ttl.map(|_| now),
             dns_settled_at: None,
             began: now,
+            is_rejoining: false,
             awaited: BTreeSet::new(),
             found: BTreeSet::new(),
             duplicate: None,
@@ -160,6 +163,7 @@ impl Joiner {
         let others = if has_others { Seeds::Some } else { Seeds::None };
         self.joining = Joining::new(now, others, self.join_timeout);
         (self.began, self.next_urgent) = (now, now);
+        self.is_rejoining |= !up.is_empty();
         self.awaited = up;
         self.found.clear();
         self.attempts = Attempts::default();
@@ -228,9 +232,10 @@ impl Joiner {
     }
 
     /// Extends the wait for the counters while an active member is silent, for about [`DETECTION_BOUND`] at most. The
-    /// nodes with its replicas can send them once it is declared down.
+    /// nodes with its replicas can send them once it is declared down. A node that rejoins does not wait, because it
+    /// may have those replicas itself, and the slots would go to a member without them.
     pub(super) fn handle_silent_member(&mut self, now: Nanos) {
-        if now < self.began.saturating_add(DETECTION_BOUND) {
+        if !self.is_rejoining && now < self.began.saturating_add(DETECTION_BOUND) {
             self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
         }
     }
