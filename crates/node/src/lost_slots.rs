@@ -3,6 +3,7 @@
 //! A slot is lost when its owner disappears and the node that should have had a replica has none. That node announces
 //! the loss. Every member keeps all losses, so the mark applies wherever a slot moves. It lasts for the limit's window,
 //! at most [`MARKED_FOR`], or until the member returns with the counters, as after a partition.
+//! A node that sees it return announces a *tombstone*, a loss without slots, to the peers that may have missed that.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -41,6 +42,10 @@ struct Entry {
 }
 
 impl Entry {
+    const fn is_tombstone(&self) -> bool {
+        self.loss.slots.is_empty()
+    }
+
     fn age(&self, now: Nanos) -> Nanos {
         self.loss
             .age
@@ -82,53 +87,53 @@ impl LostSlots {
     }
 
     /// Adds losses, one entry per boot (run of a process). A higher generation (the process rejoined and was lost
-    /// again) replaces the entry; any other loss adds its slots. In a full table, a new boot joins the last entry.
+    /// again) replaces the entry. A tombstone cancels the losses up to its generation. Any other loss adds its slots.
     pub(crate) fn merge(&self, now: Nanos, losses: Vec<Loss>, view: &View) {
         let mut entries = self.entries.write();
         for loss in losses {
-            let known = entries.iter().position(|it| it.loss.boot == loss.boot);
-            let last = (entries.len() == MemberStatus::MAX_ENTRIES).then(|| entries.len() - 1);
             let end = now.saturating_add(MARKED_FOR.saturating_sub(loss.age));
             self.end.fetch_max(end.as_nanos(), Ordering::Relaxed);
-            match known.or(last) {
-                Some(index)
-                    if known.is_some() && loss.generation > entries[index].loss.generation =>
-                {
-                    entries[index] = Entry {
-                        loss,
-                        recorded_at: now,
-                        applies: false,
-                    };
-                }
-                Some(index) => entries[index].loss.slots.extend(&loss.slots),
-                None => entries.push(Entry {
-                    loss,
-                    recorded_at: now,
-                    applies: false,
-                }),
-            }
+            let new = Entry {
+                loss,
+                recorded_at: now,
+                applies: false,
+            };
+            insert(&mut entries, new);
         }
-        drop(entries);
-        self.review(now, view, |_| false);
+        update_applies(&mut entries, view);
     }
 
     /// Drops expired losses, and cancels those whose member has its counters: the same process has rejoined or
-    /// outlasted [`DETECTION_SKEW`], or a new process `has_restored` them from disk. Updates which losses apply.
-    pub(crate) fn review(&self, now: Nanos, view: &View, has_restored: impl Fn(&Identity) -> bool) {
+    /// outlasted [`DETECTION_SKEW`], or a new process `has_restored` them from disk. Returns the new tombstones.
+    pub(crate) fn review(
+        &self,
+        now: Nanos,
+        view: &View,
+        has_restored: impl Fn(&Identity) -> bool,
+    ) -> Vec<Loss> {
+        let mut tombstones = Vec::new();
         if self.entries.read().is_empty() {
-            return;
+            return tombstones;
         }
-        self.entries.write().retain_mut(|entry| {
+        let mut entries = self.entries.write();
+        entries.retain_mut(|entry| {
             let age = entry.age(now);
-            let member = view.member_or_self(&entry.loss.node);
-            let member = member.filter(|it| it.phase != Phase::Joining);
-            let is_cancelled = member.is_some_and(|it| match it.boot == entry.loss.boot {
-                true => it.generation > entry.loss.generation || age >= DETECTION_SKEW,
-                false => has_restored(it),
-            });
-            entry.applies = member.is_none_or(|it| it.boot != entry.loss.boot);
+            let is_cancelled = match joined_member(view, &entry.loss) {
+                Some(_) if entry.is_tombstone() => false,
+                Some(member) if member.boot != entry.loss.boot => has_restored(member),
+                Some(member) if member.generation > entry.loss.generation => {
+                    (entry.loss.slots, entry.loss.age, entry.recorded_at) =
+                        (SlotSet::new(), age, now);
+                    tombstones.push(entry.loss.clone());
+                    false
+                }
+                Some(_) => age >= DETECTION_SKEW,
+                None => false,
+            };
             age < MARKED_FOR && !is_cancelled
         });
+        update_applies(&mut entries, view);
+        tombstones
     }
 
     /// Finds the slots lost with each member that is in `last` and not in `view`: those that this node should have
@@ -181,6 +186,38 @@ impl LostSlots {
         }
         losses
     }
+}
+
+/// In a full table, a loss of a new boot takes the place of a tombstone, or else joins the last entry.
+fn insert(entries: &mut Vec<Entry>, new: Entry) {
+    if let Some(known) = entries.iter_mut().find(|it| it.loss.boot == new.loss.boot) {
+        let (known_generation, generation) = (known.loss.generation, new.loss.generation);
+        if generation > known_generation || new.is_tombstone() && generation == known_generation {
+            *known = new;
+        } else if !known.is_tombstone() {
+            known.loss.slots.extend(&new.loss.slots);
+        }
+    } else if entries.len() < MemberStatus::MAX_ENTRIES {
+        entries.push(new);
+    } else if let Some(tombstone) = entries.iter_mut().find(|it| it.is_tombstone()) {
+        *tombstone = new;
+    } else if let Some(last) = entries.last_mut() {
+        last.loss.slots.extend(&new.loss.slots);
+    }
+}
+
+fn update_applies(entries: &mut [Entry], view: &View) {
+    for entry in entries {
+        let is_present =
+            joined_member(view, &entry.loss).is_some_and(|it| it.boot == entry.loss.boot);
+        entry.applies = !is_present && !entry.is_tombstone();
+    }
+}
+
+/// The member with the id of a loss, unless it is joining and so has yet to contribute its counters.
+fn joined_member<'a>(view: &'a View, loss: &Loss) -> Option<&'a Identity> {
+    let member = view.member_or_self(&loss.node);
+    member.filter(|it| it.phase != Phase::Joining)
 }
 
 fn is_running(view: &View, member: &Identity) -> bool {

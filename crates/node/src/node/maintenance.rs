@@ -123,15 +123,16 @@ impl Maintenance {
         let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
         self.last_turn = now;
         node.follow_wall_clock();
-        let degradation = &node.owner.degradation;
-        degradation
-            .lost
-            .review(now, &node.routes.load().view, |member| {
-                degradation
-                    .saved
-                    .get()
-                    .is_some_and(|saved| saved.exchange.has_restored(member))
-            });
+        let (degradation, routes) = (&node.owner.degradation, node.routes.load());
+        let tombstones = degradation.lost.review(now, &routes.view, |member| {
+            let saved = degradation.saved.get();
+            saved.is_some_and(|saved| saved.exchange.has_restored(member))
+        });
+        if !tombstones.is_empty() {
+            let mut status = node.server.statuses.own();
+            status.losses = tombstones;
+            routes.announce_status(&status);
+        }
         node.owner.store.sweep(now, shards);
         node.checker.pipeline.shares.sweep(now, shards);
         if now >= self.next_caches {

@@ -53,6 +53,18 @@ fn overlapping_crashes_stay_within_the_bound() {
 
 #[test]
 #[ignore = "long tier"]
+fn a_standby_that_rejoins_in_a_one_way_partition_takes_over_with_its_replica() {
+    assert_passes(shipped::run_profile(203, Profile::LongPartition));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_loss_ends_on_a_node_that_missed_the_return_of_its_member() {
+    assert_passes(shipped::run_profile(29, Profile::Mixed));
+}
+
+#[test]
+#[ignore = "long tier"]
 fn network_faults_stay_within_the_bound() {
     assert_passes(shipped::run_profile(3, Profile::Network));
 }

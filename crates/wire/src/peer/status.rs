@@ -49,7 +49,7 @@ pub struct Loss {
     pub generation: u64,
     /// The time since the loss was detected.
     pub age: Nanos,
-    /// The slots.
+    /// The slots. An empty set cancels the losses of this process up to `generation`: it has returned.
     pub slots: SlotSet,
 }
 
