@@ -73,8 +73,8 @@ impl Pump {
         true
     }
 
-    /// Ages the *shares* (local fallback counters) by one period, so that the oldest become due for reporting, and
-    /// tells the handoff state machine which replicas to keep because they have unreported counts.
+    /// Makes *shares* (local fallback counters) due for reporting: two calls after a charge, or when a lost
+    /// majority returns. Also tells the handoff state machine to keep the replicas that have unreported counts.
     pub(crate) fn release_shares(&self) {
         let owner = &*self.owner;
         if !owner.degradation.is_minority() {

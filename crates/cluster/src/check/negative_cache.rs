@@ -180,8 +180,8 @@ impl NegativeCache {
         }
     }
 
-    /// Removes the key's entry if its count of remaining units may be wrong for `ask`: it has another rule, or it
-    /// refused a cost above one without an overdraft, so that smaller checks may have taken units since.
+    /// Removes the key's entry if its count of remaining units may be wrong for `ask`. That is so under another rule,
+    /// or if it refused a cost above one and left units (no overdraft), which smaller checks may have taken since.
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| {
             entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())

@@ -1,9 +1,9 @@
 //! Derives from a *view* (the member list and placement) which *slots* (partitions of the keys) this node should own
 //! and replicate. Comparing two such assignments shows which slots must move, and which member has their counters.
 //!
-//! This node requests a gained slot from the first of its previous owner, *standby* (the member with its replica) and
-//! *successor* (the member that would own it without the owner) that *survives*: that is still a member with the same
-//! *boot* (run of its process). A member's phase is joining, active or leaving, and only active members own slots.
+//! This node requests a gained slot from its previous owner, else its *standby* (the member with its replica), else its
+//! *successor* (the member that would own it without the owner). It asks only a member that *survives*: that still has
+//! the same *boot* (run of its process). A member is joining, active or leaving, and only active members own slots.
 
 use std::{collections::BTreeMap, sync::Arc};
 

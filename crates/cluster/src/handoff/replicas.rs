@@ -1,7 +1,7 @@
-//! This node's replicas of other members' *slots* (key partitions), and when it drops counters that it no longer needs.
+//! Tracks this node's replicas of other members' *slots* (key partitions), and when to drop unneeded counters.
 //!
-//! A *subscription* asks a *source* member to stream the slots that this node replicates or awaits from it. A replica
-//! is *complete* from the source's full copy until the subscription drops the slot or the source's *boot* (run of its
+//! A *subscription* asks a member, the *source*, to stream some slots. A replica becomes *complete* when the source's
+//! full copy has arrived. It stays so until the slot leaves the subscription or the source's *boot* (run of its
 //! process) ends. [`Retention`] expires a slot's counters [`FORGET_AFTER`] after the node last needed them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,7 +14,7 @@ use super::{by_member::SlotsByMember, slot_states::SlotStates};
 /// How long a node keeps the counters of a slot that it no longer holds or replicates.
 pub const FORGET_AFTER: Nanos = Nanos::from_millis(10_000);
 
-/// The most deadlines of a [`Retention`]. Further slots join the last deadline and postpone it.
+/// The most deadlines that a [`Retention`] tracks. Further slots join the last deadline and postpone it.
 const MAX_DEADLINES: usize = 64;
 
 /// The slots that this node subscribes to, and those of which it has a complete replica.
@@ -79,8 +79,8 @@ impl Subscriptions {
         (*from == boot).then_some(slots)
     }
 
-    /// Recomputes the subscription of each stale or awaited source as its `assigned` plus its `awaited` slots, and
-    /// returns those that must be sent. A slot that leaves a subscription is no longer a complete replica.
+    /// Returns the subscriptions that must be sent. Each has a source's `assigned` slots, which this node replicates,
+    /// and its `awaited` slots, which it must hand off to this node. A removed slot is no longer a complete replica.
     pub(super) fn update(
         &mut self,
         states: &SlotStates,
@@ -88,7 +88,7 @@ impl Subscriptions {
         awaited: &SlotsByMember,
         connected: &BTreeMap<NodeId, BootId>,
     ) -> Vec<(NodeId, SlotSet)> {
-        // Any event can end the wait for a source, so the awaited sources are visited again next time.
+        // `awaited` changes without a call of `invalidate`, so its sources are recomputed now and in the next call.
         let sources = awaited.iter().map(|(source, _)| source.clone());
         let stale = std::mem::replace(&mut self.stale, sources.collect());
         let mut changed = Vec::new();

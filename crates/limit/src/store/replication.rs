@@ -13,7 +13,7 @@
 //! | `compact` | Bounds the number of series in a counter |
 //! | `tombstone` | Deletes series so that stale copies cannot return |
 //!
-//! A slot is *open* while this store owns it, and *closed* while the store is only a replica or is handing it off.
+//! A slot is *open* while this store decides its checks, and *closed* while it is only a replica or is handing it off.
 //!
 //! Invariants: a `try_` call on a closed slot does nothing, so an export after `close` contains
 //! every charge that such a call has made. Calls on a set of slots lock one shard at a time.

@@ -6,9 +6,9 @@
 //! and dial only non-members, so groups that have never met merge, and a complete cluster sends only the lookups.
 //!
 //! Joining ends when a fetched list names an active member and this node's counters have arrived, when every target has
-//! responded and none is active (a *cold start*), or after the join timeout. With `dns_ttl` (the maximum age of a
-//! cached DNS answer), the last two also need an answer that cannot predate the running members. A node stays joining
-//! while it is *refused*: its seeds reject it (for other settings or certificates), or another process has its id.
+//! responded and none is active (a *cold start*), or after the join timeout. A cached DNS answer may omit the running
+//! members, so with `dns_ttl` (the maximum age of such an answer) the last two first wait for a fresh one. A node stays
+//! joining while it is *refused*: its seeds reject its settings or certificate, or another process has its id.
 
 mod attempts;
 mod dial_targets;
@@ -80,13 +80,13 @@ pub(super) struct Joiner {
     join_timeout: Nanos,
     joining: Joining,
     dns_ttl: Option<Nanos>,
-    /// When the node started, while a stale DNS answer may be hiding its peers.
+    /// When the node started. `None` without `dns_ttl`, or once it has stopped waiting for a fresh DNS answer.
     awaits_dns_since: Option<Nanos>,
-    /// When DNS first could not be hiding a running member. The turns of a cold start count from then.
+    /// When the node got a fresh DNS answer or gave up on one. The turns of a cold start count from then.
     dns_settled_at: Option<Nanos>,
-    /// When joining began or began again, and later when the wait for the counters began.
+    /// When the current step of joining began: the search for members, or then the wait for the counters.
     began: Nanos,
-    /// Whether this process has been a member before.
+    /// Whether this process has ever restarted joining while it knew other members.
     is_rejoining: bool,
     /// The members from before a rejoin that have not responded since. Once all have, the cluster counts as found.
     awaited: BTreeSet<SocketAddr>,
@@ -231,9 +231,9 @@ impl Joiner {
         self.joining.handle_warm();
     }
 
-    /// Extends the wait for the counters while an active member is silent, for about [`DETECTION_BOUND`] at most. The
-    /// nodes with its replicas can send them once it is declared down. A node that rejoins does not wait, because it
-    /// may have those replicas itself, and the slots would go to a member without them.
+    /// Extends the wait for the counters while an active member is silent, for about [`DETECTION_BOUND`] at most: once
+    /// it is declared down, the nodes with its replicas can send them. A rejoining node does not wait. It may have
+    /// those replicas itself, and while it is joining the silent member's slots would go to a node without them.
     pub(super) fn handle_silent_member(&mut self, now: Nanos) {
         if !self.is_rejoining && now < self.began.saturating_add(DETECTION_BOUND) {
             self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
@@ -407,9 +407,9 @@ impl Joiner {
         self.discovery(now, known)
     }
 
-    /// After an urgent round, decides whether this is a cold start: every lookup and dial succeeded, so the node need
-    /// look no further. With `dns_ttl` it first waits, for at most [`MINORITY_TIMEOUT`], until the DNS answer cannot be
-    /// hiding a running member, and then for [`TURN_MS`] per joining node with a lower id.
+    /// After an urgent round, declares a cold start if every lookup and dial succeeded. With `dns_ttl` the node first
+    /// waits for a fresh DNS answer, for at most [`MINORITY_TIMEOUT`], so that it does not miss a running cluster. It
+    /// then waits [`TURN_MS`] for each joining node with a lower id.
     fn advance_joining(&mut self, now: Nanos, round: &ActiveRound, known: &KnownMembers) {
         if self.attempts.refusals().next().is_none() {
             self.joining.handle_refusals_over(now);
@@ -443,8 +443,8 @@ impl Joiner {
         }
     }
 
-    /// Whether the join timeout runs. It pauses for a duplicate id or a fresh DNS answer. If seeds refuse this node, it
-    /// runs, but only logs the refusal.
+    /// Whether the join timeout may fire: not while another process has this node's id, or while this node waits for a
+    /// fresh DNS answer. If seeds refuse this node, it fires even during that wait, but only logs the refusal.
     fn may_time_out(&self) -> bool {
         self.duplicate.is_none() && (self.awaits_dns_since.is_none() || self.is_refused())
     }

@@ -1,9 +1,10 @@
 //! Validates and merges what another store has sent: a *series* (the versioned counts of one store, its *writer*) or a
 //! *tombstone* (the deletion of a series up to a version).
 //!
-//! The highest version from each writer wins. A newer series replaces the stored (*foreign*) one, and the counter's
-//! *total* (the sum on which checks are decided), if it has one, changes by the difference between the two. If this
-//! store is the key's *owner*, which decides its checks, it also passes the series on to the replicas.
+//! The highest version from each writer wins. A newer series replaces the stored (*foreign*) one. A counter that this
+//! store has charged also has a *total*, the sum on which checks are decided, which changes by the difference between
+//! the two. This store's own (*local*) series exists only as part of that total. If this store is the key's *owner*,
+//! which decides its checks, it also passes the series on to the replicas.
 //!
 //! Invariants: merging is idempotent and commutative, so duplicated or reordered updates give the same state. A peer's
 //! data is validated and cannot cause a panic. `compact` and `tombstone` bound what one counter stores.
@@ -59,10 +60,8 @@ const fn refuse(shard: &mut Shard) -> Merged {
     Merged::Refused
 }
 
-/// Handles an update to this store's own series.
-///
-/// A copy of the series is ignored, because the total is at least as new. A tombstone means that another store has
-/// reset or compacted the series. It deletes the total unless the total has been written since.
+/// Handles a peer's update to the local series. A copy is ignored, because the total is at least as new. A tombstone
+/// (the peer has reset or compacted the series) deletes the total, unless the total has a higher version.
 fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) -> Merged {
     if !incoming.is_tombstone() {
         return Merged::Own;
@@ -72,7 +71,7 @@ fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) ->
         return Merged::Own;
     };
     shard.table.remove_total(incoming.id);
-    // Keep the total's version: the peer's may be higher, and would then delete this store's future writes too.
+    // Store the tombstone at the total's version: the peer's may be higher, and would delete future local writes too.
     let tombstone = incoming.tombstone(at, version, None);
     tombstone::insert(shard, at.now, incoming.id, &tombstone);
     shard.note_write(at.now, incoming.id.key);
@@ -168,8 +167,8 @@ fn ring_words_needed(
     if upper_bound <= state.words.len() {
         return upper_bound;
     }
-    // The bound counts foreign entries twice, as the total includes them. Recount from the local series, which has this
-    // store's charges and an entry for each foreign charge that it has refunded.
+    // The bound counts foreign entries twice, as the total includes them. Count exactly, from the local series: one
+    // entry for each charge of this store, and one for each foreign charge that it has refunded.
     let local = merge::local_series(rule, state, at, &series, UNUSED);
     series.truncate(others.len());
     series.extend(new);

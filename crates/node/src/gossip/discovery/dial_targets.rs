@@ -40,7 +40,7 @@ impl Joiner {
         targets
     }
 
-    /// The seeds that are not members, least recently dialled first.
+    /// A few of the seeds that are not members, least recently dialled first.
     pub(super) fn routine_targets(
         &mut self,
         known: &KnownMembers,

@@ -1,7 +1,9 @@
 //! Merges the levels (used capacity) that several writers report for one bucket.
 //!
-//! A *writer* is a node that charges the bucket. Its *estimate* is its level and the running totals that the level
-//! includes. Adding the charges and refunds that it lacks gives an upper bound, and the smallest bound is the result.
+//! A *writer* is a node that charges the bucket. Its *estimate* is its level, and each writer's running totals of
+//! charges and refunds that this level includes. Levels overlap, so they cannot be summed. Instead each is corrected by
+//! what it has not seen, which gives an upper bound, and the smallest bound is the result. For example, if A reports 10
+//! and B reports 13, of which A has not seen 3, the result is 13, not 23.
 //!
 //! Invariants: a charge that an estimate has not seen is added to it once, however many other estimates
 //! report it. If a writer's counter was dropped and recreated, the later totals supersede the earlier ones.
@@ -72,8 +74,7 @@ impl WriterTotals {
         }
     }
 
-    /// What a level lacks if it has never seen this writer: all charges, but no refunds. A refunded charge may have
-    /// drained long ago, and subtracting its refund would then cancel other charges.
+    /// What a level lacks if it has never seen this writer. Refunds are left out: their charges may have drained.
     const fn as_unseen(self) -> Unseen {
         Unseen {
             charged: self.charged,
@@ -184,8 +185,7 @@ impl<'a> Estimates<'a> {
         unseen
     }
 
-    /// An upper bound on the true level: `level + charged - refunded`, over the totals that `included` lacks, clamped
-    /// to `undrained..=level + undrained`. `undrained` is the part of `charged` that may not have drained yet.
+    /// An upper bound on the true level: `level` plus the charges and minus the refunds that `included` lacks.
     pub(super) fn bound(&self, level: u128, mut included: Included) -> u128 {
         let unit = parts_per_unit(self.window);
         let (mut charged, mut refunded, mut undrained) = (0_u128, 0_u128, 0_u128);
@@ -194,12 +194,12 @@ impl<'a> Estimates<'a> {
             let unseen_parts = unit.saturating_mul(u128::from(unseen.charged));
             charged = charged.saturating_add(unseen_parts);
             refunded = refunded.saturating_add(unit.saturating_mul(u128::from(unseen.refunded)));
-            // No more of these charges can remain than the reporting estimate still holds.
+            // The part of these charges that may not have drained: at most the level of the estimate that reports them.
             undrained = undrained.saturating_add(unseen_parts.min(estimate.level));
         }
         let refunded = refunded.checked_div(u128::from(REFUND_SCALE)).unwrap_or(0);
         let net = level.saturating_add(charged).saturating_sub(refunded);
-        // Refunds cannot remove unseen charges that an estimate still holds, and drained charges add nothing.
+        // Refunds cannot take it below `undrained`, which estimates still hold. Charges beyond that part have drained.
         net.max(undrained).min(level.saturating_add(undrained))
     }
 
@@ -214,7 +214,7 @@ impl<'a> Estimates<'a> {
         if self.tombstoned.is_empty() {
             return least.unwrap_or(0);
         }
-        // A level may still contain a tombstoned writer's charges. Cap it at the live writers' undrained charges.
+        // A level may still contain deleted charges, so cap it at a bound that is built from live writers only.
         let charged = self.bound(0, Included::default());
         least.map_or(charged, |least| least.min(charged))
     }
