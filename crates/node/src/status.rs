@@ -1,7 +1,10 @@
 //! Holds this node's [`MemberStatus`] and the latest one from each peer.
 //!
-//! Nodes send each other directly what gossip does not carry: the release, the zone, trusted CAs, *losses* (slots whose
-//! counters lost every copy) and the missing *voters* (members that count towards a majority) of a node in a minority.
+//! Gossip carries only a node's identity, so nodes send each other a status directly. A status includes:
+//! - the sender's release, its zone and the CAs that it trusts;
+//! - *losses*: slots whose counters have lost every copy;
+//! - if the sender is in a minority, the *voters* (members that count towards a majority) that it cannot reach.
+//!
 //! A status is valid only for the *boot* (one run of a node process) that sent it.
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -1,9 +1,10 @@
 //! The sliding window: a ring of `slices + 1` counters, one for each slice of time.
 //!
-//! A slice is `ceil(window / slices)` wide, and slice `n` starts at `n * width`, so all keys share one grid. Its
-//! counter is at index `n mod (slices + 1)`. If the current slice is `s`, then `s - slices + 1 ..= s` count in full.
-//! The oldest slice, `s - slices`, counts by the share still inside the window, rounded up (`OldestSlice::Weighted`),
-//! or in full (`OldestSlice::Full`).
+//! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. `OldestSlice::Weighted`
+//! counts the share inside, rounded up, and `OldestSlice::Full` counts the whole slice. Newer slices count in full.
+//! For example, a 60 s window has six slices. At 64 s, 10 units charged in the slice from 0 s to 10 s weigh 6.
+//!
+//! All keys share one grid. Slice `n` starts at `n * ceil(window / slices)`, and uses counter `n mod (slices + 1)`.
 //!
 //! A counter is negative, in two's complement, if another node's refund was replicated before its charge. It counts as
 //! zero and is kept until the charge arrives.

@@ -1,11 +1,17 @@
 //! Decides after a restart which saved counters are still needed, and reports them to their current owners.
 //!
-//! The saved *manifest* lists the members at the time of saving. A *survivor* is one of them that outlived this node's
-//! previous *boot* (process run): it still runs, or a *departure* record shows that it continued. A slot is stale, and
-//! discarded, if a survivor held it too: merging it could undo a reset or refund whose tombstone is gone.
+//! Saved counters may be stale, because the cluster may have run on without this node. Merging them could undo a reset
+//! or a refund whose tombstone is gone. This node therefore discards a saved slot if a survivor also held that slot.
 //!
-//! The other slots are *released* for reporting a few at a time. A member is *missing* if it has neither survived nor
-//! restored its state. Recovery ends once at most one is missing (see `has_enough_state`) or after [`MISSING_TIMEOUT`].
+//! The saved *manifest* lists the members at the time of saving. A *survivor* is one of them that outlived this node's
+//! previous *boot* (run of its process). Either the member still runs the same boot, or a [`Departure`] record shows
+//! that the cluster continued with that member after this node stopped.
+//!
+//! Recovery has three stages:
+//! 1. The node waits for each peer's status, which shows the survivors.
+//! 2. It *releases* the remaining slots a few at a time, which lets their counters be sent to their owners.
+//! 3. It waits for the *missing* members: those that have neither survived nor restored their own saved counters.
+//!    The wait ends when `has_enough_state` holds, or [`MISSING_TIMEOUT`] after recovery began.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -265,9 +271,13 @@ impl Recovery {
         }
     }
 
-    /// Whether the cluster has every saved counter. Owner and standby both save each, so one member may be missing. If
-    /// it is running, this node waits while it restores. If not, a survivor or [`LAST_NODE_TIMEOUT`] ends the wait.
-    /// Without a manifest, only a damaged log makes this node wait, for the status of any peer.
+    /// Whether this node can stop waiting for the saved counters of other members.
+    ///
+    /// The owner and the standby both save each counter, so one member may be missing, but not two. If that member has
+    /// sent a status, this node waits only while the member restores. Otherwise it stops waiting if there is a
+    /// survivor, or after [`LAST_NODE_TIMEOUT`] in a cluster of three or more.
+    ///
+    /// A node without a manifest waits only if its log is damaged, and only until any peer sends a status.
     fn has_enough_state(&self, now: Nanos, peers: &BTreeMap<NodeId, PeerStatus>) -> bool {
         if self.manifest.is_none() {
             return !self.is_damaged || !peers.is_empty();

@@ -1,14 +1,18 @@
-//! Merges the replicas of a token or leaky bucket. `docs/decisions/0008-series.md` has a worked example.
+//! Merges the replicas of a token or leaky bucket into the *total*, the bucket on which checks are decided.
 //!
-//! Each writer (a node that charges) publishes a *series*: its *level* (used capacity), its running totals of charges
-//! and refunds, and the totals of the other writers that the level includes. Series of other nodes are *foreign*, and a
-//! *tombstoned* writer's series was reset or compacted. The *total* is the merged bucket, on which checks are decided.
+//! Each *writer* (a node that charges the bucket) has its own *level*, the used capacity. Levels cannot be added: two
+//! levels may include the same charges, and each has drained at the full rate.
 //!
-//! Levels cannot be added: each includes the charges that its writer has merged, and each has drained at the full rate.
-//! Instead, [`estimate`] corrects each level by the charges and refunds that it has not seen, and takes the smallest
-//! result. Unseen charges are capped at the level of the series that reports them, because the rest has drained.
+//! A writer therefore publishes a *series*: its level, and each writer's running totals of the charges and refunds in
+//! that level. [`estimate`] adds to each level the charges that it lacks, and subtracts the refunds that it lacks. It
+//! adds no more than the level that reports those charges, because the rest has drained. The smallest result wins.
 //!
-//! The result under-counts by what disconnected writers drained independently. It also under-counts if one
+//! For example, A and B both have level 8 when a partition begins. A charges 6, B charges 4, and each drains 3.
+//! A now has 11 and lacks 4. B has 9 and lacks 6. The merged level is 15, not 20.
+//!
+//! A series of another node is *foreign*. A writer is *tombstoned* if its series was reset or compacted.
+//!
+//! The merge under-counts by what disconnected writers drained independently. It also under-counts if one
 //! writer refunds a charge that would have drained before another writer's charge.
 //!
 //! Invariant: merged charges count as later than all existing ones, so refunding an existing charge never removes them.

@@ -4,10 +4,10 @@
 //! checks are decided, is the sum of all series. The local series is not stored: an update recovers it as
 //! `total - old foreign series`, then adds the new foreign series.
 //!
-//! Each delivery of a series has a *clock offset*, which converts its entries to the local clock. A sliding log adds up
-//! entries of the same instant. A negative entry refunds another writer's charge, and lowers the entry of its instant.
-//! Offsets vary with the delivery delay, so it may also lower the nearest older entries, then the nearest newer ones,
-//! within [`REFUND_TOLERANCE`]. Permits are added up by their unique number, so any node can release one.
+//! A refund of another writer's charge is a negative entry, which must find that charge. Permits match by their unique
+//! number. Log entries match by their instant, but each delivery of a series converts instants to the local clock with
+//! its own *clock offset*. A charge at 1,000 ms can thus get a refund dated 1,003 ms. A refund without an exact match
+//! therefore lowers the nearest older entries, then the nearest newer ones, within [`REFUND_TOLERANCE`].
 //!
 //! Invariants:
 //! - The local series is exactly the total minus the foreign series, so the delivery order does not affect the total.
