@@ -9,9 +9,9 @@
 //! - Every request that was sent gets exactly one [`Response`].
 //! - No request waits for a peer whose breaker is open.
 //! - Request numbers are consecutive, and two different checks never share one.
-//! - The link sends an accepted adjustment only while it is usable, and retransmits it until the peer acknowledges it
-//!   or it expires. It returns to the node's [`AdjustmentBacklog`] if the peer does not own the key, restarts or
-//!   leaves. A rollback that names a time slice of the peer's clock then becomes a refund.
+//! - The link sends adjustments only while it is usable. It resends each until it is acknowledged or expires.
+//! - If the peer restarts, leaves or does not own the key, the adjustment returns to the node's [`AdjustmentBacklog`].
+//!   A rollback may name a time slice of that peer's clock, which no other process shares. It then becomes a refund.
 
 mod connection;
 mod health;

@@ -1,12 +1,13 @@
-//! The handoff state machine: moves each *slot* (a partition of the keys) from its *holder*, which decides its checks,
-//! to its *owner*, which this node's *view* (member list and placement) names. The parent module has the state table.
+//! The handoff state machine. A *slot* is a partition of the keys, and its *holder* is the node that decides its
+//! checks. A new *view* (member list and placement) can assign the slot to another node, its *owner*. If both nodes
+//! decided, each would admit the full limit. So the holder stops before the owner starts:
 //!
-//! The owner sends `Take`, unprompted or after the holder's `Offer`. The holder *closes* the slot (stops deciding it),
-//! and sends its last changes (the *final delta*) and `Final`. The owner *opens* the slot (starts deciding it) and
-//! sends `Acked`. Both repeat unanswered messages. Checks see a slot's state once it is *published* in [`SlotStates`].
+//! 1. The owner sends `Take`. The holder may prompt it with `Offer`. Each repeats its message until it is answered.
+//! 2. The holder *closes* the slot: it stops deciding. It sends its last changes (the *final delta*), then `Final`.
+//! 3. The owner *opens* the slot: it starts deciding. It sends `Acked`, and the old holder may drop the counters.
 //!
-//! On a replication stream the *source* sends counters and the *follower* receives them. A *transfer* records the slots
-//! given to one follower, its *recipient*. A *boot* is one run of a process. A view without active members is *vacant*.
+//! The counters travel on a replication stream, from its *source* (the holder) to its *follower* (the owner).
+//! A *boot* is one run of a process. The parent module has the state table and the exceptions to the rule.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -112,7 +113,7 @@ pub struct Handoff {
     requested: SlotsByMember,
     /// Awaited members that are neither in the view nor connected, and since when.
     unknown_since: BTreeMap<NodeId, Nanos>,
-    /// Offered slots that this node does not own, by the offering member. In a vacant view, checks go to that member.
+    /// Offered slots that this node does not own, by the offering member. It gets their checks if no member is active.
     holders: SlotsByMember,
     /// Offers that this node could not accept yet. A new view within [`RETRY`] of `last_offer_at` retries them.
     early_offers: SlotsByMember,
@@ -121,6 +122,7 @@ pub struct Handoff {
     /// Slots that need no first offer: it was sent, or will be when the stream to their owner is up.
     offered: SlotSet,
     pending_takes: BTreeMap<NodeId, PendingTake>,
+    /// For each *recipient*, a follower that this node gave slots to: those slots and their progress.
     transfers: Transfers,
     /// Slots that a third member may hold after the view change at `held_elsewhere_at`. A `Take` for them is delayed.
     held_elsewhere: SlotSet,
@@ -374,7 +376,6 @@ impl Handoff {
         (self.awaited.all().len(), self.outgoing().len())
     }
 
-    /// Ends an event: answers pending `Take`s, sends first offers, and updates subscriptions, retention and the timer.
     fn finish_event(&mut self, now: Nanos) {
         self.answer_pending_takes(now);
         let outgoing = self.outgoing();
@@ -428,8 +429,7 @@ impl Handoff {
 
 // View changes.
 impl Handoff {
-    /// Brings the slots in line with a new view: handles the members that left or are joining again, stops awaiting the
-    /// slots that this node no longer owns, and acquires those that it gained.
+    /// Handles the members that left or are joining again. Stops awaiting lost slots, and acquires gained ones.
     fn apply_view(&mut self, now: Nanos, before: Option<&Assignment>) {
         let Some(view) = &self.view else { return };
         let (owned, is_joining) = (view.owned.clone(), view.phase == Phase::Joining);
@@ -812,8 +812,9 @@ impl Handoff {
         }
     }
 
-    /// Ages idle transfers. After [`ACK_TIMEOUT`] their slots may be sent again. After [`RELAY_FOR`] relaying ends for
-    /// acknowledged slots that this node does not own. After [`MAX_VIEW_LAG`] it awaits those that it still owns.
+    /// - A transfer that is idle for [`ACK_TIMEOUT`] may be sent again.
+    /// - After [`RELAY_FOR`], this node stops relaying the acknowledged slots that it does not own.
+    /// - After [`MAX_VIEW_LAG`], it asks the recipient to return the slots that this node still owns.
     fn expire_transfers(&mut self, now: Nanos) {
         let (owned, awaited) = (self.owned(), self.awaited.all());
         for (recipient, transfer) in &mut self.transfers.by_recipient {
@@ -833,7 +834,6 @@ impl Handoff {
         }
     }
 
-    /// Whether the retry timer has work: an awaited slot, an unanswered `Take`, or a transfer to resend or expire.
     fn has_unfinished_handoff(&self) -> bool {
         let owned = self.view.as_ref().map(|view| &view.owned);
         let is_unfinished = |transfer: &Transfer| {

@@ -65,10 +65,11 @@ impl Corrections {
         (later.0 == end && self.counting_since < end).then_some(later)
     }
 
-    /// Moves counts into the current window after a correction, and returns the keys to replicate.
+    /// Moves counts into the current window after a correction, and returns the keys to replicate. For a minute window:
     ///
-    /// A count moves if its window starts after the current one ends. It also moves if this correction undoes a step
-    /// back (`has_returned`) and thereby jumps past the end of the count's window (`was_cut_short`).
+    /// - A step from 12:05 back to 12:00 leaves a count more than one window ahead. The count moves to 12:00.
+    /// - A step forward to 12:05 undoes that (`has_returned`). It skips the rest of the 12:00 window (`was_cut_short`),
+    ///   so the count would expire early. The count moves to 12:05.
     pub(super) fn carry_counts(
         &self,
         table: &mut Table,

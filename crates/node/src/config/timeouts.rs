@@ -1,5 +1,7 @@
-//! A node's timeouts, and how long a forwarded check waits for its key's owner, and then for the standby that has a
-//! copy of the counter. A wait is configured, or *adaptive*: derived from the peer's round trip (see [`timeout`]).
+//! A node's timeouts. A forwarded check waits for its key's owner, and then for the standby, which has a replica.
+//! Both waits share one deadline. A short wait gives up on a distant owner, and a long one leaves the standby no time.
+//!
+//! A wait is either configured or *adaptive*. An adaptive wait grows with the peer's round trip; see [`timeout`].
 
 use std::time::Duration;
 
@@ -74,9 +76,14 @@ pub struct TimeoutAdvice {
     pub needed: Duration,
 }
 
-/// How long to wait for a peer, addressed as owner or standby (`way`), in a check that may take `budget` in all.
-/// An adaptive timeout is `max(default, min(trips * round_trip + MARGIN, budget - LOCAL_FAILOVER))`. A budget below
-/// [`Timeouts::longest_wait`] scales a configured timeout down in proportion; the default scales likewise.
+/// How long to wait for a peer. `way` says whether it is owner or standby. `budget` is the time for the whole check.
+///
+/// An adaptive wait is two round trips (four for a standby) plus [`MARGIN`]. It is capped at `budget` minus
+/// [`LOCAL_FAILOVER`], and then raised to at least the default. With a budget of 48 ms, round trips of 1, 15 and
+/// 30 ms give the owner 20 ms (the default), 34 ms and 46 ms (the cap).
+///
+/// A budget below [`Timeouts::longest_wait`] shrinks a configured wait in proportion. A budget below 48 ms shrinks the
+/// default in the same way: a budget of 12 ms turns 20 ms into 5 ms.
 pub(crate) fn timeout(timeouts: &Timeouts, way: Route, round_trip: Nanos, budget: Nanos) -> Nanos {
     let defaults = Timeouts::default();
     let (configured, default) = match way {

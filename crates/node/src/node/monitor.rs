@@ -1,11 +1,14 @@
-//! Examines the links to all peers once per *turn* of the maintenance task, and acts on how long each has been silent:
-//! - After [`SUSPECT_AFTER`] a peer is a *suspect*, and its packets also take a *detour* through another member.
+//! Watches the links to all peers. Silence can mean that a peer is down, that one path is broken, or that this node is
+//! cut off. On each *turn* of the maintenance task, the monitor acts on how long each peer has been silent:
+//!
+//! - After [`SUSPECT_AFTER`] a peer is a *suspect*. Its packets also take a *detour* through another member.
 //! - After [`UNREACHABLE_AFTER`] it no longer counts towards this node's majority.
 //!
-//! It also chooses which peers to ping. A healthy node pings one or two a turn, whatever the size of the cluster. With
-//! one suspect it pings a few others, and with two all of them: it may have lost the majority. A pong carries
-//! *fingerprints*, hashes of the peer's placement and policies. If the placement differs, this node fetches the peer's
-//! member list. Finally, it warns of peers with another CA, and gives gossip the links' evidence of liveness.
+//! A healthy node pings one or two peers a turn, whatever the size of the cluster. One suspect makes it ping a few
+//! others. Two suspects make it ping all the others, because it may have lost the majority.
+//!
+//! A pong carries *fingerprints*: hashes of the peer's placement and policies. If the placement differs, this node
+//! may have missed some gossip, so it fetches the peer's member list.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -35,7 +38,8 @@ use crate::{
 const SUSPECT_AFTER: Nanos = Nanos::from_millis(250);
 /// A peer that has been silent for this long does not count towards the quorum.
 const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
-/// With this much slack, silence is more likely overload than a broken link, and relaying would add to it.
+/// *Slack* is the extra time that this node allows its peers because it runs late itself. With this much slack,
+/// overload is the likely cause of silence. Detours would add load, so the monitor starts none.
 const OVERLOADED: Nanos = Nanos::from_millis(1_000);
 /// The minimum time between routine pings of one peer.
 const PING_SPACING: Nanos = Nanos::from_millis(900);
@@ -69,7 +73,7 @@ struct Peer<'a> {
     member: &'a Identity,
     link: &'a Link,
     health: Health,
-    /// Its silence, less its round trip and the *slack*: the time allowed because this node itself runs late.
+    /// Its silence, minus its round trip (at most [`SUSPECT_AFTER`]) and this node's slack.
     overdue: Nanos,
     has_detour: bool,
 }
@@ -157,9 +161,12 @@ impl Monitor {
         }
     }
 
-    /// Pings the responsive peers that were not pinged within [`PING_SPACING`]: all that have a detour, a few whose
-    /// fingerprints differ from this node's (`stale`), and once per routine interval the least recently pinged of the
-    /// rest, plus one whose round trip is in doubt. `peers` is sorted by last ping. Returns whether stale ones remain.
+    /// Pings responsive peers, but skips those pinged within [`PING_SPACING`]. `peers` is sorted by last ping.
+    /// - Every peer with a detour gets a ping.
+    /// - A *stale* peer has other fingerprints than this node. At most [`MAX_REFRESHES`] of them get a ping.
+    /// - Of the rest, the first gets a ping once per routine interval. So does one with a long or unknown round trip.
+    ///
+    /// Returns whether stale peers are still waiting for a ping.
     fn send_routine_pings(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
         let slack = node.owner.activity.slack();
         let (mut stale, mut routine) = (Vec::new(), Vec::new());
@@ -203,7 +210,6 @@ impl Monitor {
         stale.len() > max_pings
     }
 
-    /// Fetches the member list of a peer whose placement still differs: this node may have missed some gossip.
     fn repair_view(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) {
         let placement = |it: Option<Fingerprints>| it.map(|it| it.placement);
         let since = self.stable_from.max(self.next_pull);

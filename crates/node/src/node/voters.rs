@@ -1,9 +1,11 @@
-//! Decides whether this node is in a minority, in which case its responses are marked as degraded.
+//! Decides whether this node is in a minority. In a partition, each side declares the other down and decides the same
+//! keys. A node in a minority therefore marks its responses as degraded.
 //!
 //! The *voters* are the members of the last stable membership, including those lost since. This node is in a minority
-//! if [`Quorum`] finds that it reaches no majority of them, or if it joined members that report being in a minority. A
-//! lost voter stops counting after a timeout, when DNS no longer lists it (*delisted*), when another member takes its
-//! address, or when an operator calls [`Node::forget_member`].
+//! if [`Quorum`] finds that it reaches no majority of them. It is also in one if it joined members that report one.
+//!
+//! A lost voter stops counting after a timeout, or when an operator calls [`Node::forget_member`]. It also stops
+//! counting when DNS no longer lists it (it is *delisted*), or when another member takes its address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

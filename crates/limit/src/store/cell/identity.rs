@@ -1,7 +1,10 @@
-//! Identifies a counter by its key, [`Part`], algorithm, window and slice count, and encodes these in two header words
-//! of each stored *cell*: `window` and the bit fields of `meta`. [`rule_of`] decodes a cell's header back into a rule.
+//! Tells the counters of one key apart. Counts made for one window or algorithm mean nothing under another.
 //!
-//! A change to any of these starts a new counter. The limit is not among them, so a new limit keeps the counts.
+//! A counter is therefore identified by its key, [`Part`], algorithm, window and slice count. The limit is left out.
+//! Changing 100 a minute to 200 a minute keeps the counts. Changing it to 100 an hour starts a new counter.
+//!
+//! The store keeps a counter in *cells*, which are slices of `u64` words. Two words of a cell's header hold its
+//! [`Identity`]: `window` holds the window, and `meta` holds the part, algorithm and slice count as bit fields.
 
 use super::{
     FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, Role, SLICES_MASK,
@@ -184,13 +187,15 @@ fn alignment_of(word: u64) -> Option<Alignment> {
     Some(Alignment::Calendar(*CalendarUnit::ALL.get(unit)?, zone))
 }
 
-/// Reconstructs the rule that last charged a cell, or `None` for a ban. The header word `seen` holds the limit, except
-/// for a bucket: there it is the [`Rule::ceiling`], and the body holds the rate and capacity.
+/// Reconstructs the rule that last charged a cell. Returns `None` for a ban.
+///
+/// The header word `seen` normally holds the limit. A bucket keeps its rate and capacity in the words after the
+/// header, and uses `seen` for [`Rule::ceiling`], the largest capacity of any rule that shares the bucket.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, seen, _, _, words @ ..] = cell else {
         return None;
     };
-    // Another writer's series starts with a clock offset, which is skipped.
+    // A copy of another store's counts starts with a clock offset, which is skipped.
     let words = match role(cell) {
         Role::Total => words,
         Role::Foreign | Role::Tombstone => words.get(1..).unwrap_or_default(),
