@@ -1,10 +1,15 @@
-//! Delivers *adjustments*, which are later changes to a charge (rollbacks, refunds, releases), to the node that holds
-//! the counter, and reads counters there. `actions` creates them from a client's request.
+//! An *adjustment* changes an earlier charge: a rollback, a refund or a release. The charge is often on another node.
+//! This module delivers the adjustment there, and also reads counters. `actions` creates adjustments for clients.
 //!
-//! The recipient is the key's owner, unless a standby made the charge during failover: that standby rolls it back while
-//! it is a member and has the charge. If it is unreachable for [`STANDBY_TIMEOUT`], a remote owner gets the rollback.
-//! A charge records its *boot*, the run of a node's process that made it. Undelivered adjustments wait in the
-//! [`AdjustmentBacklog`], and are retried at each change of the routes and every [`RETRY_INTERVAL`].
+//! An adjustment normally goes to the key's owner. During a failover, though, the *standby* (the node with the replica)
+//! makes the charges, and it must adjust them itself. Each charge therefore records its *boot*: the run of the process
+//! that made it.
+//!
+//! The owner gets the adjustment instead if that standby has left or rejects it. The same holds if the standby stays
+//! unreachable for [`STANDBY_TIMEOUT`], unless this node is the owner: it may not have the standby's charge yet.
+//!
+//! Undelivered adjustments wait in the [`AdjustmentBacklog`]. They are retried whenever the routes change, and every
+//! [`RETRY_INTERVAL`].
 
 mod actions;
 mod single_use_receipts;
@@ -184,8 +189,10 @@ impl Adjuster {
         })
     }
 
-    /// Applies an adjustment to a counter that this node holds, or to its own charge on a replica. Returns false if it
-    /// must be retried: the slot is closed, or the charge may be in a handoff's overdue last changes.
+    /// Applies an adjustment to a counter that this node holds, or to its own charge on a replica.
+    ///
+    /// Returns false if the adjustment must be retried. Either this node does not hold the slot, or the previous
+    /// owner's counters are overdue and the charge may still arrive with them.
     fn apply_locally(&self, now: Nanos, change: Returned) -> bool {
         let Returned {
             amendment, boot, ..

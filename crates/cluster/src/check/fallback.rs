@@ -19,18 +19,16 @@ pub const UNDECIDED_RETRY_AFTER: Nanos = Nanos::from_millis(1_000);
 pub enum Substitute {
     /// Decide locally with this rule, under the limit's key.
     Decide(Rule),
-    /// Return this verdict, and count the cost locally even if it does not fit, to report it to the owner later.
-    ///
-    /// The caller first decides with the rule, and forces a [`Change::Charge`](tollgate_limit::Change::Charge) if that
-    /// refuses. The charge can be rolled back only if the rule admitted it: see [`Substitute::said`].
+    /// Admit with this verdict, but count the cost under the rule for a later report to the owner. If the rule refuses,
+    /// the caller forces the count with a [`Change::Charge`](tollgate_limit::Change::Charge).
     Count(Rule, Verdict),
     /// Return this verdict and charge nothing.
     Say(Verdict),
 }
 
 impl Substitute {
-    /// The verdict for the client, given the verdict that the local counter `decided`. `Count` keeps only its
-    /// `charged_slice`, which names the charge for a rollback. `None` for `Decide` without a local verdict.
+    /// The verdict for the client. `decided` is the local counter's verdict, which `Decide` returns as it is. `Count`
+    /// takes only its `charged_slice`, which a rollback needs. A forced charge has no such slice.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -76,9 +74,11 @@ pub fn substitute_for(rule: &Rule, fallback: Fallback, members: usize) -> Substi
     }
 }
 
-/// Gives this node its share of a rule: `share(n) = n / members`, but at least 1 if `n > 0`. `set_aside`, the units
-/// reserved for other callers, becomes `share(capacity) - share(capacity - set_aside)`, because dividing it directly
-/// could leave this caller nothing.
+/// Divides a rule's numbers by `members`, rounding down. A positive number stays at least 1.
+///
+/// `set_aside` reserves units for other callers, and dividing it could leave this caller nothing. So this divides what
+/// the caller may use, and sets aside the rest. Take a capacity of 105 with 100 set aside, and 10 members. The capacity
+/// becomes 10 and the caller's 5 units become 1, so 9 are set aside.
 fn fair_share(rule: &Rule, members: usize) -> Rule {
     let members = u64::try_from(members).unwrap_or(u64::MAX).max(1);
     let share_of = |number: u64| {

@@ -1,12 +1,13 @@
-//! The send queue of the replication stream to one *follower*, a member that keeps replicas of this node's counters.
+//! A *follower* keeps replicas of this node's counters, and may read slowly. Each follower has a bounded send queue.
 //!
-//! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, then the slot's
-//! changed *series* (one node's part of a counter) through the queue, and another full copy if the queue overflows.
-//! `Copied` tells the follower that a copy is complete. This node sends it only if it *holds* the slot (decides its
-//! checks), because otherwise another node may have counts that the copy lacks.
+//! The follower subscribes to *slots* (partitions of the keys). It first gets a full copy of each slot. It then gets
+//! each changed *series* (one node's part of a counter). If the queue overflows, the slot gets a new full copy.
 //!
-//! A *handoff* gives slots to the follower. This node *closes* them (stops deciding) at once, and sends everything
-//! already queued, then their *final delta* (the counts that the follower still lacks), then `Final`.
+//! `Copied` tells the follower that a copy is complete. Only the node that *holds* a slot (decides its checks) sends
+//! it. Any other node's copy may lack counts.
+//!
+//! A *handoff* gives slots to the follower. This node stops deciding their checks at once, and sends what is already
+//! queued. It then sends the *final delta*: the counts that the follower still lacks. `Final` ends the handoff.
 //!
 //! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in those slots. The
 //! queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most [`MAX_QUEUED_BYTES`].
@@ -69,9 +70,7 @@ pub struct Source {
 enum Queued {
     /// A changed series, and when it was queued.
     Changed(Nanos, Series),
-    /// Slots whose final delta is to be sent.
     Handoff(SlotSet),
-    /// The acknowledgement of the report with this number.
     ReportAck(u64),
 }
 
@@ -227,8 +226,8 @@ impl Source {
         self.ready.flush();
     }
 
-    /// Sends the final delta and `Final` for one chunk of a handoff, and requeues the other slots. The delta of a slot
-    /// in `in_sync` is its unsent changes; any other slot is exported in full. `seal` skips slots that are open again.
+    /// Sends the final delta and `Final` for one chunk of a handoff, and requeues the rest. [`Store::seal`] exports the
+    /// delta: only the unsent changes of a slot in `in_sync`, all of any other slot, and nothing of a reopened slot.
     fn send_final_delta(&mut self, now: Nanos, store: &Store, mut slots: SlotSet) {
         let (mut series, mut sealed) = (Vec::new(), SlotSet::new());
         let chunk = export_chunk(&slots, &mut series, |step, series| {
@@ -262,7 +261,6 @@ impl Source {
         }
     }
 
-    /// Schedules a new copy of the slots that this node has acquired since it copied them.
     fn recopy_acquired(&mut self, store: &Store) {
         if self.copied_unheld.is_empty() {
             return;
@@ -273,7 +271,6 @@ impl Source {
         self.needs_copy.extend(&opened);
     }
 
-    /// Sends the full copy of one chunk of `needs_copy`, and `Copied` for the slots that this node holds.
     fn copy_chunk(&mut self, now: Nanos, store: &Store) {
         let mut series = Vec::new();
         // Read this before the export, so that a slot acquired during it is copied again.

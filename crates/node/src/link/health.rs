@@ -1,5 +1,7 @@
-//! Tracks one peer's liveness and round-trip time from its replies. Its *silence* is how long a reply has been awaited
-//! with nothing arriving, so an idle peer is not silent. Its round trip is the shortest of the last three pings.
+//! Timeouts and failover depend on whether a peer responds, and how fast. [`Health`] tracks both for one peer.
+//!
+//! A peer's *silence* starts when this node expects a response, and ends with any response. An idle peer is not silent.
+//! Its *round trip* is the shortest of the last three pings, so one slow ping does not raise it.
 
 use tollgate_limit::Nanos;
 
@@ -66,7 +68,8 @@ impl Health {
         self.samples[0].filter(|_| self.sampled_at > since)
     }
 
-    /// Whether the latest round trip is long and the earlier ones do not confirm it.
+    /// Whether to ping again, because there is no sample or a long one may be an outlier. A long sample is trusted once
+    /// both earlier ones are within a quarter of it: 40 ms is trusted after 35 and 45 ms, but not after 2 and 45 ms.
     pub(crate) fn needs_sample(&self) -> bool {
         let Some(latest) = self.samples[0] else {
             return true;

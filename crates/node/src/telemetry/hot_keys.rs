@@ -1,9 +1,13 @@
-//! Finds the most frequently checked keys by sampling, and keeps their names: the store has only hashes.
+//! Finds the most frequently checked keys, and keeps their names: the store has only hashes.
 //!
-//! One check in `stride` is sampled, and counted `stride` times in a fixed-size top-k [`Sketch`]. To keep the cost
-//! constant, a [`PERIOD`] starts with `stride` = the previous period's count / [`SAMPLES_PER_PERIOD`], rounded up to a
-//! power of two, and the stride doubles after every [`SAMPLES_PER_PERIOD`] samples. A report covers the current and the
-//! previous period. An unsampled check costs one atomic load and one multiplication.
+//! Recording every check would cost too much. So one check in `stride` is sampled, and counts `stride` times in a
+//! fixed-size top-k [`Sketch`]. An unsampled check costs one atomic load and one multiplication.
+//!
+//! The stride follows the load, so that a [`PERIOD`] has about [`SAMPLES_PER_PERIOD`] samples. After a period with a
+//! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
+//! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
+//!
+//! A report covers the current and the previous period.
 
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,12 @@
-//! Builds a counter's *total*, on which checks are decided, by summing its *foreign series*: the counts received from
-//! other stores (*writers*). Also *seeds* a counter: starts it from usage that another store has counted.
+//! Several stores (*writers*) may count the same key, but a check needs one number. So a check reads the counter's
+//! *total*: this store's own counts plus the *foreign series*, the counts received from each other writer.
 //!
-//! A replica stores only foreign series. A peek (a read-only check) sums them into a temporary total, and the first
-//! charge or adjustment stores (*materializes*) one. From then on `merge` keeps it up to date.
+//! A replica has no counts of its own, so it stores only the foreign series. A read-only check sums them into a
+//! temporary total. The first charge or adjustment stores that total (*materializes* it). From then on `merge` keeps it
+//! up to date.
 //!
-//! Invariant: a total marked `includes_foreign` contains exactly the stored version of each foreign
-//! series, so subtracting them yields this store's own counts, the *local series*.
+//! Invariant: a total marked `includes_foreign` contains exactly the stored version of each foreign series. The store
+//! finds its own counts by subtraction. With a total of 10 and foreign series of 4 and 5, it has counted 1 itself.
 
 use super::compact::{self, COMPACT_THRESHOLD};
 use crate::{
@@ -66,8 +67,10 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
     }
 }
 
-/// Moves a new total's counts to the pseudo-writer [`SEED`], so that they count against the limit but are never sent. A
-/// node that cannot reach the key's owner starts its own counter this way, from the owner's count.
+/// A node that cannot reach a key's owner starts its own counter from the owner's last count, the *seed*. The seed must
+/// count against the limit. It must never be sent, because the owner already has it.
+///
+/// This moves a new total's counts into a foreign series of the pseudo-writer [`SEED`].
 pub(in crate::store) fn convert_to_seed(shard: &mut Shard, now: Nanos, id: CounterId) {
     let Some(total) = shard.table.total_mut(id) else {
         return;
@@ -126,8 +129,8 @@ impl Sum {
     }
 }
 
-/// For a bucket, the [`Rule::ceiling`] (the most that it may hold) at the most recent charge of any writer. The next
-/// check compares it with the current one, to clamp the bucket's usage if the limit has been lowered.
+/// The [`Rule::ceiling`] (the most that a bucket may hold) at the newest charge of any writer; `None` if not a bucket.
+/// The next check compares it with the current ceiling. If the limit has been lowered, that check clamps the usage.
 fn last_bucket_ceiling(
     table: &Table,
     now: Nanos,
