@@ -19,8 +19,9 @@ pub(crate) struct Degradation {
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
     pub(crate) lost: Arc<LostSlots>,
-    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. Only a restore degrades
-    /// them, because a degraded use of a receipt is refused, and refunds must keep working after a loss of nodes.
+    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. A receipt is refused if
+    /// its counter is degraded, but refunds must keep working after a loss of nodes. So only a restore from disk
+    /// degrades these rules.
     pub(crate) exempt: OnceLock<Vec<Rule>>,
     /// Whether saved counters may still be missing.
     is_restoring: AtomicBool,
@@ -46,8 +47,9 @@ impl Degradation {
         self.exempt.get().is_some_and(|rules| rules.contains(rule))
     }
 
-    /// Whether counts of this rule may still arrive from disk, which has bans and the selected algorithms. An exempt
-    /// rule waits only for running nodes, because an absent one would delay refunds for minutes.
+    /// Whether counts of this rule may still arrive from disk. Only bans and the journal's `selection` are saved.
+    /// An exempt rule waits only while a running node restores. Waiting for an absent node would delay refunds
+    /// for minutes.
     fn awaits_saved(&self, rule: &Rule) -> bool {
         self.saved.get().is_some_and(|saved| {
             if self.is_exempt(rule) {

@@ -1,9 +1,11 @@
-//! Tracks slots (groups of keys) that have lost every copy of their counters, to mark their responses `degraded`.
+//! A *slot* (a group of keys) can lose every copy of its counters. Its responses must then say `degraded`.
 //!
-//! A slot is lost when its owner disappears and the node that should have had a replica has none. That node announces
-//! the loss. Every member keeps all losses, so the mark applies wherever a slot moves. It lasts for the limit's window,
-//! at most [`MARKED_FOR`], or until the member returns with the counters, as after a partition.
-//! A node that sees it return announces a *tombstone*, a loss without slots, to the peers that may have missed that.
+//! A slot is lost when its owner disappears and the node that should have a replica has none. That node announces
+//! the loss. Every member records it, because the slot may move. The loss marks a response for the limit's window,
+//! but for at most [`MARKED_FOR`].
+//!
+//! The owner may return with its counters, as after a partition. That cancels the loss. Some peers may miss the
+//! return, so a node that sees the process rejoin announces a *tombstone*: a loss without slots.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -86,8 +88,9 @@ impl LostSlots {
         aged.collect()
     }
 
-    /// Adds losses, one entry per boot (run of a process). A higher generation (the process rejoined and was lost
-    /// again) replaces the entry. A tombstone cancels the losses up to its generation. Any other loss adds its slots.
+    /// Adds losses, keeping one entry per *boot* (run of a process). A boot's *generation* rises when it rejoins.
+    /// A loss of a higher generation replaces the entry. So does a tombstone of the same or a higher generation.
+    /// Any other loss adds its slots to the entry, unless the entry is a tombstone.
     pub(crate) fn merge(&self, now: Nanos, losses: Vec<Loss>, view: &View) {
         let mut entries = self.entries.write();
         for loss in losses {
@@ -103,8 +106,10 @@ impl LostSlots {
         update_applies(&mut entries, view);
     }
 
-    /// Drops expired losses, and cancels those whose member has its counters: the same process has rejoined or
-    /// outlasted [`DETECTION_SKEW`], or a new process `has_restored` them from disk. Returns the new tombstones.
+    /// Drops expired losses and returns the new tombstones. Cancels a loss if its member has the counters:
+    /// - The same process has rejoined. The loss becomes a tombstone.
+    /// - The same process is still a member after [`DETECTION_SKEW`].
+    /// - A new process `has_restored` the counters from disk.
     pub(crate) fn review(
         &self,
         now: Nanos,
@@ -136,9 +141,11 @@ impl LostSlots {
         tombstones
     }
 
-    /// Finds the slots lost with each member that is in `last` and not in `view`: those that this node should have
-    /// replicated or `awaited_from` it in a handoff, minus those that it holds, has handed on or has fully
-    /// `copied_from` it. Call it before the handoff state machine applies `view` to `states`.
+    /// Finds the slots that were lost with each member that is in `last` but not in `view`.
+    ///
+    /// This node checks the slots that it should have replicated, and those that it `awaited_from` the member in a
+    /// handoff. Such a slot is lost unless this node holds it, has handed it on, or has fully `copied_from` the member.
+    /// Call this before the handoff state machine applies `view` to `states`.
     pub(crate) fn detect(
         &self,
         last: &View,

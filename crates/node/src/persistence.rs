@@ -1,9 +1,11 @@
-//! Saves counters to a [`Storage`] and restores them after a restart.
+//! A restart loses the counters in memory. This module saves them to a [`Storage`] and restores them.
 //!
-//! Changes collect in a buffer, the *journal*, which `writer` appends to a log and compacts with snapshots. At the next
-//! start, `replay` reads the log, and `recovery` discards the stale counters and reports the rest to their owners.
-//! `membership` saves the *manifest*, the list of processes that hold the counters, which shows what is stale.
-//! [`Persister::turn`] drives the last two. Responses are degraded while any member's recovery is incomplete.
+//! - `writer` appends the *journal*, a buffer of changes, to a log. It compacts the log with snapshots.
+//! - `membership` saves the *manifest*, the list of processes that hold the counters.
+//! - `replay` reads the log at the next start.
+//! - `recovery` uses the manifest to discard stale counters. It reports the rest to their owners.
+//!
+//! [`Persister::turn`] drives `membership` and `recovery`. Responses are degraded until every member has recovered.
 //!
 //! Invariant: the log of the previous boot is kept until the current owners have had time to save its counters.
 

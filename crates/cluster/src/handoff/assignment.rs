@@ -1,9 +1,9 @@
-//! Derives from a *view* (the member list and placement) which *slots* (partitions of the keys) this node should own
-//! and replicate. Comparing two such assignments shows which slots must move, and which member has their counters.
+//! When the membership changes, this node must find out which *slots* (partitions of the keys) it gains, and which
+//! member has their counters. It computes an [`Assignment`] for each *view* of the cluster and compares it to the last.
 //!
-//! This node requests a gained slot from its previous owner, else its *standby* (the member with its replica), else its
-//! *successor* (the member that would own it without the owner). It asks only a member that *survives*: that still has
-//! the same *boot* (run of its process). A member is joining, active or leaving, and only active members own slots.
+//! A member *survives* the change if it keeps its *boot* (the run of its process). This node requests a gained slot
+//! from the first survivor among the slot's previous owner, *standby* (the member with its replica) and *successor*
+//! (the member that would own it without the owner). Only active members own slots; joining and leaving ones do not.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -118,7 +118,6 @@ impl Assignment {
         SlotsByMember::group(&self.placement, slots, |slot| self.placement.owner(slot))
     }
 
-    /// The subset of `slots` that has a different owner in a later view.
     pub(super) fn reassigned(&self, after: &Self, slots: &SlotSet) -> SlotSet {
         slots
             .iter()
@@ -140,9 +139,11 @@ impl Assignment {
         slots.iter().filter(owned).collect()
     }
 
-    /// Picks the member to ask for each of the `slots` gained since the view `before`: its [`Self::newest_copy`] there.
-    /// Omits a slot if this node has that copy or no member has one. But a node that was not active asks the current
-    /// successor for a slot without a copy. If `before` had no active member, `last_active` replaces it.
+    /// Picks the member to ask for each of the `slots` that this node has gained since the view `before`.
+    /// - It asks the member with the [`Self::newest_copy`] in `before`, or nobody if this node has that copy.
+    /// - If no copy survives, a newly active node asks the slot's current successor. Any other node asks nobody.
+    ///
+    /// If `before` had no active member, the search uses `last_active`, the last view that had one.
     pub(super) fn sources(
         &self,
         before: Option<&Self>,
@@ -198,12 +199,10 @@ impl Assignment {
         })
     }
 
-    /// Whether no member is active, so that no slot has an owner.
     pub(super) fn is_vacant(&self) -> bool {
         self.placement.members().is_empty()
     }
 
-    /// Whether any member could take slots from this node: an active or a joining one.
     pub(super) fn has_recipients(&self) -> bool {
         !self.is_vacant() || self.members.values().any(|m| m.1 == Phase::Joining)
     }

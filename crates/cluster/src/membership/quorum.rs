@@ -1,12 +1,14 @@
-//! Decides whether this node is on the minority side of a partition: whether it cannot reach a majority of the voters.
+//! During a partition, both sides may decide the same keys. This module tells a node whether its side is the minority.
 //!
-//! An active, reachable member becomes a *voter*, but only while this node is in the majority, so the two sides of a
-//! partition cannot both have one. A voter is removed when it begins to leave, or some time after it is declared down.
-//! A majority is more than half of the voters, or exactly half including the lowest node id.
+//! A majority is more than half of the *voters*, or exactly half including the lowest node id. An active, reachable
+//! member becomes a voter. A minority adds no voters, so new nodes cannot turn it into a second majority.
+//! A voter is removed when it begins to leave, or some time after it is declared down.
 //!
 //! A node is *delisted* once the DNS name used to find peers no longer returns it. A delisted voter that is down is
-//! removed at once. But DNS may delist one whole side of a partition, and the other side then forms a majority without
-//! it. So a side with a delisted reachable voter removes none this way, and also needs a majority of the listed nodes.
+//! removed at once. But if DNS delists `a` and `b` while they are cut off from `c`, then `c` alone becomes a majority.
+//! So `a` and `b` must yield. A side that has a reachable, delisted voter follows two stricter rules:
+//! - It does not remove delisted voters early.
+//! - If any listed node is absent, the side is a minority unless its reachable listed voters outnumber the absent ones.
 
 use std::collections::BTreeMap;
 
@@ -86,8 +88,7 @@ impl Quorum {
         self.count_listed(now, |_| false);
     }
 
-    /// As [`count`](Self::count), given which nodes are delisted. If a reachable voter is delisted, this side is also a
-    /// minority when `absent listed nodes >= max(1, reachable listed voters)`.
+    /// As [`count`](Self::count), and also applies the rules for delisted nodes (those that DNS no longer returns).
     pub fn count_listed(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         let present = self
             .voters

@@ -1,11 +1,15 @@
 //! Token and leaky buckets. The *level* is the used capacity: it rises with each charge and drains at `limit / window`.
 //!
-//! The token bucket admits while the level stays within its capacity; the leaky bucket also delays each request until
-//! the level below it has drained (the two forms of the generic cell rate algorithm, ITU-T I.371). Tiers can share a
-//! bucket, and the *ceiling* is their largest capacity. A level above it is *debt*. A *writer* is a node that charges.
+//! The token bucket admits while the level stays within its capacity. The leaky bucket also delays each request until
+//! the level below it has drained. These are the two forms of the generic cell rate algorithm (ITU-T I.371).
 //!
-//! The level is measured in *parts*: a unit of cost has as many parts as the window has nanoseconds, so exactly `limit`
-//! parts drain per nanosecond and nothing is rounded. A bucket's state is a slice of `u64` words:
+//! *Tiers* (a limit's values for different callers) can share a bucket. The *ceiling* is their largest capacity, and
+//! a level above it is *debt*. A *writer* is a node that charges the bucket.
+//!
+//! Draining whole units would need rounding, so the level is measured in *parts*. A unit has as many parts as the
+//! window has nanoseconds. At 5 per second, a unit is 10^9 parts, and exactly 5 parts drain per nanosecond.
+//!
+//! A bucket's state is a slice of `u64` words:
 //!
 //! | Word | Content |
 //! | --- | --- |

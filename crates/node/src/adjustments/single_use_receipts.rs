@@ -1,9 +1,10 @@
-//! Ensures that a *receipt* (the list of a check's charges, with which a client can refund them) is used only once. A
-//! *claim* is a check against a limit of one, keyed by the receipt's id, so the first use on any node wins.
+//! A *receipt* lists a check's charges, so that a client can refund them. A client must not use it twice.
+//! Each use therefore makes a *claim*: a check against a limit of one, keyed by the receipt's id. The first claim wins.
 //!
-//! The record of a use is an ordinary counter, whose window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
-//! It expires one to two windows after the use: never before the receipt does, and after 2 * 61 minutes at most. Being
-//! at its limit, it is among the last to be evicted, so millions of used receipts can displace other counters.
+//! An ordinary counter records the claim. Its window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
+//! The counter expires one to two windows after the use, so it outlives the receipt. For a receipt of one hour, the
+//! window is 61 minutes and the counter lasts at most 122. The store evicts counters at their limit last, so millions
+//! of used receipts can displace other counters.
 //!
 //! Only the key's *owner*, the node that decides its checks, decides a claim. A claim never fails over, because a slow
 //! owner and its replica would each accept one use. Without the owner it stays undecided.

@@ -1,9 +1,12 @@
-//! A bucket's recent charges by time slice, which bound how much of a charge can be refunded (decision 14).
+//! Records a bucket's recent charges, so that a refund does not cancel later charges (decision 14).
 //!
-//! Part of a charge may have drained already, so a full refund could also cancel later charges. The *level* (the used
-//! capacity) must not fall below a *floor*: the level that the later charges alone would have produced. That is
-//! the maximum, over all instants `t` since the refunded charge, of `charges since t - drain since t` (Lindley, 1952).
-//! Slices overestimate it by at most one slice's drain, however many refunds there are and in whatever order.
+//! A bucket drains 1 unit per second. It is charged 10, and 8 seconds later 5, so its *level* (used capacity) is 7.
+//! Refunding all 10 would now erase the 5 too. The refund must stop at the *floor*: the level that the later charges
+//! alone would have produced. Here the floor is 5, so only 2 units are refunded.
+//!
+//! The floor is the largest `charges since t - drain since t` for any time `t` after the charge (Lindley, 1952).
+//! The history knows only the time slice of each charge, so its floor can be too high by one slice's drain.
+//! That error does not grow with the number of refunds, and does not depend on their order.
 //!
 //! The history is the last ten `u64` words of a bucket: the *span* of time that it covers, the time at which recording
 //! started, and the eight counters of a sliding window that divides the span into seven slices.
