@@ -1,8 +1,11 @@
 //! Runs operations on counters that Envoy's protocol or Redis's `CL.THROTTLE` addresses directly, without a policy.
 //!
-//! A charge or read runs as a check of one limit, and a refund goes through the [`Adjuster`]. Operations on one key
-//! stay in order. Forwarded checks of a key share a stream, so they need not wait for each other. A refund waits for
-//! the key's earlier operations; later ones wait for a refund, and for a pending local check.
+//! A charge or read runs as a check of one limit. A refund takes another path, through the [`Adjuster`], so operations
+//! could overtake each other. These rules keep a batch's operations on one key in order:
+//!
+//! - A refund waits for all earlier operations, and all later operations wait for the refund.
+//! - A local check may have to wait for a handoff. All later operations then wait for that check.
+//! - Forwarded checks do not wait for each other, because they share one ordered stream.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,9 +1,9 @@
 //! Runs checks and adjustments (refunds, forced charges, resets, failures that start a ban) on one shard.
 //!
-//! A key has up to three counters under a rule: its charges, its reported failures, and the ban that the failures led
-//! to. A check is refused during a ban. Otherwise the algorithm decides on the *total* of the charges: the stored cell
-//! that sums this store's counts and the *foreign* ones received from other stores. Only a charge creates a counter. A
-//! *ring* is the growable list of entries of a sliding log or a concurrency limit.
+//! Several stores may have charged the same key. The algorithm therefore decides on the *total*: a stored cell that
+//! sums this store's counts and the *foreign* ones of other stores. Only a charge creates a counter.
+//!
+//! A rule with a ban gives a key two more counters: its reported failures and its ban. A ban refuses every check.
 //!
 //! Below, `permit` is the number that a concurrency limit gives to a new permit, and `pending` is the cost that earlier
 //! limits of the same check will charge to the same counter.
@@ -54,7 +54,8 @@ impl Shard {
     ) -> Verdict {
         let Ask { key, rule, cost } = ask;
         let id = CounterId::new(*key, rule, Part::Charges);
-        // A ring grows only for a check that will be charged, and growing moves its cell.
+        // A *ring* lists the entries of a sliding log or a concurrency limit. It grows only for a check that will be
+        // charged. Growing moves its cell, so the lookup is repeated.
         if cell::uses_ring(rule) && matches!(found, Lookup::Total(_)) {
             let outcome = self.outcome(at, ask, Cost::ZERO);
             if counter::should_charge(outcome, *cost, mode) {
@@ -72,7 +73,6 @@ impl Shard {
             }
             return verdict;
         }
-        // Only a charge creates a counter.
         let preview = self.preview_unbanned(at, ask, Cost::ZERO);
         if !counter::should_charge(preview.outcome, *cost, mode) {
             return preview;

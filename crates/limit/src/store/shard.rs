@@ -1,9 +1,10 @@
-//! One shard: the state behind one of the store's locks, with its memory budget, writer ids and first versions.
+//! One shard: the counters of 64 *slots* (ranges of keys), behind one of the store's locks.
 //!
-//! A shard has 64 *slots* (ranges of keys). Each store sends its counts as a *series* under a *writer id*, and a
-//! receiver keeps the highest *version* from each writer. The shard's table stores *cells*: each counter's *total* (the
-//! sum of all series), the *foreign series* of other stores, and *tombstones* (deleted series). Every insertion goes
-//! through the shard, which first evicts until the cell fits. The *outbox* queues changed keys for replication.
+//! Memory is limited, so every insertion goes through the shard, which evicts until the new *cell* fits. A cell holds
+//! a *foreign series* (another store's counts), a *total* (all stores' counts, summed) or a *tombstone* (a deletion).
+//!
+//! A store replicates its counts under a *writer id*, and a replica keeps only the highest *version* from each writer.
+//! A counter can be removed here while replicas still hold it. The shard therefore chooses the ids and first versions.
 //!
 //! Invariants:
 //! - `INV-BUDGET`: allocated memory stays within the budget, except while the index is resized.
@@ -38,6 +39,7 @@ pub(super) struct Shard {
     /// Present after an eviction scan that left only counters at their limit.
     victims: Option<Box<VictimCache>>,
     pub(super) table: Table,
+    /// The changed keys that wait for replication.
     pub(super) outbox: Outbox,
     /// The most bytes that the shard may take, including this struct.
     budget: usize,
@@ -160,8 +162,8 @@ impl Shard {
     // Insertion.
 
     /// Adds an empty total with a body of `words`, evicting if necessary. `seen` is the rule's recorded capacity and
-    /// `latest` the time of the last charge. The version is `max(microseconds since first_total_at, retired + 1)`,
-    /// where `retired` is the highest version of a removed total.
+    /// `latest` the time of the last charge. The version is the number of microseconds since `first_total_at`, or one
+    /// more than the highest version of a removed total if that is greater.
     pub(super) fn insert_total(
         &mut self,
         now: Nanos,
@@ -243,7 +245,6 @@ impl Shard {
         }
     }
 
-    /// Queues a key's counters for replication.
     #[inline]
     pub(super) fn schedule_send(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
         if urgency != Urgency::None {

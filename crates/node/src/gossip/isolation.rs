@@ -57,8 +57,9 @@ impl IsolationDetector {
         self.marked_down.push_back(member.clone());
     }
 
-    /// Records gossip from `sender`. Returns whether this node marked members down wrongly: `sender` is one of them, or
-    /// a silence with such a verdict ends with an identity that gossip already has (`is_known`).
+    /// Records gossip from `sender`. Returns whether this node marked members down wrongly. Either of two facts shows
+    /// that: `sender` is in `marked_down`, or this node marked a member down in the silence that `sender` now ends.
+    /// The second counts only if gossip already has the sender's identity (`is_known`), which rules out a restart.
     pub(super) fn handle_heard(&mut self, now: Nanos, sender: &Identity, is_known: bool) -> bool {
         self.last_heard = now;
         let marked_any = std::mem::take(&mut self.marked_any);

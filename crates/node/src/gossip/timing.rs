@@ -80,8 +80,10 @@ pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
 }
 
-/// The minimum time between two published memberships, each of which costs messages to all members: none up to eight
-/// members, then 5 ms for each further one (at most 500 ms) plus a quarter of `slack`, this node's lateness allowance.
+/// The minimum time between two published memberships. Each costs messages to all members, so a large cluster waits.
+///
+/// Up to eight members there is no wait. Each further member adds 5 ms, up to 500 ms. A slow node also adds a quarter
+/// of `slack`, the time by which it extends its timeouts. With 20 members and 40 ms of slack, the wait is 60 + 10 ms.
 pub(super) fn coalescing(members: usize, slack: Nanos) -> Option<Nanos> {
     let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
     (above > 0).then(|| Nanos::from_millis(5 * above + slack.ceil_millis() / 4))

@@ -1,7 +1,10 @@
-//! The slots in which this node has counts that the slot's owner has not seen: charges that it made on its replica as a
-//! standby, or on a *share*, which is a local fallback counter.
+//! Tracks the *slots* (partitions of the keys) in which this node has counts that the slot's owner has not seen.
 //!
-//! Only the slots are tracked here; [`Reports`] chooses when and to whom their counts are reported. A *period* is the
+//! When an owner does not respond, this node charges its replica of the slot, or a *share* (a local fallback counter).
+//! The owner needs those counts later. [`Reports`] chooses when and to whom this node reports the `due` slots.
+//!
+//! A replica charge is `due` at once. A share charge waits one or two *periods*, which shows whether the owner is
+//! responding: a report resets the share, so it must not come while the share still enforces the limit. A period is the
 //! time between calls of [`Unreported::advance_period`], about a second. A slot can be in several states at once:
 //!
 //! | State | Entered when | Left when |
@@ -14,8 +17,7 @@
 //! | `pinned` | a period ends while the slot is `due` | a period ends while it is not |
 //! | `replica_charged` | the replica is charged | the replica is dropped |
 //!
-//! Reporting a share resets it. Shares therefore wait for one or two periods, which shows whether
-//! the owner is responding. The handoff state machine does not drop the replica of a `pinned` slot.
+//! Dropping a replica would lose its unreported counts, so the handoff state machine keeps those of `pinned` slots.
 //!
 //! Invariant: a slot is recorded before the response to its first charge is sent, and stays recorded
 //! until the owner has acknowledged the charge or this node has become the owner.
@@ -26,7 +28,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tollgate_cluster::{OwedSlots, Reports};
 use tollgate_limit::{SlotId, SlotSet};
 
-/// Tracks counts that must still be reported to their owners.
 #[derive(Debug)]
 pub(crate) struct Unreported {
     /// Locked by checks, so it is only held briefly.
@@ -89,7 +90,6 @@ impl Unreported {
         self.slots.lock().replica_charged.subtract(forgotten);
     }
 
-    /// Records that a fallback share has changed.
     pub(crate) fn record_share(&self, slot: SlotId) {
         self.slots.lock().recent.insert(slot);
     }

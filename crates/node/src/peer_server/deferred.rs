@@ -1,6 +1,9 @@
-//! Checks of peers that cannot be decided on arrival. Each has its own task, which follows [`Disposition`]: it waits if
-//! the slot is being handed off to this node, and otherwise *relays* the check to the node that holds the slot. If this
-//! node was asked as standby and the owner does not respond, it decides on its replica.
+//! Handles a peer's check that this node cannot decide on arrival, because it does not hold the key's *slot*.
+//!
+//! A slot is a partition of the keys, and a *handoff* moves it between nodes. Each such check has its own task, which
+//! follows [`Disposition`]. If the slot is on its way to this node, the task waits. If another node holds the slot, the
+//! task *relays* the check there. If the owner does not respond and this node was asked as *standby* (the owner's
+//! backup), the task decides on its replica.
 //!
 //! Invariants:
 //! - A check is not charged here after the sender's deadline.
@@ -51,7 +54,6 @@ pub(super) struct DeferredCheck {
     pub(super) number: u64,
     /// When the sender stops waiting.
     pub(super) deadline: Nanos,
-    /// Set if the check is traced.
     pub(super) span: Option<OpenSpan>,
 }
 

@@ -1,8 +1,11 @@
-//! Saves the two facts about the membership from which the next recovery tells whether a log is stale.
+//! Saves the membership history that the next recovery needs.
 //!
-//! - The *manifest* lists the boots (process runs) that hold counters. It is saved for a stable, replicated view.
-//! - A *departure* states that the cluster continued without a process, so that its log is outdated. It is recorded
-//!   when the process has been gone for [`LOSS_WINDOW`] and this node is active in a majority.
+//! The cluster may keep counting while this node is down. Restoring the node's log could then undo a reset or a refund.
+//! Recovery must therefore know which members outlived the node's last *boot* (process run). It reads two records:
+//!
+//! - The *manifest* lists the boots that hold counters. A node saves it once the membership is stable and replicated.
+//! - A *departure* states that the cluster continued without a boot. A node records it when that boot has been gone for
+//!   [`LOSS_WINDOW`], provided that the node is active and in a majority.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -44,8 +47,10 @@ struct Loss {
 }
 
 impl History {
-    /// Announces and saves a departure for each process that has been gone for [`LOSS_WINDOW`], if this node is active
-    /// in a majority. Its `lost_with` lists the crashes within that window before or after, so a loss is kept for two.
+    /// Announces and saves the departures that are due.
+    ///
+    /// A departure's `lost_with` lists the boots that crashed within [`LOSS_WINDOW`] of it. A boot lost at 30 s gets
+    /// its departure at 40 s, which lists the crashes since 20 s. `losses` therefore keeps each loss for two windows.
     pub(super) fn record_departures(
         &mut self,
         now: Nanos,

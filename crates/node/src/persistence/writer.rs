@@ -1,8 +1,11 @@
 //! The task that appends the journal (the buffer of changed counters) to the log on disk, and compacts the log.
 //!
-//! It replaces the log with a snapshot of the store once after recovery, when the log is [`GROWTH`] times the live
-//! state, and when the log has a *gap*: changes lost to a failed write or a full journal. Failed writes are retried
-//! with exponential backoff. *Trimming* deletes the log from before a snapshot, and must wait until recovery allows it.
+//! The log grows with every change. To compact it, the writer saves a snapshot of the store and then *trims* (deletes)
+//! the older log. Recovery may still need that log, so the writer waits for its permission. It then takes a snapshot:
+//!
+//! - once, to replace the log of the previous run;
+//! - when the log is [`GROWTH`] times the size of the live state;
+//! - when the log has a *gap*: changes lost to a full journal or a failed write. Retries back off exponentially.
 
 use std::{
     io,

@@ -1,8 +1,9 @@
-//! Sends a slot's owner the counts that it has not seen. This node made them on its replica (as the *standby*, which
-//! decides when the owner fails) or in *shares* (local fallback counters), or restored them from disk.
+//! Sends a slot's owner the counts that it has not seen. [`Reports`] chooses the slots and the time.
 //!
-//! [`Reports`] chooses the slots and the time. Counts travel as *series*: one writer's counts for one key. Reporting
-//! *withdraws* (removes) a share's series, so that they are not counted twice once the owner responds again.
+//! When an owner fails, this node counts on its replica or in *shares* (local fallback counters). It may also have
+//! restored counts from disk. A report carries all three as *series*: one writer's counts for one key.
+//!
+//! A report *withdraws* (removes) the series from a share. Otherwise both the share and the owner would count them.
 
 use tollgate_cluster::{Hold, Report, ReportTo, Reports};
 use tollgate_limit::{Nanos, Series, SlotId};

@@ -1,7 +1,8 @@
 //! Arithmetic on a sliding window's time slices: their numbers, their ring indices and the weight of the oldest.
 //!
 //! Time `t` is in slice `t / width`, whose counter is at index `slice mod (slices + 1)`. The oldest slice is only
-//! partly inside the window. If weighted, it counts as `ceil(count * (width - t mod width) / width)`.
+//! partly inside the window. If weighted, it counts as `ceil(count * (width - t mod width) / width)`. For example,
+//! slices are 10 s wide and `t` is 63 s. Then 7 s of the oldest slice remain, so its 20 units count as 14.
 //!
 //! Invariant: the effective time is never before the last charge, so `newest <= slice`.
 

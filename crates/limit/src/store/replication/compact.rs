@@ -1,14 +1,16 @@
 //! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
 //!
 //! A *series* is the versioned counts of one *writer*: one run of one store. Every restart adds a writer, so series
-//! accumulate. When a series arrives at a counter that has eight, the key's *owner* (the node that decides its checks)
-//! drops the expired ones. If there are none, it compacts the two longest idle, provided that both have been idle for
-//! an hour or the counter is at its maximum. Both inputs get a *tombstone*, which rejects delayed copies. Only
-//! *foreign* series, those of other writers, are compacted.
+//! accumulate. The key's *owner* (the node that decides its checks) makes room when a counter has eight or more:
 //!
-//! The result is immutable, and its writer id and contents depend only on the inputs. Two owners that compact the same
-//! pair during a partition thus produce the same series, which counts once when the partition heals. Adding the pair to
-//! each owner's own series would count it twice.
+//! 1. It drops the expired series. If there were any, it is done.
+//! 2. It picks two *foreign* series (those of other writers), and prefers the ones that have been idle longest.
+//! 3. It compacts them if both have been idle for an hour, or if the counter is full (8 series for a bucket, else 24).
+//! 4. It leaves a *tombstone* for each compacted input, so that a delayed copy is rejected.
+//!
+//! During a partition, two owners may compact the same pair. If each added the pair to its own series, the pair would
+//! later count twice. So the sum is a new, immutable series, whose writer id and contents depend only on the inputs.
+//! Both owners produce the same series, and it counts once.
 //!
 //! Invariants: compaction adds no count that was not in its inputs. Replicas never compact.
 
@@ -30,7 +32,7 @@ use crate::{
 /// The number of series, including the local one, at which an owner starts to compact idle ones. It is also a bucket's
 /// maximum, because each series of a bucket needs an entry for every other writer.
 pub(super) const COMPACT_THRESHOLD: usize = 8;
-/// The most series that an owner keeps for the other algorithms.
+/// The most series that an owner keeps for any algorithm but a bucket.
 pub(super) const MAX_OWNER_SERIES: usize = 24;
 /// The most series that a replica keeps: the owner's, plus some that the owner has just compacted
 /// and whose tombstones have not arrived.
