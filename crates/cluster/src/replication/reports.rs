@@ -1,14 +1,16 @@
-//! Schedules *reports*, which send a slot's owner the counts that this node made while the owner was unreachable.
+//! Schedules *reports*, which send a slot's owner the counts that it missed.
 //!
-//! A node that decides as a standby, or from its *local shares* (its fallback counters), marks the slot as *owed*. Only
-//! the slot is recorded; the counts are read when the report is built, so they are current. Counts travel as *series*,
-//! each one writer's part of a counter. Those of local shares are *withdrawn*: removed from their counters, so that a
-//! later fallback starts from the owner's count, and kept here until the owner acknowledges them.
+//! While an owner is unreachable, this node counts for it: as standby, or in *local shares* (fallback counters).
+//! It then marks the slot as *owed*. A report reads the slot's counts only when it is built, so they are current.
+//!
+//! A report carries *series*. A series is one node's part of a counter. The report *withdraws* (removes) its series
+//! from the local shares, so that the next fallback starts from the owner's count. This module keeps the withdrawn
+//! series until the owner acknowledges them.
 //!
 //! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked is in an acknowledged
 //! report, is in a report in flight, or belongs to a slot that is still owed.
 //!
-//! A slot has at most one report in flight, and one per [`REPORT_INTERVAL`] unless it had a refund.
+//! A slot has at most one report in flight. It gets at most one per [`REPORT_INTERVAL`], unless it had a refund.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -68,11 +70,9 @@ pub struct Report {
 /// The slots with unreported counts, and the reports in flight.
 #[derive(Debug, Default)]
 pub struct Reports {
-    /// Slots marked since the last poll.
     marked: Arc<OwedSlots>,
     /// Marked slots that had a refund, and so bypass the throttle.
     urgent: Arc<OwedSlots>,
-    /// Slots that wait for a report.
     owed: SlotSet,
     in_flight_slots: SlotSet,
     in_flight: VecDeque<SentReport>,

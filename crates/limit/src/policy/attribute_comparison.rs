@@ -1,7 +1,11 @@
 //! Decides which values of an attribute are equal, when a limit matches on it or counts by it.
 //!
-//! A [`Field`] passes both the request's value and the policy file's values through the *folds* that the policy's
-//! [`AttributeRules`] enable, in this order: trim, drop path parameters, drop a trailing slash, lower the case.
+//! A client must not escape a limit by spelling a value differently. A [`Field`] therefore rewrites both the request's
+//! value and the policy file's values, in two stages:
+//! 1. *Normalising* gives a value the form that it has when extracted from HTTP. For example, a host becomes lower
+//!    case. A value that a caller passes to a check is normalised only with `normalize_checks`.
+//! 2. *Folding* applies the policy's [`AttributeRules`], in this order: trim, drop path parameters, drop a trailing
+//!    slash, lower the case.
 //!
 //! A path is *ambiguous* if servers disagree about its meaning, as with `/a%2F..%2Fb`. Its second interpretation is its
 //! *alternative*. Limits match either one, while exemptions (`unlimited = true`) never match an ambiguous path.
@@ -21,15 +25,13 @@ type Step = fn(&str) -> Cow<'_, str>;
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) syntax: Syntax,
-    /// Brings a pattern from the policy file into the form that values extracted from HTTP requests have.
+    /// Normalises a value from the policy file.
     pattern_step: Option<Step>,
-    /// Does the same for a value that the caller of a check passed. Set only with `normalize_checks`.
+    /// Normalises a value that the caller of a check passed.
     value_step: Option<Step>,
-    /// The folds that the policy enables. They apply to values and patterns alike.
     folds: Vec<Step>,
 }
 
-/// How an attribute's values are compared: as IP addresses, as URL paths or as plain text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Syntax {
     Address,
@@ -143,8 +145,8 @@ impl Field {
 
     /// The value to count by, before [`fold`](Self::fold).
     ///
-    /// `/a%2Fb` has its own counter. A path that hides dot segments or empty segments counts as the path that it
-    /// resolves to. Otherwise a client could get a fresh counter from each of its endless spellings.
+    /// A client could get endless fresh counters by hiding dot segments or empty segments in a path. Such a path
+    /// therefore counts as the path that it resolves to: `/a%2F..%2Fb` counts as `/b`. `/a%2Fb` keeps its own counter.
     #[inline]
     pub(super) fn key<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
         let value = attributes.value(&self.name)?;

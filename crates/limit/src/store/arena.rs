@@ -1,8 +1,11 @@
 //! An arena: dense storage for *cells* (records of `u64` words) of one length, and the [`Handle`] that locates a cell.
 //!
-//! Cells lie in *chunks* (vectors), cell `i` in chunk `i / chunk_cells`. A full chunk is just under a power of two
-//! bytes, because the allocator rounds other sizes up. The first few are listed inline to save a cache miss. Only the
-//! last grows, by a *step*: the larger of about 1 KiB and 1/16 of its size. Removal moves the last cell into the gap.
+//! The store has a memory budget, so an arena must waste little. It keeps its cells in *chunks* (vectors), and grows
+//! only the last chunk. Each growth *step* is about 1 KiB or 1/16 of that chunk, whichever is larger. A removal moves
+//! the last cell into the gap.
+//!
+//! The allocator rounds sizes up, so a full chunk holds as many cells as fit into a power of two bytes. For example,
+//! 240 cells of 17 words take 32,640 of 32,768 bytes. Cell `i` is then in chunk `i / 240`.
 //!
 //! Invariants: every chunk but the last is full, and the last has at most two steps of spare capacity.
 
@@ -10,10 +13,10 @@ use std::num::NonZeroUsize;
 
 use smallvec::SmallVec;
 
+/// The arena lists this many chunks inline, which saves a cache miss.
 const INLINE_CHUNKS: usize = 5;
 /// A full chunk has at most this many cells, and at least half as many.
 const MAX_CHUNK_CELLS: usize = 256;
-/// A chunk grows by its number of cells divided by this.
 const STEP_DIVISOR: usize = 16;
 /// The size of the smallest growth step, unless two cells need more.
 const SMALL_STEP_BYTES: usize = 1024;
@@ -59,11 +62,9 @@ pub(super) struct Arena {
     chunks: SmallVec<[Vec<u64>; INLINE_CHUNKS]>,
     /// The words in each cell.
     length: usize,
-    /// The cells in a full chunk.
     chunk_cells: NonZeroUsize,
     /// The cells in use.
     cells: usize,
-    /// The bytes allocated for all chunks.
     chunk_bytes: usize,
 }
 
@@ -92,7 +93,6 @@ impl Arena {
         self.cells
     }
 
-    /// The bytes allocated for the chunks and their list.
     pub(super) fn bytes(&self) -> usize {
         self.chunk_bytes.saturating_add(self.list_bytes())
     }
@@ -159,7 +159,6 @@ impl Arena {
         (index < last).then_some(last)
     }
 
-    /// Frees all unused capacity.
     pub(super) fn trim(&mut self) {
         self.shrink_last_to(0);
         self.chunks.shrink_to_fit();

@@ -8,9 +8,11 @@
 //!    *recover*: to have room for one more unit.
 //!
 //! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their limits too
-//! (guarantee P7). Ranking needs a scan of the shard. To spread its cost over many inserts, a scan evicts a *batch*:
-//! all of class 1, topped up from class 2 to 1/16 of the shard. If only class 3 remains, a [`VictimCache`] keeps the
-//! ranking, and lists the keys written since then as *dirty*: they may now be in class 1 or 2.
+//! (guarantee P7).
+//!
+//! Ranking needs a scan of the shard, so one scan evicts a whole *batch*. The batch takes all of class 1. It then takes
+//! from class 2 until it holds 1/16 of the shard. If only class 3 remains, a [`VictimCache`] keeps the ranking for
+//! later evictions. A write may move a key out of class 3, so the cache lists written keys as *dirty*.
 //!
 //! A counter is stored as *cells*: a *total*, on which checks are decided, and a *foreign series* with the counts of
 //! each other store. A total is evicted together with its foreign series.
@@ -292,7 +294,6 @@ impl Evictor<'_> {
 /// A table's cells in the three classes of the eviction order.
 #[derive(Default)]
 struct Scan {
-    /// Empty cells and tombstones.
     disposable: Vec<Handle>,
     below_limit: Vec<Candidate>,
     /// The time of recovery and the key.

@@ -1,9 +1,16 @@
-//! The timed work of a link to a peer: times out requests, pings the peer, retransmits unacknowledged adjustments
-//! (refunds and rollbacks), sends the kill and shadow switches and this node's status, and closes a silent connection.
+//! The timed work of a link to a peer.
 //!
-//! A timeout counts towards opening the circuit breaker only if the peer is to blame: not if this node ran late, or
-//! allowed no more than a round trip. *Slack* is the time that a node adds to its timeouts while it runs late itself.
-//! *Silence* is how long the link has awaited a reply without receiving any.
+//! `run` fails the requests that pass their deadline. [`Link::tick`] pings a failing peer and closes a silent
+//! connection. It also resends unacknowledged adjustments (refunds and rollbacks), and any update of the switches or of
+//! this node's status that did not fit into the send queue.
+//!
+//! An overloaded node sees timeouts even from healthy peers. It therefore adds *slack* to its failure detection
+//! timeouts while it runs late. *Silence* is how long the link has awaited a response without receiving any.
+//!
+//! A timeout counts towards opening the circuit breaker only if the peer is to blame. The peer is not to blame if:
+//! - the silence is shorter than half the slack;
+//! - the request's timeout was no longer than a round trip; or
+//! - this node noticed the timeout more than [`OWN_LATENESS`] after the deadline.
 
 use std::sync::{Arc, atomic::Ordering};
 

@@ -1,8 +1,13 @@
-//! Graceful shutdown: hands off the slots, delivers pending counts and saves the counters.
+//! Graceful shutdown. A node that simply stopped would lose its counts, so it leaves in three steps:
 //!
-//! The node keeps relaying checks for a while, for peers that have an old view. Each wait is bounded: after a timeout,
-//! the node logs a warning and continues. The last node, if it has DNS seeds and no persistence, waits briefly for a
-//! *newcomer*: a replacement that can take its counters.
+//! 1. It hands off its *slots* (key partitions). It then relays checks for a while, for peers that have an old view.
+//! 2. It delivers pending refunds and counts to their owners, and announces its departure.
+//! 3. It saves its counters, if it has persistence.
+//!
+//! The last node has no member to hand off to. If it also has no persistence, its counts would be lost. DNS seeds
+//! suggest that a replacement may start soon, so with such seeds the node waits briefly for that *newcomer*.
+//!
+//! Each wait in [`Node::leave`] is bounded. After a timeout, the node continues with the shutdown.
 
 use std::time::Duration;
 

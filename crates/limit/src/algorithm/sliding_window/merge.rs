@@ -1,14 +1,17 @@
 //! Merges the replicas of a sliding window by adding their counts, time slice by time slice.
 //!
-//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. The *total*, on which
-//! checks are decided, is the sum of all series.
+//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. Checks are decided on the
+//! *total*, the sum of all series.
 //!
-//! Each writer cuts time into slices by its own clock (its *grid*). A foreign slice is dated at its end, or at the
-//! writer's last charge if that is earlier, and added to the local slice that contains that instant. Its count
-//! therefore expires at most one slice late and never early. If the clocks agree, so do the grids, and sums are exact.
+//! Each writer cuts time into slices by its own clock (its *grid*), so a foreign slice can overlap two local slices.
+//! Its whole count goes to the later one. The count thus expires at most one slice late, and never early. If the clocks
+//! agree, sums are exact. A writer's newest slice is taken to end at its last charge.
 //!
-//! A negative count is a refund of another writer's charge. That charge is in one of the local slices that
-//! the refund's slice overlaps, so the refund lowers those, oldest first.
+//! Example: slices last 10 s, and a foreign slice covers 13..23 s on the local clock. Its count goes to the local slice
+//! 20..30. If the writer's last charge was at 17 s, the count goes to 10..20 instead.
+//!
+//! A negative count is a refund of another writer's charge. The charge may be in either of the overlapped local slices.
+//! The refund lowers the older slice first, and takes the rest from the newer one.
 //!
 //! Invariants: the local series is exactly the total minus the sum of the foreign series, so the order of
 //! deliveries does not affect the total. A slice's sum does not depend on which slices the ring currently holds.

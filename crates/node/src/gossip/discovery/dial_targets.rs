@@ -1,4 +1,7 @@
 //! Chooses which seeds (configured contact addresses) and former members a node dials in its next discovery round.
+//!
+//! A node that is joining or alone must find its cluster quickly, so it dials many addresses. Any other node only looks
+//! for members that it is missing, as after a partition. It dials a few of the seeds that are not members.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
