@@ -70,7 +70,7 @@ impl Ranks {
     };
 }
 
-/// An immutable table from slot to owner and standby, 256 KiB.
+/// An immutable table from slot to owner and standby: 256 KiB, or 384 KiB with zones.
 ///
 /// A lookup is one read of the table, whatever the number of members. A full build hashes every slot
 /// for every member; [`with_members`](Self::with_members) does so only for the members that join.
@@ -161,8 +161,7 @@ impl Placement {
         *self.zones.get(member.index())?
     }
 
-    /// The placement with one member more, or with another weight for a member. Unchanged if that
-    /// would make more than [`MAX_MEMBERS`].
+    /// The placement with a member added or its weight changed. No member is added beyond [`MAX_MEMBERS`].
     #[must_use]
     pub fn with_member(&self, node: &NodeId, weight: u8) -> Self {
         let mut members = self.members_except(node);

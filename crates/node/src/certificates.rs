@@ -62,8 +62,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Valid from five minutes before `unix_seconds`, to tolerate clock skew, until `span` after it. The end
-    /// is capped at the year 9999.
+    /// Valid from five minutes before `unix_seconds` (for clock skew) until `span` after it, at most the year 9999.
     #[must_use]
     pub const fn new(unix_seconds: u64, span: Duration) -> Self {
         Self { unix_seconds, span }
@@ -335,7 +334,7 @@ fn parameters(
     parameters
 }
 
-/// A serial number from the key's digest. Its first byte is positive, so its DER encoding has a fixed length.
+/// A serial number from the key's digest. Its first byte is 0x40 to 0x7f, so its DER encoding has a fixed length.
 fn serial_number(key: &KeyPair) -> SerialNumber {
     let digest = ring::digest::digest(&ring::digest::SHA256, key.public_key_raw());
     let mut bytes: Vec<u8> = digest.as_ref().iter().copied().take(16).collect();

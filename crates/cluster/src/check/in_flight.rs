@@ -4,8 +4,7 @@
 //! Deadlines mostly arrive in order and go into a FIFO queue; the few that do not go into a heap. With
 //! ordered deadlines every operation is amortised O(1), and nothing allocates once the rings have grown.
 //!
-//! Invariants: the numbers in flight span at most [`MAX_IN_FLIGHT`]; every request is removed exactly
-//! once; [`InFlight::next_deadline`] is the earliest deadline.
+//! Invariants: the numbers in flight span at most [`MAX_IN_FLIGHT`], and every request is removed exactly once.
 
 use std::{
     cmp::Reverse,

@@ -1,9 +1,8 @@
 //! Tracks keys with *provisional* charges: those of a check that still awaits the verdicts of other owners.
 //!
 //! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can make the owner refuse a
-//! check that fits (an exception to guarantee P9). The owner therefore *flags* the key: see
-//! [`ProvisionalCharges::are_at`]. Nodes that forward checks cache a flagged key's refusal for only
-//! [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
+//! check that fits (an exception to guarantee P9). The owner therefore *flags* the key, and nodes that forward checks
+//! cache a flagged key's refusal for only [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
 //!
 //! The owner never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_FOR`] after its last
 //! provisional charge. Keys share hash buckets; a false positive only makes a cached refusal expire sooner.

@@ -143,7 +143,7 @@ impl Assignment {
     /// - It asks the member with the [`Self::newest_copy`] in `before`, or nobody if this node has that copy.
     /// - If no copy survives, a newly active node asks the slot's current successor. Any other node asks nobody.
     ///
-    /// If `before` had no active member, the search uses `last_active`, the last view that had one.
+    /// If `before` had no active member, the search uses `last_active`, the last view in which this node was active.
     pub(super) fn sources(
         &self,
         before: Option<&Self>,

@@ -7,7 +7,10 @@
 //! 3. The owner *opens* the slot: it starts deciding. It sends `Acked`, and the old holder may drop the counters.
 //!
 //! The counters travel on a replication stream, from its *source* (the holder) to its *follower* (the owner).
-//! A *boot* is one run of a process. The parent module has the state table and the exceptions to the rule.
+//! A *boot* is one run of a process. To *publish* a slot's [`Hold`] state is to show it to checks.
+//!
+//! Members are joining, active or leaving, and only active ones own slots. A view without active members is *vacant*:
+//! the holders then keep deciding, and the others forward checks to them. The parent module has the state table.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,7 +35,7 @@ use crate::{
 /// The interval at which an unanswered `Take` or `Offer` is repeated.
 pub const RETRY: Nanos = Nanos::from_millis(100);
 
-/// How long this node delays its answer to a `Take` for a slot that another member seems to hold.
+/// How long a `Take` waits if a third member may still hold the slot, so that this member can offer it first.
 const ANSWER_DELAY: Nanos = Nanos::from_millis(1_000);
 
 /// A transfer that stays unacknowledged for this long is offered and sent again.
@@ -95,9 +98,9 @@ pub struct Handoff {
     view: Option<Assignment>,
     /// The latest earlier view in which this node was active.
     last_active_view: Option<Assignment>,
-    /// The members to which this node has a replication stream.
+    /// The members from which this node receives counters. This node opened those streams.
     sources: BTreeMap<NodeId, BootId>,
-    /// The members that have opened a replication stream to this node.
+    /// The members to which this node sends counters. They opened those streams.
     followers: BTreeMap<NodeId, BootId>,
 
     /// The slots whose checks this node decides.
@@ -113,18 +116,18 @@ pub struct Handoff {
     requested: SlotsByMember,
     /// Awaited members that are neither in the view nor connected, and since when.
     unknown_since: BTreeMap<NodeId, Nanos>,
-    /// Offered slots that this node does not own, by the offering member. It gets their checks if no member is active.
+    /// Slots that a member has offered and this node does not own. In a vacant view, their checks go to that member.
     holders: SlotsByMember,
-    /// Offers that this node could not accept yet. A new view within [`RETRY`] of `last_offer_at` retries them.
+    /// Offers not accepted yet, as when this node's view lags. A view within [`RETRY`] of `last_offer_at` retries them.
     early_offers: SlotsByMember,
     last_offer_at: Nanos,
 
-    /// Slots that need no first offer: it was sent, or will be when the stream to their owner is up.
+    /// Slots already offered, or to be offered once the stream to their owner is up. `retry` repeats the offers.
     offered: SlotSet,
     pending_takes: BTreeMap<NodeId, PendingTake>,
     /// For each *recipient*, a follower that this node gave slots to: those slots and their progress.
     transfers: Transfers,
-    /// Slots that a third member may hold after the view change at `held_elsewhere_at`. A `Take` for them is delayed.
+    /// Slots whose old holder, another member, may not have stopped since the view changed. See [`ANSWER_DELAY`].
     held_elsewhere: SlotSet,
     held_elsewhere_at: Nanos,
 
@@ -296,7 +299,7 @@ impl Handoff {
         overdue
     }
 
-    /// Sets the *owed* slots, whose counts this node must still report to their owner and so must not drop.
+    /// Sets the slots whose counts this node must still report to their owner, and so must not drop.
     pub fn handle_owed(&mut self, now: Nanos, slots: &SlotSet) {
         self.unreported = slots.clone();
         self.finish_event(now);
@@ -376,6 +379,7 @@ impl Handoff {
         (self.awaited.all().len(), self.outgoing().len())
     }
 
+    /// Ends an event: answers waiting `Take`s, offers new outgoing slots, and updates subscriptions and timers.
     fn finish_event(&mut self, now: Nanos) {
         self.answer_pending_takes(now);
         let outgoing = self.outgoing();
@@ -408,6 +412,7 @@ impl Handoff {
         outgoing
     }
 
+    /// The slots whose counters this node must keep.
     fn needed(&self) -> SlotSet {
         let view = self.view.as_ref();
         let mut needed = view.map_or_else(SlotSet::new, |view| view.owned_or_replicated.clone());
@@ -456,10 +461,10 @@ impl Handoff {
         let no_longer_owned = self.awaited.all().without(&owned);
         self.awaited.retain_slots(&owned);
         self.stop_routing(&no_longer_owned);
-        // Some of them may have been opened as overdue.
+        // `handle_overdue` may have opened some of them without a handoff.
         self.output
             .push(HandoffAction::Close(no_longer_owned.clone()));
-        // No other member counts as holding the unacknowledged slots, because this node was their last known holder.
+        // Record the slots that another member may still hold. Not the unacknowledged ones: this node held those last.
         moving_from_peers.subtract(&self.unacknowledged);
         for slots in [&no_longer_owned, &moving_from_peers] {
             if !slots.is_empty() {
@@ -495,7 +500,7 @@ impl Handoff {
         self.await_from(&sources);
     }
 
-    /// While no member is active, forwards checks to the members that have offered their slots.
+    /// While the view is vacant, forwards checks to the members that have offered their slots.
     fn route_to_holders(&mut self) {
         let Some(view) = self.view.as_ref().filter(|view| view.is_vacant()) else {
             return;
@@ -508,7 +513,7 @@ impl Handoff {
         }
     }
 
-    /// If a member has just become active after none was, returns the members that hold the slots.
+    /// If the view has just ceased to be vacant, stops forwarding to the members in `holders`, and returns them.
     fn end_vacancy(&mut self, before: Option<&Assignment>) -> SlotsByMember {
         if !before.is_some_and(Assignment::is_vacant)
             || self.view.as_ref().is_some_and(Assignment::is_vacant)
@@ -647,8 +652,7 @@ impl Handoff {
         self.unacknowledged.extend(&held);
     }
 
-    /// Offers slots to their owners, or to all members if there are no owners. A member without a stream gets its
-    /// offer when the stream is up.
+    /// Offers slots to their owners, or to all members in a vacant view. An unconnected member gets its offer later.
     fn offer(&mut self, slots: &SlotSet) {
         let Some(view) = self.view.as_ref().filter(|_| !slots.is_empty()) else {
             return;
@@ -700,8 +704,8 @@ impl Handoff {
 
     /// Answers the requests that `handle_take` could not answer at once.
     ///
-    /// A `Final` lets the follower open a slot. So a slot that this node awaits is answered once it has arrived, and a
-    /// slot that a third member seems to hold only after [`ANSWER_DELAY`], which gives that member time to offer it.
+    /// The answer, `Final`, makes the follower open the slot, so no other node should still be deciding it. This node
+    /// answers for a slot that it awaits once that arrives, and for one held by a third member after [`ANSWER_DELAY`].
     fn answer_pending_takes(&mut self, now: Nanos) {
         if self.pending_takes.is_empty() {
             return;

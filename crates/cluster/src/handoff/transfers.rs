@@ -1,8 +1,7 @@
 //! The records of a node that hands *slots* (key partitions) off to *followers*, the members that receive its counters.
 //!
 //! A [`PendingTake`] is a follower's unanswered request (`Take`), which expires unless the follower repeats it. A
-//! [`Transfer`] records the slots sent to a follower, so that this node can resend them, relay checks or take them
-//! back.
+//! [`Transfer`] records the slots sent to a follower, so that this node can resend or reclaim them, and relay checks.
 
 use std::collections::BTreeMap;
 

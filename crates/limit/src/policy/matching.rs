@@ -2,8 +2,8 @@
 //! attribute in `absent` is missing.
 //!
 //! Servers disagree about the meaning of an *ambiguous* path such as `/a%2F..%2Fb`, so doubt is resolved towards
-//! limiting. A condition that imposes a limit needs to hold for only one interpretation. One that lifts a limit, which
-//! is an `except` or the `match` of an *exemption* (`unlimited = true`), never holds for an ambiguous path.
+//! limiting. A condition that imposes a limit needs to hold for only one interpretation. One that lifts a limit never
+//! holds for an ambiguous path: a limit's `except`, or the `match` of an *exemption* (`unlimited = true`).
 
 use super::{
     Pattern,

@@ -1,6 +1,6 @@
 //! Per-limit counts of check outcomes, for metrics. A check updates them without a lookup.
 //!
-//! The atomics are relaxed: each count is exact, but two read together may be one check apart.
+//! The atomics are relaxed: each count is exact, but several counts are not read as one snapshot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -34,7 +34,7 @@ use crate::{
     view::View,
 };
 
-/// A peer that has been silent for this long is also tried through a relay.
+/// A peer that has been silent for this long is a suspect.
 const SUSPECT_AFTER: Nanos = Nanos::from_millis(250);
 /// A peer that has been silent for this long does not count towards the quorum.
 const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
@@ -43,7 +43,7 @@ const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
 const OVERLOADED: Nanos = Nanos::from_millis(1_000);
 /// The minimum time between routine pings of one peer.
 const PING_SPACING: Nanos = Nanos::from_millis(900);
-/// Fingerprints are refreshed once this node's own have been stable for this long.
+/// Peers' fingerprints are compared only once this node's own have been stable for this long.
 const STABLE_AFTER: Nanos = Nanos::from_millis(400);
 /// How long a round-trip sample reflects the current load.
 const RECENT: Nanos = Nanos::from_millis(1_500);
@@ -51,7 +51,7 @@ const RECENT: Nanos = Nanos::from_millis(1_500);
 const MAX_REFRESHES: usize = 2;
 /// How many other peers are pinged when one is a suspect.
 const WITNESSES: usize = 4;
-/// The minimum time between two routine pings.
+/// The minimum time between two rounds of routine pings. Slack lengthens it, up to [`PING_SPACING`].
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 
 #[derive(Debug)]
@@ -224,7 +224,7 @@ impl Monitor {
         }
     }
 
-    /// Tries another relay for each silent peer.
+    /// Gives each suspect a detour through a random healthy peer, at most once per [`SUSPECT_AFTER`].
     fn divert(&mut self, socket: &DetourSocket, now: Nanos, peers: &[Peer<'_>]) {
         if now < self.next_detours {
             return;

@@ -15,7 +15,7 @@ use crate::{
     view::View,
 };
 
-/// A snapshot of a node's metrics. They are not read atomically, so two of them may be one event apart.
+/// A snapshot of a node's metrics. They are not read atomically, so related counts may disagree slightly.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
     /// Fingerprint of its placement: the assignment of slots (groups of keys) to members.

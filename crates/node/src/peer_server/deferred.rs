@@ -65,8 +65,8 @@ pub(super) enum Answer {
 }
 
 impl DeferredCheck {
-    /// Decides or relays the check. Returns `None`, and the sender gets no verdicts, if the deadline has passed or a
-    /// relay got no response. When a relay times out, `send_no_answer` tells the sender that verdicts may come late.
+    /// Decides or relays the check. If a relay times out, `send_no_answer` may tell the sender that verdicts can come
+    /// late. Returns `None`, and nothing more is sent, if they never come or if the deadline passes before a decision.
     pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         let answer = self.resolve(send_no_answer).await;
         if let (Some(begun), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {

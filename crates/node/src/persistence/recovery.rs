@@ -4,14 +4,15 @@
 //! or a refund whose tombstone is gone. This node therefore discards a saved slot if a survivor also held that slot.
 //!
 //! The saved *manifest* lists the members at the time of saving. A *survivor* is one of them that outlived this node's
-//! previous *boot* (run of its process). Either the member still runs the same boot, or a [`Departure`] record shows
-//! that the cluster continued with that member after this node stopped.
+//! previous *boot* (run of its process). A member that still runs its saved boot is one. Otherwise the evidence is a
+//! *departure*: a shared record that the cluster went on without that boot of this node. It lists the boots that were
+//! lost at about the same time (`lost_with`), and every other member is a survivor.
 //!
 //! Recovery has three stages:
 //! 1. The node waits for each peer's status, which shows the survivors.
-//! 2. It *releases* the remaining slots a few at a time, which lets their counters be sent to their owners.
+//! 2. It *releases* the remaining slots, a few at a time: their counters are sent to their owners, which acknowledge.
 //! 3. It waits for the *missing* members: those that have neither survived nor restored their own saved counters.
-//!    The wait ends when `has_enough_state` holds, or [`MISSING_TIMEOUT`] after recovery began.
+//!    Two nodes save each counter, so one may stay missing. It gives up [`MISSING_TIMEOUT`] after recovery began.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +57,7 @@ pub(super) struct Recovery {
     is_damaged: bool,
     /// Saved slots that are neither discarded nor released.
     waiting: SlotSet,
-    /// The most slots that are released and unacknowledged: [`SERIES_IN_FLIGHT`] divided by the mean series per slot.
+    /// How many released slots may await acknowledgement: on average they contain [`SERIES_IN_FLIGHT`] series.
     slots_in_flight: usize,
     discarded: usize,
     survivors: BTreeSet<NodeId>,
@@ -179,6 +180,7 @@ impl Recovery {
             return;
         };
         let departure = shared.exchange.departure_of(manifest.boot);
+        // A manifest saved after the departure shows that this node had rejoined, so the departure does not apply.
         let departure = departure.filter(|it| {
             manifest.saved_at_ms < it.saved_before_ms && it.effective_at_ms <= unix_ms
         });
@@ -273,9 +275,9 @@ impl Recovery {
 
     /// Whether this node can stop waiting for the saved counters of other members.
     ///
-    /// The owner and the standby both save each counter, so one member may be missing, but not two. If that member has
-    /// sent a status, this node waits only while the member restores. Otherwise it stops waiting if there is a
-    /// survivor, or after [`LAST_NODE_TIMEOUT`] in a cluster of three or more.
+    /// Owner and standby both save each counter, so this node waits while two or more are missing. For the last one:
+    /// - If it has sent a status, this node waits while that member is restoring.
+    /// - Otherwise the wait ends if there is a survivor, or after [`LAST_NODE_TIMEOUT`] in a cluster of three or more.
     ///
     /// A node without a manifest waits only if its log is damaged, and only until any peer sends a status.
     fn has_enough_state(&self, now: Nanos, peers: &BTreeMap<NodeId, PeerStatus>) -> bool {
@@ -298,8 +300,8 @@ impl Recovery {
         }
     }
 
-    /// Announces departures that mark old logs as stale: that of this node's previous boot at once, and those of
-    /// missing members after [`MISSING_TIMEOUT`], so that they can still restore if they restart before then.
+    /// Announces departures, so that the old logs count as stale from now on. The one for this node's previous boot
+    /// applies at once. Those for missing members apply after [`MISSING_TIMEOUT`]: until then they can still restore.
     pub(super) fn finish(self, now: Nanos, owner: &Owner, shared: &PersistenceState) {
         let Some(manifest) = &self.manifest else {
             return;

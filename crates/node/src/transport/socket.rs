@@ -55,8 +55,7 @@ impl Surroundings {
     }
 }
 
-/// Binds a UDP socket with large buffers. An IPv6 wildcard also accepts IPv4. Must be called in a tokio
-/// runtime with I/O enabled.
+/// Binds a UDP socket with large buffers. An IPv6 wildcard also accepts IPv4. Requires a tokio runtime with I/O.
 ///
 /// # Errors
 /// [`BindError`] if the address is in use or not local.

@@ -1,8 +1,8 @@
-//! Classifies a stored cell for eviction: empty, below its limit (with the fraction used), or at its limit.
+//! Classifies a stored *cell* by what its loss would cost: empty (nothing), below its limit, or at its limit (most).
 //!
 //! A cell is a counter's *total* (the sum of all stores' counts), a *foreign series* (the counts of one other store,
-//! its *writer*) or a *tombstone* (a record of a deleted series). Counts are measured against the rule recorded in the
-//! cell. A cell that has no usage but is still needed, such as a live tombstone or a refund, is below its limit.
+//! its *writer*) or a *tombstone* (a record of a deleted series). Only empty cells are dropped while memory suffices.
+//! A cell without usage is not empty if dropping it would undo a deletion or a refund: it counts as below its limit.
 
 use crate::{
     algorithm::admission::Usage as _,
@@ -33,7 +33,7 @@ pub(in crate::store) enum CellUsage {
 }
 
 impl CellUsage {
-    /// The usage of any cell, or `None` for a live foreign series that has a total and is evicted only with it.
+    /// The usage of any cell. `None` for a non-empty foreign series whose counter has a total: they go together.
     pub(in crate::store) fn of(table: &Table, cell: &[u64], at: Moment) -> Option<Self> {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, at)),
@@ -55,8 +55,8 @@ impl CellUsage {
             return Self::of_ban(state.words, at.now);
         };
         let counted = CounterUsage::at(&rule, state, at);
-        // A zero total may hide local refunds, which cancel foreign counts or have not been replicated yet. Dropping it
-        // would undo them, so it stays until the refunded charges expire.
+        // A total of zero may be another store's +5 and this store's refund of -5, or a refund that replicas have not
+        // seen yet. Dropping it would bring the charges back, so it stays until they expire.
         let is_needed = || {
             (cell::includes_foreign(cell) || cell::is_unsent(cell))
                 && at.now
@@ -132,7 +132,7 @@ impl CellUsage {
         }
     }
 
-    /// The lowest usage that is not `Empty`: a sweep keeps the cell, but eviction takes it before any with a count.
+    /// The lowest usage above `Empty`: the cell stays until memory is full, and then goes before any with a count.
     const fn lowest(latest: Nanos) -> Self {
         Self::BelowLimit {
             used: 0,

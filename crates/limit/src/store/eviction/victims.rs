@@ -5,7 +5,7 @@
 //! recover first, and the *dirty* keys, which were written after the scan and may be below their limit. It stores keys
 //! rather than locations, because a counter's storage *cells* move.
 //!
-//! `INV-STANDOFF`: every cell whose key is not dirty stays at its limit until its time in the queue
+//! Invariant: every cell whose key is not dirty stays at its limit until its time in the queue
 //! or, if it is not queued, at least until the *horizon*, the latest time in the queue.
 
 use crate::{key::KeyHash, units::Nanos};
