@@ -97,8 +97,10 @@ fn deploy(round_trip: Duration, settings: &str) {
     totals.add(rest.finish());
     println!("limit {LIMIT}: {totals}");
     assert_eq!(totals.errors.first(), None);
-    assert_eq!(totals.min(|key| key.unmarked), LIMIT);
+    assert_eq!(totals.min(|key| key.admitted), LIMIT);
     assert_eq!(totals.max(|key| key.admitted), LIMIT);
+    let unmarked = totals.min(|key| key.unmarked);
+    assert_eq!(unmarked, LIMIT, "exact, but some admissions were degraded");
 }
 
 #[test]

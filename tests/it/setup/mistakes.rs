@@ -81,7 +81,9 @@ fn a_cloned_data_directory_is_refused_until_the_original_stops() {
 #[test]
 fn a_restarted_node_without_seeds_is_degraded_until_its_peer_finds_it() {
     let [first, second] = hosts();
-    let without_seeds = "--policies policies.toml --secret-file secret";
+    // With a configuration file, persistence is off.
+    first.write("node.toml", "secret_file = 'secret'\n");
+    let without_seeds = "--config node.toml";
     let running = first.start(without_seeds);
     assert!(!first.api().check("192.0.2.1").unwrap().is_degraded());
     let _second = second.start(&flags(&first, ""));
