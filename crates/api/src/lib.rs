@@ -38,3 +38,7 @@ pub use self::{
     },
     token::{Token, TokenError},
 };
+
+/// The former name of [`HandoffView`].
+#[deprecated(since = "0.3.0", note = "renamed to `HandoffView`")]
+pub type MotionView = HandoffView;
