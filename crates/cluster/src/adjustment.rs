@@ -2,7 +2,7 @@
 //! once. This file decides how long one stays relevant, and how it is rewritten when the key gets another owner.
 //!
 //! The *entry node*, which received the client's request, resends an adjustment until the owner acknowledges it or the
-//! charge expires (`queue`). The owner deduplicates (`dedup`). A lost rollback errs towards refusing.
+//! charge expires (`queue`). The owner deduplicates (`dedup`). A lost rollback over-counts.
 
 mod dedup;
 mod queue;

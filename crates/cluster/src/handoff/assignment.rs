@@ -140,8 +140,8 @@ impl Assignment {
     }
 
     /// Picks the member to ask for each of the `slots` that this node has gained since the view `before`.
-    /// - It asks the member with the [`Self::newest_copy`] in `before`, or nobody if this node has that copy.
-    /// - If no copy survives, a newly active node asks the slot's current successor. Any other node asks nobody.
+    /// - It asks the member with the [`Self::newest_copy`] in `before`, unless this node has that copy.
+    /// - If no copy survives, a newly active node asks the slot's current successor. Other nodes send no request.
     ///
     /// If `before` had no active member, the search uses `last_active`, the last view in which this node was active.
     pub(super) fn sources(

@@ -329,7 +329,7 @@ impl<'a> RingMut<'a> {
         let view = self.view();
         let (oldest, next) = (view.entry(0), view.entry(1));
         let units = oldest.map_or(0, |oldest| oldest.units());
-        // A negative cost in either entry is discarded, which errs towards refusing.
+        // A negative cost in either entry is discarded, which can only over-count.
         if let Some(next) = next.filter(|_| units > 0) {
             self.set_cost(1, next.units().saturating_add(units));
         }
