@@ -366,26 +366,19 @@ impl Link {
         if !self.is_usable() {
             return None;
         }
-        let timer = state.in_flight.next_deadline();
+        let earliest = state.in_flight.next_deadline();
         let number = number.unwrap_or_else(|| {
             let number = state.next_number;
             state.next_number += 1;
             number
         });
-        state
-            .in_flight
-            .insert(
-                number,
-                now,
-                deadline,
-                Waiter {
-                    reply_to,
-                    extended_deadline,
-                },
-            )
-            .ok()?;
+        let waiter = Waiter {
+            reply_to,
+            extended_deadline,
+        };
+        state.in_flight.insert(number, now, deadline, waiter).ok()?;
         state.health.expect_response(now);
-        let is_earliest = timer.is_none_or(|timer| deadline < timer);
+        let is_earliest = earliest.is_none_or(|earliest| deadline < earliest);
         let sent = SentRequest {
             number,
             boot: state.unacked.owner(),

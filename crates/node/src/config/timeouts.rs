@@ -1,7 +1,10 @@
-//! A node's timeouts. A forwarded check waits for its key's owner, and then for the standby, which has a replica.
-//! Both waits share one deadline. A short wait gives up on a distant owner, and a long one leaves the standby no time.
+//! A node's timeouts, and how a check's time is divided among the nodes that can decide it.
 //!
-//! A wait is either configured or *adaptive*. An adaptive wait grows with the peer's round trip; see [`timeout`].
+//! A check is forwarded to its key's *owner*. If that times out, it goes to the *standby*, which has a replica. If that
+//! times out too, this node decides. By default the 50 ms deadline allows each peer 20 ms.
+//!
+//! A fixed 20 ms would always give up on a peer that is 30 ms away. An *adaptive* timeout grows with the round trip
+//! instead. For fixed timeouts, [`advice`] tells the operator which setting to raise.
 
 use std::time::Duration;
 
@@ -12,8 +15,12 @@ use tollgate_wire::peer::Route;
 const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
 /// What an adaptive timeout adds to the round trips, for timer granularity and processing at both ends.
 const MARGIN: Duration = Duration::from_millis(4);
-/// An adaptive wait for the owner leaves this much of the deadline to a standby on this node.
+/// Adaptive timeouts stop growing this long before a check's time is up, so that this node can still decide it.
 pub(crate) const LOCAL_FAILOVER: Duration = Duration::from_millis(2);
+/// The least adaptive timeout for the owner.
+const OWNER_FLOOR: Duration = Duration::from_millis(20);
+/// The least adaptive timeout for the standby. It is the last peer to be asked, so it gets what the owner leaves.
+const STANDBY_FLOOR: Duration = Duration::from_millis(28);
 
 /// A node's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,55 +83,46 @@ pub struct TimeoutAdvice {
     pub needed: Duration,
 }
 
-/// How long to wait for a peer. `way` says whether it is owner or standby. `budget` is the time for the whole check.
-///
-/// An adaptive wait is two round trips (four for a standby) plus [`MARGIN`]. It is capped at `budget` minus
-/// [`LOCAL_FAILOVER`], and then raised to at least the default. With a budget of 48 ms, round trips of 1, 15 and
-/// 30 ms give the owner 20 ms (the default), 34 ms and 46 ms (the cap).
-///
-/// A budget below [`Timeouts::longest_wait`] shrinks a configured wait in proportion. A budget below 48 ms shrinks the
-/// default in the same way: a budget of 12 ms turns 20 ms into 5 ms.
-pub(crate) fn timeout(timeouts: &Timeouts, way: Route, round_trip: Nanos, budget: Nanos) -> Nanos {
-    let defaults = Timeouts::default();
-    let (configured, default) = match way {
-        Route::Owner | Route::Relayed { .. } => (timeouts.forward, defaults.forward),
-        // Only the local fallback, which takes no time, follows. So the standby gets all that the owner leaves.
-        Route::Standby { .. } => (
-            timeouts.standby,
-            Duration::from(defaults.longest_wait()) - defaults.forward,
-        ),
+/// How long to wait for the owner or the standby, as `route` says. `budget` is the time for the whole check: normally
+/// [`Timeouts::longest_wait`], but less if the caller set a shorter deadline.
+pub(crate) fn timeout(
+    timeouts: &Timeouts,
+    route: Route,
+    round_trip: Nanos,
+    budget: Nanos,
+) -> Nanos {
+    let (configured, floor, round_trips) = match route {
+        Route::Owner | Route::Relayed { .. } => (timeouts.forward, OWNER_FLOOR, 2),
+        // A standby needs twice as long, because it first tries to relay the check to the owner.
+        Route::Standby { .. } => (timeouts.standby, STANDBY_FLOOR, 4),
     };
-    // A standby needs twice as long, because it spends the first half on relaying to the owner.
-    let trips = if matches!(way, Route::Standby { .. }) {
-        4
-    } else {
-        2
-    };
-    let (budget, usual) = (
-        Duration::from(budget),
-        Duration::from(timeouts.longest_wait()),
-    );
-    let scaled = |timeout: Duration, full: Duration| match budget < full {
-        true => timeout.mul_f64(budget.div_duration_f64(full)),
-        false => timeout,
-    };
+    let budget = Duration::from(budget);
     if configured != Timeouts::ADAPTIVE {
-        return scaled(configured, usual).into();
+        return shrink_to_budget(configured, timeouts.longest_wait().into(), budget).into();
     }
-    let measured = Duration::from(round_trip) * trips + MARGIN;
-    let measured = measured.min(budget.saturating_sub(LOCAL_FAILOVER));
-    scaled(default, defaults.longest_wait().into())
-        .max(measured)
-        .into()
+    // With 48 ms of budget, round trips of 1, 15 and 30 ms give the owner 20 (the floor), 34 and 46 ms (the ceiling).
+    let wanted = Duration::from(round_trip) * round_trips + MARGIN;
+    let ceiling = budget.saturating_sub(LOCAL_FAILOVER);
+    let floor = shrink_to_budget(floor, OWNER_FLOOR + STANDBY_FLOOR, budget);
+    wanted.min(ceiling).max(floor).into()
 }
 
-/// The first setting that is below 1.25 round trips, if any. The advised value is two round trips (four for the
-/// deadline) plus [`MARGIN`], rounded up to 10 ms.
+/// Shrinks a timeout that was meant for `full_budget`, so that a check with less time can still fail over.
+/// For example, 20 ms of 48 ms becomes 5 ms of 12 ms.
+fn shrink_to_budget(timeout: Duration, full_budget: Duration, budget: Duration) -> Duration {
+    if budget < full_budget {
+        timeout.mul_f64(budget.div_duration_f64(full_budget))
+    } else {
+        timeout
+    }
+}
+
+/// The first setting that is too short for a peer: one that allows less than 1.25 round trips.
 pub(crate) fn advice(timeouts: &Timeouts, round_trip: Nanos) -> Option<TimeoutAdvice> {
     let round_trip = Duration::from(round_trip);
-    let least = round_trip + round_trip / 4;
-    let is_short = |timeout| timeout != Timeouts::ADAPTIVE && timeout < least;
-    let (setting, current, trips) = if Duration::from(timeouts.longest_wait()) < least {
+    let minimum = round_trip + round_trip / 4;
+    let is_short = |timeout| timeout != Timeouts::ADAPTIVE && timeout < minimum;
+    let (setting, current, round_trips) = if Duration::from(timeouts.longest_wait()) < minimum {
         ("check_deadline_ms", timeouts.check_deadline, 4)
     } else if is_short(timeouts.forward) {
         ("forward_timeout_ms", timeouts.forward, 2)
@@ -133,10 +131,10 @@ pub(crate) fn advice(timeouts: &Timeouts, round_trip: Nanos) -> Option<TimeoutAd
     } else {
         return None;
     };
-    let needed = Nanos::from(round_trip * trips + MARGIN).ceil_millis();
-    let mut needed = Duration::from_millis(needed.next_multiple_of(10));
+    let needed_ms = Nanos::from(round_trip * round_trips + MARGIN).ceil_millis();
+    let mut needed = Duration::from_millis(needed_ms.next_multiple_of(10));
     if current < timeouts.check_deadline {
-        // A timeout above the deadline is a configuration error.
+        // Never advise a timeout above the deadline, which the configuration would reject.
         needed = needed.min(timeouts.check_deadline);
     }
     Some(TimeoutAdvice {

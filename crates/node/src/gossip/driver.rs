@@ -1,40 +1,38 @@
-//! The control task's event loop: runs foca (the SWIM gossip library), the membership and discovery. Each pass handles
-//! events and due timers, sends foca's packets, and publishes any change as a *view*, a snapshot of the membership.
+//! The event loop of the task that tracks the cluster's members. It connects three state machines:
+//! - foca, the SWIM library, which reports members as up or down (see [`swim`]);
+//! - the [`Membership`], which applies those reports and assigns the keys to the active members;
+//! - the [`Joiner`], which finds the cluster and says when this node may become active.
 //!
-//! A suspect is declared down only if it is also silent on the *data plane*, the connections that carry checks. A
-//! joining node becomes active once discovery is done and it is *warm*: it has the counters of its future slots (key
-//! partitions). *Slack* is the time added to timeouts while this task or the data plane runs late.
+//! Each pass handles input ([`inbound`]), runs due timers, and publishes any change as a *view*: the snapshot of the
+//! membership that the *data plane* (the code that serves checks) reads. [`lifecycle`] changes this node's own state.
 //!
-//! Invariants:
-//! - Queued events are handled before due timers, so an ack that has arrived is not counted as missing.
-//! - All of foca's output (packets, timers and notifications) is processed before the next wait.
-//! - After a pause longer than the suspicion timeout, the node rejoins before it handles anything else.
-//! - The membership learns of members only through foca. After a rejoin, those that foca no longer knows are down.
+//! The order matters. Input precedes timers, so that an ack that has arrived is not counted as missing. A pause of this
+//! process is detected before either, because peers may have declared the node down meanwhile.
 
 mod inbound;
 mod lifecycle;
+mod swim;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use foca::{
-    AccumulatingRuntime, Codec as _, Foca, Message, NoCustomBroadcast, OwnedNotification, State,
-    Timer,
-};
+use foca::{AccumulatingRuntime, Timer};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::{sync::mpsc, time::sleep_until};
 use tollgate_cluster::{LocalHealth, MemberState, Membership, cluster_fingerprint};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
-use self::lifecycle::Lifecycle;
+use self::{
+    lifecycle::Lifecycle,
+    swim::{Swim, new_foca},
+};
 use super::{
     ControlStart, LastHeard,
-    codec::{GossipCodec, expects_reply},
-    discovery::{Joiner, JoinerStart, Round},
+    discovery::{Joiner, Round},
     events::{Command, Event},
     identity::Gossiped,
-    isolation::{IsolationDetector, strip_down_updates},
-    pool::{Packet, Pool},
+    isolation::IsolationDetector,
+    pool::Pool,
     publisher::{Published, Publisher, log_change},
     timing::{self, Timers},
 };
@@ -50,18 +48,18 @@ const EVENT_QUEUE: usize = 1_024;
 /// The most events that are handled before the timers run.
 const EVENT_BATCH: usize = 256;
 
-type Swim = Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>;
-
 pub(super) struct Driver {
     clock: TokioClock,
+    /// The hash of the cluster's settings, which all members must share.
     fingerprint: u64,
-    last_heard: Arc<dyn LastHeard>,
+    data_plane: Arc<dyn LastHeard>,
     commands: mpsc::Receiver<Command>,
     accepted: mpsc::Receiver<NodeConnection>,
     events: mpsc::Receiver<Event>,
     events_tx: mpsc::Sender<Event>,
     random: StdRng,
     foca: Swim,
+    /// The packets, timers and notifications that foca has produced.
     outbox: AccumulatingRuntime<Gossiped>,
     timers: Timers,
     /// The number of members for which foca is configured.
@@ -77,15 +75,15 @@ pub(super) struct Driver {
     coalesce_until: Option<Nanos>,
     /// foca's periodic gossip timer, held back while there are no updates to spread.
     idle_gossip: Option<Timer<Gossiped>>,
-    /// This task's recent lateness, from which the slack follows.
-    health: LocalHealth,
+    /// How late this task has recently woken up.
+    lateness: LocalHealth,
     /// The peers whose member list is being fetched.
     fetching: BTreeSet<NodeId>,
     /// The nodes with other cluster settings that have been logged.
     logged_mismatches: BTreeSet<NodeId>,
     duplicate_log: OnceAMinute,
-    /// The last view for which this node was warm.
-    warm: Option<ViewStamp>,
+    /// The last view for which the data plane has received the counters that this node will own.
+    warm_view: Option<ViewStamp>,
     lifecycle: Lifecycle,
     isolation: IsolationDetector,
 }
@@ -109,22 +107,15 @@ impl Driver {
         let now = start.clock.now();
         let (events_tx, events) = mpsc::channel(EVENT_QUEUE);
         let fingerprint = cluster_fingerprint(&start.config.cluster, &start.config.hash_key);
-        let joiner = Joiner::new(
-            now,
-            JoinerStart {
-                seeds: start.config.seeds.clone(),
-                join_timeout: start.config.timeouts.join.into(),
-                dns_ttl,
-                round_io: Round {
-                    number: 0,
-                    transport: start.transport.clone(),
-                    resolver: start.resolver,
-                    fingerprint,
-                    events: events_tx.clone(),
-                },
-                random: StdRng::seed_from_u64(!start.seed),
-            },
-        );
+        let round_io = Round {
+            number: 0,
+            transport: start.transport.clone(),
+            resolver: start.resolver,
+            fingerprint,
+            events: events_tx.clone(),
+        };
+        let joiner_random = StdRng::seed_from_u64(!start.seed);
+        let joiner = Joiner::new(now, &start.config, dns_ttl, round_io, joiner_random);
         let mut own = start.identity;
         if joiner.is_done() {
             own.phase = Phase::Active;
@@ -136,7 +127,7 @@ impl Driver {
             foca: new_foca(own, &mut random),
             clock: start.clock,
             fingerprint,
-            last_heard: start.last_heard,
+            data_plane: start.last_heard,
             commands,
             accepted: start.accepted,
             events,
@@ -153,11 +144,11 @@ impl Driver {
             unpublished: false,
             coalesce_until: None,
             idle_gossip: None,
-            health: LocalHealth::default(),
+            lateness: LocalHealth::default(),
             fetching: BTreeSet::new(),
             logged_mismatches: BTreeSet::new(),
             duplicate_log: OnceAMinute::default(),
-            warm: None,
+            warm_view: None,
             lifecycle: Lifecycle::Member,
             isolation: IsolationDetector::new(now),
         };
@@ -192,7 +183,7 @@ impl Driver {
                 self.handle(now, Wake::Event(event));
             }
             self.handle_timers(now);
-            self.settle(now);
+            self.publish_and_activate(now);
         }
         tracing::info!(node_id = %self.membership.own().node, "control has ended");
     }
@@ -208,22 +199,19 @@ impl Driver {
     }
 
     fn next_deadline(&self, now: Nanos) -> Nanos {
+        let slack = self.slack(now);
+        let removal = self.membership.poll_timeout();
         let deadlines = [
             self.timers.next_deadline(),
-            self.membership
-                .poll_timeout()
-                .map(|at| at.saturating_add(self.slack(now))),
-            self.pool.poll_timeout(self.slack(now)),
+            removal.map(|at| at.saturating_add(slack)),
+            self.pool.poll_timeout(slack),
             self.coalesce_until,
-            self.joiner.poll_timeout(self.urgency(), self.slack(now)),
+            self.joiner.poll_timeout(self.urgency(), slack),
             self.lifecycle.next_announcement(),
         ];
         let heartbeat = now.saturating_add(timing::HEARTBEAT);
-        deadlines
-            .into_iter()
-            .flatten()
-            .fold(heartbeat, Nanos::min)
-            .max(now)
+        let earliest = deadlines.into_iter().flatten().fold(heartbeat, Nanos::min);
+        earliest.max(now)
     }
 
     fn handle(&mut self, now: Nanos, wake: Wake) {
@@ -233,7 +221,7 @@ impl Driver {
             Wake::Accepted(accepted) => self.pool.add(now, accepted),
             Wake::Abandoned | Wake::Time => {}
         }
-        self.drain(now);
+        self.flush_foca(now);
     }
 
     fn handle_event(&mut self, now: Nanos, event: Event) {
@@ -250,10 +238,10 @@ impl Driver {
     fn handle_command(&mut self, now: Nanos, command: Command) {
         match command {
             Command::Pull(node) => self.pull(&node),
-            Command::Renew => self.renew(now, "requested"),
+            Command::Renew => self.rejoin(now, "requested"),
             Command::ChangeAddress(ip) => self.change_address(now, ip),
             Command::Introduce(identity) => self.introduce(*identity),
-            Command::Warm(warm) => self.warm = Some(warm),
+            Command::Warm(view) => self.warm_view = Some(view),
             Command::Leave(done) => self.leave(now, done),
             Command::Depart(done) => self.depart(now, done),
             #[cfg(test)]
@@ -261,136 +249,28 @@ impl Driver {
         }
     }
 
-    /// Runs due timers. A suspect is declared down only after a whole suspicion timeout of silence on the data plane.
     fn handle_timers(&mut self, now: Nanos) {
-        while let Some(timer) = self.timers.pop_due(now) {
-            if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
-                self.idle_gossip = Some(timer);
-                continue;
-            }
-            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer
-                && !self.has_moved(&member_id.0)
-                && let Some(silence) = self.last_heard.silence(&member_id.0.node)
-            {
-                // A suspect that responds to this node is not down. The next failed probe sets the timer again.
-                if silence == Nanos::ZERO {
-                    continue;
-                }
-                let needed = timing::suspicion(self.cluster_size).saturating_add(self.slack(now));
-                if silence < needed {
-                    self.timers
-                        .set(now.saturating_add(needed.saturating_sub(silence)), timer);
-                    continue;
-                }
-            }
-            if let Err(error) = self.foca.handle_timer(timer, &mut self.outbox) {
-                tracing::debug!(%error, "a gossip timer failed");
-            }
-            self.drain(now);
-        }
+        self.run_foca_timers(now);
         self.announce_departure(now);
         self.discover(now);
         self.pool.handle_timeout(now, self.slack(now));
         self.pool.forget_unused(now);
     }
 
-    /// Sets one of foca's timers. Probes, suspicions and gossip rounds take longer while this node runs late.
-    fn schedule(&mut self, now: Nanos, mut after: Nanos, timer: Timer<Gossiped>) {
-        if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
-            self.last_heard.probe(&member_id.0.node);
-        }
-        if matches!(
-            timer,
-            Timer::ProbeRandomMember(_)
-                | Timer::SendIndirectProbe { .. }
-                | Timer::ChangeSuspectToDown { .. }
-        ) {
-            after = after.saturating_add(self.slack(now));
-        } else if matches!(timer, Timer::PeriodicGossip(_)) {
-            after = after.saturating_add(Nanos::new(self.slack(now).as_nanos() / 4));
-        }
-        self.timers.set(now.saturating_add(after), timer);
-    }
-
+    /// The time to add to timeouts while this task or the data plane runs late, so that overload evicts no peer.
     fn slack(&self, now: Nanos) -> Nanos {
-        self.health.slack(now).max(self.last_heard.slack())
-    }
-
-    /// Whether the member with this id is at another address now, so its responses say nothing about this identity.
-    fn has_moved(&self, identity: &Identity) -> bool {
-        let member = self.membership.member(&identity.node);
-        member.is_some_and(|it| it.identity.peer != identity.peer)
-    }
-
-    /// Processes foca's output: sets its timers, sends its packets and handles its notifications.
-    pub(super) fn drain(&mut self, now: Nanos) {
-        while self.outbox.backlog() > 0 {
-            while let Some((after, timer)) = self.outbox.to_schedule() {
-                self.schedule(now, after.into(), timer);
-            }
-            while let Some((to, bytes)) = self.outbox.to_send() {
-                let own = self.membership.own();
-                // foca also contacts down members, which may include an earlier identity of this node.
-                if to.0.node == own.node || to.0.peer == own.peer {
-                    continue;
-                }
-                if self.is_spurious_down_notice(&to.0, &bytes) {
-                    continue;
-                }
-                let outgoing = if self.isolation.is_isolated(now) {
-                    strip_down_updates(&bytes)
-                } else {
-                    Some(bytes)
-                };
-                if let Some(bytes) = outgoing {
-                    let expects_reply = packet_expects_reply(&bytes);
-                    self.pool.send(
-                        now,
-                        &to.0,
-                        Packet {
-                            bytes,
-                            expects_reply,
-                        },
-                    );
-                }
-            }
-            while let Some(notification) = self.outbox.to_notify() {
-                self.handle_notification(now, notification);
-            }
-        }
-        if let Some(timer) = self
-            .idle_gossip
-            .take_if(|_| self.foca.updates_backlog() > 0)
-        {
-            self.timers.set(now, timer);
-        }
-    }
-
-    /// Whether the packet notifies a live member that it is down. foca sends that at the end of every
-    /// suspicion, even one that was refuted.
-    fn is_spurious_down_notice(&self, to: &Identity, packet: &[u8]) -> bool {
-        let header = GossipCodec.decode_header(&mut &*packet);
-        header.is_ok_and(|header| header.message == Message::TurnUndead) && self.is_up(to)
+        self.lateness.slack(now).max(self.data_plane.slack())
     }
 
     /// Publishes pending changes, and activates this node once it has finished joining.
-    pub(super) fn settle(&mut self, now: Nanos) {
-        self.drain(now);
+    fn publish_and_activate(&mut self, now: Nanos) {
         self.publish_changes(now);
-        // Check after publishing, because the data plane must be warm for the latest view.
-        if !self.joiner.is_done()
-            && self.coalesce_until.is_none()
-            && self.warm.is_some_and(|warm| self.is_current(warm))
-        {
-            let is_vacant = self.membership.placement().members().is_empty();
-            // No member is active. Being warm then means that the leaving members have offered all their slots to this
-            // node, so it need not look for an active member.
-            if is_vacant
-                && self
-                    .membership
-                    .peers()
-                    .any(|it| it.identity.phase == Phase::Leaving)
-            {
+        // Check after publishing, because the counters must match the latest view.
+        if !self.joiner.is_done() && self.has_counters_for_latest_view() {
+            // If the only members with counters are leaving, they have just handed them over: stop the search too.
+            let has_no_active = self.membership.placement().members().is_empty();
+            let is_leaving = |identity: &Identity| identity.phase == Phase::Leaving;
+            if has_no_active && self.membership.peers().any(|it| is_leaving(it.identity)) {
                 self.joiner.handle_cluster_found(now);
             }
             self.joiner.handle_warm();
@@ -401,13 +281,19 @@ impl Driver {
         {
             self.mark_unknown_down(now);
             self.enter(Phase::Active);
-            self.drain(now);
             self.publish_changes(now);
         }
     }
 
+    fn has_counters_for_latest_view(&self) -> bool {
+        let peers = self.membership.peers().map(|peer| peer.identity);
+        let latest = || ViewStamp::new(self.membership.own(), &self.membership.placement(), peers);
+        self.coalesce_until.is_none() && self.warm_view.is_some_and(|view| view == latest())
+    }
+
     fn publish_changes(&mut self, now: Nanos) {
-        self.resize();
+        self.flush_foca(now);
+        self.update_cluster_size();
         self.resolve_pending_down(now);
         self.coalesce_until.take_if(|until| *until <= now);
         if self.coalesce_until.is_some() {
@@ -424,136 +310,30 @@ impl Driver {
         }
     }
 
-    /// Whether `warm` identifies the view of the current membership.
-    fn is_current(&self, warm: ViewStamp) -> bool {
-        let members = self.membership.peers().map(|member| member.identity);
-        warm == ViewStamp::new(self.membership.own(), &self.membership.placement(), members)
-    }
-
-    fn handle_notification(&mut self, now: Nanos, notification: OwnedNotification<Gossiped>) {
-        match notification {
-            OwnedNotification::MemberUp(member) => self.handle_up(now, member.0),
-            OwnedNotification::MemberDown(member) => {
-                self.isolation.handle_down(now, &member.0);
-                self.membership.handle_down(now, &member.0);
-            }
-            OwnedNotification::Rename(_was, is) => {
-                if self.is_up(&is.0) {
-                    self.handle_up(now, is.0);
-                }
-            }
-            OwnedNotification::Defunct => self.renew(now, "declared down by a peer"),
-            // Never occurs, because [`Gossiped`] does not renew itself.
-            OwnedNotification::Rejoin(_) => {}
-            OwnedNotification::Active => tracing::debug!("gossip has peers"),
-            OwnedNotification::Idle => tracing::debug!("gossip has no peers"),
-        }
-    }
-
-    fn handle_up(&mut self, now: Nanos, identity: Identity) {
-        if self.detect_duplicate(now, &identity) {
-            return self.yield_to_duplicate(now, identity.peer);
-        }
-        if self
-            .membership
-            .member(&identity.node)
-            .is_none_or(|it| it.identity.peer != identity.peer)
-        {
-            self.joiner.handle_new_member(now, identity.peer);
-        }
-        if identity.phase == Phase::Active {
-            self.joiner.handle_active_known(now);
-        }
-        self.membership.handle_up(now, identity);
-    }
-
-    /// Reports as down the members from before a rejoin that foca does not list as up.
-    pub(super) fn mark_unknown_down(&mut self, now: Nanos) {
+    /// A rejoin starts a new foca, which never reports on members that vanished meanwhile. Marks those down.
+    fn mark_unknown_down(&mut self, now: Nanos) {
+        let up: BTreeSet<_> = self.foca.iter_members().map(|it| &it.id().0.node).collect();
         let peers = self.membership.peers().map(|member| member.identity);
-        let is_up = |identity: &&Identity| {
-            let mut up = self.foca.iter_members().map(|member| &member.id().0.node);
-            up.any(|node| *node == identity.node)
-        };
-        let unknown: Vec<Identity> = peers.filter(|identity| !is_up(identity)).cloned().collect();
+        let unknown: Vec<_> = peers.filter(|it| !up.contains(&it.node)).cloned().collect();
         for identity in unknown {
             self.membership.handle_down(now, &identity);
         }
     }
 
-    /// A member that foca reports down keeps its slots for a grace period. Pings those members, and removes each whose
+    /// A member that foca reports down keeps its keys for a grace period. Pings those members, and removes each whose
     /// period has ended, unless its packets still arrive through the data plane or gossip.
     fn resolve_pending_down(&mut self, now: Nanos) {
-        let pending = self.membership.peers().filter(|member| match member.state {
-            MemberState::DownPending => true,
-            MemberState::Up => false,
-        });
+        let peers = self.membership.peers();
+        let pending = peers.filter(|member| member.state == MemberState::DownPending);
         let pending: Vec<_> = pending.map(|member| member.identity.node.clone()).collect();
         for node in pending {
-            self.last_heard.probe(&node);
-            let heard = [
-                self.last_heard.last_heard(&node),
-                self.pool.last_heard(&node),
-            ];
-            if let Some(heard) = heard.into_iter().flatten().max() {
+            self.data_plane.probe(&node);
+            let by_gossip = self.pool.last_heard(&node);
+            if let Some(heard) = self.data_plane.last_heard(&node).max(by_gossip) {
                 self.membership.handle_heard(heard, &node);
             }
         }
         self.membership
             .handle_timeout(now.saturating_sub(self.slack(now)));
     }
-
-    /// Reconfigures foca, whose suspicion timeout and gossip rate depend on the cluster size.
-    fn resize(&mut self) {
-        let members = self.foca.num_members().saturating_add(1);
-        if members == self.cluster_size {
-            return;
-        }
-        self.cluster_size = members;
-        if let Err(error) = self.foca.set_config(timing::config(members)) {
-            tracing::warn!(%error, "cannot change the gossip settings");
-        }
-    }
-
-    /// Applies member states to foca, and gossips them if `broadcast` is set.
-    pub(super) fn apply_members(
-        &mut self,
-        members: impl Iterator<Item = foca::Member<Gossiped>>,
-        broadcast: bool,
-    ) {
-        if let Err(error) = self.foca.apply_many(members, broadcast, &mut self.outbox) {
-            tracing::warn!(%error, "cannot apply member updates");
-        }
-    }
-
-    /// Whether foca has this exact identity, in any state.
-    pub(super) fn is_known(&self, identity: &Identity) -> bool {
-        let mut known = self.foca.iter_membership_state();
-        known.any(|member| member.id().0 == *identity)
-    }
-
-    /// Whether foca has this exact identity as alive or suspect.
-    fn is_up(&self, identity: &Identity) -> bool {
-        let mut up = self.foca.iter_members();
-        up.any(|member| member.id().0 == *identity)
-    }
-
-    /// Whether foca has this exact identity as down.
-    pub(super) fn is_down(&self, identity: &Identity) -> bool {
-        let mut known = self.foca.iter_membership_state();
-        known.any(|member| member.state() == State::Down && member.id().0 == *identity)
-    }
-}
-
-fn packet_expects_reply(mut packet: &[u8]) -> bool {
-    let header = foca::Codec::decode_header(&mut GossipCodec, &mut packet);
-    header.is_ok_and(|header| expects_reply(&header.message))
-}
-
-fn new_foca(own: Identity, random: &mut StdRng) -> Swim {
-    Foca::new(
-        Gossiped(own),
-        timing::config(1),
-        StdRng::from_rng(random),
-        GossipCodec,
-    )
 }

@@ -63,7 +63,7 @@ impl IsolationDetector {
     pub(super) fn handle_heard(&mut self, now: Nanos, sender: &Identity, is_known: bool) -> bool {
         self.last_heard = now;
         let marked_any = std::mem::take(&mut self.marked_any);
-        marked_any && is_known || self.marked_down.contains(sender)
+        (marked_any && is_known) || self.marked_down.contains(sender)
     }
 }
 

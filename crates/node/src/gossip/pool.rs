@@ -98,9 +98,8 @@ impl Pool {
         // Replacing old connections only when sending spreads the dials over time.
         if !is_sent || peer.needs_replacement(now, self.transport.connection_age().into()) {
             // An update can reach the peer through others, but an unsent probe would make it a suspect.
-            if packet.expects_reply
-                || (is_sent || self.connected() < ENOUGH_FOR_UPDATES) && self.may_dial(now, to)
-            {
+            let is_worth_a_dial = || is_sent || self.connected() < ENOUGH_FOR_UPDATES;
+            if packet.expects_reply || (is_worth_a_dial() && self.may_dial(now, to)) {
                 self.dial(now, to, packet);
             }
         }
@@ -244,11 +243,7 @@ impl Pool {
 
     /// Buffers the packet, and starts a dial unless one is in progress.
     fn dial(&mut self, now: Nanos, to: &Identity, packet: Packet) {
-        let dials = self
-            .peers
-            .values()
-            .filter(|peer| peer.is_dialling())
-            .count();
+        let dials = self.peers.values().filter(|it| it.is_dialling()).count();
         let peer = self.peers.entry(to.node.clone()).or_default();
         if !peer.is_dialling() && (now < peer.no_dial_before || dials >= MAX_DIALS) {
             return;

@@ -43,12 +43,9 @@ impl Link {
     /// Fails the requests that are past their deadline, and returns the next deadline.
     fn expire(self: &Arc<Self>, now: Nanos) -> Option<Nanos> {
         let mut state = self.state.lock();
-        if state
-            .in_flight
-            .next_deadline()
-            .is_none_or(|deadline| deadline > now)
-        {
-            return state.in_flight.next_deadline();
+        let earliest = state.in_flight.next_deadline()?;
+        if earliest > now {
+            return Some(earliest);
         }
         let last_heard = state.health.last_heard.unwrap_or_default();
         // Silence of less than half the slack may be this node's own delay, so it does not count against the peer.

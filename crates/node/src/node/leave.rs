@@ -77,9 +77,8 @@ impl Node {
             // Peers with an old view may still send checks or hand off slots to this node.
             tokio::time::sleep(RELAY_PERIOD).await;
             let may_wait = self.clock.instant(self.clock.now()) < started + NEWCOMER_TIMEOUT;
-            if is_late
-                || handoff.is_drained_for(&self.view()) && !(may_wait && self.needs_newcomer())
-            {
+            let awaits_newcomer = || may_wait && self.needs_newcomer();
+            if is_late || (handoff.is_drained_for(&self.view()) && !awaits_newcomer()) {
                 break;
             }
         }
@@ -91,12 +90,9 @@ impl Node {
             let stats = self.owner.store.stats();
             stats.keys + stats.foreign > 0
         };
+        let is_name = |seed: &Seed| matches!(seed, Seed::Name { .. });
         self.persister.is_none()
-            && self
-                .config
-                .seeds
-                .iter()
-                .any(|seed| matches!(seed, Seed::Name { .. }))
+            && self.config.seeds.iter().any(is_name)
             && !self.view().has_takers()
             && self.owner.handoff.holds_any()
             && has_counters()

@@ -37,7 +37,7 @@ struct Maintenance {
     resumed_at: Nanos,
     busy_until: Nanos,
     /// When the monitor and the sweep last ran. They run at most once in [`PING_INTERVAL`].
-    last_turn: Nanos,
+    last_inspection: Nanos,
     next_shares: Nanos,
     next_caches: Nanos,
     series: Vec<Series>,
@@ -53,18 +53,18 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
         state.detect_pause(&node, now);
         let next_send = state.replicate(&node, now);
         let mut interval = PING_INTERVAL;
-        if now >= state.last_turn.saturating_add(PING_INTERVAL) {
+        if now >= state.last_inspection.saturating_add(PING_INTERVAL) {
             state.health.handle_delay(now, monitor.typical_round_trip);
             let slack = state.health.slack(now);
             node.owner.activity.set_slack(slack);
-            if !monitor.turn(&node, now, slack) && now >= due {
+            if !monitor.inspect(&node, now, slack) && now >= due {
                 interval = IDLE_TICK;
             }
             state.sweep(&node, now);
         }
         let earliest = now.saturating_add(MIN_TICK);
         due = state
-            .last_turn
+            .last_inspection
             .saturating_add(interval)
             .min(next_send)
             .max(earliest);
@@ -119,9 +119,9 @@ impl Maintenance {
     }
 
     fn sweep(&mut self, node: &Node, now: Nanos) {
-        let elapsed = now.saturating_sub(self.last_turn).min(IDLE_TICK);
+        let elapsed = now.saturating_sub(self.last_inspection).min(IDLE_TICK);
         let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
-        self.last_turn = now;
+        self.last_inspection = now;
         node.follow_wall_clock();
         let (degradation, routes) = (&node.owner.degradation, node.routes.load());
         let tombstones = degradation.lost.review(now, &routes.view, |member| {

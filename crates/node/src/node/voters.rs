@@ -62,9 +62,10 @@ impl Voters {
         for (member, is_reachable) in peers {
             self.handle_member(now, member, is_reachable);
         }
-        if !std::mem::replace(&mut self.has_joined, view.phase() != Phase::Joining) {
+        if !self.has_joined {
             self.prior_members = view.members.iter().map(|it| it.boot).collect();
         }
+        self.has_joined = view.phase() != Phase::Joining;
         let discovery = node.control.discovery();
         let is_delisted = |id: &NodeId| {
             self.addresses.get(id).is_some_and(|address| {
@@ -88,21 +89,16 @@ impl Voters {
                 .inherited_missing_voters(node, view)
                 .map(|it| it + self.quorum.voters()),
         };
-        match node.owner.degradation.is_minority() != voters.is_some() {
+        match (node.owner.degradation.is_minority(), voters.is_some()) {
             // A leaving node outlives its connections by a moment.
-            true if view.phase() == Phase::Leaving => {}
-            true if voters.is_some() => {
-                warn!("lost the majority of the cluster: responses are degraded");
-            }
-            true => info!("regained the majority of the cluster"),
-            false => {}
+            _ if view.phase() == Phase::Leaving => {}
+            (false, true) => warn!("lost the majority of the cluster: responses are degraded"),
+            (true, false) => info!("regained the majority of the cluster"),
+            (false, false) | (true, true) => {}
         }
         node.owner.degradation.set_minority_of(voters.unwrap_or(0));
-        if statuses.set_missing(if self.quorum.is_minority() {
-            absent
-        } else {
-            Vec::new()
-        }) {
+        let missing = self.quorum.is_minority().then_some(absent);
+        if statuses.set_missing(missing.unwrap_or_default()) {
             routes.announce_status(&statuses.own());
         }
     }

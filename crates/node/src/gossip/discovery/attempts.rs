@@ -97,6 +97,10 @@ impl Attempts {
             })
     }
 
+    pub(super) fn has_refusals(&self) -> bool {
+        self.refusals().next().is_some()
+    }
+
     /// The addresses that do not respond, with the time of the first failure.
     pub(super) fn silences(&self) -> impl Iterator<Item = (SocketAddr, Nanos)> {
         self.0

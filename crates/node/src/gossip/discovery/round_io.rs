@@ -99,11 +99,8 @@ impl Round {
             .filter_map(|theirs| {
                 let index = members.iter().position(|ours| ours.node == theirs.node)?;
                 let ours = &members[index];
-                (ours.boot != theirs.boot && ours.peer != theirs.peer).then_some((
-                    index == 0,
-                    ours,
-                    theirs,
-                ))
+                let is_other_process = ours.boot != theirs.boot && ours.peer != theirs.peer;
+                is_other_process.then_some((index == 0, ours, theirs))
             })
             .take(MAX_PROBES)
             .collect();

@@ -132,14 +132,12 @@ impl SeedAddresses {
 
     fn insert(&mut self, address: SocketAddr, seed: Option<usize>, listed_at: Nanos) {
         if self.entries.len() < MAX_ENTRIES || self.entries.contains_key(&address) {
-            self.entries.insert(
-                address,
-                Entry {
-                    seed,
-                    listed_at,
-                    misses: 0,
-                },
-            );
+            let entry = Entry {
+                seed,
+                listed_at,
+                misses: 0,
+            };
+            self.entries.insert(address, entry);
         }
     }
 }

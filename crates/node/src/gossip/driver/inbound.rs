@@ -1,6 +1,6 @@
 //! Handles input from other nodes: gossip packets, which go to foca (the SWIM library), closed connections, and member
 //! lists. A list is fetched from a known peer, or in a discovery *round*, which contacts seeds and other addresses. An
-//! identity's *boot* is one run of a process, and its *generation* rises with every change, such as a rejoin (`renew`).
+//! identity's *boot* is one run of a process, and its *generation* rises with every change, such as a rejoin.
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 
@@ -53,7 +53,7 @@ impl Driver {
         }
         self.pool.handle_heard(now, source, sender.boot);
         self.membership.handle_heard(now, &source.node);
-        self.renew_if_isolated(now, sender);
+        self.rejoin_if_isolated(now, sender);
         if let Err(error) = self.foca.handle_data(packet, &mut self.outbox) {
             tracing::debug!(node_id = %source.node, %error, "ignored a gossip packet");
         }
@@ -66,22 +66,19 @@ impl Driver {
         let own = self.membership.own();
         let is_outdated = header.dst.0.node == own.node && header.dst.0.generation < own.generation;
         let is_running = matches!(self.lifecycle, Lifecycle::Member | Lifecycle::Leaving);
-        if !is_outdated || !is_running || header.message == Message::Announce {
-            return;
-        }
-        if let Err(error) = self.foca.announce(header.src.clone(), &mut self.outbox) {
-            tracing::debug!(%error, "cannot announce this node's current identity");
+        if is_outdated && is_running && header.message != Message::Announce {
+            self.announce_to(header.src.0.clone());
         }
     }
 
     /// Rejoins if this node was isolated and marked members down wrongly: the isolation detector says so, or no member
     /// is left and the sender is marked down. A leaving sender proves nothing: it keeps sending after it is down.
-    fn renew_if_isolated(&mut self, now: Nanos, sender: &Identity) {
+    fn rejoin_if_isolated(&mut self, now: Nanos, sender: &Identity) {
         let is_known = self.is_known(sender);
         let was_isolated = self.isolation.handle_heard(now, sender, is_known);
         let is_alone = || self.foca.num_members() == 0 && self.is_down(sender);
         if sender.phase != Phase::Leaving && (was_isolated || is_alone()) {
-            self.renew(now, "isolated");
+            self.rejoin(now, "isolated");
         }
     }
 
@@ -95,12 +92,9 @@ impl Driver {
         let Some(left_boot) = self.pool.handle_closed(now, source, error) else {
             return;
         };
-        let mut members = self.foca.iter_members().map(Member::id);
-        let is_leaver =
-            |member: &&Gossiped| member.0.node == source.node && member.0.boot == left_boot;
-        let member = members.find(is_leaver).cloned();
-        drop(members);
-        if let Some(member) = member {
+        let is_leaver = |it: &&Gossiped| it.0.node == source.node && it.0.boot == left_boot;
+        let leaver = self.foca.iter_members().map(Member::id).find(is_leaver);
+        if let Some(member) = leaver.cloned() {
             self.apply_members(std::iter::once(Member::down(member)), true);
         }
     }
@@ -207,10 +201,10 @@ impl Driver {
             .filter(is_own)
             .map(|member| member.id().0.generation)
             .max();
-        if newest_own.is_some_and(|newest| newest > own.generation) {
-            self.raise_generation(newest_own.unwrap_or_default());
+        if let Some(newest) = newest_own.filter(|newest| *newest > own.generation) {
+            self.raise_generation(newest);
         } else {
-            self.renew_if_isolated(now, &responder);
+            self.rejoin_if_isolated(now, &responder);
         }
         // Skip the earlier identities of this node.
         let own = self.membership.own().clone();
@@ -219,33 +213,22 @@ impl Driver {
                 || (member.id().0.node != own.node && member.id().0.peer != own.peer)
         });
         self.apply_members(others, false);
-        if let Err(error) = self
-            .foca
-            .announce(Gossiped(responder.clone()), &mut self.outbox)
-        {
-            tracing::debug!(%error, "cannot announce this node");
-        }
-        self.drain(now);
+        self.announce_to(responder.clone());
+        self.flush_foca(now);
         self.joiner
             .handle_member_list(now, &responder.node, has_active_member);
     }
 
     /// Discovery is urgent while this node needs a member list or is alone, and routine otherwise. `None` stops it.
     pub(super) fn urgency(&self) -> Option<Urgency> {
+        let mut phases = self.membership.peers().map(|peer| peer.identity.phase);
         match self.lifecycle {
             Lifecycle::Member if self.joiner.needs_members() || self.foca.num_members() == 0 => {
                 Some(Urgency::Urgent)
             }
             Lifecycle::Member => Some(Urgency::Routine),
             // The last node to leave looks for a newcomer.
-            Lifecycle::Leaving
-                if self
-                    .membership
-                    .peers()
-                    .all(|it| it.identity.phase == Phase::Leaving) =>
-            {
-                Some(Urgency::Routine)
-            }
+            Lifecycle::Leaving if phases.all(|it| it == Phase::Leaving) => Some(Urgency::Routine),
             Lifecycle::Leaving | Lifecycle::Departing { .. } | Lifecycle::Gone => None,
         }
     }
@@ -253,11 +236,8 @@ impl Driver {
     /// Prolongs the join while an active member is silent, runs its timeout, and starts a discovery round if due.
     pub(super) fn discover(&mut self, now: Nanos) {
         let is_silent = |member: &Identity| {
-            member.phase == Phase::Active
-                && self
-                    .last_heard
-                    .silence(&member.node)
-                    .is_some_and(|it| it >= SILENT_AFTER)
+            let silence = self.data_plane.silence(&member.node);
+            member.phase == Phase::Active && silence.is_some_and(|it| it >= SILENT_AFTER)
         };
         if !self.joiner.is_done() && self.membership.peers().any(|it| is_silent(it.identity)) {
             self.joiner.handle_silent_member(now);
@@ -273,7 +253,9 @@ impl Driver {
             return;
         };
         match progress {
-            Progress::Resolved(lookups) => self.joiner.handle_resolved(lookups, self.known()),
+            Progress::Resolved(lookups) => {
+                self.joiner.handle_resolved(lookups, self.known_members());
+            }
             Progress::Response {
                 address,
                 result: Ok(fetched),
@@ -305,7 +287,7 @@ impl Driver {
                     .handle_failure(now, address, error, &self.membership.own().node);
             }
             Progress::Done => {
-                let discovery = self.joiner.handle_done(now, &self.known());
+                let discovery = self.joiner.finish_round(now, &self.known_members());
                 self.publisher.publish_discovery(discovery);
             }
         }
@@ -327,12 +309,7 @@ impl Driver {
                 && member.id().0.peer != own.peer
         });
         self.apply_members(running, true);
-        if let Err(error) = self
-            .foca
-            .announce(Gossiped(fetched.responder), &mut self.outbox)
-        {
-            tracing::debug!(%error, "cannot announce this node");
-        }
+        self.announce_to(fetched.responder);
     }
 
     /// Applies an identity from a peer's status. A new boot of a known member is ignored: it must arrive by gossip,
@@ -351,13 +328,10 @@ impl Driver {
         }
     }
 
-    fn known(&self) -> KnownMembers {
+    fn known_members(&self) -> KnownMembers {
+        let members = self.membership.members().map(|it| it.identity.clone());
         KnownMembers {
-            members: self
-                .membership
-                .members()
-                .map(|it| it.identity.clone())
-                .collect(),
+            members: members.collect(),
             addresses: self.known_addresses(),
         }
     }

@@ -1,5 +1,5 @@
 //! Changes this node's own gossiped identity: its phase (joining, active, leaving), rejoining, and departure. Each
-//! change raises the identity's *generation* (version), so that peers prefer it. A node rejoins (`renew`) after a long
+//! change raises the identity's *generation* (version), so that peers prefer it. A node rejoins after a long
 //! pause, an isolation, being declared down, an address change, or finding another process with its id.
 //!
 //! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an isolation
@@ -63,19 +63,19 @@ impl Driver {
     pub(super) fn detect_pause(&mut self, now: Nanos, deadline: Nanos) {
         let late = now.saturating_sub(deadline);
         self.isolation.handle_late(late);
-        self.health.handle_delay(now, late);
+        self.lateness.handle_delay(now, late);
         if late > timing::suspicion(self.cluster_size) {
             tracing::warn!(
                 late_ms = late.ceil_millis(),
                 "control did not run for a while"
             );
-            self.renew(now, "paused");
-            self.settle(now);
+            self.rejoin(now, "paused");
+            self.publish_and_activate(now);
         }
     }
 
     /// Rejoins under a new identity with a new foca instance. The members' addresses are kept for discovery.
-    pub(super) fn renew(&mut self, now: Nanos, why: &'static str) {
+    pub(super) fn rejoin(&mut self, now: Nanos, why: &'static str) {
         let phase = match self.lifecycle {
             Lifecycle::Member => Phase::Joining,
             Lifecycle::Leaving => Phase::Leaving,
@@ -89,7 +89,7 @@ impl Driver {
             ..own.clone()
         };
         tracing::warn!(node_id = %renewed.node, generation, why, "this node comes back under a new identity");
-        let known = !self.known_addresses().is_empty();
+        let knew_others = !self.known_addresses().is_empty();
         let up = self.foca.iter_members().map(|member| member.id().0.peer);
         let up = up.collect();
         self.foca = new_foca(renewed.clone(), &mut self.random);
@@ -97,7 +97,7 @@ impl Driver {
         self.timers = Timers::default();
         self.idle_gossip = None;
         self.cluster_size = 1;
-        self.joiner.restart(now, known, up);
+        self.joiner.restart(now, knew_others, up);
         self.isolation = IsolationDetector::new(now);
         self.set_identity(renewed);
     }
@@ -111,20 +111,13 @@ impl Driver {
             ..own.clone()
         };
         tracing::warn!(node_id = %raised.node, generation, "peers remember a higher generation of this node");
-        if let Err(error) = self
-            .foca
-            .change_identity(Gossiped(raised.clone()), &mut self.outbox)
-        {
-            tracing::warn!(%error, "cannot announce the new generation");
-        }
-        self.apply_members(std::iter::empty(), true);
-        self.set_identity(raised);
+        self.gossip_identity(raised);
     }
 
     /// Stays out of the cluster for as long as the process at `address`, which has this node's id, is running.
     pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
         if matches!(self.lifecycle, Lifecycle::Member) && !self.joiner.has_duplicate() {
-            self.renew(now, "another process has its id");
+            self.rejoin(now, "another process has its id");
             self.membership = Membership::new(self.membership.own().clone());
             self.joiner.suspect_duplicate(address);
         }
@@ -138,7 +131,7 @@ impl Driver {
         }
         own.peer.set_ip(ip);
         self.membership.handle_own(own);
-        self.renew(now, "its address changed");
+        self.rejoin(now, "its address changed");
     }
 
     /// Enters `phase` under the next generation, and gossips the change.
@@ -154,13 +147,17 @@ impl Driver {
             ..own.clone()
         };
         tracing::info!(node_id = %entered.node, phase = phase.as_str(), "this node enters a phase");
-        let gossiped = Gossiped(entered.clone());
+        self.gossip_identity(entered);
+    }
+
+    fn gossip_identity(&mut self, own: Identity) {
+        let gossiped = Gossiped(own.clone());
         if let Err(error) = self.foca.change_identity(gossiped, &mut self.outbox) {
-            tracing::warn!(%error, "cannot announce the new phase");
+            tracing::warn!(%error, "cannot announce this node's new identity");
         }
         // foca (the SWIM library) goes idle after a change of identity. An empty update makes it resume.
         self.apply_members(std::iter::empty(), true);
-        self.set_identity(entered);
+        self.set_identity(own);
     }
 
     pub(super) fn leave(&mut self, now: Nanos, done: oneshot::Sender<()>) {
@@ -169,7 +166,7 @@ impl Driver {
             self.pool.leave();
             self.enter(Phase::Leaving);
         }
-        self.settle(now);
+        self.publish_and_activate(now);
         if done.send(()).is_err() {
             tracing::debug!("the caller of leave was cancelled");
         }
@@ -227,7 +224,7 @@ impl Driver {
             if let Err(error) = self.foca.gossip(&mut self.outbox) {
                 tracing::debug!(%error, "cannot repeat the departure announcement");
             }
-            self.drain(now);
+            self.flush_foca(now);
             return;
         }
         let done = done.take();

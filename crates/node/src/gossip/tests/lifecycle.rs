@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use tollgate_wire::identity::Phase;
+use tollgate_wire::identity::{Identity, Phase};
 
 use super::harness::{
     Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement,
@@ -36,6 +36,20 @@ fn three(cluster: &TestCluster) -> [Member; 3] {
     let n3 = cluster.start("n3", any_port(), &[n1.address, n2.address]);
     wait_for_agreement(&[&n1, &n2, &n3], 3, TIMEOUT);
     [n1, n2, n3]
+}
+
+fn peer_named(member: &Member, name: &str) -> Option<Identity> {
+    let members = &member.view().members;
+    members.iter().find(|it| it.node.as_str() == name).cloned()
+}
+
+fn rejoin_together(members: [&Member; 3]) {
+    let generations = || members.map(|it| it.view().identity.generation);
+    let before = generations();
+    members.iter().for_each(|it| it.control.renew());
+    wait_for("a new identity", TIMEOUT, || {
+        std::iter::zip(generations(), before).all(|(now, before)| now > before)
+    });
 }
 
 /// Collects a member's phases, and asserts that it is in the placement exactly while it is active.
@@ -120,13 +134,7 @@ fn a_killed_member_is_gone_soon_and_comes_back_when_it_is_started_again() {
     let n2 = cluster.restart(dead, &[n1.address]);
     let took = wait_for_agreement(&[&n1, &n2, &n3], 3, Duration::from_secs(5));
     println!("restarted, it is active after {took:?}");
-    let known = n1
-        .view()
-        .members
-        .iter()
-        .find(|m| m.node.as_str() == "n2")
-        .cloned()
-        .unwrap();
+    let known = peer_named(&n1, "n2").unwrap();
     assert_eq!(
         (known.boot, known.peer),
         (boot, address),
@@ -144,8 +152,7 @@ fn a_member_that_is_restarted_at_once_is_noticed_at_once() {
     let n2 = cluster.restart(dead, &[n1.address, n3.address]);
     let took = wait_for("the new boot everywhere", Duration::from_secs(5), || {
         [&n1, &n3].iter().all(|member| {
-            let view = member.view();
-            let known = view.members.iter().find(|m| m.node.as_str() == "n2");
+            let known = peer_named(member, "n2");
             known.is_some_and(|m| m.generation > generation && m.phase == Phase::Active)
         })
     });
@@ -206,12 +213,7 @@ fn members_that_rejoin_together_converge_quickly() {
     let cluster = TestCluster::new("together");
     let members = three(&cluster);
     for round in 0..20 {
-        let before = members.each_ref().map(|it| it.view().identity.generation);
-        members.iter().for_each(|it| it.control.renew());
-        wait_for("a new identity", TIMEOUT, || {
-            let now = members.each_ref().map(|it| it.view().identity.generation);
-            now.iter().zip(before).all(|(now, before)| *now > before)
-        });
+        rejoin_together(members.each_ref());
         // Faster than the three seconds after which a silent member is declared down.
         let took = wait_for_agreement(&members.each_ref(), 3, Duration::from_secs(2));
         println!("round {round}: back after {took:?}");
@@ -230,12 +232,7 @@ fn members_that_rejoin_together_do_not_wait_for_a_dead_seed() {
     let n3 = cluster.start("n3", any_port(), &[n1.address, dead]);
     let members = [&n1, &n2, &n3];
     wait_for_agreement(&members, 3, TIMEOUT);
-    let before = members.map(|it| it.view().identity.generation);
-    members.iter().for_each(|it| it.control.renew());
-    wait_for("a new identity", TIMEOUT, || {
-        let now = members.map(|it| it.view().identity.generation);
-        now.iter().zip(before).all(|(now, before)| *now > before)
-    });
+    rejoin_together(members);
     let took = wait_for_agreement(&members, 3, Duration::from_secs(2));
     println!("back after {took:?}");
 }
@@ -270,13 +267,7 @@ fn a_leaving_member_is_removed_without_suspicion() {
     assert_eq!(n2.phase(), Phase::Leaving);
     let took = wait_for_agreement(&[&n1, &n2, &n3], 2, Duration::from_secs(2));
     println!("its slots have moved after {took:?}");
-    let known = |member: &Member| {
-        member
-            .view()
-            .members
-            .iter()
-            .any(|m| m.node.as_str() == "leaver")
-    };
+    let known = |member| peer_named(member, "leaver").is_some();
     assert!(known(&n1) && known(&n3), "it is still a member");
     runtime.block_on(n2.control.depart());
     let took = wait_for("its end", Duration::from_secs(3), || {

@@ -32,6 +32,15 @@ fn snapshot(member: &Member) -> (u64, usize, u64) {
     )
 }
 
+fn assert_logged_once(parts: &[&str]) {
+    let logged = log_lines(parts);
+    assert_eq!(logged.len(), 1, "{logged:#?}");
+}
+
+fn assert_warned_once(parts: &[&str]) {
+    assert_logged_once(&[&["WARN"], parts].concat());
+}
+
 /// Asserts that a node logs its refusal once, and is still joining after the join timeout.
 fn assert_stays_out(refused: &Member, seed: &Member, parts: &[&str]) {
     let address = format!("address={}", seed.address);
@@ -50,12 +59,7 @@ fn assert_stays_out(refused: &Member, seed: &Member, parts: &[&str]) {
     });
     assert_eq!(refused.phase(), Phase::Joining);
     assert_eq!(refused.placed(), 0);
-    assert_eq!(
-        log_lines(&refusal_line).len(),
-        1,
-        "{:#?}",
-        log_lines(&refusal_line)
-    );
+    assert_logged_once(&refusal_line);
 }
 
 /// Waits for the remote side to close a connection.
@@ -76,11 +80,9 @@ fn a_node_of_another_authority() {
     let alien = foreign.start("alien-by-authority", any_port(), &[n1.address]);
     let remote = format!("remote={}", alien.address);
     wait_for_line(&["refused a connection again", &remote]);
-    let logged = log_lines(&["WARN", "refused a connection", &remote]);
-    assert_eq!(logged.len(), 1, "{logged:#?}");
+    assert_warned_once(&["refused a connection", &remote]);
     let seed = format!("address={}", n1.address);
-    let own = log_lines(&["WARN", "a seed does not take this node in", &seed]);
-    assert_eq!(own.len(), 1, "{own:#?}");
+    assert_warned_once(&["a seed does not take this node in", &seed]);
     assert_stays_out(&alien, &n1, &["the authority"]);
     assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
@@ -97,13 +99,11 @@ fn a_client_on_the_protocol_of_peers() {
         end_of(&connection).await
     });
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
-    let logged = log_lines(&[
-        "WARN",
+    assert_warned_once(&[
         "refused a connection",
         "it is a client, not a node",
         "posing",
     ]);
-    assert_eq!(logged.len(), 1, "{logged:#?}");
     assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
 
@@ -119,13 +119,7 @@ fn a_node_of_another_cluster() {
         end_of(&dialled.connection).await
     });
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
-    let logged = log_lines(&[
-        "WARN",
-        "refused a connection",
-        "it is of another cluster",
-        "others",
-    ]);
-    assert_eq!(logged.len(), 1, "{logged:#?}");
+    assert_warned_once(&["refused a connection", "it is of another cluster", "others"]);
     assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
 
@@ -157,13 +151,7 @@ fn a_packet_whose_sender_is_not_the_node_of_the_certificate() {
         end_of(&dialled.connection).await
     });
     assert_eq!(CloseCode::of(&end), Some(CloseCode::Malformed), "{end}");
-    let logged = log_lines(&[
-        "WARN",
-        "refused a gossip packet",
-        "node_id=liar",
-        "claimed=n2",
-    ]);
-    assert_eq!(logged.len(), 1, "{logged:#?}");
+    assert_warned_once(&["refused a gossip packet", "node_id=liar", "claimed=n2"]);
     assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
 
@@ -179,12 +167,10 @@ fn a_node_with_another_hash_key() {
     });
     let seed = format!("address={}", n1.address);
     wait_for_line(&["DEBUG", "cannot join through a seed", &seed]);
-    let logged = log_lines(&[
-        "WARN",
+    assert_warned_once(&[
         "refused a node with other cluster settings",
         "node_id=other-key",
     ]);
-    assert_eq!(logged.len(), 1, "{logged:#?}");
     let reason = "other cluster settings (name, slots or hash key)";
     // Once, and once more after each time that the seed was too busy to answer.
     let rounds = log_lines(&["DEBUG", "cannot join through a seed", &seed]);
@@ -213,13 +199,7 @@ fn another_process_with_the_name_of_a_member() {
         &seed,
     ]);
     let remote = format!("remote={}", twin.address);
-    let logged = log_lines(&[
-        "WARN",
-        "refused a connection",
-        "it has this node's name",
-        &remote,
-    ]);
-    assert_eq!(logged.len(), 1, "{logged:#?}");
+    assert_warned_once(&["refused a connection", "it has this node's name", &remote]);
     assert_stays_out(&twin, &n1, &["this node's name"]);
     assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }

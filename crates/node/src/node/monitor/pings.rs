@@ -1,0 +1,148 @@
+//! Chooses which peers to ping. Pinging them all would be too costly in a large cluster, so there are three rules:
+//!
+//! - When a peer stops replying, others are pinged at once, to learn whether this node is the one that is cut off.
+//! - *Routine* pings go to one peer after another, and keep the measured round trips current.
+//! - A pong carries *fingerprints*: hashes of the peer's policies and of its placement (which member owns which keys).
+//!   A peer whose last pong differed from this node is *stale*, and is asked again out of turn.
+//!
+//! If a new pong still shows another placement, this node may have missed gossip. It fetches that peer's member list.
+
+use std::sync::atomic::Ordering;
+
+use tollgate_cluster::PING_INTERVAL;
+use tollgate_limit::Nanos;
+use tollgate_wire::identity::Phase;
+
+use super::{Node, Peer};
+use crate::{config::timeouts, gossip::SMALL_CLUSTER, link::Fingerprints, view::View};
+
+/// How many other peers are pinged when a single one has stopped replying.
+const WITNESSES: usize = 4;
+/// The minimum time between routine pings. Overload lengthens it, up to [`PER_PEER_INTERVAL`].
+const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
+/// A peer that was pinged within this time gets no routine ping, even if it is stale.
+const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
+/// The most stale peers that are pinged at once.
+const MAX_STALE_PINGS: usize = 2;
+/// After this node's fingerprints change, peers get this long to follow before a difference counts.
+const CONVERGENCE_TIME: Nanos = Nanos::from_millis(400);
+/// The minimum time between two fetches of a member list.
+const FETCH_INTERVAL: Nanos = Nanos::from_millis(1_500);
+
+#[derive(Debug, Default)]
+pub(super) struct Pinger {
+    own_fingerprints: Option<Fingerprints>,
+    /// When peers should have caught up with `own_fingerprints`.
+    converged_at: Nanos,
+    next_routine: Nanos,
+    next_fetch: Nanos,
+}
+
+impl Pinger {
+    /// Sends the due pings, and returns whether stale peers still await one. `peers` is sorted by last ping, oldest
+    /// first. `slack` is the extra time that this node allows while it is overloaded.
+    pub(super) fn run(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        slack: Nanos,
+        view: &View,
+        peers: &[Peer<'_>],
+    ) -> bool {
+        let own = Fingerprints {
+            placement: view.placement.fingerprint(),
+            policies: node.server.policies_fingerprint.load(Ordering::Relaxed),
+        };
+        if self.own_fingerprints.replace(own) != Some(own) {
+            self.converged_at = now.saturating_add(CONVERGENCE_TIME).saturating_add(slack);
+        }
+        ping_witnesses(now, peers);
+        self.fetch_if_placement_differs(node, now, own.placement, peers);
+        self.ping_responsive_peers(node, now, peers)
+    }
+
+    fn ping_responsive_peers(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
+        let (mut stale, mut current) = (Vec::new(), Vec::new());
+        for peer in peers {
+            // A silent peer is pinged by its own link.
+            let is_silent = peer.health.silence(now) > PING_INTERVAL;
+            if is_silent || now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL) {
+                continue;
+            }
+            if peer.has_detour {
+                peer.link.ping(now);
+            } else if now >= self.converged_at && peer.link.fingerprints() != self.own_fingerprints
+            {
+                stale.push(peer);
+            } else {
+                current.push(peer);
+            }
+        }
+        let slack = node.owner.activity.slack();
+        let is_routine_due = now >= self.next_routine;
+        if is_routine_due {
+            self.next_routine =
+                now.saturating_add(slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL));
+            send_routine_pings(node, now, &current);
+        }
+        // After a change all members find each other stale, so a large or overloaded cluster keeps to the routine pace.
+        let must_pace = peers.len() > SMALL_CLUSTER || slack >= PING_INTERVAL;
+        if must_pace && !is_routine_due {
+            return !stale.is_empty();
+        }
+        for peer in stale.iter().take(MAX_STALE_PINGS) {
+            peer.link.ping(now);
+        }
+        stale.len() > MAX_STALE_PINGS
+    }
+
+    fn fetch_if_placement_differs(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        own: u64,
+        peers: &[Peer<'_>],
+    ) {
+        let since = self.converged_at.max(self.next_fetch);
+        let differs = |peer: &&Peer<'_>| {
+            let has_new_pong = peer.health.sample_since(since).is_some();
+            has_new_pong && peer.link.fingerprints().map(|it| it.placement) != Some(own)
+        };
+        if let Some(peer) = peers.iter().find(differs) {
+            node.control.pull(&peer.member.node);
+            self.next_fetch = now.saturating_add(FETCH_INTERVAL);
+        }
+    }
+}
+
+/// Pings the first peer, and one more whose round trip is unconfirmed or too long for the configured timeouts.
+fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
+    let to_measure = peers.iter().skip(1).find(|peer| {
+        peer.health.needs_sample()
+            || timeouts::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
+    });
+    for peer in peers.first().into_iter().chain(to_measure) {
+        peer.link.ping(now);
+    }
+}
+
+/// Once an active peer is a suspect (its reply is overdue), pings [`WITNESSES`] others. With two suspects this node may
+/// have lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number.
+fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
+    let (mut suspects, others): (Vec<_>, Vec<_>) = peers.iter().partition(|peer| peer.is_suspect());
+    suspects.retain(|peer| peer.member.phase == Phase::Active);
+    let silences = suspects.iter().filter_map(|peer| peer.health.silent_since);
+    let Some(since) = silences.max() else {
+        return;
+    };
+    let wanted = match suspects.len() {
+        1 => WITNESSES,
+        _ => peers.len(),
+    };
+    let (pinged, unpinged): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|peer| peer.health.last_ping > since);
+    for peer in unpinged.iter().take(wanted.saturating_sub(pinged.len())) {
+        peer.link.ping(now);
+    }
+}
