@@ -46,7 +46,7 @@ impl Reservation {
 #[derive(Debug)]
 pub(crate) struct QueuedAdjustment {
     /// The adjustment itself, with its expiry and the boot that made the charge.
-    pub(crate) returned: Returned,
+    pub(crate) change: Returned,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
     pub(crate) reservation: Reservation,
@@ -78,9 +78,9 @@ impl AdjustmentBacklog {
     }
 
     /// Queues an adjustment that cannot be delivered now.
-    pub(crate) fn put(&self, now: Nanos, reservation: Reservation, returned: Returned) {
+    pub(crate) fn put(&self, now: Nanos, reservation: Reservation, change: Returned) {
         self.add([QueuedAdjustment {
-            returned,
+            change,
             queued_at: now,
             rejection: None,
             reservation,
@@ -89,17 +89,17 @@ impl AdjustmentBacklog {
 
     /// Queues the rollback of a charge that `boot` made at most `age` ago. If the queue is full, the
     /// charge remains, which over-counts and so errs towards refusing.
-    pub(crate) fn give_back(&self, now: Nanos, age: Nanos, amendment: Adjustment, boot: BootId) {
+    pub(crate) fn give_back(&self, now: Nanos, age: Nanos, rollback: Adjustment, boot: BootId) {
         let Some(reservation) = self.reserve(1) else {
             warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
             return;
         };
-        let returned = Returned {
-            amendment,
-            expires: now.saturating_add(amendment.life_left(age)),
+        let change = Returned {
+            amendment: rollback,
+            expires: now.saturating_add(rollback.life_left(age)),
             boot: Some(boot),
         };
-        self.put(now, reservation, returned);
+        self.put(now, reservation, change);
     }
 
     /// Queues adjustments that `peer` has not applied. That peer is not tried again for [`RETRY_INTERVAL`].
@@ -107,16 +107,16 @@ impl AdjustmentBacklog {
         &self,
         now: Nanos,
         peer: &NodeId,
-        returned: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
+        rejected: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
     ) {
         let not_before = now.saturating_add(RETRY_INTERVAL);
-        self.add(returned.into_iter().filter_map(|(returned, reservation)| {
+        self.add(rejected.into_iter().filter_map(|(change, reservation)| {
             let Some(reservation) = reservation.or_else(|| self.reserve(1)) else {
                 warn!(%peer, "a change of a counter is lost: {MAX_WAITING} wait for an owner");
                 return None;
             };
             Some(QueuedAdjustment {
-                returned,
+                change,
                 queued_at: now,
                 rejection: Some(Rejection {
                     peer: peer.clone(),

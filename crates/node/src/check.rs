@@ -288,6 +288,15 @@ struct Check {
 }
 
 impl Check {
+    #[inline]
+    fn new(request: Request, applied: AppliedLimits) -> Self {
+        Self {
+            request,
+            settlement: Settlement::new(&applied),
+            applied,
+        }
+    }
+
     fn asks(&self, limits: &[usize]) -> Asks {
         let mut asks = Asks::new();
         for limit in limits {

@@ -19,10 +19,9 @@ pub(crate) struct Degradation {
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
     pub(crate) lost: Arc<LostSlots>,
-    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. A receipt is refused if
-    /// its counter is degraded, but refunds must keep working after a loss of nodes. So only a restore from disk
-    /// degrades these rules.
-    pub(crate) exempt: OnceLock<Vec<Rule>>,
+    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. A degraded counter would
+    /// block refunds, which must keep working after a loss of nodes. So only a restore from disk degrades these rules.
+    pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
     /// Whether saved counters may still be missing.
     is_restoring: AtomicBool,
     pub(crate) saved: OnceLock<Arc<PersistenceState>>,
@@ -35,24 +34,21 @@ impl Degradation {
         if self.is_restoring() && self.awaits_saved(&ask.rule) {
             return true;
         }
-        (self.is_minority()
-            || now.as_nanos() < self.contested_until.load(Ordering::Relaxed)
-            || self
-                .lost
-                .affects(now, ask.key.slot(), || ask.rule.window().span()))
-            && !self.is_exempt(&ask.rule)
+        let is_contested = now.as_nanos() < self.contested_until.load(Ordering::Relaxed);
+        let window = || ask.rule.window().span();
+        (self.is_minority() || is_contested || self.lost.affects(now, ask.key.slot(), window))
+            && !self.marks_receipts(&ask.rule)
     }
 
-    fn is_exempt(&self, rule: &Rule) -> bool {
-        self.exempt.get().is_some_and(|rules| rules.contains(rule))
+    fn marks_receipts(&self, rule: &Rule) -> bool {
+        self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }
 
     /// Whether counts of this rule may still arrive from disk. Only bans and the journal's `selection` are saved.
-    /// An exempt rule waits only while a running node restores. Waiting for an absent node would delay refunds
-    /// for minutes.
+    /// Receipts wait only while a running node restores: waiting for an absent one would delay refunds for minutes.
     fn awaits_saved(&self, rule: &Rule) -> bool {
         self.saved.get().is_some_and(|saved| {
-            if self.is_exempt(rule) {
+            if self.marks_receipts(rule) {
                 saved.exchange.is_any_restoring()
             } else {
                 rule.ban.is_some() || saved.journal.selection.includes(&rule.algorithm)

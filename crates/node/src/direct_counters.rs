@@ -236,36 +236,31 @@ impl DirectCounters {
     }
 
     /// Returns the owner's state after the refund, or `None` without a confirmation. If the owner is unreachable, the
-    /// refund goes to the key's local fallback counter, or else is queued (as a `Returned`) if the queue has room.
+    /// refund goes to the key's local fallback counter, or else waits in the backlog if that has room.
     async fn send_refund(&self, deadline: Nanos, ask: Ask) -> Option<Verdict> {
-        let Adjuster {
-            owner,
-            routes,
-            queue,
-            ..
-        } = &*self.adjuster;
+        let (owner, backlog) = (&self.adjuster.owner, &self.adjuster.backlog);
         let (now, slot) = (self.now(), ask.key.slot());
         let change = Change::Refund;
-        let amendment = Adjustment { ask, change };
-        let is_reachable = match owner.target(&routes.load(), slot) {
+        let adjustment = Adjustment { ask, change };
+        let is_reachable = match owner.target(&self.adjuster.routes.load(), slot) {
             Target::Local => true,
             Target::Peer(link) => link.is_usable(),
             Target::Nobody => false,
         };
-        if !is_reachable && self.checker.pipeline.shares.amend(now, &amendment) {
+        if !is_reachable && self.checker.pipeline.shares.adjust(now, &adjustment) {
             owner.unreported.record_share(slot);
             return None;
         }
         // A late refund must not reduce the next window's count.
         let life = ask.rule.window_left(self.unix(now));
         let refund = Returned {
-            amendment,
-            expires: now.saturating_add(life.unwrap_or_else(|| amendment.life())),
+            amendment: adjustment,
+            expires: now.saturating_add(life.unwrap_or_else(|| adjustment.life())),
             boot: None,
         };
-        let reservation = queue.reserve(1);
+        let reservation = backlog.reserve(1);
         if now >= deadline {
-            queue.put(now, reservation?, refund);
+            backlog.put(now, reservation?, refund);
             return None;
         }
         let reading = self

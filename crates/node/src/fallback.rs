@@ -55,8 +55,7 @@ impl LocalShares {
     }
 
     /// Applies a refund, rollback or other adjustment. Returns `false` if no share has the charge, as after a report.
-    pub(crate) fn amend(&self, now: Nanos, amendment: &Adjustment) -> bool {
-        let Adjustment { ask, change } = amendment;
+    pub(crate) fn adjust(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
         // A rollback names the time slice that was charged. A charge forced over the limit has none, so refund it.
         let is_rollback = matches!(change, Change::GiveBack { .. });
         self.counters.amend(now, ask, *change)
@@ -153,11 +152,6 @@ impl LocalShares {
         }
     }
 
-    fn decide(&self, now: Nanos, asks: &[Ask], mode: Mode, verdicts: &mut SmallVec<[Verdict; 2]>) {
-        self.in_use.store(true, Ordering::Relaxed);
-        self.counters.decide_all(now, asks, mode, verdicts);
-    }
-
     /// Charges the cost even if it does not fit, and returns the counter's own verdict.
     fn force_charge(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
         self.in_use.store(true, Ordering::Relaxed);
@@ -168,14 +162,15 @@ impl LocalShares {
         verdict
     }
 
-    /// Decides `limits` by their fallbacks, in a cluster of `members` active nodes, and charges all or none. A
-    /// [`Substitute`] is `Decide` for a local limit, `Count` for `Allow`, or `Say` for a fixed verdict without a
-    /// charge.
+    /// Decides `limits` by their fallbacks, in a cluster of `members` active nodes, and charges all or none.
+    ///
+    /// Any refusal turns the rest into a peek, so the three kinds of [`Substitute`] (a fallback's rule) go in order:
+    /// `Say` has a fixed verdict, `Decide` enforces a limit on a share, and `Count` admits and counts in a share.
     pub(crate) fn fall_back(
         &self,
         now: Nanos,
         limits: &[&Applied],
-        mode: Mode,
+        mut mode: Mode,
         members: usize,
     ) -> FallbackVerdicts {
         let substitutes: SmallVec<[Substitute; 2]> = limits
@@ -183,50 +178,40 @@ impl LocalShares {
             .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
             .collect();
         let substituted = || limits.iter().zip(&substitutes);
-        // A refused check charges nothing, even if it is a fallback that refuses.
-        let mode = match substitutes.iter().any(denies) {
-            true => Mode::Peek,
-            false => mode,
-        };
+        if substitutes.iter().any(denies) {
+            mode = Mode::Peek;
+        }
         let mut asks = SmallVec::<[Ask; 2]>::new();
         for (applied, substitute) in substituted() {
-            let Substitute::Decide(rule) = substitute else {
-                continue;
-            };
-            let ask = Ask {
-                rule: *rule,
-                ..applied.ask()
-            };
-            if applied.limit.fallback() == Fallback::LocalFull {
-                self.start_from_last_answer(now, &ask);
+            if let Substitute::Decide(rule) = substitute {
+                let ask = with_rule(applied, *rule);
+                if applied.limit.fallback() == Fallback::LocalFull {
+                    self.start_from_last_answer(now, &ask);
+                }
+                asks.push(ask);
             }
-            asks.push(ask);
         }
         let mut decided = SmallVec::<[Verdict; 2]>::new();
         if !asks.is_empty() {
-            self.decide(now, &asks, mode, &mut decided);
+            self.in_use.store(true, Ordering::Relaxed);
+            self.counters.decide_all(now, &asks, mode, &mut decided);
         }
         let refuses =
             |(ask, verdict): (&Ask, &Verdict)| ask.rule.is_enforced() && !verdict.is_allowed();
-        let mode = match asks.iter().zip(&decided).any(refuses) {
-            true => Mode::Peek,
-            false => mode,
-        };
+        if asks.iter().zip(&decided).any(refuses) {
+            mode = Mode::Peek;
+        }
         let mut decided = decided.into_iter();
         let verdicts: SmallVec<[Verdict; 2]> = substituted()
             .filter_map(|(applied, substitute)| {
-                let decided = match substitute {
+                let share_verdict = match substitute {
                     Substitute::Decide(_) => decided.next(),
                     Substitute::Count(rule, _) => {
-                        let ask = Ask {
-                            rule: *rule,
-                            ..applied.ask()
-                        };
-                        Some(self.force_charge(now, &ask, mode))
+                        Some(self.force_charge(now, &with_rule(applied, *rule), mode))
                     }
                     Substitute::Say(_) => None,
                 };
-                substitute.said(decided)
+                substitute.said(share_verdict)
             })
             .collect();
         FallbackVerdicts {
@@ -240,6 +225,11 @@ pub(crate) struct FallbackVerdicts {
     pub(crate) verdicts: SmallVec<[Verdict; 2]>,
     /// Whether the shares now hold counts that must be reported to the owners.
     pub(crate) is_charged: bool,
+}
+
+fn with_rule(applied: &Applied, rule: Rule) -> Ask {
+    let Ask { key, cost, .. } = applied.ask();
+    Ask { key, rule, cost }
 }
 
 fn denies(substitute: &Substitute) -> bool {

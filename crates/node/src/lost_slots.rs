@@ -49,9 +49,8 @@ impl Entry {
     }
 
     fn age(&self, now: Nanos) -> Nanos {
-        self.loss
-            .age
-            .saturating_add(now.saturating_sub(self.recorded_at))
+        let since_recorded = now.saturating_sub(self.recorded_at);
+        self.loss.age.saturating_add(since_recorded)
     }
 }
 
@@ -179,13 +178,11 @@ impl LostSlots {
                 losses.push(Loss::new(member, lost));
             }
         }
-        let is_kept = |slot: &SlotId| {
-            view.own.is_some_and(|own| {
-                view.placement.is_replica(*slot, own)
-                    || view.placement.owner(*slot) == Some(own) && !states.holds(*slot)
-            })
-        };
-        *inherited = inherited.iter().filter(is_kept).collect();
+        *inherited = inherited
+            .iter()
+            .filter(|slot| is_still_replica(view, states, *slot))
+            .collect();
+        // A status message has limited room, so the first loss takes over the slots of any excess ones.
         while losses.len() > MemberStatus::MAX_ENTRIES
             && let Some(extra) = losses.pop()
         {
@@ -199,7 +196,7 @@ impl LostSlots {
 fn insert(entries: &mut Vec<Entry>, new: Entry) {
     if let Some(known) = entries.iter_mut().find(|it| it.loss.boot == new.loss.boot) {
         let (known_generation, generation) = (known.loss.generation, new.loss.generation);
-        if generation > known_generation || new.is_tombstone() && generation == known_generation {
+        if generation > known_generation || (new.is_tombstone() && generation == known_generation) {
             *known = new;
         } else if !known.is_tombstone() {
             known.loss.slots.extend(&new.loss.slots);
@@ -225,6 +222,14 @@ fn update_applies(entries: &mut [Entry], view: &View) {
 fn joined_member<'a>(view: &'a View, loss: &Loss) -> Option<&'a Identity> {
     let member = view.member_or_self(&loss.node);
     member.filter(|it| it.phase != Phase::Joining)
+}
+
+/// Whether this node replicates the slot, or has become its owner and does not decide it yet.
+fn is_still_replica(view: &View, states: &SlotStates, slot: SlotId) -> bool {
+    view.own.is_some_and(|own| {
+        let is_taking_over = view.placement.owner(slot) == Some(own) && !states.holds(slot);
+        view.placement.is_replica(slot, own) || is_taking_over
+    })
 }
 
 fn is_running(view: &View, member: &Identity) -> bool {

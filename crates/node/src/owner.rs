@@ -122,10 +122,8 @@ impl Owner {
             if !self.is_in_handoff(&slots) {
                 return true;
             }
-            if timeout_at(self.clock.instant(until), changed)
-                .await
-                .is_err()
-            {
+            let wait = timeout_at(self.clock.instant(until), changed);
+            if wait.await.is_err() {
                 // The charges must be reported if another node turns out to hold the slots.
                 self.handoff_event(|machine, _| {
                     let overdue = machine.handle_overdue(&slots);
@@ -187,7 +185,7 @@ impl Owner {
 
     /// The attribution for an owner's response. `None` stands for the usual case: this node decided,
     /// the decision is not degraded, and no refusal rests on a provisional charge.
-    pub(crate) fn said_as_owner(
+    pub(crate) fn decider_as_owner(
         &self,
         now: Nanos,
         is_degraded: bool,
@@ -198,7 +196,7 @@ impl Owner {
         let provisional = refusing.any(|ask| self.provisional.are_at(now, ask.key));
         (is_degraded || provisional).then(|| Decider {
             provisional,
-            ..self.said(DecidedBy::Owner, is_degraded)
+            ..self.decider(DecidedBy::Owner, is_degraded)
         })
     }
 
@@ -208,10 +206,7 @@ impl Owner {
             Hold::Yes | Hold::Overdue => return Target::Local,
             Hold::Awaiting => None,
             Hold::Given(to) => routes.link_given(slot, &to),
-            Hold::No => {
-                let owner = routes.owner(slot);
-                owner.and_then(|owner| routes.link(owner))
-            }
+            Hold::No => routes.owner(slot).and_then(|owner| routes.link(owner)),
         };
         link.map_or(Target::Nobody, Target::Peer)
     }
@@ -234,7 +229,7 @@ impl Owner {
     }
 
     /// Adjusts a charge that this node made on its replica. The change is reported to the owner at once.
-    pub(crate) fn amend_replica(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
+    pub(crate) fn adjust_replica(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
         self.store.amend(now, ask, *change);
         self.unreported.record_replica_rollback(ask.key.slot());
         self.activity.touch();
@@ -251,16 +246,15 @@ impl Owner {
                 return false;
             }
             let slot = ask.key.slot();
-            let owner = routes.owner(slot);
-            let boot = owner.and_then(|owner| routes.view.boot_of(owner));
-            let link = owner.and_then(|owner| routes.link(owner));
+            let boot = routes.owner_boot(slot);
+            let link = routes.owner(slot).and_then(|owner| routes.link(owner));
             boot.is_some_and(|boot| self.states.has_copy(slot, boot))
                 && !link.is_some_and(|link| link.health().may_be_deciding(now))
         })
     }
 
     /// Attributes a decision to this node.
-    pub(crate) fn said(&self, by: DecidedBy, degraded: bool) -> Decider {
+    pub(crate) fn decider(&self, by: DecidedBy, degraded: bool) -> Decider {
         Decider {
             node: self.node.as_str().to_owned(),
             boot: self.boot,

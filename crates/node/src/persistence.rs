@@ -3,15 +3,17 @@
 //! - `writer` appends the *journal*, a buffer of changes, to a log. It compacts the log with snapshots.
 //! - `membership` saves the *manifest*, the list of processes that hold the counters.
 //! - `replay` reads the log at the next start.
-//! - `recovery` uses the manifest to discard stale counters. It reports the rest to their owners.
+//! - `survivors` uses the manifest to find the members that kept running, and so have newer counters.
+//! - `recovery` discards the saved counters that those members held, and reports the rest to their owners.
 //!
 //! [`Persister::turn`] drives `membership` and `recovery`. Responses are degraded until every member has recovered.
 //!
-//! Invariant: the log of the previous boot is kept until the current owners have had time to save its counters.
+//! Invariant: the log of the previous run is kept until the current owners have had time to save its counters.
 
 mod membership;
 mod recovery;
 mod replay;
+mod survivors;
 mod writer;
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
@@ -121,7 +123,7 @@ pub(crate) struct Persister {
     recovery: Mutex<Option<Recovery>>,
     history: Mutex<History>,
     /// Whether this node started without saved state, and does not know yet whether its peers are restoring theirs.
-    is_new: Mutex<bool>,
+    is_new_node: Mutex<bool>,
     is_damaged: bool,
 }
 
@@ -139,7 +141,7 @@ impl Persister {
         } = persistence;
         let now = owner.clock.now();
         let offset = replay.resume(now, owner.clock.unix_origin());
-        let receipts = owner.degradation.exempt.get().into_iter().flatten();
+        let receipts = owner.degradation.receipt_rules.get().into_iter().flatten();
         let selection = Selection {
             min_window: min_window.into(),
             receipts: receipts.map(|rule| rule.algorithm).collect(),
@@ -155,13 +157,11 @@ impl Persister {
                 departures: replay.departures,
             }),
         });
-        owner
-            .replicator
-            .persistence
-            .get_or_init(|| Arc::clone(&shared));
-        owner.degradation.saved.get_or_init(|| Arc::clone(&shared));
+        for cell in [&owner.replicator.persistence, &owner.degradation.saved] {
+            cell.get_or_init(|| Arc::clone(&shared));
+        }
         let writer = Writer::new(storage, owner, Arc::clone(&shared), interval.into());
-        let is_new = Mutex::new(replay.roster.latest.is_none());
+        let is_new_node = Mutex::new(replay.roster.latest.is_none());
         writer.state.lock().roster = replay.roster.latest;
         Ok(Self {
             owner: Arc::clone(owner),
@@ -170,7 +170,7 @@ impl Persister {
             running: writer.spawn(host)?,
             recovery: Mutex::new(Some(recovery)),
             history: Mutex::default(),
-            is_new,
+            is_new_node,
             is_damaged: replay.is_damaged,
         })
     }
@@ -186,7 +186,7 @@ impl Persister {
         let (mut is_busy, mut is_incomplete) = (false, false);
         let mut recovery = self.recovery.lock();
         if let Some(recovery) = &mut *recovery {
-            is_busy = recovery.turn(now, view, owner, shared);
+            is_busy = recovery.advance(now, view, owner, shared);
             is_incomplete = !recovery.is_complete();
             if recovery.may_trim(now) && !std::mem::replace(&mut writer.may_trim, true) {
                 shared.journal.wake.notify_one();
@@ -201,18 +201,24 @@ impl Persister {
                 recovery.finish(now, owner, shared);
             }
         }
-        let mut is_new = self.is_new.lock();
-        if *is_new {
-            // A peer reports an incomplete recovery only once it is active, so a new node assumes one until then.
-            is_incomplete |= view.own.is_none() && view.members.is_empty()
-                || shared.exchange.may_be_restoring(&view.members);
-            *is_new = is_incomplete || view.own.is_none();
-        }
+        is_incomplete |= self.assumes_peers_restore(view, is_incomplete);
         let peers = shared.exchange.peers.lock();
-        owner
-            .degradation
-            .set_restoring(is_incomplete || peers.values().any(|it| it.is_incomplete));
+        is_incomplete |= peers.values().any(|it| it.is_incomplete);
+        owner.degradation.set_restoring(is_incomplete);
         is_busy
+    }
+
+    /// A peer announces an incomplete recovery only once it is active. Until then, a new node has to assume one.
+    fn assumes_peers_restore(&self, view: &View, is_recovering: bool) -> bool {
+        let mut is_new_node = self.is_new_node.lock();
+        if !*is_new_node {
+            return false;
+        }
+        let is_inactive = view.own.is_none();
+        let assumes = (is_inactive && view.members.is_empty())
+            || self.shared.exchange.may_be_restoring(&view.members);
+        *is_new_node = assumes || is_recovering || is_inactive;
+        assumes
     }
 
     pub(crate) fn is_restored(&self) -> bool {
@@ -221,20 +227,14 @@ impl Persister {
 
     pub(crate) async fn restored(&self) {
         let mut status = self.shared.exchange.own.subscribe();
-        drop(
-            status
-                .wait_for(|it| it.progress != Progress::Restoring)
-                .await,
-        );
+        let restored = status.wait_for(|it| it.progress != Progress::Restoring);
+        drop(restored.await);
     }
 
     /// After a complete handoff, records which members now hold this node's counters.
     pub(crate) fn handle_handoff(&self, view: &View) {
-        let is_complete = self
-            .recovery
-            .lock()
-            .as_ref()
-            .is_none_or(Recovery::is_complete);
+        let recovery = &self.recovery;
+        let is_complete = recovery.lock().as_ref().is_none_or(Recovery::is_complete);
         let mut writer = self.writer.lock();
         if is_complete
             && writer.has_trimmed

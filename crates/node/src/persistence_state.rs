@@ -69,13 +69,13 @@ impl Staging {
         self.released.lock().extend(slots);
     }
 
-    /// Drops the released slots that are no longer `due`, as their owners have acknowledged. Returns how many remain.
-    pub(crate) fn retain(&self, due: &SlotSet) -> usize {
+    /// Drops the released slots that their owners have acknowledged. Returns how many remain.
+    pub(crate) fn drop_acknowledged(&self, unacknowledged: &SlotSet) -> usize {
         let mut released = self.released.lock();
         if let Some(store) = &*self.store.lock() {
-            store.forget(&released.without(due));
+            store.forget(&released.without(unacknowledged));
         }
-        released.intersect(due);
+        released.intersect(unacknowledged);
         released.len()
     }
 
@@ -111,25 +111,17 @@ impl Exchange {
     /// Records a peer's status, and returns whether it contained new departures. They are not announced
     /// again: the node that recorded them has sent them to every member.
     pub(crate) fn handle_status(&self, peer: &NodeId, status: Status) -> bool {
-        let Status {
-            boot,
-            progress,
-            is_incomplete,
-            departures,
-        } = status;
+        let peer_status = PeerStatus {
+            boot: status.boot,
+            progress: status.progress,
+            is_incomplete: status.is_incomplete,
+        };
         let mut is_new = false;
         self.own.send_if_modified(|own| {
-            is_new = merge(&mut own.departures, departures);
+            is_new = merge(&mut own.departures, status.departures);
             false
         });
-        self.peers.lock().insert(
-            peer.clone(),
-            PeerStatus {
-                boot,
-                progress,
-                is_incomplete,
-            },
-        );
+        self.peers.lock().insert(peer.clone(), peer_status);
         is_new
     }
 
@@ -175,12 +167,8 @@ impl Exchange {
     }
 
     pub(crate) fn departure_of(&self, boot: BootId) -> Option<Departure> {
-        self.own
-            .borrow()
-            .departures
-            .iter()
-            .find(|it| it.boot == boot)
-            .cloned()
+        let own = self.own.borrow();
+        own.departures.iter().find(|it| it.boot == boot).cloned()
     }
 }
 

@@ -111,15 +111,9 @@ impl Pump {
     /// The extra delay before a handoff request is repeated, since repeats would prolong an overload: 60 ms per peer
     /// above [`SMALL_CLUSTER`] (at most 2.4 s), plus the *slack*, which this node adds to timeouts while overloaded.
     fn handoff_backoff(&self) -> Nanos {
-        let peers = self
-            .routes
-            .load()
-            .view
-            .members
-            .len()
-            .saturating_sub(SMALL_CLUSTER)
-            .min(40);
-        Nanos::from_millis(60 * peers as u64 + self.owner.activity.slack().ceil_millis())
+        let peers = self.routes.load().view.members.len();
+        let extra_peers = peers.saturating_sub(SMALL_CLUSTER).min(40) as u64;
+        Nanos::from_millis(60 * extra_peers + self.owner.activity.slack().ceil_millis())
     }
 
     /// Lets a joining node become active once it has replicated the slots that it will own.

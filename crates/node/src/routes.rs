@@ -10,7 +10,10 @@ use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, futures::Notified};
 use tollgate_cluster::{MemberIndex, Placement, SwitchBoard, stand_in};
 use tollgate_limit::{Ask, NodeId, SlotId};
-use tollgate_wire::{identity::Identity, peer::MemberStatus};
+use tollgate_wire::{
+    identity::{BootId, Identity},
+    peer::MemberStatus,
+};
 use tracing::warn;
 
 use crate::{link::Link, view::View};
@@ -126,6 +129,11 @@ impl Routes {
         self.view.placement.owner(slot)
     }
 
+    /// The current run of the process of a slot's owner.
+    pub(crate) fn owner_boot(&self, slot: SlotId) -> Option<BootId> {
+        self.view.boot_of(self.owner(slot)?)
+    }
+
     #[cfg(test)]
     pub(crate) fn is_own(&self, slot: SlotId) -> bool {
         self.view.own.is_some() && self.owner(slot) == self.view.own
@@ -160,6 +168,7 @@ impl Routes {
         let Some(failed) = failed.and_then(|failed| placement.index_of(failed)) else {
             return self.reachable(owner);
         };
+        // `stand_in` picks the first of its two candidates that is not `failed`.
         match self.reachable(stand_in(&failed, owner, standby)) {
             Target::Nobody => self.reachable(stand_in(&failed, None, standby)),
             target @ (Target::Local | Target::Peer(_)) => target,

@@ -31,11 +31,10 @@ use tollgate_limit::{
     KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, Settling, SpecError,
 };
 use tollgate_wire::identity::BootId;
-
 use tracing::debug;
 
 use super::{
-    Adjuster, CounterUnreachable,
+    Adjuster, CounterReading, CounterUnreachable,
     single_use_receipts::{Claim, Claims},
 };
 use crate::{
@@ -70,12 +69,12 @@ struct Timing {
 /// The updates of one action, one for each counter.
 type Updates = SmallVec<[Update; 2]>;
 
-/// The adjustment (`amendment`) of one counter. Without one, the counter is only read.
+/// What an action does to one counter. Without an `adjustment`, the counter is only read.
 #[derive(Clone, Debug)]
 struct Update {
     limit: Arc<str>,
-    at: ChargedAt,
-    amendment: Option<Adjustment>,
+    charged_at: ChargedAt,
+    adjustment: Option<Adjustment>,
     ask: Ask,
     /// For a rollback: the boot that made the charge, since only that boot knows its slice.
     boot: Option<BootId>,
@@ -85,8 +84,18 @@ struct Update {
 
 impl Update {
     fn is_failure(&self) -> bool {
-        let change = self.amendment.map(|amendment| amendment.change);
+        let change = self.adjustment.map(|adjustment| adjustment.change);
         change == Some(Change::Failure)
+    }
+
+    /// The client's response for this counter. Without a `reading`, it shows the update as pending.
+    fn result(&self, reading: Option<CounterReading>) -> AmendedLimit {
+        AmendedLimit {
+            limit: Arc::clone(&self.limit),
+            rule: self.ask.rule,
+            now: reading.as_ref().map(|reading| reading.verdict),
+            node: reading.map(|reading| reading.owner),
+        }
     }
 }
 
@@ -123,7 +132,7 @@ impl Actions {
         if receipt.id.boot != self.adjuster.owner.boot.0 {
             reject_remote_fallback_charges(&mut updates)?;
         }
-        let reservation = self.adjuster.queue.reserve(updates.len());
+        let reservation = self.adjuster.backlog.reserve(updates.len());
         let reservation = reservation.ok_or(ActionError::Unreachable)?;
         let timing = self.receipt_timing(now, &receipt);
         // Releasing is idempotent, so it needs no claim.
@@ -139,13 +148,13 @@ impl Actions {
             if actions.claims.claim(now, &receipt).await? == Claim::First {
                 return Ok(actions.apply_all(timing, updates, reservation).await);
             }
+            let limits = updates.iter().map(|update| update.result(None)).collect();
             let pending = PendingAction {
                 requested: timing,
                 receipt,
                 updates,
                 reservation,
             };
-            let limits = pending.limits();
             tokio::spawn(pending.retry(Arc::downgrade(&actions)));
             Ok(limits)
         });
@@ -171,8 +180,8 @@ impl Actions {
                 let change = Change::Refund;
                 Update {
                     limit: applied.limit.name().into(),
-                    at: ChargedAt::Owner,
-                    amendment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
+                    charged_at: ChargedAt::Owner,
+                    adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
                     ask,
                     boot: None,
                     granted_by: None,
@@ -180,7 +189,7 @@ impl Actions {
             })
             .collect();
         Ok(async move {
-            let reservation = self.adjuster.queue.reserve(updates.len());
+            let reservation = self.adjuster.backlog.reserve(updates.len());
             let reservation = reservation.ok_or(ActionError::Unreachable)?;
             Ok(self.apply_all(self.timing(now), updates, reservation).await)
         })
@@ -193,25 +202,19 @@ impl Actions {
             rule,
             cost: Cost::ZERO,
         };
-        let amendment = Adjustment {
-            ask,
-            change: Change::Reset,
-        };
         self.checker.pipeline.shares.reset(key);
         self.checker.pipeline.cache.forget(key);
-        let timing = self.timing(self.clock.now());
-        let change = Some(Returned {
-            amendment,
-            expires: timing.deadline,
+        let Timing { now, deadline, .. } = self.timing(self.clock.now());
+        let change = Change::Reset;
+        let reset = Some(Returned {
+            amendment: Adjustment { ask, change },
+            expires: deadline,
             boot: None,
         });
-        let reset = self
-            .adjuster
-            .apply(timing.now, timing.deadline, ask, change, None)
-            .await;
+        let reading = self.adjuster.apply(now, deadline, ask, reset, None).await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.pipeline.cache.forget(key);
-        reset.map(drop)
+        reading.map(drop)
     }
 
     /// Sends all updates concurrently. `reservation` must cover all of them.
@@ -227,74 +230,66 @@ impl Actions {
         join_all(applying.collect::<Vec<_>>()).await
     }
 
-    /// Sends one update to the counter that holds its charge: this node's *share* (a fallback counter for when the
-    /// owner is unreachable), the *standby* (the replica that decided during a failover), or the owner. Only the owner
-    /// returns the counter's new state.
+    /// Sends one update to the counter that holds its charge, and returns that counter's state if the owner gave it.
     async fn apply_one(
         &self,
         timing: Timing,
-        update: Update,
+        mut update: Update,
         reservation: Option<Reservation>,
     ) -> AmendedLimit {
-        // The owner imposes bans, so it gets every failure, even of a check decided by fallback.
-        let mut is_for_owner = update.at != ChargedAt::Local || update.is_failure();
-        let Update {
-            limit,
-            at,
-            amendment,
-            ask,
-            mut boot,
-            granted_by,
-        } = update;
-        if amendment.is_some() {
-            self.checker.pipeline.cache.forget(ask.key);
+        if update.adjustment.is_some() {
+            self.checker.pipeline.cache.forget(update.ask.key);
         }
-        if at == ChargedAt::Local
-            && let Some(amendment) = &amendment
-            && amendment.life_left(timing.age) > Nanos::ZERO
-            && !self.checker.pipeline.shares.amend(timing.now, amendment)
-        {
-            // This node has already handed the share's counts to the owner, so the charge is there now.
-            (is_for_owner, boot) = (true, Some(FALLBACK_BOOT));
-        }
-        if let (true, Some(granted_by), Some(release)) =
-            (at != ChargedAt::Local, granted_by, amendment)
-        {
+        if update.charged_at == ChargedAt::Local {
+            if !self.apply_to_fallback(timing, &update) {
+                // This node has already reported its fallback counts, so the charge is at the owner now.
+                update.boot = Some(FALLBACK_BOOT);
+            } else if !update.is_failure() {
+                // A failure goes on to the owner, which imposes bans.
+                return update.result(None);
+            }
+        } else if let (Some(granted_by), Some(release)) = (update.granted_by, update.adjustment) {
             self.adjuster
                 .release_at_standby(timing.now, granted_by, release);
         }
-        let reading = if is_for_owner {
-            let change = amendment.map(|amendment| Returned {
-                amendment,
-                // By then the charge has left the window: a later rollback would remove another one.
-                expires: timing.now.saturating_add(amendment.life_left(timing.age)),
-                boot,
-            });
-            let is_permit = granted_by.is_some();
-            match (change, reservation) {
-                // The standby applies it, and reports the result to the owner later.
-                (Some(change), Some(reservation))
-                    if at == ChargedAt::Standby
-                        && !is_permit
-                        && self.adjuster.has_standby_charge(&change) =>
-                {
-                    self.adjuster.queue.put(timing.now, reservation, change);
-                    None
-                }
-                (_, reservation) => self
-                    .adjuster
-                    .apply(timing.now, timing.deadline, ask, change, reservation)
-                    .await
-                    .ok(),
+        update.result(self.send(timing, &update, reservation).await)
+    }
+
+    /// Adjusts a charge that this node made on its fallback counter because the owner was unreachable. Returns false
+    /// if the charge still counts but is no longer there.
+    fn apply_to_fallback(&self, timing: Timing, update: &Update) -> bool {
+        update.adjustment.is_none_or(|adjustment| {
+            adjustment.life_left(timing.age) == Nanos::ZERO
+                || self.checker.pipeline.shares.adjust(timing.now, &adjustment)
+        })
+    }
+
+    /// Sends an update to the owner, or queues it for the *standby* (the replica that decided during a failover).
+    async fn send(
+        &self,
+        Timing { now, deadline, age }: Timing,
+        update: &Update,
+        reservation: Option<Reservation>,
+    ) -> Option<CounterReading> {
+        let change = update.adjustment.map(|adjustment| Returned {
+            amendment: adjustment,
+            // By then the charge has left the window: a later rollback would remove another one.
+            expires: now.saturating_add(adjustment.life_left(age)),
+            boot: update.boot,
+        });
+        let adjuster = &self.adjuster;
+        let is_for_standby = update.charged_at == ChargedAt::Standby
+            && update.granted_by.is_none()
+            && change.is_some_and(|it| adjuster.has_standby_charge(&it));
+        match (change, reservation) {
+            (Some(change), Some(reservation)) if is_for_standby => {
+                adjuster.backlog.put(now, reservation, change);
+                None
             }
-        } else {
-            None
-        };
-        AmendedLimit {
-            limit,
-            rule: ask.rule,
-            now: reading.as_ref().map(|reading| reading.verdict),
-            node: reading.map(|reading| reading.owner),
+            (_, reservation) => {
+                let applied = adjuster.apply(now, deadline, update.ask, change, reservation);
+                applied.await.ok()
+            }
         }
     }
 
@@ -331,17 +326,6 @@ struct PendingAction {
 }
 
 impl PendingAction {
-    /// The response to the client while the action is pending.
-    fn limits(&self) -> Vec<AmendedLimit> {
-        let pending = |update: &Update| AmendedLimit {
-            limit: Arc::clone(&update.limit),
-            rule: update.ask.rule,
-            now: None,
-            node: None,
-        };
-        self.updates.iter().map(pending).collect()
-    }
-
     /// Applies the action as soon as the receipt can be claimed.
     async fn retry(self, actions: Weak<Actions>) {
         loop {
@@ -361,11 +345,8 @@ impl PendingAction {
             }
             match actions.claims.claim(now, &self.receipt).await {
                 Ok(Claim::First) => {
-                    drop(
-                        actions
-                            .apply_all(timing, self.updates, self.reservation)
-                            .await,
-                    );
+                    let applied = actions.apply_all(timing, self.updates, self.reservation);
+                    drop(applied.await);
                     return;
                 }
                 Ok(Claim::Undecided) => {}
@@ -382,14 +363,12 @@ impl PendingAction {
 /// Checks the updates of a receipt that another boot issued. Only that boot holds its fallback charges, so adjusting
 /// one is an error. Failures are redirected to the owner instead.
 fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionError> {
-    for update in updates
-        .iter_mut()
-        .filter(|update| update.at == ChargedAt::Local)
-    {
+    let is_local = |update: &&mut Update| update.charged_at == ChargedAt::Local;
+    for update in updates.iter_mut().filter(is_local) {
         if !update.is_failure() {
             return Err(ActionError::Unknown);
         }
-        update.at = ChargedAt::Owner;
+        update.charged_at = ChargedAt::Owner;
     }
     Ok(())
 }
@@ -400,31 +379,28 @@ fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionErr
 fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
     let mut updates = Updates::new();
     for item in &receipt.items {
-        let change = match action {
-            Action::Refund if item.is_permit() => continue,
-            Action::Refund => Some(rollback_of(&item.charge, Nanos::MAX)),
-            Action::Release if item.is_permit() => Some(rollback_of(&item.charge, Nanos::MAX)),
-            Action::Release => continue,
-            Action::Settle(_) if item.is_permit() => continue,
+        let rollback = rollback_of(&item.charge, Nanos::MAX);
+        let adjustment = match action {
+            Action::Refund | Action::Settle(_) if item.is_permit() => continue,
+            Action::Release if !item.is_permit() => continue,
+            Action::Report(_) if item.counted == Counted::Requests => continue,
+            Action::Refund | Action::Release | Action::Report(Ending::Success) => Some(rollback),
             Action::Settle(settling) => match actual_cost(item, settling) {
                 None => continue,
                 Some(cost) => difference(item, cost),
             },
-            Action::Report(_) if item.counted == Counted::Requests => continue,
-            Action::Report(Ending::Success) => Some(rollback_of(&item.charge, Nanos::MAX)),
             Action::Report(Ending::Failure) => Some(Adjustment {
                 ask: ask_of(item, item.charge.cost),
                 change: Change::Failure,
             }),
         };
+        let is_rollback = adjustment.is_some_and(|it| matches!(it.change, Change::GiveBack { .. }));
         updates.push(Update {
             limit: item.limit.as_str().into(),
-            at: item.at,
-            amendment: change,
+            charged_at: item.at,
+            adjustment,
             ask: ask_of(item, item.charge.cost),
-            boot: change
-                .filter(|change| matches!(change.change, Change::GiveBack { .. }))
-                .map(|_| BootId(item.charge.boot)),
+            boot: is_rollback.then_some(BootId(item.charge.boot)),
             granted_by: item.is_permit().then_some(BootId(item.charge.boot)),
         });
     }
@@ -447,10 +423,8 @@ fn actual_cost(item: &ReceiptItem, settling: &Settling) -> Option<Cost> {
     match &item.cost_source {
         tollgate_limit::CostSource::Request => settling.cost,
         tollgate_limit::CostSource::Attribute(name) => {
-            let mut costs = settling.attributes.iter();
-            costs
-                .find(|(known, _)| known == name)
-                .map(|(_, cost)| *cost)
+            let (_, cost) = settling.attributes.iter().find(|(it, _)| it == name)?;
+            Some(*cost)
         }
     }
 }

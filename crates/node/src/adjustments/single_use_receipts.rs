@@ -68,11 +68,8 @@ impl Claims {
         let rules = limits
             .iter()
             .filter_map(|limit| limit.usual_rule().copied());
-        adjuster
-            .owner
-            .degradation
-            .exempt
-            .get_or_init(|| rules.collect());
+        let degradation = &adjuster.owner.degradation;
+        degradation.receipt_rules.get_or_init(|| rules.collect());
         Ok(Self {
             checker,
             adjuster,
@@ -131,15 +128,12 @@ impl Claims {
     fn roll_back(&self, now: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, 0);
         for (item, limit) in receipt.items.iter().zip(&decision.limits) {
-            let amendment = rollback_of(&item.charge, Nanos::ZERO);
+            let rollback = rollback_of(&item.charge, Nanos::ZERO);
             let boot = BootId(item.charge.boot);
-            let routes = self.adjuster.routes.load();
+            let (routes, backlog) = (self.adjuster.routes.load(), &self.adjuster.backlog);
             match routes.link_to(&limit.node) {
-                Some(link) => link.roll_back(now, Nanos::ZERO, amendment, Some(boot)),
-                None => self
-                    .adjuster
-                    .queue
-                    .give_back(now, Nanos::ZERO, amendment, boot),
+                Some(link) => link.roll_back(now, Nanos::ZERO, rollback, Some(boot)),
+                None => backlog.give_back(now, Nanos::ZERO, rollback, boot),
             }
         }
     }

@@ -40,11 +40,11 @@ pub(crate) struct Forwarder {
     pub(crate) shares: Arc<LocalShares>,
 }
 
-/// A group and its current destination: `link` leads to the peer, and `way` addresses it as owner or as standby.
+/// A group and its current destination: `link` leads to the peer, and `route` addresses it as owner or as standby.
 pub(super) struct Forward {
     pub(super) request: Request,
     pub(super) link: Arc<Link>,
-    pub(super) way: Route,
+    pub(super) route: Route,
     pub(super) asks: Asks,
     /// Whether other limits of the check are in flight elsewhere.
     pub(super) is_partial: bool,
@@ -57,7 +57,7 @@ impl Forward {
 
     /// The id by which peers deduplicate this attempt. An attempt at the standby reuses the id sent to the owner.
     fn id(&self, attempt: u64) -> RequestId {
-        match self.way {
+        match self.route {
             Route::Standby { link, number } if number != 0 => RequestId { link, number },
             Route::Standby { .. } | Route::Owner | Route::Relayed { .. } => {
                 self.link.request_id(attempt)
@@ -78,18 +78,17 @@ impl Forwarder {
         if now >= forward.request.deadline {
             return None;
         }
+        let check_deadline = forward.request.deadline;
         let deadline = now
             .saturating_add(self.timeout(forward))
-            .min(forward.request.deadline);
-        let last_moment = forward
-            .request
-            .deadline
-            .saturating_sub(timeouts::LOCAL_FAILOVER.into());
+            .min(check_deadline);
+        // The wait for an owner may be extended, but must leave time to decide on this node.
+        let last_moment = check_deadline.saturating_sub(timeouts::LOCAL_FAILOVER.into());
         let check = PeerCheck {
             group: forward.group(),
             deadline,
-            extended_deadline: (forward.way == Route::Owner).then(|| last_moment.max(deadline)),
-            way: forward.way,
+            extended_deadline: (forward.route == Route::Owner).then(|| last_moment.max(deadline)),
+            way: forward.route,
             repeats,
             trace: forward.request.trace,
         };
@@ -98,13 +97,9 @@ impl Forwarder {
 
     fn timeout(&self, forward: &Forward) -> Nanos {
         let budget = forward.request.deadline.saturating_sub(forward.request.now);
-        timeouts::timeout(
-            &self.timeouts,
-            forward.way,
-            // A node that runs late itself waits longer, because a failover would multiply its work.
-            forward.link.round_trip().max(self.owner.activity.delay()),
-            budget,
-        )
+        // A node that runs late itself waits longer, because a failover would multiply its work.
+        let round_trip = forward.link.round_trip().max(self.owner.activity.delay());
+        timeouts::timeout(&self.timeouts, forward.route, round_trip, budget)
     }
 
     /// Waits until a node has decided or nothing is left to try.
@@ -114,7 +109,7 @@ impl Forwarder {
             Err(failure) => failure,
         };
         let attempts = Attempts {
-            standby: matches!(forward.way, Route::Standby { .. }),
+            standby: matches!(forward.route, Route::Standby { .. }),
             ..Attempts::default()
         };
         let mut retry = Retry::new(self, forward, failure, attempts);
@@ -166,10 +161,11 @@ impl Forwarder {
     }
 }
 
-/// A forwarded group after its first failure. `attempts` has the steps taken; `apart` means that it is a single limit.
+/// A forwarded group after its first failure.
 struct Retry<'a> {
     forwarder: &'a Forwarder,
     forward: &'a mut Forward,
+    /// The steps taken so far. `apart` is set if the group has a single limit, and so cannot be split.
     attempts: Attempts,
     failure: Failure,
     /// The number of the latest attempt on its link.
@@ -216,12 +212,7 @@ impl<'a> Retry<'a> {
 
     /// Takes the given step, or else the next one. Returns `None` if another must follow.
     async fn step(&mut self, step: Option<NextStep>) -> Option<Outcome> {
-        let Forwarder {
-            owner,
-            routes: table,
-            control,
-            ..
-        } = self.forwarder;
+        let (owner, table) = (&self.forwarder.owner, &self.forwarder.routes);
         if let Some(outcome) = self.decide_after_handoff().await {
             return Some(outcome);
         }
@@ -248,6 +239,7 @@ impl<'a> Retry<'a> {
                 self.attempt(Some(self.number)).await
             }
             NextStep::AskApart if !self.attempts.apart => Some(self.split(step).await),
+            // After a split, `AskApart` sends each single limit to its current owner.
             NextStep::AskNewOwner | NextStep::AskApart => {
                 match target {
                     Target::Local => {
@@ -264,7 +256,7 @@ impl<'a> Retry<'a> {
             NextStep::PullMembers => {
                 self.attempts.pulled = true;
                 let changed = table.changed();
-                control.pull(self.forward.link.peer());
+                self.forwarder.control.pull(self.forward.link.peer());
                 // A timeout means that the peer has no newer owner either.
                 drop(timeout(wait, changed).await);
                 None
@@ -332,7 +324,7 @@ impl<'a> Retry<'a> {
                 let last = self.in_doubt.last().map(|attempt| attempt.id);
                 let RequestId { link, number } = last.unwrap_or_default();
                 self.forward.link = Arc::clone(standby);
-                self.forward.way = Route::Standby { link, number };
+                self.forward.route = Route::Standby { link, number };
                 self.attempt(None).await
             }
             Target::Nobody if self.attempts.apart => Some(Outcome::Undecided),

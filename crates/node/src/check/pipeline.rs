@@ -16,7 +16,7 @@ use std::{fmt, future::Future, pin::Pin, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{
-    Adjustment, CacheLookup, GiveBackTo, Hold, Indices, Place, Plan, Settled, Settlement, Step,
+    Adjustment, CacheLookup, GiveBackTo, Hold, Indices, Place, Plan, Settled, Step,
 };
 use tollgate_limit::{
     Applied, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Tally,
@@ -72,7 +72,7 @@ impl Checked {
 pub(crate) struct Pipeline {
     owner: Arc<Owner>,
     routes: Arc<RouteTable>,
-    adjustments: Arc<AdjustmentBacklog>,
+    backlog: Arc<AdjustmentBacklog>,
     pub(super) forwarder: Forwarder,
     pub(crate) cache: Arc<SharedNegativeCache>,
     pub(crate) shares: Arc<LocalShares>,
@@ -86,7 +86,7 @@ type Peers<'a> = SmallVec<[Option<&'a Arc<Link>>; 2]>;
 /// A group of limits to send to one peer.
 struct Hop<'a> {
     link: &'a Arc<Link>,
-    way: Route,
+    route: Route,
     limits: Indices,
 }
 
@@ -106,7 +106,7 @@ enum Wait {
 impl Pipeline {
     pub(crate) fn new(
         forwarder: Forwarder,
-        adjustments: Arc<AdjustmentBacklog>,
+        backlog: Arc<AdjustmentBacklog>,
         inline_tally: &'static Tally,
     ) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl Pipeline {
             routes: Arc::clone(&forwarder.routes),
             cache: Arc::clone(&forwarder.cache),
             shares: Arc::clone(&forwarder.shares),
-            adjustments,
+            backlog,
             forwarder,
             inline_tally,
         }
@@ -122,7 +122,7 @@ impl Pipeline {
 
     pub(super) fn run(self: &Arc<Self>, request: Request, applied: AppliedLimits) -> Checked {
         if let [only] = applied.as_slice()
-            && let Some(decision) = self.shortcut(&request, only)
+            && let Some(decision) = self.fast_path(&request, only)
         {
             return Checked::Now(decision);
         }
@@ -131,7 +131,7 @@ impl Pipeline {
 
     /// The fast path for one limit that this node owns and can decide exactly. Planning and combining would add half to
     /// its cost. Returns `None`, with nothing charged, in any other situation.
-    pub(super) fn shortcut(&self, request: &Request, applied: &Applied) -> Option<Decision> {
+    pub(super) fn fast_path(&self, request: &Request, applied: &Applied) -> Option<Decision> {
         let Request { id, now, mode, .. } = *request;
         let owner = &self.owner;
         let ask = applied.ask();
@@ -162,11 +162,7 @@ impl Pipeline {
         applied: AppliedLimits,
     ) -> Checked {
         let routes = self.routes.load();
-        let mut check = Check {
-            request,
-            settlement: Settlement::new(&applied),
-            applied,
-        };
+        let mut check = Check::new(request, applied);
         let mut peers = Peers::new();
         let Some(plan) = self.plan(&routes, &check, &mut peers) else {
             return self.restart_after(Wait::Handoff, check);
@@ -190,19 +186,12 @@ impl Pipeline {
 
     /// Admits a check without counting it, as the kill switch requires.
     pub(super) fn bypass(&self, request: Request, applied: AppliedLimits) -> Decision {
-        let mut settlement = Settlement::new(&applied);
-        for (limit, applied) in applied.iter().enumerate() {
+        let mut check = Check::new(request, applied);
+        for (limit, applied) in check.applied.iter().enumerate() {
             let answer = local::answer(&self.owner, admitted(applied), DecidedBy::Switch, false);
-            settlement.record(Step::Nowhere, &[limit], [answer]);
+            check.settlement.record(Step::Nowhere, &[limit], [answer]);
         }
-        self.combine(
-            request.now,
-            Check {
-                request,
-                applied,
-                settlement,
-            },
-        )
+        self.combine(request.now, check)
     }
 
     /// Groups the limits by owner. Returns `None` if the check should wait for a handoff first.
@@ -210,10 +199,8 @@ impl Pipeline {
         let mut must_wait = false;
         let mut limits = check.applied.iter();
         let plan = Plan::new(&check.applied, check.request.mode, |slot| {
-            if limits
-                .next()
-                .is_some_and(|limit| self.lacks_majority(limit))
-            {
+            // `Plan::new` asks for each limit's slot in order.
+            if limits.next().is_some_and(|it| self.lacks_majority(it)) {
                 return Place::Nobody;
             }
             let link = match self.owner.states.hold(slot) {
@@ -282,10 +269,8 @@ impl Pipeline {
                 }
                 CacheLookup::Probe(ticket) => self.cache.denials.handle_gone(ticket),
                 CacheLookup::Wait(until) if may_wait => {
-                    return Err(Wait::Probe {
-                        key: ask.key,
-                        until,
-                    });
+                    let key = ask.key;
+                    return Err(Wait::Probe { key, until });
                 }
                 CacheLookup::Wait(_) | CacheLookup::Nothing => {}
             }
@@ -307,7 +292,7 @@ impl Pipeline {
                 _ if check.settlement.is_refused() => break,
                 Some(link) if link.is_usable() => hops.push(Hop {
                     link,
-                    way: Route::Owner,
+                    route: Route::Owner,
                     limits: Indices::from_slice(&group.limits),
                 }),
                 failed => hops.extend(self.fail_over(routes, check, &group.limits, failed)),
@@ -338,7 +323,7 @@ impl Pipeline {
                     Some(hop) => hop.limits.push(limit),
                     None => hops.push(Hop {
                         link,
-                        way: Route::Standby { link: 0, number: 0 },
+                        route: Route::Standby { link: 0, number: 0 },
                         limits: Indices::from_slice(&[limit]),
                     }),
                 },
@@ -370,11 +355,16 @@ impl Pipeline {
         let request = check.request;
         let is_partial = hops.len() > 1;
         let mut in_flight = SmallVec::<[InFlight; 1]>::new();
-        for Hop { link, way, limits } in hops {
+        for Hop {
+            link,
+            route,
+            limits,
+        } in hops
+        {
             let forward = Forward {
                 request,
                 link: Arc::clone(link),
-                way,
+                route,
                 asks: check.asks(&limits),
                 is_partial,
             };
@@ -394,11 +384,8 @@ impl Pipeline {
             return Checked::Later(Box::pin(self.gather(check, in_flight, probe)));
         }
         // One limit's denial must roll back the others even if the caller goes away.
-        let forwarded: Indices = in_flight
-            .iter()
-            .flat_map(|group| &group.limits)
-            .copied()
-            .collect();
+        let groups = in_flight.iter().map(|group| &group.limits);
+        let forwarded: Indices = groups.flatten().copied().collect();
         let task = tokio::spawn(self.gather(check.clone(), in_flight, probe));
         let pipeline = Arc::clone(self);
         Checked::Later(Box::pin(async move {
@@ -451,12 +438,10 @@ impl Pipeline {
             match wait {
                 Wait::Handoff => {
                     let asks: Asks = applied.iter().map(Applied::ask).collect();
-                    let until = match owner.hold(&asks) {
-                        // Other limits are remote, and need the rest of the time.
-                        Hold::No if asks.len() > 1 => midpoint(request.now, request.deadline),
-                        Hold::No | Hold::Given(_) | Hold::Awaiting | Hold::Overdue | Hold::Yes => {
-                            request.deadline
-                        }
+                    // Limits that other nodes own need the second half of the time.
+                    let until = match owner.hold(&asks) == Hold::No && asks.len() > 1 {
+                        true => midpoint(request.now, request.deadline),
+                        false => request.deadline,
                     };
                     let has_arrived = owner.await_handoff(&asks, until).await;
                     request.is_handoff_overdue = !has_arrived || request.now >= request.deadline;
@@ -489,12 +474,11 @@ impl Pipeline {
         let active = self.routes.load().view.placement.members().len();
         let members = active.max(owner.degradation.minority_of());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
-        // While all nodes stop, no key has an owner, and this node's replica is the best start.
-        for applied in applied
-            .iter()
-            .filter(|it| active == 0 || self.lacks_majority(it))
-        {
-            if let Some(known) = owner.store.read(now, applied.key, &applied.rule) {
+        // In a minority, or while all nodes stop and no key has an owner, a share starts from this node's replica.
+        for applied in &applied {
+            if (active == 0 || self.lacks_majority(applied))
+                && let Some(known) = owner.store.read(now, applied.key, &applied.rule)
+            {
                 shares.seed(now, applied, known.used, members);
             }
         }
@@ -536,31 +520,29 @@ impl Pipeline {
     }
 
     fn roll_back(&self, now: Nanos, age: Nanos, charge: &GiveBackTo) {
+        let owner = &self.owner;
         match charge {
             GiveBackTo::Owner(charge) => {
                 let Adjustment { ask, change } = rollback_of(charge, age);
-                self.owner.store.amend(now, &ask, change);
+                owner.store.amend(now, &ask, change);
                 // A charge made as standby may already have been reported to the owner.
-                if !self.owner.states.holds(ask.key.slot()) {
-                    self.owner
-                        .unreported
-                        .record_replica_rollback(ask.key.slot());
+                if !owner.states.holds(ask.key.slot()) {
+                    owner.unreported.record_replica_rollback(ask.key.slot());
                 }
-                self.owner.activity.touch();
+                owner.activity.touch();
             }
             GiveBackTo::Fallback(charge) => {
-                let amendment = rollback_of(charge, age);
+                let rollback = rollback_of(charge, age);
                 // Once a share has been reported, its counts are at the owner.
-                if !self.shares.amend(now, &amendment) {
-                    self.adjustments
-                        .give_back(now, age, amendment, FALLBACK_BOOT);
+                if !self.shares.adjust(now, &rollback) {
+                    self.backlog.give_back(now, age, rollback, FALLBACK_BOOT);
                 }
             }
             GiveBackTo::Peer(node, charge) => {
                 self.cache.forget(charge.key);
                 if let Some(link) = self.routes.load().link_to(node) {
-                    let amendment = rollback_of(charge, age);
-                    link.roll_back(now, age, amendment, Some(BootId(charge.boot)));
+                    let rollback = rollback_of(charge, age);
+                    link.roll_back(now, age, rollback, Some(BootId(charge.boot)));
                 }
             }
         }

@@ -29,7 +29,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
             request: request(now, Mode::Consume),
             link: Arc::clone(node.routes.load().links().next().unwrap()),
             // The peer may not relay this again, so it responds "not the owner", as after a handoff.
-            way: Route::Relayed {
+            route: Route::Relayed {
                 boot: node.owner.boot,
                 link: 99,
                 number,
@@ -42,8 +42,8 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         assert!(matches!(outcome, Outcome::Decided { step, .. } if step == Step::Owner));
         let denial = node.owner.store.decide(node.now(), &ask, Mode::Peek);
         assert!(!denial.is_allowed());
-        let response = node.owner.said_as_owner(now, false, &[ask], &[denial]);
-        assert_eq!(response.is_some_and(|said| said.provisional), is_partial);
+        let response = node.owner.decider_as_owner(now, false, &[ask], &[denial]);
+        assert_eq!(response.is_some_and(|it| it.provisional), is_partial);
     }
 }
 
@@ -88,7 +88,7 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
     };
     for mode in [Mode::Peek, Mode::Consume].repeat(3) {
         let request = request(now, mode);
-        let short = pipeline.shortcut(&request, &applied("a")).unwrap();
+        let short = pipeline.fast_path(&request, &applied("a")).unwrap();
         let full = pipeline.run_stages(request, [applied("b")].into_iter().collect());
         let mut full = full.decision().await;
         full.limits[0].key = short.limits[0].key;

@@ -124,7 +124,7 @@ impl Node {
     async fn await_deliveries(&self) {
         let is_pending = || {
             let routes = self.routes.load();
-            self.adjuster.queue.waiting() > 0
+            self.adjuster.backlog.waiting() > 0
                 || routes.links().any(|link| link.has_pending_adjustments())
                 || routes.view.has_takers() && !self.owner.unreported.is_empty()
         };

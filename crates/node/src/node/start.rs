@@ -210,7 +210,7 @@ impl Node {
             main: Handle::current(),
         });
         let adjuster = Arc::new(Adjuster {
-            queue: Arc::default(),
+            backlog: Arc::default(),
             owner: Arc::clone(&owner),
             routes: Arc::clone(&routes),
             control: control.clone(),
@@ -232,7 +232,7 @@ impl Node {
         };
         let inline_tally = &*Box::leak(Box::default());
         let checker = Arc::new(Checker::new(
-            Pipeline::new(forwarder, Arc::clone(&adjuster.queue), inline_tally),
+            Pipeline::new(forwarder, Arc::clone(&adjuster.backlog), inline_tally),
             policies,
             Arc::clone(&server.switches),
             Arc::clone(&server.spans),
@@ -302,7 +302,7 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
         switches: Arc::clone(&node.checker.switches),
         statuses: Arc::clone(&node.server.statuses),
         dialler,
-        adjustments: Arc::clone(&node.adjuster.queue),
+        adjustments: Arc::clone(&node.adjuster.backlog),
         routes: Arc::clone(&node.routes),
         next_link: 0,
     };

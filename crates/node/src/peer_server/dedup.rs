@@ -81,7 +81,7 @@ impl CallerHistory {
         Ok(match decided {
             Decided::Now { is_degraded } => {
                 owner.counters.decided_for_peers.increment();
-                owner.said_as_owner(now, is_degraded, asks, verdicts.as_ref())
+                owner.decider_as_owner(now, is_degraded, asks, verdicts.as_ref())
             }
             Decided::Earlier { is_degraded } => {
                 Some(repeated(owner, DecidedBy::Owner, is_degraded))
@@ -104,7 +104,7 @@ impl CallerHistory {
         })?;
         Ok(Decider {
             repeated: matches!(decided, Decided::Earlier { .. }),
-            ..owner.said(DecidedBy::Standby, is_degraded)
+            ..owner.decider(DecidedBy::Standby, is_degraded)
         })
     }
 
@@ -160,13 +160,14 @@ impl CallerHistory {
         &self,
         server: &PeerServer,
         arrival: Arrival,
-        amendment: &Adjustment,
+        adjustment: &Adjustment,
     ) -> Reply {
         let Arrival { now, number, .. } = arrival;
-        let (owner, Adjustment { ask, change }) = (&server.owner, amendment);
+        let (owner, Adjustment { ask, change }) = (&server.owner, adjustment);
         let hold = owner.hold(std::slice::from_ref(ask));
-        // `Overdue`: the previous owner's last changes are missing, so this node adjusts only its own charges.
-        let holds = hold == Hold::Yes || hold == Hold::Overdue && !amendment.outlives_owner();
+        // If the previous owner's last changes are overdue, they may contain the charge, unless this node made it.
+        let is_own_charge = !adjustment.outlives_owner();
+        let is_for_owner = hold == Hold::Yes || (hold == Hold::Overdue && is_own_charge);
         let is_rollback = matches!(change, Change::GiveBack { .. });
         // A slot in handoff to this node is no replica: the charge may still arrive with those last changes.
         let is_for_replica = matches!(hold, Hold::No | Hold::Given(_))
@@ -174,7 +175,8 @@ impl CallerHistory {
             && owner.unreported.has_replica_charges(ask.key.slot());
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut adjustments = self.adjustments.lock();
-        if arrival.is_late || !(holds || is_for_replica) {
+        if arrival.is_late || !(is_for_owner || is_for_replica) {
+            // A duplicate of an adjustment that was applied earlier is still acknowledged.
             return match adjustments.refuse(number) {
                 Acceptance::Repeated | Acceptance::TooOld | Acceptance::Fresh => Reply::Done,
                 Acceptance::Refused if arrival.is_late => Reply::TooLate,
@@ -188,7 +190,7 @@ impl CallerHistory {
         }
         if is_for_replica {
             // Only this node can change the counts that it made on its replica. It then reports them to the owner.
-            owner.amend_replica(now, amendment);
+            owner.adjust_replica(now, adjustment);
         } else if !owner.store.try_amend(now, ask, *change) {
             // A handoff has just closed the slot.
             adjustments.take_back(number);
@@ -207,7 +209,7 @@ fn repeated(owner: &Owner, by: DecidedBy, is_degraded: bool) -> Decider {
     owner.counters.repeated.increment();
     Decider {
         repeated: true,
-        ..owner.said(by, is_degraded)
+        ..owner.decider(by, is_degraded)
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) struct DeferredCheck {
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
     pub(super) is_provisional: bool,
-    pub(super) way: Route,
+    pub(super) route: Route,
     /// The recent requests of `caller`, for deduplication.
     pub(super) history: Arc<CallerHistory>,
     /// The node that first sent the check. With `number`, it forms the deduplication key.
@@ -69,10 +69,10 @@ impl DeferredCheck {
     /// late. Returns `None`, and nothing more is sent, if they never come or if the deadline passes before a decision.
     pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         let answer = self.resolve(send_no_answer).await;
-        if let (Some(begun), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
+        if let (Some(span), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
             let is_own = |decider: &Decider| decider.boot == self.server.owner.boot;
             let is_relayed = !decider.as_ref().is_none_or(is_own);
-            self.server.spans.decided(begun, is_relayed, verdicts);
+            self.server.spans.decided(span, is_relayed, verdicts);
         }
         answer
     }
@@ -113,17 +113,12 @@ impl DeferredCheck {
 
     fn disposition(&self, now: Nanos) -> Disposition {
         let hold = self.server.owner.hold(&self.asks);
-        let remote_owner = self.remote_owner();
-        Disposition::of(
-            self.asked_as(),
-            &hold,
-            (now, self.deadline),
-            remote_owner.as_ref(),
-        )
+        let (owner, time) = (self.remote_owner(), (now, self.deadline));
+        Disposition::of(self.asked_as(), &hold, time, owner.as_ref())
     }
 
     const fn asked_as(&self) -> AskedAs {
-        match self.way {
+        match self.route {
             Route::Owner => AskedAs::Owner,
             Route::Standby { .. } => AskedAs::Standby,
             Route::Relayed { .. } => AskedAs::Relayed,
@@ -148,12 +143,9 @@ impl DeferredCheck {
 
     /// Decides in slots that this node holds. Returns `None` if a handoff has just closed one.
     fn decide_as_owner(&self, now: Nanos) -> Option<Answer> {
-        let (owner, group) = (&self.server.owner, self.group());
+        let (owner, history, group) = (&self.server.owner, &self.history, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
-        match self
-            .history
-            .decide_as_owner(owner, arrival, group, &mut verdicts)
-        {
+        match history.decide_as_owner(owner, arrival, group, &mut verdicts) {
             Ok(decider) => Some(Answer::Verdicts(decider, verdicts)),
             Err(Undecided::TooLate) => Some(Answer::Other(Reply::TooLate)),
             Err(Undecided::SlotClosed) => None,
@@ -232,25 +224,17 @@ impl DeferredCheck {
 
     /// Decides on the replica after a failed relay, or else reports the failure.
     fn handle_relay_failure(&self, failure: Failure) -> Option<Answer> {
-        match Disposition::after_relay(self.asked_as(), self.remote_owner().as_ref()) {
+        let next = Disposition::after_relay(self.asked_as(), self.remote_owner().as_ref());
+        if let Disposition::DecideOnCopy { degraded } = next {
             // If the presumed owner does not hold the slots, another node is counting in them.
-            Disposition::DecideOnCopy { degraded } => {
-                self.decide_as_standby(degraded || failure == Failure::NotOwner)
-            }
-            Disposition::Decide { .. }
-            | Disposition::Hold
-            | Disposition::Relay(..)
-            | Disposition::NotOwner => {
-                match failure {
-                    Failure::NotOwner => Some(self.not_owner()),
-                    Failure::TooLate | Failure::BreakerOpen => Some(Answer::Other(Reply::TooLate)),
-                    // The other node may have charged it.
-                    Failure::Timeout | Failure::ConnectionLost => {
-                        Some(Answer::Other(Reply::NoAnswer))
-                    }
-                }
-            }
+            return self.decide_as_standby(degraded || failure == Failure::NotOwner);
         }
+        Some(match failure {
+            Failure::NotOwner => self.not_owner(),
+            Failure::TooLate | Failure::BreakerOpen => Answer::Other(Reply::TooLate),
+            // The other node may have charged it.
+            Failure::Timeout | Failure::ConnectionLost => Answer::Other(Reply::NoAnswer),
+        })
     }
 
     fn send(&self, now: Nanos, until: Nanos, link: &Link) -> Option<SentRequest> {
@@ -260,18 +244,15 @@ impl DeferredCheck {
             number: self.number,
         };
         self.server.owner.counters.relayed.increment();
-        let trace = self.span.map(|begun| begun.context);
-        link.send(
-            now,
-            PeerCheck {
-                group: self.group(),
-                deadline: until,
-                extended_deadline: None,
-                way,
-                repeats: None,
-                trace,
-            },
-        )
+        let check = PeerCheck {
+            group: self.group(),
+            deadline: until,
+            extended_deadline: None,
+            way,
+            repeats: None,
+            trace: self.span.map(|span| span.context),
+        };
+        link.send(now, check)
     }
 
     async fn receive(&self, link: &Link, sent: SentRequest) -> Result<Answer, Failure> {

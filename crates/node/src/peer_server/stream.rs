@@ -234,13 +234,13 @@ impl Stream {
                     is_provisional: head.is_provisional,
                 };
                 match history.decide_as_owner(owner, batch.arrival(number), group, verdicts) {
-                    Ok(said) => {
-                        if !said.as_ref().is_some_and(|said| said.repeated)
-                            && let Some(begun) = begin_span(&mut self.traced, server, id, batch.now)
+                    Ok(decider) => {
+                        if !decider.as_ref().is_some_and(|it| it.repeated)
+                            && let Some(span) = begin_span(&mut self.traced, server, id, batch.now)
                         {
-                            server.spans.decided(begun, false, verdicts);
+                            server.spans.decided(span, false, verdicts);
                         }
-                        return write_verdicts(out, id, said.as_ref(), verdicts);
+                        return write_verdicts(out, id, decider.as_ref(), verdicts);
                     }
                     Err(Undecided::TooLate) => return write_reply(out, id, &Reply::TooLate),
                     Err(Undecided::SlotClosed) => {}
@@ -248,8 +248,8 @@ impl Stream {
             }
             // A check is relayed only once.
             Hold::No if matches!(head.way, Route::Relayed { .. }) => {
-                if let Some(said) = history.repeat(owner, number, DecidedBy::Owner, verdicts) {
-                    return write_verdicts(out, id, Some(&said), verdicts);
+                if let Some(decider) = history.repeat(owner, number, DecidedBy::Owner, verdicts) {
+                    return write_verdicts(out, id, Some(&decider), verdicts);
                 }
                 owner.counters.not_owner.increment();
                 return write_reply(out, id, &server.not_owner());
@@ -263,7 +263,7 @@ impl Stream {
             asks: self.asks.as_slice().into(),
             mode: head.mode,
             is_provisional: head.is_provisional,
-            way: head.way,
+            route: head.way,
             history: Arc::clone(history),
             caller,
             number,
@@ -274,17 +274,12 @@ impl Stream {
     }
 
     /// The caller and number under which a check was first sent: its deduplication key.
-    const fn dedup_key(&self, id: u64, way: Route) -> (Caller, u64) {
-        match way {
+    const fn dedup_key(&self, id: u64, route: Route) -> (Caller, u64) {
+        let boot = self.caller.boot;
+        match route {
             Route::Owner | Route::Standby { number: 0, .. } => (self.caller, id),
-            // The first recipient may already have relayed it to this node.
-            Route::Standby { link, number } => (
-                Caller {
-                    link,
-                    ..self.caller
-                },
-                number,
-            ),
+            // A failover keeps the key of its request to the owner, which may already have relayed it to this node.
+            Route::Standby { link, number } => (Caller { boot, link }, number),
             Route::Relayed { boot, link, number } => (Caller { boot, link }, number),
         }
     }
@@ -316,7 +311,7 @@ impl Stream {
             check.history.reject(&check.server.owner, now, check.number);
             return write_reply(out, id, &Reply::TooLate);
         };
-        if check.way == Route::Owner && self.protocol.supports(PENDING_VERSION) {
+        if check.route == Route::Owner && self.protocol.supports(PENDING_VERSION) {
             frame::put_versioned(out, PENDING_VERSION, id, |body| {
                 put_pending(body);
                 Ok::<(), CodecError>(())
@@ -336,7 +331,9 @@ impl Stream {
             };
             let written = outbox.put(ticket, |out| {
                 frame::put(out, id, |body| match &answer {
-                    Answer::Verdicts(said, verdicts) => put_verdicts(body, said.as_ref(), verdicts),
+                    Answer::Verdicts(decider, verdicts) => {
+                        put_verdicts(body, decider.as_ref(), verdicts)
+                    }
                     Answer::Other(reply) => put_reply(body, reply),
                 })
             });
@@ -348,12 +345,12 @@ impl Stream {
     }
 
     fn handle_adjustment(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
-        let amendment = Adjustment {
+        let adjustment = Adjustment {
             ask: self.resolve(&amend.ask)?,
             change: amend.change,
         };
         let arrival = batch.arrival(amend.sequence);
-        Ok(self.history.adjust_once(batch.server, arrival, &amendment))
+        Ok(self.history.adjust_once(batch.server, arrival, &adjustment))
     }
 
     /// Defines the rule with this number, which must be the next unused one or replace an earlier rule.
@@ -389,17 +386,17 @@ fn begin_span(
     id: u64,
     now: Nanos,
 ) -> Option<OpenSpan> {
-    let (traced, trace) = traced.take()?;
-    (traced == id).then(|| server.spans.begin(trace, now))?
+    let (traced_id, trace) = traced.take()?;
+    (traced_id == id).then(|| server.spans.begin(trace, now))?
 }
 
 fn write_verdicts(
     out: &mut Vec<u8>,
     id: u64,
-    said: Option<&Decider>,
+    decider: Option<&Decider>,
     verdicts: &[Verdict],
 ) -> Result<(), StreamError> {
-    frame::put(out, id, |body| put_verdicts(body, said, verdicts)).map_err(StreamError::from)
+    frame::put(out, id, |body| put_verdicts(body, decider, verdicts)).map_err(StreamError::from)
 }
 
 fn write_reply(out: &mut Vec<u8>, id: u64, reply: &Reply) -> Result<(), StreamError> {

@@ -34,12 +34,12 @@ pub(super) struct History {
     view: Option<Arc<View>>,
     /// When the view last changed; `None` once a manifest describes it.
     unsaved_since: Option<Nanos>,
-    losses: Vec<Loss>,
+    losses: Vec<LostProcess>,
 }
 
 /// A process that has recently disappeared from the view.
 #[derive(Debug)]
-struct Loss {
+struct LostProcess {
     boot: BootId,
     at: Nanos,
     was_graceful: bool,
@@ -58,19 +58,13 @@ impl History {
         owner: &Owner,
         shared: &PersistenceState,
     ) {
-        if !self
-            .view
-            .as_ref()
-            .is_some_and(|last| Arc::ptr_eq(last, view))
-        {
+        let last_view = self.view.as_ref();
+        if !last_view.is_some_and(|last| Arc::ptr_eq(last, view)) {
             self.handle_view(now, view);
-            shared
-                .exchange
-                .peers
-                .lock()
-                .retain(|node, _| view.members.iter().any(|it| it.node == *node));
+            let mut statuses = shared.exchange.peers.lock();
+            statuses.retain(|node, _| view.member(node).is_some());
         }
-        let age = |loss: &Loss| now.saturating_sub(loss.at);
+        let age = |loss: &LostProcess| now.saturating_sub(loss.at);
         while let Some(loss) = self
             .losses
             .iter_mut()
@@ -78,17 +72,13 @@ impl History {
         {
             loss.is_recorded = true;
             let (boot, lost_at_ms) = (loss.boot, owner.clock.unix_millis(loss.at));
-            let is_known = shared
-                .exchange
-                .departure_of(boot)
-                .is_some_and(|it| it.saved_before_ms > lost_at_ms);
+            let known = shared.exchange.departure_of(boot);
+            let is_known = known.is_some_and(|it| it.saved_before_ms > lost_at_ms);
             if is_known || view.phase() != Phase::Active || owner.degradation.is_minority() {
                 continue;
             }
-            let crashed = self
-                .losses
-                .iter()
-                .filter(|it| !it.was_graceful && it.boot != boot);
+            let others = self.losses.iter().filter(|it| it.boot != boot);
+            let crashed = others.filter(|it| !it.was_graceful);
             shared.exchange.announce_departures(vec![Departure {
                 boot,
                 saved_before_ms: owner.clock.unix_millis(now),
@@ -105,7 +95,7 @@ impl History {
         let is_gone = |boot| view.members.iter().all(|it| it.boot != boot);
         if let Some(last) = self.view.replace(Arc::clone(view)) {
             let gone = last.members.iter().filter(|it| is_gone(it.boot));
-            self.losses.extend(gone.map(|it| Loss {
+            self.losses.extend(gone.map(|it| LostProcess {
                 boot: it.boot,
                 at: now,
                 was_graceful: it.phase == Phase::Leaving,
@@ -123,20 +113,16 @@ impl History {
         view: &View,
         owner: &Owner,
     ) -> Option<Roster> {
-        let has_copy = |node| {
-            owner
-                .replicator
-                .backlog(now, node)
-                .is_some_and(|it| it.slots_to_copy == 0)
+        let has_copied = |node| {
+            let backlog = owner.replicator.backlog(now, node);
+            backlog.is_some_and(|it| it.slots_to_copy == 0)
         };
+        let mut active = view.members.iter().filter(|it| it.phase == Phase::Active);
         self.unsaved_since.take_if(|since| {
             now.saturating_sub(*since) >= STABLE_AFTER
                 && view.phase() == Phase::Active
                 && owner.handoff.moving() == (0, 0)
-                && view
-                    .members
-                    .iter()
-                    .all(|it| it.phase != Phase::Active || has_copy(&it.node))
+                && active.all(|it| has_copied(&it.node))
         })?;
         Some(Roster::new(now, view, owner))
     }
@@ -174,11 +160,8 @@ impl Roster {
                 weight: member.weight,
             };
             members.push(saved(member.boot));
-            zones.extend(
-                view.placement
-                    .zone(index)
-                    .map(|zone| saved(BootId(zone.hash()))),
-            );
+            let zone = view.placement.zone(index);
+            zones.extend(zone.map(|zone| saved(BootId(zone.hash()))));
         }
         let manifest = |saved_at_ms, members| Manifest {
             boot: owner.boot,
@@ -202,12 +185,8 @@ impl Roster {
         let members = self.manifest.members.iter();
         let weights: Vec<_> = members.map(|it| (it.node.clone(), it.weight)).collect();
         Placement::new(&weights).with_zones(|node: &NodeId| {
-            let member = self
-                .zones
-                .as_ref()?
-                .members
-                .iter()
-                .find(|it| it.node == *node)?;
+            let zones = &self.zones.as_ref()?.members;
+            let member = zones.iter().find(|it| it.node == *node)?;
             Some(ZoneId::new(member.boot.0))
         })
     }

@@ -82,11 +82,8 @@ impl WriterState {
 
     /// Counts a write that has made no progress for [`STALLED_AFTER`] as a failure.
     pub(super) fn detect_stall(&mut self, now: Nanos) {
-        if self
-            .busy_since
-            .take_if(|since| now.saturating_sub(*since) >= STALLED_AFTER)
-            .is_some()
-        {
+        let is_stalled = |since: &mut Nanos| now.saturating_sub(*since) >= STALLED_AFTER;
+        if self.busy_since.take_if(is_stalled).is_some() {
             self.fail("the disk is not responding".to_owned());
         }
     }
@@ -191,10 +188,11 @@ impl Writer {
     }
 
     async fn write(&mut self, store: &Store, is_last: bool) -> io::Result<()> {
-        if self.needs_snapshot() || !is_last && self.is_bloated(store) {
+        if self.needs_snapshot() || (!is_last && self.needs_compaction(store)) {
             return self.snapshot(store).await;
         }
         self.flush().await?;
+        // The flush may have found a gap, and no later write would repair it.
         if is_last && self.needs_snapshot() {
             self.snapshot(store).await?;
         }
@@ -202,7 +200,7 @@ impl Writer {
     }
 
     /// Whether the log is [`GROWTH`] times the estimated size of a snapshot, or the store has shrunk by that factor.
-    fn is_bloated(&mut self, store: &Store) -> bool {
+    fn needs_compaction(&mut self, store: &Store) -> bool {
         if self.log_bytes < MIN_LOG_BYTES || !self.state.lock().may_trim {
             return false;
         }

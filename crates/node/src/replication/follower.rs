@@ -63,11 +63,8 @@ async fn follow(
 
 async fn await_restart(identity: &mut watch::Receiver<Identity>, boot: BootId) {
     // An error means that the peer has left the cluster. Its connection is then closed, which ends the stream.
-    if identity
-        .wait_for(|identity| identity.boot != boot)
-        .await
-        .is_err()
-    {
+    let restarted = identity.wait_for(|identity| identity.boot != boot);
+    if restarted.await.is_err() {
         std::future::pending::<()>().await;
     }
 }

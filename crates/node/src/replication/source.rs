@@ -71,19 +71,17 @@ async fn write_deliveries(
     mut status: Option<watch::Receiver<Status>>,
 ) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
+    let ended = |_closed| StreamError::Ended;
     status.iter_mut().for_each(watch::Receiver::mark_changed);
     loop {
-        if let Some(status) = status
-            .as_mut()
-            .filter(|it| it.has_changed().unwrap_or(false))
+        if let Some(status) = &mut status
+            && status.has_changed().unwrap_or(false)
         {
             bytes.clear();
             frame::put_versioned(&mut bytes, STATUS_VERSION, 0, |body| {
                 status.borrow_and_update().put(body)
             })?;
-            send.write_all(&bytes)
-                .await
-                .map_err(|_closed| StreamError::Ended)?;
+            send.write_all(&bytes).await.map_err(ended)?;
         }
         let now = owner.clock.now();
         let delivery = follower.queue.lock().poll_delivery(now, &owner.store);
@@ -106,9 +104,7 @@ async fn write_deliveries(
         }
         bytes.clear();
         frame::put(&mut bytes, 0, |body| put_delivery(body, &delivery))?;
-        send.write_all(&bytes)
-            .await
-            .map_err(|_closed| StreamError::Ended)?;
+        send.write_all(&bytes).await.map_err(ended)?;
     }
 }
 

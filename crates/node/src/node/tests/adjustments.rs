@@ -294,7 +294,7 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
     ));
     await_that("all adjustments are acknowledged", || {
         sent.iter().all(|sequence| link.is_acknowledged(*sequence))
-            && entry.adjuster.queue.waiting() == 0
+            && entry.adjuster.backlog.waiting() == 0
     })
     .await;
     // This check follows all those adjustments on the owner's stream.

@@ -1,0 +1,149 @@
+//! The task that delivers queued *adjustments* (rollbacks, refunds, releases), and the choice of their recipient.
+//!
+//! An adjustment normally goes to its key's owner. But while the owner is unreachable, the *standby* (the node with the
+//! replica) makes the charges, and only that node can adjust them. Each charge therefore records its *boot*: the run of
+//! the process that made it. If that standby has left, rejects the adjustment or stays unreachable, the owner gets it.
+
+use std::sync::{Arc, Weak};
+
+use tollgate_cluster::{Adjustment, Returned};
+use tollgate_limit::{Nanos, SlotId};
+use tollgate_wire::identity::{BootId, Phase};
+use tracing::debug;
+
+use super::Adjuster;
+use crate::{
+    adjustment_backlog::{QueuedAdjustment, RETRY_INTERVAL, Rejection},
+    clock::Clock as _,
+    link::AdjustmentRejected,
+    routes::{Routes, Target},
+};
+
+/// A standby that is still a member after this long is reachable by other nodes, so the owner has its charges.
+const STANDBY_TIMEOUT: Nanos = Nanos::from_millis(8_000);
+/// How often the idle task checks whether its node still exists.
+const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
+
+impl Adjuster {
+    /// Retries the backlog when it grows, when the routes change and periodically, until the adjuster is dropped.
+    pub(crate) async fn run(adjuster: Weak<Self>) {
+        while let Some(adjuster) = adjuster.upgrade() {
+            let (backlog, routes) = (Arc::clone(&adjuster.backlog), Arc::clone(&adjuster.routes));
+            let routes_changed = routes.changed();
+            let now = adjuster.owner.clock.now();
+            backlog.drain(|queued| adjuster.deliver(now, &routes.load(), queued));
+            drop(adjuster);
+            let wait = match backlog.waiting() {
+                0 => IDLE_WAIT,
+                _ => RETRY_INTERVAL,
+            };
+            tokio::select! {
+                biased;
+                () = backlog.arrived() => {}
+                () = routes_changed => {}
+                () = tokio::time::sleep(wait.into()) => {}
+            }
+        }
+    }
+
+    /// Applies or sends an adjustment. Returns it if it must stay queued.
+    fn deliver(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        queued: QueuedAdjustment,
+    ) -> Option<QueuedAdjustment> {
+        let change = queued.change;
+        if change.expires <= now {
+            debug!("an adjustment expired before its owner was reached");
+            return None;
+        }
+        let link = match self.recipient(now, routes, &queued) {
+            Target::Local if self.apply_locally(now, change) => return None,
+            Target::Local | Target::Nobody => return Some(queued),
+            Target::Peer(link) => link,
+        };
+        if let Some(Rejection { peer, not_before }) = &queued.rejection
+            && peer == link.peer()
+            && now < *not_before
+        {
+            // The peer has just rejected it, so the two nodes disagree on the members. Fetch the peer's list.
+            self.control.pull(peer);
+            return Some(queued);
+        }
+        match link.adjust(now, change, Some(queued.reservation)) {
+            Ok(_sequence) => None,
+            Err(AdjustmentRejected(reservation)) => Some(QueuedAdjustment {
+                reservation: reservation?,
+                ..queued
+            }),
+        }
+    }
+
+    /// The node that should apply an adjustment now.
+    fn recipient<'a>(
+        &self,
+        now: Nanos,
+        routes: &'a Routes,
+        queued: &QueuedAdjustment,
+    ) -> Target<'a> {
+        let Returned {
+            amendment, boot, ..
+        } = queued.change;
+        let slot = amendment.ask.key.slot();
+        let standby = boot.and_then(|boot| self.charging_standby(routes, slot, boot));
+        let owner = self.owner.target(routes, slot);
+        let rejected_by = queued.rejection.as_ref().map(|it| &it.peer);
+        match standby {
+            None => owner,
+            Some(Target::Peer(link)) if rejected_by == Some(link.peer()) => owner,
+            Some(Target::Peer(link)) if !link.is_responsive(now) => {
+                let has_waited = now >= queued.queued_at.saturating_add(STANDBY_TIMEOUT);
+                let cannot_wait = routes.view.phase() == Phase::Leaving;
+                match owner {
+                    Target::Peer(_) if has_waited || cannot_wait => owner,
+                    // If this node is the owner, the unreachable standby may not have reported the charge to it.
+                    Target::Local | Target::Peer(_) | Target::Nobody => Target::Nobody,
+                }
+            }
+            Some(standby) => standby,
+        }
+    }
+
+    /// Where to reach `boot`, which charged a key in `slot`. `None` if it is the slot's owner or has left the cluster.
+    fn charging_standby<'a>(
+        &self,
+        routes: &'a Routes,
+        slot: SlotId,
+        boot: BootId,
+    ) -> Option<Target<'a>> {
+        let this_node = &self.owner;
+        if boot == this_node.boot {
+            let is_standby =
+                !this_node.states.holds(slot) && this_node.unreported.has_replica_charges(slot);
+            return is_standby.then_some(Target::Local);
+        }
+        if routes.owner_boot(slot) == Some(boot) {
+            return None;
+        }
+        let member = routes.view.members.iter().find(|it| it.boot == boot)?;
+        routes.link_to(&member.node).map(Target::Peer)
+    }
+
+    /// Whether the charge was made by a standby that is still a member.
+    pub(super) fn has_standby_charge(&self, change: &Returned) -> bool {
+        let (routes, slot) = (self.routes.load(), change.amendment.ask.key.slot());
+        let standby = |boot| self.charging_standby(&routes, slot, boot);
+        change.boot.and_then(standby).is_some()
+    }
+
+    /// If a standby granted a concurrency permit, sends it the release too. Otherwise its next report of its counts
+    /// would restore the permit at the owner.
+    pub(super) fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Adjustment) {
+        match self.charging_standby(&self.routes.load(), release.ask.key.slot(), granted_by) {
+            Some(Target::Local) => self.owner.adjust_replica(now, &release),
+            Some(Target::Peer(link)) => link.roll_back(now, Nanos::ZERO, release, None),
+            Some(Target::Nobody) | None => {}
+        }
+    }
+}
