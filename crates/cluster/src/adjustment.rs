@@ -1,8 +1,10 @@
-//! Adjustments: later changes to a counter, such as a rollback (`GiveBack`), refund or reset, that its owner must apply
-//! once. This file decides how long one stays relevant, and how it is rewritten when the key gets another owner.
+//! Adjustments: changes to a counter after a check, which the node that owns the counter must apply exactly once.
 //!
-//! The *entry node*, which received the client's request, resends an adjustment until the owner acknowledges it or the
-//! charge expires (`queue`). The owner deduplicates (`dedup`). A lost rollback over-counts.
+//! Say a check charges limit A on one node, and limit B on another then refuses it. The charge to A must be undone by
+//! a *rollback* (`Change::GiveBack`). Refunds, resets and late charges that clients request are adjustments too.
+//!
+//! The node that received the client's request resends an adjustment until the owner acknowledges it (`queue`), and the
+//! owner drops duplicates (`dedup`). This file decides when an adjustment expires, and adapts it to a new owner.
 
 mod dedup;
 mod queue;
@@ -15,8 +17,8 @@ pub use self::{
     queue::{AdjustmentQueue, QueueFull},
 };
 
-/// Added to a charge's age when it is sent. A refund receipt stores whole seconds, so it can understate the age by two
-/// seconds, and delivery takes time. Too low an age would refund units that have already drained from a bucket.
+/// A refund states the age of its charge, so that a token bucket does not refund units that it has already regained.
+/// The age must not be too low, so this is added: 2 s as refund receipts store whole seconds, and 0.1 s for delivery.
 const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
 /// A change to a counter that its owner must apply once.
@@ -61,9 +63,8 @@ impl Adjustment {
 
     /// Whether a different owner can apply this adjustment unchanged.
     ///
-    /// A rollback names its charge by *slice*, an interval on the charging owner's clock, which means nothing
-    /// elsewhere. The exceptions are concurrency permits, whose numbers are unique, and fixed windows, which follow
-    /// Unix time.
+    /// A rollback names its charge by *slice*: the number of a time interval on the clock of the owner that made it. No
+    /// other node can interpret that, except for a fixed window (Unix time) or a concurrency limit (a permit's id).
     #[must_use]
     pub const fn outlives_owner(&self) -> bool {
         match self.change {
@@ -93,28 +94,17 @@ impl Adjustment {
     }
 
     /// Updates the age in a rollback or refund, which grows while the adjustment is queued.
-    fn aged_to(self, now: Nanos, expires: Nanos) -> Self {
-        match self.change {
-            Change::RefundOf { .. } => Self {
-                change: Change::RefundOf {
-                    age: self.age(now, expires),
-                },
-                ..self
-            },
-            Change::GiveBack { slice, .. } => Self {
-                change: Change::GiveBack {
-                    slice,
-                    age: self.age(now, expires),
-                },
-                ..self
-            },
-            Change::Refund | Change::Charge | Change::Failure | Change::Reset => self,
+    fn with_current_age(mut self, now: Nanos, expires: Nanos) -> Self {
+        let current = self.charge_age(now, expires);
+        if let Change::RefundOf { age } | Change::GiveBack { age, .. } = &mut self.change {
+            *age = current;
         }
+        self
     }
 
-    /// An upper bound on the charge's age at delivery: `life - (expires - now) + AGE_MARGIN`, because `expires` is one
-    /// lifetime after the charge.
-    fn age(&self, now: Nanos, expires: Nanos) -> Nanos {
+    /// An upper bound on the charge's age at delivery. `expires` is one [`life`](Self::life) after the charge, so with
+    /// a life of 60 s and 45 s left, the result is 15 s plus [`AGE_MARGIN`].
+    fn charge_age(&self, now: Nanos, expires: Nanos) -> Nanos {
         let age = self.life().saturating_sub(expires.saturating_sub(now));
         age.saturating_add(AGE_MARGIN)
     }
@@ -134,59 +124,32 @@ pub struct Returned {
 impl Returned {
     /// Adapts the adjustment to the key's current owner and updates its age.
     #[must_use]
-    pub fn for_owner(self, now: Nanos, owner: BootId) -> Self {
+    pub fn for_owner(mut self, now: Nanos, owner: BootId) -> Self {
         if self.boot.is_none_or(|boot| boot == owner) {
-            return Self {
-                amendment: self.amendment.aged_to(now, self.expires),
-                ..self
-            };
+            self.amendment = self.amendment.with_current_age(now, self.expires);
+        } else {
+            let age = self.amendment.charge_age(now, self.expires);
+            self.amendment = self.amendment.for_another_owner(age);
+            self.boot = None;
         }
-        let age = self.amendment.age(now, self.expires);
-        Self {
-            amendment: self.amendment.for_another_owner(age),
-            expires: self.expires,
-            boot: None,
-        }
+        self
     }
 }
 
 #[cfg(test)]
 mod tests {
     use tollgate_limit::{
-        Algorithm, Ask, Ban, Change, Concurrency, Cost, KeyHash, LeakyBucket, Nanos, OldestSlice,
-        Rule, SlidingLog, SlidingWindow, TokenBucket, Window,
+        Algorithm, Ban, Change, Concurrency, LeakyBucket, Nanos, SlidingLog, TokenBucket,
     };
     use tollgate_wire::identity::BootId;
 
-    use super::{Adjustment, AdjustmentQueue};
-    use crate::testing::at;
-
-    fn window() -> Window {
-        Window::new(at(1_000)).unwrap()
-    }
-
-    fn amendment(algorithm: Algorithm, change: Change) -> Adjustment {
-        let ask = Ask {
-            key: KeyHash::from_halves(1, 2),
-            rule: Rule::new(algorithm),
-            cost: Cost::ONE,
-        };
-        Adjustment { ask, change }
-    }
-
-    fn sliding_window() -> Algorithm {
-        Algorithm::SlidingWindow(SlidingWindow {
-            limit: 5,
-            window: window(),
-            slices: 1,
-            oldest: OldestSlice::Weighted,
-        })
-    }
+    use super::AdjustmentQueue;
+    use crate::testing::{adjustment, at, rollback, window};
 
     /// A charge stays in a bucket until it has drained, which may take many windows.
     #[test]
     fn an_adjustment_lives_as_long_as_the_charge_it_changes() {
-        let (limit, window) = (10, window());
+        let (limit, window) = (10, window(1_000));
         let bucket = |limit, burst| {
             Algorithm::TokenBucket(TokenBucket {
                 limit,
@@ -202,7 +165,7 @@ mod tests {
             })
         };
         for (algorithm, life) in [
-            (sliding_window(), at(1_000)),
+            (rollback(0).ask.rule.algorithm, at(1_000)),
             (
                 Algorithm::SlidingLog(SlidingLog { limit, window }),
                 at(1_000),
@@ -221,16 +184,15 @@ mod tests {
             (queue(0, 99), at(1_000)),
         ] {
             for change in [
-                Change::GiveBack {
-                    slice: 0,
-                    age: Nanos::ZERO,
-                },
+                rollback(0).change,
                 Change::Refund,
                 Change::Charge,
                 Change::Failure,
                 Change::Reset,
             ] {
-                assert_eq!(amendment(algorithm, change).life(), life, "{algorithm:?}");
+                let mut changed = adjustment(change);
+                changed.ask.rule.algorithm = algorithm;
+                assert_eq!(changed.life(), life, "{algorithm:?}");
             }
         }
     }
@@ -238,14 +200,8 @@ mod tests {
     /// A rollback that arrived after its charge expired would remove another request's charge.
     #[test]
     fn only_rollbacks_and_refunds_lose_lifetime_with_age() {
-        let left = |change, age| amendment(sliding_window(), change).life_left(at(age));
-        for change in [
-            Change::GiveBack {
-                slice: 0,
-                age: Nanos::ZERO,
-            },
-            Change::Refund,
-        ] {
+        let left = |change, age| adjustment(change).life_left(at(age));
+        for change in [rollback(0).change, Change::Refund] {
             assert_eq!(left(change, 0), at(1_000));
             assert_eq!(left(change, 400), at(600));
             assert_eq!(left(change, 1_400), Nanos::ZERO);
@@ -259,13 +215,13 @@ mod tests {
     #[test]
     fn a_reset_lives_as_long_as_a_ban() {
         let with_ban = |change| {
-            let mut amendment = amendment(sliding_window(), change);
-            amendment.ask.rule.ban = Some(Ban {
+            let mut banned = adjustment(change);
+            banned.ask.rule.ban = Some(Ban {
                 length: at(5_000),
                 escalation: 2_000,
                 longest: at(60_000),
             });
-            amendment
+            banned
         };
         assert_eq!(with_ban(Change::Reset).life(), at(60_000));
         assert_eq!(with_ban(Change::Refund).life(), at(1_000));

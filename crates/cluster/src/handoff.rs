@@ -36,18 +36,25 @@
 //!
 //! INV-ACK-BEFORE-FORGET: a node drops the counters of a slot that it held only after another node acknowledges them.
 
+mod action;
 mod assignment;
 mod by_member;
+mod holdings;
+mod incoming;
 mod machine;
 mod replicas;
 mod slot_states;
+mod takes;
 #[cfg(test)]
 mod tests;
 mod transfers;
+mod view_change;
 
 pub use self::{
+    action::HandoffAction,
     assignment::HandoffView,
-    machine::{Handoff, HandoffAction, RETRY},
+    incoming::RETRY,
+    machine::Handoff,
     replicas::FORGET_AFTER,
     slot_states::{Hold, SlotStates},
 };

@@ -75,10 +75,11 @@ pub use self::{
     },
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
+        owed_slots::OwedSlots,
         receiver::{TakenIn, take_in},
         reports::{
-            MAX_KEPT, MAX_REPORTS, OwedSlots, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT,
-            Report, ReportTo, Reports,
+            MAX_KEPT, MAX_REPORTS, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report, ReportTo,
+            Reports,
         },
         sender::{MAX_QUEUED, MAX_QUEUED_BYTES, Source},
     },

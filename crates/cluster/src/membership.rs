@@ -1,4 +1,4 @@
-//! Membership: which nodes are in the cluster, and which of them own slots.
+//! Membership: which nodes are in the cluster, and which of them own *slots* (partitions of the keys).
 //!
 //! The inputs are gossip notifications, packets received directly from peers, and time. Gossip alone
 //! never moves slots. A member reported down keeps them for [`GRACE`], because a false report is
@@ -209,10 +209,7 @@ impl Membership {
         let mut gone = Vec::new();
         let mut vetoed = Vec::new();
         for (node, peer) in &mut self.peers {
-            let Some(pending_down) = peer
-                .pending_down
-                .as_mut()
-                .filter(|pending_down| pending_down.decide_at <= now)
+            let Some(pending_down) = peer.pending_down.as_mut().filter(|it| it.decide_at <= now)
             else {
                 continue;
             };
@@ -355,10 +352,8 @@ impl Membership {
             .members()
             .all(|it| it.identity.newest_version >= ZONES_VERSION);
         let zone_of = |node: &NodeId| {
-            let identity = self
-                .peers
-                .get(node)
-                .map_or(&self.own, |peer| &peer.identity);
+            let peer = self.peers.get(node);
+            let identity = peer.map_or(&self.own, |peer| &peer.identity);
             identity.zone().filter(|_| uses_zones)
         };
         if placed != active || !self.placement.has_zones(zone_of) {

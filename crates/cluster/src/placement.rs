@@ -1,4 +1,4 @@
-//! Placement: the owner and standby of each slot.
+//! Placement: the owner and standby of each *slot* (partition of the keys). The owner decides the slot's checks.
 //!
 //! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id). A member of weight
 //! k gets the best of k draws. Rank 0 is the owner, and rank 1 is the successor, which owns the slot if
@@ -308,11 +308,8 @@ fn rank_joiners(
 ) -> Ranks {
     let draws = Draws::of(slot);
     let priority = |index: MemberIndex| {
-        let member = members.get(index.index());
-        (
-            member.map_or(0, |member| member.score(&draws)),
-            Reverse(index),
-        )
+        let score = members.get(index.index()).map_or(0, |it| it.score(&draws));
+        (score, Reverse(index))
     };
     let mut threshold = priority(ranks.successor);
     for &joiner in joiners {

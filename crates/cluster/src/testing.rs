@@ -1,6 +1,10 @@
 //! Values that the unit tests share.
 
-use tollgate_limit::{Algorithm, Nanos, NodeId, OldestSlice, Rule, SlidingWindow, Window};
+use tollgate_limit::{
+    Algorithm, Ask, Change, Cost, KeyHash, Nanos, NodeId, OldestSlice, Rule, SlidingWindow, Window,
+};
+
+use crate::Adjustment;
 
 pub(crate) const fn at(millis: u64) -> Nanos {
     Nanos::from_millis(millis)
@@ -21,4 +25,27 @@ pub(crate) fn rule(limit: u64) -> Rule {
         slices: 10,
         oldest: OldestSlice::Full,
     }))
+}
+
+/// A change to a sliding window of one second.
+pub(crate) fn adjustment(change: Change) -> Adjustment {
+    let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
+        limit: 5,
+        window: window(1_000),
+        slices: 1,
+        oldest: OldestSlice::Weighted,
+    }));
+    let key = KeyHash::from_halves(1, 2);
+    let cost = Cost::ONE;
+    Adjustment {
+        ask: Ask { key, rule, cost },
+        change,
+    }
+}
+
+pub(crate) fn rollback(slice: u64) -> Adjustment {
+    adjustment(Change::GiveBack {
+        slice,
+        age: Nanos::ZERO,
+    })
 }

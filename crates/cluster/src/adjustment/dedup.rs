@@ -1,7 +1,7 @@
 //! The owner's deduplication of adjustments (rollbacks, refunds, resets), which other nodes resend until acknowledged.
 //!
-//! For each of a sender's last [`AMEND_WINDOW`] sequence numbers, two bits record whether it was seen and whether it
-//! was rejected. A duplicate gets the original's response. An older number is acknowledged but never applied.
+//! The owner remembers the outcome of each of a sender's last [`AMEND_WINDOW`] sequence numbers. A duplicate gets the
+//! original's response. An older number is acknowledged but never applied.
 
 /// How many recent sequence numbers the owner can deduplicate.
 pub const AMEND_WINDOW: usize = 1_024;
@@ -20,7 +20,7 @@ pub enum Acceptance {
     TooOld,
 }
 
-/// The sequence numbers seen from one sender, as a sliding bitmap like the anti-replay window of DTLS.
+/// The sequence numbers seen from one sender, as a sliding window like the anti-replay window of DTLS.
 ///
 /// INV-GIVEN-BACK-ONCE: in any order of arrival, a sequence number is `Fresh` at most once, and never
 /// after it was `Refused`.
@@ -28,10 +28,8 @@ pub enum Acceptance {
 pub struct AdjustmentWindow {
     /// One above the highest number seen.
     next: u64,
-    /// Bit `n % WINDOW` is set if `n` was seen, for the `WINDOW` numbers below `next`.
-    seen: [u64; WORDS],
-    /// The subset of `seen` that was rejected.
-    refused: [u64; WORDS],
+    /// For each `n` of the `WINDOW` numbers below `next`, at `n % WINDOW`: the result if it arrives now.
+    results: [Acceptance; AMEND_WINDOW],
 }
 
 impl AdjustmentWindow {
@@ -40,79 +38,64 @@ impl AdjustmentWindow {
     pub const fn new() -> Self {
         Self {
             next: 0,
-            seen: [0; WORDS],
-            refused: [0; WORDS],
+            results: [Acceptance::Fresh; AMEND_WINDOW],
         }
     }
 
     /// Records an adjustment that this node can apply.
     pub fn accept(&mut self, sequence: u64) -> Acceptance {
-        self.record(sequence, Acceptance::Fresh)
+        self.record(sequence, true)
     }
 
     /// Records an adjustment that this node cannot apply, such as one for a key that it does not decide.
     pub fn refuse(&mut self, sequence: u64) -> Acceptance {
-        self.record(sequence, Acceptance::Refused)
+        self.record(sequence, false)
     }
 
     /// Marks an accepted adjustment as rejected, because applying it failed.
     pub fn take_back(&mut self, sequence: u64) {
-        if let Some((seen, refused, bit)) = self.bit_of(sequence) {
-            *seen |= bit;
-            *refused |= bit;
+        if let Some(result) = self.result_of(sequence) {
+            *result = Acceptance::Refused;
         }
     }
 
-    fn record(&mut self, sequence: u64, if_new: Acceptance) -> Acceptance {
+    fn record(&mut self, sequence: u64, can_apply: bool) -> Acceptance {
         if sequence < self.next.saturating_sub(WINDOW) || sequence == u64::MAX {
             return Acceptance::TooOld;
         }
         self.advance_to(sequence);
-        let Some((seen, refused, bit)) = self.bit_of(sequence) else {
+        let Some(result) = self.result_of(sequence) else {
             return Acceptance::TooOld;
         };
-        if *seen & bit == 0 {
-            *seen |= bit;
-            if if_new == Acceptance::Refused {
-                *refused |= bit;
-            }
-            return if_new;
+        if *result != Acceptance::Fresh {
+            return *result;
         }
-        if *refused & bit == 0 {
-            Acceptance::Repeated
-        } else {
-            Acceptance::Refused
+        if can_apply {
+            *result = Acceptance::Repeated;
+            return Acceptance::Fresh;
         }
+        *result = Acceptance::Refused;
+        Acceptance::Refused
     }
 
-    /// Slides the window forward to include `sequence`, clearing the bits that it reuses.
+    /// Slides the window forward, if necessary, to include `sequence`. Resets the entries that it reuses.
     fn advance_to(&mut self, sequence: u64) {
-        if sequence < self.next {
-            return;
-        }
-        let first_new = self.next.max(sequence.saturating_sub(WINDOW));
-        for new in first_new..=sequence {
-            if let Some((seen, refused, bit)) = self.bit_of(new) {
-                *seen &= !bit;
-                *refused &= !bit;
+        for new in self.next.max(sequence.saturating_sub(WINDOW))..=sequence {
+            if let Some(result) = self.result_of(new) {
+                *result = Acceptance::Fresh;
             }
         }
-        self.next = sequence.saturating_add(1);
+        self.next = self.next.max(sequence.saturating_add(1));
     }
 
-    /// The `seen` word, the `refused` word and the bit mask for a sequence number.
-    fn bit_of(&mut self, sequence: u64) -> Option<(&mut u64, &mut u64, u64)> {
-        let offset = usize::try_from(sequence % WINDOW).ok()?;
-        let seen = self.seen.get_mut(offset / BITS)?;
-        let refused = self.refused.get_mut(offset / BITS)?;
-        let bit = 1_u64.rotate_left(u32::try_from(offset % BITS).ok()?);
-        Some((seen, refused, bit))
+    fn result_of(&mut self, sequence: u64) -> Option<&mut Acceptance> {
+        let index = usize::try_from(sequence % WINDOW).ok()?;
+        self.results.get_mut(index)
     }
 }
 
-const BITS: usize = 64;
-const WORDS: usize = AMEND_WINDOW / BITS;
-const WINDOW: u64 = 1_024;
+/// [`AMEND_WINDOW`] in the type of sequence numbers.
+pub(super) const WINDOW: u64 = 1_024;
 
 impl Default for AdjustmentWindow {
     fn default() -> Self {
@@ -162,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_clears_the_bits_that_it_passes() {
+    fn a_jump_clears_the_entries_that_it_passes() {
         for jump in [1, 1_000, WINDOW, WINDOW + 1, 5 * WINDOW] {
             let mut window = AdjustmentWindow::new();
             assert!((0..WINDOW).all(|sequence| window.accept(sequence) == Acceptance::Fresh));

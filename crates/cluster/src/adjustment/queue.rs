@@ -3,20 +3,20 @@
 //! If the owner restarts, leaves or loses the key, the queue returns the adjustment, and the caller reroutes it. The
 //! next owner receives the original charge with the key's other counts, so it can refund that charge.
 //!
-//! An adjustment in flight to a failed owner may or may not have been applied. It is rerouted anyway,
-//! because a crash loses its effect. It is applied twice only if a one-way partition let the request
-//! through and dropped the response. Callers therefore send only to owners that responded recently.
+//! An adjustment in flight to a failed owner may or may not have been applied. It is rerouted anyway, because a crash
+//! loses its effect. If the owner is in fact alive and only its responses are lost, the adjustment is applied twice.
+//! To make that rare, callers send only to owners that responded recently.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 use thiserror::Error;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::BootId;
 
-use super::{AMEND_WINDOW, Adjustment, Returned};
+use super::{AMEND_WINDOW, Adjustment, Returned, dedup::WINDOW};
 
-/// The oldest outstanding adjustment is [`AMEND_WINDOW`] sequence numbers back, so after one more the
-/// owner could no longer deduplicate it. Nothing was queued, and the attached value is returned.
+/// A new adjustment would push the oldest unacknowledged one out of the owner's deduplication window of
+/// [`AMEND_WINDOW`] sequence numbers. Nothing was queued, and the attached value is returned.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("more than {AMEND_WINDOW} adjustments are outstanding")]
 pub struct QueueFull<H = ()>(pub H);
@@ -29,28 +29,28 @@ pub struct QueueFull<H = ()>(pub H);
 #[derive(Debug)]
 pub struct AdjustmentQueue<H = ()> {
     owner: BootId,
-    /// The sequence number of the front entry, which is never `None`.
-    first_sequence: u64,
-    entries: VecDeque<Option<Entry<H>>>,
+    next_sequence: u64,
+    entries: BTreeMap<u64, Entry<H>>,
+    /// The length of `entries`, which a `const fn` cannot ask for.
     outstanding: usize,
 }
 
 #[derive(Debug)]
 struct Entry<H> {
-    amendment: Adjustment,
+    adjustment: Adjustment,
     sent_at: Option<Nanos>,
     expires: Nanos,
-    held: H,
+    attached: H,
 }
 
 impl<H> Entry<H> {
     fn returned(self, owner: BootId) -> (Returned, H) {
         let returned = Returned {
-            amendment: self.amendment,
+            amendment: self.adjustment,
             expires: self.expires,
-            boot: (!self.amendment.outlives_owner()).then_some(owner),
+            boot: (!self.adjustment.outlives_owner()).then_some(owner),
         };
-        (returned, self.held)
+        (returned, self.attached)
     }
 }
 
@@ -60,8 +60,8 @@ impl<H> AdjustmentQueue<H> {
     pub const fn new(owner: BootId) -> Self {
         Self {
             owner,
-            first_sequence: 0,
-            entries: VecDeque::new(),
+            next_sequence: 0,
+            entries: BTreeMap::new(),
             outstanding: 0,
         }
     }
@@ -78,31 +78,31 @@ impl<H> AdjustmentQueue<H> {
 
     /// Returns every adjustment for rerouting, because the owner is gone.
     pub fn drain(&mut self) -> Vec<(Returned, H)> {
-        let taken = u64::try_from(self.entries.len()).unwrap_or(u64::MAX);
-        self.first_sequence = self.first_sequence.saturating_add(taken);
         self.outstanding = 0;
-        let entries = self.entries.drain(..).flatten();
+        let entries = std::mem::take(&mut self.entries).into_values();
         entries.map(|entry| entry.returned(self.owner)).collect()
     }
 
     /// Removes and returns one adjustment for rerouting, because the owner responded that it does not decide that key.
     pub fn take_back(&mut self, sequence: u64) -> Option<(Returned, H)> {
-        let taken = self.take(sequence)?;
+        let taken = self.entries.remove(&sequence)?;
+        self.outstanding = self.entries.len();
         Some(taken.returned(self.owner))
     }
 
-    /// Requeues an adjustment that the owner rejected as too late after a pause. Returns it if the queue is full.
+    /// Requeues an adjustment that the owner rejected because it arrived past its deadline, as after a process pause.
+    /// Returns it for rerouting if the queue is full.
     ///
     /// The owner never applies a rejected number, so the adjustment gets a new one and is due after one retry interval.
     /// It stays with this owner, because no other can undo a charge that has not been replicated yet.
     pub fn renew(&mut self, now: Nanos, sequence: u64) -> Option<(Returned, H)> {
-        let (returned, held) = self.take_back(sequence)?;
-        match self.push_until(returned.expires, returned.amendment, held) {
+        let (returned, attached) = self.take_back(sequence)?;
+        match self.push_until(returned.expires, returned.amendment, attached) {
             Ok(renewed) => {
                 self.mark_sent(now, renewed);
                 None
             }
-            Err(QueueFull(held)) => Some((returned, held)),
+            Err(QueueFull(attached)) => Some((returned, attached)),
         }
     }
 
@@ -114,52 +114,49 @@ impl<H> AdjustmentQueue<H> {
 
     /// Queues an adjustment, due at once, and returns its sequence number.
     ///
-    /// `expires` is normally [`Adjustment::life`] from now. `held` is dropped on acknowledgement or expiry.
+    /// `expires` is normally [`Adjustment::life`] from now. `attached` is dropped on acknowledgement or expiry.
     ///
     /// # Errors
     /// [`QueueFull`] if the outstanding numbers already span the owner's window.
     pub fn push_until(
         &mut self,
         expires: Nanos,
-        amendment: Adjustment,
-        held: H,
+        adjustment: Adjustment,
+        attached: H,
     ) -> Result<u64, QueueFull<H>> {
-        if self.entries.len() >= AMEND_WINDOW {
-            return Err(QueueFull(held));
+        let sequence = self.next_sequence;
+        let oldest = self.entries.keys().next();
+        if oldest.is_some_and(|oldest| sequence.saturating_sub(*oldest) >= WINDOW) {
+            return Err(QueueFull(attached));
         }
-        let Ok(offset) = u64::try_from(self.entries.len()) else {
-            return Err(QueueFull(held));
-        };
-        let sequence = self.first_sequence.saturating_add(offset);
-        self.entries.push_back(Some(Entry {
-            amendment,
+        let entry = Entry {
+            adjustment,
             sent_at: None,
             expires,
-            held,
-        }));
-        self.outstanding = self.outstanding.saturating_add(1);
+            attached,
+        };
+        self.entries.insert(sequence, entry);
+        self.next_sequence = sequence.saturating_add(1);
+        self.outstanding = self.entries.len();
         Ok(sequence)
     }
 
     /// Records that the caller has sent this adjustment itself.
     pub fn mark_sent(&mut self, now: Nanos, sequence: u64) {
-        let entry = self.index_of(sequence);
-        let entry = entry.and_then(|at| self.entries.get_mut(at)?.as_mut());
-        if let Some(outstanding) = entry {
-            outstanding.sent_at = Some(now);
+        if let Some(entry) = self.entries.get_mut(&sequence) {
+            entry.sent_at = Some(now);
         }
     }
 
     /// Removes an adjustment that the owner has acknowledged.
     pub fn acknowledge(&mut self, sequence: u64) {
-        self.take(sequence);
+        self.take_back(sequence);
     }
 
     /// Whether the adjustment is still queued.
     #[must_use]
     pub fn is_outstanding(&self, sequence: u64) -> bool {
-        let entry = self.index_of(sequence).and_then(|at| self.entries.get(at));
-        entry.is_some_and(Option::is_some)
+        self.entries.contains_key(&sequence)
     }
 
     /// The adjustments that were never sent, or last sent at least `retry_interval` ago. Each is marked
@@ -169,34 +166,22 @@ impl<H> AdjustmentQueue<H> {
         now: Nanos,
         retry_interval: Nanos,
     ) -> impl Iterator<Item = (u64, Adjustment)> + use<'_, H> {
-        let sequences = self.first_sequence..;
-        sequences
-            .zip(&mut self.entries)
-            .filter_map(move |(sequence, entry)| {
-                let outstanding = entry.as_mut()?;
-                let is_recent = outstanding
-                    .sent_at
-                    .is_some_and(|sent_at| now < sent_at.saturating_add(retry_interval));
-                if is_recent {
-                    return None;
-                }
-                outstanding.sent_at = Some(now);
-                let amendment = outstanding.amendment.aged_to(now, outstanding.expires);
-                Some((sequence, amendment))
-            })
+        let is_due = move |sent_at: Nanos| now >= sent_at.saturating_add(retry_interval);
+        let entries = self.entries.iter_mut();
+        let due = entries.filter(move |(_, entry)| entry.sent_at.is_none_or(is_due));
+        due.map(move |(sequence, entry)| {
+            entry.sent_at = Some(now);
+            (
+                *sequence,
+                entry.adjustment.with_current_age(now, entry.expires),
+            )
+        })
     }
 
     /// Drops expired adjustments.
     pub fn expire(&mut self, now: Nanos) {
-        for entry in &mut self.entries {
-            if entry
-                .take_if(|outstanding| outstanding.expires <= now)
-                .is_some()
-            {
-                self.outstanding = self.outstanding.saturating_sub(1);
-            }
-        }
-        self.trim_front();
+        self.entries.retain(|_, entry| now < entry.expires);
+        self.outstanding = self.entries.len();
     }
 
     /// The number of outstanding adjustments.
@@ -210,26 +195,6 @@ impl<H> AdjustmentQueue<H> {
     pub const fn is_empty(&self) -> bool {
         self.outstanding == 0
     }
-
-    fn index_of(&self, sequence: u64) -> Option<usize> {
-        let index = sequence.checked_sub(self.first_sequence)?;
-        usize::try_from(index).ok()
-    }
-
-    fn take(&mut self, sequence: u64) -> Option<Entry<H>> {
-        let at = self.index_of(sequence)?;
-        let taken = self.entries.get_mut(at)?.take()?;
-        self.outstanding = self.outstanding.saturating_sub(1);
-        self.trim_front();
-        Some(taken)
-    }
-
-    fn trim_front(&mut self) {
-        while let Some(None) = self.entries.front() {
-            self.entries.pop_front();
-            self.first_sequence = self.first_sequence.saturating_add(1);
-        }
-    }
 }
 
 impl AdjustmentQueue {
@@ -237,9 +202,9 @@ impl AdjustmentQueue {
     ///
     /// # Errors
     /// [`QueueFull`] if the outstanding numbers already span the owner's window.
-    pub fn push(&mut self, now: Nanos, amendment: Adjustment) -> Result<u64, QueueFull> {
-        let expires = now.saturating_add(amendment.life());
-        self.push_until(expires, amendment, ())
+    pub fn push(&mut self, now: Nanos, adjustment: Adjustment) -> Result<u64, QueueFull> {
+        let expires = now.saturating_add(adjustment.life());
+        self.push_until(expires, adjustment, ())
     }
 }
 

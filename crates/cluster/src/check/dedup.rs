@@ -56,9 +56,8 @@ impl DedupRing {
         if sabotage::is(Sabotage::RepeatDecidedTwice) {
             return None;
         }
-        let entry = self.entries.get(self.index_of(number)?)?;
-        let is_decided = entry.number == Some(number) && !entry.verdicts.is_empty();
-        is_decided.then_some(&entry.verdicts)
+        let verdicts = self.find(number)?.verdicts.as_slice();
+        (!verdicts.is_empty()).then_some(verdicts)
     }
 
     /// Whether to reject a request as too late: it `is_late` now, or it was rejected before.
@@ -66,23 +65,18 @@ impl DedupRing {
     /// The rejection is recorded. The caller was told that nothing was counted, so it would never roll
     /// back a charge made by a copy of the request that arrives by another route.
     pub fn is_too_late(&mut self, now: Nanos, number: u64, is_late: bool) -> bool {
-        let index = self.index_of(number);
-        let entry = index.and_then(|index| self.entries.get(index));
-        match entry.filter(|entry| entry.number == Some(number)) {
-            Some(known) => is_late || known.verdicts.is_empty(),
-            None => {
-                if is_late {
-                    self.record(now, number, &[]);
-                }
-                is_late
-            }
+        if let Some(known) = self.find(number) {
+            return is_late || known.verdicts.is_empty();
         }
+        if is_late {
+            self.record(now, number, &[]);
+        }
+        is_late
     }
 
     /// Marks a recorded decision as *degraded* (made with counts possibly missing), so that a retry reports the same.
     pub fn mark_degraded(&mut self, number: u64) {
-        let entry = self.index_of(number);
-        let entry = entry.and_then(|index| self.entries.get_mut(index));
+        let entry = self.entry_for_mut(number);
         if let Some(entry) = entry.filter(|entry| entry.number == Some(number)) {
             entry.degraded = true;
         }
@@ -91,9 +85,7 @@ impl DedupRing {
     /// Whether the recorded decision was marked as degraded.
     #[must_use]
     pub fn is_degraded(&self, number: u64) -> bool {
-        let entry = self.index_of(number);
-        let entry = entry.and_then(|index| self.entries.get(index));
-        entry.is_some_and(|entry| entry.number == Some(number) && entry.degraded)
+        self.find(number).is_some_and(|entry| entry.degraded)
     }
 
     /// Records a decision of at least one verdict. The number must not have been decided before.
@@ -107,8 +99,7 @@ impl DedupRing {
             }
             self.grow();
         }
-        let index = self.index_of(number);
-        if let Some(entry) = index.and_then(|index| self.entries.get_mut(index)) {
+        if let Some(entry) = self.entry_for_mut(number) {
             entry.number = Some(number);
             entry.at = now;
             entry.degraded = false;
@@ -137,13 +128,10 @@ impl DedupRing {
 
     /// Whether recording `number` would overwrite another request that must still be kept.
     fn would_evict_live_entry(&self, now: Nanos, number: u64) -> bool {
-        let index = self.index_of(number);
-        index
-            .and_then(|index| self.entries.get(index))
-            .is_some_and(|entry| {
-                entry.number.is_some_and(|known| known != number)
-                    && now.saturating_sub(entry.at) <= self.keep
-            })
+        self.entry_for(number).is_some_and(|entry| {
+            entry.number.is_some_and(|known| known != number)
+                && now.saturating_sub(entry.at) <= self.keep
+        })
     }
 
     /// Doubles the ring. Entries with different indices cannot collide afterwards.
@@ -151,11 +139,25 @@ impl DedupRing {
         let size = self.entries.len().saturating_mul(2);
         let old = std::mem::replace(&mut self.entries, vec![Entry::default(); size]);
         for entry in old {
-            let index = entry.number.and_then(|number| self.index_of(number));
-            if let Some(free) = index.and_then(|index| self.entries.get_mut(index)) {
+            if let Some(free) = entry.number.and_then(|number| self.entry_for_mut(number)) {
                 *free = entry;
             }
         }
+    }
+
+    fn find(&self, number: u64) -> Option<&Entry> {
+        self.entry_for(number)
+            .filter(|it| it.number == Some(number))
+    }
+
+    /// The entry that `number` maps to, which may be unused or hold another request.
+    fn entry_for(&self, number: u64) -> Option<&Entry> {
+        self.entries.get(self.index_of(number)?)
+    }
+
+    fn entry_for_mut(&mut self, number: u64) -> Option<&mut Entry> {
+        let index = self.index_of(number)?;
+        self.entries.get_mut(index)
     }
 
     fn index_of(&self, number: u64) -> Option<usize> {

@@ -82,8 +82,8 @@ pub fn substitute_for(rule: &Rule, fallback: Fallback, members: usize) -> Substi
 fn fair_share(rule: &Rule, members: usize) -> Rule {
     let members = u64::try_from(members).unwrap_or(u64::MAX).max(1);
     let share_of = |number: u64| {
-        let share_of = number.checked_div(members).unwrap_or(0);
-        share_of.max(number.min(1))
+        let share = number.checked_div(members).unwrap_or(0);
+        share.max(number.min(1))
     };
     let algorithm = match rule.algorithm {
         Algorithm::SlidingWindow(rule) => Algorithm::SlidingWindow(SlidingWindow {
@@ -113,11 +113,10 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
             ..rule
         }),
     };
+    let usable = share_of(rule.open_capacity());
     Rule {
         algorithm,
-        set_aside: algorithm
-            .capacity()
-            .saturating_sub(share_of(rule.open_capacity())),
+        set_aside: algorithm.capacity().saturating_sub(usable),
         ceiling: share_of(rule.ceiling),
         ..*rule
     }

@@ -166,10 +166,8 @@ impl<T> InFlight<T> {
         while self.entries.len() <= index {
             self.entries.push_back(None);
         }
-        self.entries
-            .get_mut(index)
-            .filter(|entry| entry.is_none())
-            .ok_or(Full)
+        let entry = self.entries.get_mut(index);
+        entry.filter(|entry| entry.is_none()).ok_or(Full)
     }
 
     fn index_of(&self, number: u64) -> Option<usize> {
@@ -189,45 +187,39 @@ impl<T> InFlight<T> {
             self.entries.pop_front();
             self.first_number = self.first_number.saturating_add(1);
         }
-        while self
-            .in_order
-            .front()
-            .is_some_and(|due| !self.is_current(*due))
-        {
+        while self.in_order.front().is_some_and(|it| self.is_stale(*it)) {
             self.in_order.pop_front();
         }
         while self
             .out_of_order
             .peek()
-            .is_some_and(|due| !self.is_current(due.0))
+            .is_some_and(|it| self.is_stale(it.0))
         {
             self.out_of_order.pop();
         }
     }
 
-    /// Whether a queued deadline still belongs to a check in flight. Otherwise it is *stale*.
-    fn is_current(&self, due: Due) -> bool {
-        self.index_of(due.number)
-            .and_then(|index| self.entries.get(index)?.as_ref())
-            .is_some_and(|pending| pending.deadline == due.deadline)
+    /// Whether a queued deadline belongs to a check that was removed, or was resent with another deadline.
+    fn is_stale(&self, due: Due) -> bool {
+        let index = self.index_of(due.number);
+        let pending = index.and_then(|index| self.entries.get(index)?.as_ref());
+        pending.is_none_or(|pending| pending.deadline != due.deadline)
     }
 
     fn next_due(&self) -> Option<Due> {
         let out_of_order = self.out_of_order.peek().map(|due| due.0);
-        match (self.in_order.front().copied(), out_of_order) {
-            (Some(one), Some(other)) => Some(one.min(other)),
-            (one, other) => one.or(other),
-        }
+        let in_order = self.in_order.front().copied();
+        in_order.into_iter().chain(out_of_order).min()
     }
 
     /// Bounds the stale deadlines that pile up behind one long-running check.
     fn purge_stale_deadlines(&mut self) {
         if self.in_order.len() > MAX_DEADLINES || self.out_of_order.len() > MAX_DEADLINES {
             let mut in_order = std::mem::take(&mut self.in_order);
-            in_order.retain(|due| self.is_current(*due));
+            in_order.retain(|due| !self.is_stale(*due));
             self.in_order = in_order;
             let mut out_of_order = std::mem::take(&mut self.out_of_order);
-            out_of_order.retain(|due| self.is_current(due.0));
+            out_of_order.retain(|due| !self.is_stale(due.0));
             self.out_of_order = out_of_order;
         }
     }

@@ -59,11 +59,8 @@ impl<V> KeyMap<V> {
     }
 
     pub(crate) fn remove_if(&self, key: KeyHash, predicate: impl FnOnce(&V) -> bool) {
-        if self
-            .map
-            .remove_if(&key, |_key, value| predicate(value))
-            .is_some()
-        {
+        let removed = self.map.remove_if(&key, |_key, value| predicate(value));
+        if removed.is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
     }

@@ -1,4 +1,4 @@
-//! The negative cache: an entry node repeats recent refusals, so a flooded key does not overload its owner.
+//! The negative cache: a node repeats recent refusals itself, so a flooded key does not overload the node that owns it.
 //!
 //! Without refunds, capacity returns only with time, so a refusal stays valid for its retry delay. Owners do not
 //! announce refunds, so an entry lasts at most [`KEPT_AT_MOST`], or [`PROVISIONAL_KEPT`] if a *provisional* charge, one
@@ -14,7 +14,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollgate_limit::{Algorithm, Ask, Cost, KeyHash, Nanos, Outcome, Reason, Rule, Verdict};
+use tollgate_limit::{
+    Algorithm, Ask, Cost, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule, TokenBucket, Verdict,
+};
 
 use super::key_map::KeyMap;
 use crate::sabotage::{self, Sabotage};
@@ -181,7 +183,8 @@ impl NegativeCache {
     }
 
     /// Removes the key's entry if its count of remaining units may be wrong for `ask`. That is so under another rule,
-    /// or if it refused a cost above one and left units (no overdraft), which smaller checks may have taken since.
+    /// or if, say, a cost of 5 was refused with 3 units left: smaller checks may have taken those since. (A rule with
+    /// an *overdraft* charges refused checks too, so none are left.)
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| {
             entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())
@@ -359,11 +362,9 @@ fn scale_to_cost(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64))
     let longer = match rule.algorithm {
         // The window ends for all costs at once.
         Algorithm::FixedWindow(_) => wait,
-        Algorithm::TokenBucket(bucket) => {
-            add_drain_time(wait, extra, (bucket.limit, bucket.window.span()))
-        }
-        Algorithm::LeakyBucket(bucket) => {
-            add_drain_time(wait, extra, (bucket.limit, bucket.window.span()))
+        Algorithm::TokenBucket(TokenBucket { limit, window, .. })
+        | Algorithm::LeakyBucket(LeakyBucket { limit, window, .. }) => {
+            add_drain_time(wait, extra, (limit, window.span()))
         }
         // The cost certainly fits once the counter is empty; the cache cannot tell if it fits earlier.
         Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {

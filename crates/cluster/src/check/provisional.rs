@@ -85,9 +85,7 @@ impl Default for ProvisionalCharges {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::{
-        Algorithm, Ask, Cost, KeyHash, Nanos, OldestSlice, Rule, SlidingWindow, Window,
-    };
+    use tollgate_limit::{Ask, Cost, KeyHash, Nanos};
 
     use super::{BUCKETS, PROVISIONAL_FOR, ProvisionalCharges};
 
@@ -100,12 +98,7 @@ mod tests {
     fn ask(low: u64) -> Ask {
         Ask {
             key: key(low),
-            rule: Rule::new(Algorithm::SlidingWindow(SlidingWindow {
-                limit: 10,
-                window: Window::new(Nanos::from_millis(60_000)).unwrap(),
-                slices: 10,
-                oldest: OldestSlice::Full,
-            })),
+            rule: crate::testing::rule(10),
             cost: Cost::ONE,
         }
     }

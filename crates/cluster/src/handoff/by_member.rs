@@ -25,22 +25,13 @@ impl SlotsByMember {
         }
         let groups = placement.members().iter().zip(groups);
         let groups = groups.filter(|(_, slots)| !slots.is_empty());
-        Self(
-            groups
-                .map(|(member, slots)| (member.node.clone(), slots))
-                .collect(),
-        )
+        let groups = groups.map(|(member, slots)| (member.node.clone(), slots));
+        Self(groups.collect())
     }
 
     pub(super) fn add(&mut self, member: &NodeId, slots: &SlotSet) {
-        if slots.is_empty() {
-            return;
-        }
-        match self.0.get_mut(member) {
-            Some(known) => known.extend(slots),
-            None => {
-                self.0.insert(member.clone(), slots.clone());
-            }
+        if !slots.is_empty() {
+            self.0.entry(member.clone()).or_default().extend(slots);
         }
     }
 

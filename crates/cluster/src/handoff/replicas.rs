@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
-use super::{by_member::SlotsByMember, slot_states::SlotStates};
+use super::{by_member::SlotsByMember, incoming::Incoming, slot_states::SlotStates};
 
 /// How long a node keeps the counters of a slot that it no longer holds or replicates.
 pub const FORGET_AFTER: Nanos = Nanos::from_millis(10_000);
@@ -85,9 +85,9 @@ impl Subscriptions {
         &mut self,
         states: &SlotStates,
         assigned: &SlotsByMember,
-        awaited: &SlotsByMember,
-        connected: &BTreeMap<NodeId, BootId>,
+        incoming: &Incoming,
     ) -> Vec<(NodeId, SlotSet)> {
+        let awaited = &incoming.awaited;
         // `awaited` changes without a call of `invalidate`, so its sources are recomputed now and in the next call.
         let sources = awaited.iter().map(|(source, _)| source.clone());
         let stale = std::mem::replace(&mut self.stale, sources.collect());
@@ -95,7 +95,7 @@ impl Subscriptions {
         for source in stale.union(&self.stale) {
             let mut desired = assigned.of(source);
             desired.extend(&awaited.of(source));
-            let is_connected = connected.contains_key(source);
+            let is_connected = incoming.sources.contains_key(source);
             if is_connected && desired == self.sent.of(source) {
                 continue;
             }

@@ -134,10 +134,7 @@ impl SlotStates {
 
     #[cfg(test)]
     pub(super) fn overdue(&self) -> SlotSet {
-        let slots = (0..=u16::MAX).map(SlotId::new);
-        slots
-            .filter(|slot| self.hold(*slot) == Hold::Overdue)
-            .collect()
+        SlotSet::which(|slot| self.hold(slot) == Hold::Overdue)
     }
 
     fn word(&self, slot: SlotId) -> u32 {
@@ -268,10 +265,7 @@ impl PeerTable {
 
     fn remove(&self, peer: PeerIndex) {
         let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(entry) = peer
-            .position()
-            .and_then(|position| entries.get_mut(position))
-        {
+        if let Some(entry) = peer.position().and_then(|at| entries.get_mut(at)) {
             *entry = None;
         }
     }

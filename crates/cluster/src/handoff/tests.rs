@@ -162,6 +162,14 @@ proptest! {
     }
 }
 
+/// One active node, and one that is joining.
+fn with_joiner() -> World {
+    let mut world = World::new();
+    world.join(&name(1));
+    world.settle();
+    world
+}
+
 /// A cluster whose nodes have joined one after the other.
 fn active(nodes: usize) -> World {
     let mut world = World::new();
@@ -185,9 +193,7 @@ fn a_node_alone_holds_all() {
 
 /// A node joins, and the stream breaks while the final delta is in flight.
 fn lose_the_final_delta() -> World {
-    let mut world = World::new();
-    world.join(&name(1));
-    world.settle();
+    let mut world = with_joiner();
     for which in 0..512 {
         world.check(which);
     }
@@ -216,7 +222,7 @@ fn an_acknowledgement_covers_only_the_counters_that_were_sent() {
     let given = world.nodes[&name(1)].held.clone();
     let now = world.now;
     let machine = &mut world.nodes.get_mut(&name(0)).unwrap().machine;
-    let recent: SlotSet = given.common(&machine.transfer_to(&name(1)).unwrap().slots);
+    let recent = given.common(&machine.holdings.transfers.by_recipient[&name(1)].slots);
     assert!(!recent.is_empty());
     machine.handle_final(now, &name(2), &recent);
     machine.handle_acked(now, &name(1), &recent);
@@ -239,12 +245,7 @@ fn a_source_that_forgets_too_early_is_noticed() {
 #[cfg(feature = "sabotage")]
 #[test]
 fn a_joining_node_that_decides_is_noticed() {
-    let join = || {
-        let mut world = World::new();
-        world.join(&name(1));
-        world.settle();
-        world.held_twice
-    };
+    let join = || with_joiner().held_twice;
     assert_eq!(join(), 0);
     crate::sabotage::set(Some(crate::sabotage::Sabotage::JoiningNodeOwns));
     let held_twice = join();
@@ -255,9 +256,7 @@ fn a_joining_node_that_decides_is_noticed() {
 /// A slot is copied, requested, sent, opened and acknowledged.
 #[test]
 fn counters_arrive_before_the_new_owner_decides() {
-    let mut world = World::new();
-    world.join(&name(1));
-    world.settle();
+    let mut world = with_joiner();
     let joiner = &world.nodes[&name(1)];
     assert!(joiner.machine.is_warm());
     assert!(joiner.held.is_empty(), "it owns nothing yet");
@@ -279,11 +278,7 @@ fn counters_arrive_before_the_new_owner_decides() {
 /// All nodes rejoin after a pause of the whole cluster.
 #[test]
 fn after_all_rejoin_the_first_active_node_awaits_the_counters_of_the_others() {
-    let mut world = World::new();
-    world.join(&name(1));
-    world.settle();
-    world.set_phase(&name(1), Phase::Active);
-    world.settle();
+    let mut world = active(2);
     let others = world.nodes[&name(1)].held.clone();
     for number in 0..2 {
         world.set_phase(&name(number), Phase::Joining);
@@ -320,9 +315,7 @@ fn after_all_rejoin_the_counters_of_a_crashed_node_come_from_its_standbys() {
 
 #[test]
 fn an_overdue_slot_is_open_until_it_has_another_owner() {
-    let mut world = World::new();
-    world.join(&name(1));
-    world.settle();
+    let mut world = with_joiner();
     world.set_phase(&name(1), Phase::Active);
     let overdue = world.overdue(&name(1));
     assert!(overdue.len() > 10_000, "half of the slots are awaited");

@@ -33,10 +33,8 @@ impl LocalHealth {
     /// The time to add to failure detection timeouts: at most 4 s, halving every 2 s.
     #[must_use]
     pub fn slack(&self, now: Nanos) -> Nanos {
-        let halvings = now
-            .saturating_sub(self.at)
-            .as_nanos()
-            .checked_div(HALF_LIFE.as_nanos());
+        let elapsed = now.saturating_sub(self.at).as_nanos();
+        let halvings = elapsed.checked_div(HALF_LIFE.as_nanos());
         let slack = halvings.and_then(|it| self.peak.as_nanos().checked_shr(it.try_into().ok()?));
         Nanos::new(slack.unwrap_or(0))
     }

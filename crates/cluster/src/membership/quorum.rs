@@ -27,20 +27,20 @@ const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
     /// Voters that `shrink` removed, and when each was last seen. They count as absent while DNS lists them.
-    dropped: BTreeMap<NodeId, Nanos>,
+    timed_out: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Voter {
     /// When it was last reported as a member.
-    seen: Nanos,
+    last_seen: Nanos,
     is_reachable: bool,
 }
 
 impl Voter {
     fn is_present(self, now: Nanos) -> bool {
-        self.seen == now && self.is_reachable
+        self.last_seen == now && self.is_reachable
     }
 }
 
@@ -48,10 +48,10 @@ impl Quorum {
     /// Reports a current member.
     pub fn handle_member(&mut self, now: Nanos, node: &NodeId, phase: Phase, is_reachable: bool) {
         let voter = Voter {
-            seen: now,
+            last_seen: now,
             is_reachable,
         };
-        self.dropped.remove(node);
+        self.timed_out.remove(node);
         if phase == Phase::Leaving {
             self.voters.remove(node);
         } else if let Some(known) = self.voters.get_mut(node) {
@@ -68,19 +68,20 @@ impl Quorum {
         } else {
             MAJORITY_TIMEOUT
         };
-        let age = |seen: Nanos| now.saturating_sub(seen);
+        let age = |last_seen: Nanos| now.saturating_sub(last_seen);
         let expired = self
             .voters
-            .extract_if(.., |_, voter| age(voter.seen) >= timeout);
-        self.dropped
-            .extend(expired.map(|(node, voter)| (node, voter.seen)));
-        self.dropped.retain(|_, seen| age(*seen) < MINORITY_TIMEOUT);
+            .extract_if(.., |_, voter| age(voter.last_seen) >= timeout);
+        self.timed_out
+            .extend(expired.map(|(node, voter)| (node, voter.last_seen)));
+        self.timed_out
+            .retain(|_, last_seen| age(*last_seen) < MINORITY_TIMEOUT);
     }
 
     /// Removes a voter that is known to be gone for good.
     pub fn forget(&mut self, node: &NodeId) {
         self.voters.remove(node);
-        self.dropped.remove(node);
+        self.timed_out.remove(node);
     }
 
     /// Updates [`is_minority`](Self::is_minority) from the voters that were reported as reachable at `now`.
@@ -90,39 +91,30 @@ impl Quorum {
 
     /// As [`count`](Self::count), and also applies the rules for delisted nodes (those that DNS no longer returns).
     pub fn count_listed(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
-        let present = self
-            .voters
-            .iter()
-            .filter(|(_, voter)| voter.is_present(now));
+        let present = self.voters.iter().filter(|(_, it)| it.is_present(now));
         let present_count = present.clone().count();
         let listed_count = present.filter(|(node, _)| !is_delisted(node)).count();
-        self.dropped.retain(|node, _| !is_delisted(node));
+        self.timed_out.retain(|node, _| !is_delisted(node));
+        let has_delisted_voter = listed_count < present_count;
         let mut is_outvoted = false;
-        if listed_count == present_count {
-            self.voters
-                .retain(|node, voter| voter.seen == now || !is_delisted(node));
-        } else {
+        if has_delisted_voter {
             let listed_absent = self.absent(now).filter(|node| !is_delisted(node));
             is_outvoted = listed_absent.count() >= listed_count.max(1);
+        } else {
+            self.voters
+                .retain(|node, voter| voter.last_seen == now || !is_delisted(node));
         }
         let doubled = present_count.saturating_mul(2);
-        let wins_ties = self
-            .voters
-            .values()
-            .next()
-            .is_none_or(|voter| voter.is_present(now));
-        self.is_minority = is_outvoted
-            || doubled < self.voters.len()
-            || doubled == self.voters.len() && !wins_ties;
+        let lowest_voter = self.voters.values().next();
+        let wins_ties = lowest_voter.is_none_or(|voter| voter.is_present(now));
+        let is_majority = doubled > self.voters.len() || doubled == self.voters.len() && wins_ties;
+        self.is_minority = is_outvoted || !is_majority;
     }
 
-    /// The voters that were not reported as reachable at `now`, and those that were dropped recently.
+    /// The voters that were not reported as reachable at `now`, and those that timed out recently.
     pub fn absent(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
-        let voters = self
-            .voters
-            .iter()
-            .filter(move |(_, voter)| !voter.is_present(now));
-        voters.map(|(node, _)| node).chain(self.dropped.keys())
+        let voters = self.voters.iter().filter(move |it| !it.1.is_present(now));
+        voters.map(|(node, _)| node).chain(self.timed_out.keys())
     }
 
     /// The number of voters.

@@ -1,13 +1,14 @@
-//! Schedules *reports*, which send a slot's owner the counts that it missed.
+//! Schedules *reports*, which send the owner of a *slot* (partition of the keys) the counts that it missed.
 //!
-//! While an owner is unreachable, this node counts for it: as standby, or in *local shares* (fallback counters).
-//! It then marks the slot as *owed*. A report reads the slot's counts only when it is built, so they are current.
+//! Say the owner is unreachable for a while, and this node admits 3 requests in its place. The slot is now *owed*.
+//! Once an owner is reachable, [`Reports::poll_report`] names the slot, and the caller reads the 3 and sends them.
+//! If no acknowledgement arrives, the slot is owed again. Counts travel as *series*, each one node's part of a counter.
 //!
-//! A report carries *series*. A series is one node's part of a counter. The report *withdraws* (removes) its series
-//! from the local shares, so that the next fallback starts from the owner's count. This module keeps the withdrawn
-//! series until the owner acknowledges them.
+//! Counts in a replica can be read again for that retry. Those in the *local shares*, the counters used when no replica
+//! is reachable, cannot: sending *withdraws* (removes) them, so that the next outage starts from the owner's count.
+//! This module therefore keeps withdrawn series until they are acknowledged.
 //!
-//! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked is in an acknowledged
+//! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked as owed is in an acknowledged
 //! report, is in a report in flight, or belongs to a slot that is still owed.
 //!
 //! A slot has at most one report in flight. It gets at most one per [`REPORT_INTERVAL`], unless it had a refund.
@@ -15,13 +16,12 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::Arc,
 };
 
-use tollgate_limit::{Nanos, NodeId, SLOT_COUNT, Series, SlotId, SlotSet};
+use tollgate_limit::{Nanos, NodeId, Series, SlotId, SlotSet};
+
+use super::owed_slots::{OwedSlots, SLOTS_PER_SHARD};
 
 /// The most slots in one report.
 pub const REPORT_SLOTS: usize = 256;
@@ -70,30 +70,32 @@ pub struct Report {
 /// The slots with unreported counts, and the reports in flight.
 #[derive(Debug, Default)]
 pub struct Reports {
+    /// Slots that other threads have marked as owed. Each poll moves them to `owed`.
     marked: Arc<OwedSlots>,
     /// Marked slots that had a refund, and so bypass the throttle.
     urgent: Arc<OwedSlots>,
     owed: SlotSet,
     in_flight_slots: SlotSet,
-    in_flight: VecDeque<SentReport>,
+    in_flight: Vec<SentReport>,
     /// Slots reported within the last [`REPORT_INTERVAL`].
     throttled: SlotSet,
+    /// When each of those may be reported again, in order.
     throttle_ends: VecDeque<(Nanos, SlotId)>,
     /// Withdrawn series that are in no report, by slot.
     unsent: BTreeMap<u16, Vec<Withdrawn>>,
     /// The number of withdrawn series, in `unsent` and in flight.
     withdrawn_count: usize,
-    next_number: u64,
+    next_frame: u64,
     /// The shard (a run of 64 slots) that the next poll begins with.
     next_shard: usize,
 }
 
-/// A report in flight. `numbers` are its unacknowledged frames.
+/// A report in flight. It is split into numbered frames.
 #[derive(Debug)]
 struct SentReport {
     to: NodeId,
     slots: SlotSet,
-    numbers: Range<u64>,
+    unacked_frames: Range<u64>,
     sent_at: Nanos,
     withdrawn: Vec<Series>,
 }
@@ -106,7 +108,7 @@ struct Withdrawn {
 }
 
 impl Withdrawn {
-    /// Advances the series' clock by the time that it waited.
+    /// A series carries the sender's clock at sending, by which the owner ages its counts. So add the time it waited.
     fn into_series(mut self, now: Nanos) -> Series {
         let waited = now.saturating_sub(self.since);
         self.series.clock = self.series.clock.wrapping_add(waited.as_nanos());
@@ -127,7 +129,7 @@ impl Reports {
         Arc::clone(&self.marked)
     }
 
-    /// The set in which other threads mark a slot after a refund, once it is in [`marked`](Self::marked).
+    /// The set of urgent slots, which skip [`REPORT_INTERVAL`]. After a refund, mark the slot here as well, second.
     #[must_use]
     pub fn hurried(&self) -> Arc<OwedSlots> {
         Arc::clone(&self.urgent)
@@ -153,10 +155,10 @@ impl Reports {
         let until = now.saturating_add(REPORT_INTERVAL);
         self.throttle_ends
             .extend(slots.iter().map(|slot| (until, slot)));
-        let kept = slots
+        let unsent = slots
             .iter()
-            .filter_map(|slot| self.unsent.remove(&slot.number()));
-        let kept: Vec<_> = kept.flatten().map(|kept| kept.into_series(now)).collect();
+            .filter_map(|it| self.unsent.remove(&it.number()));
+        let kept: Vec<_> = unsent.flatten().map(|it| it.into_series(now)).collect();
         let room = MAX_KEPT.saturating_sub(self.withdrawn_count);
         self.withdrawn_count = self.withdrawn_count.saturating_sub(kept.len());
         Some(Report {
@@ -177,41 +179,33 @@ impl Reports {
         let mut eligible = self.owed.clone();
         eligible.subtract(&self.throttled);
         eligible.subtract(&self.in_flight_slots);
-        let mut chosen: Option<(ReportTo, SlotSet)> = None;
-        let (mut found, mut scanned) = (0_usize, 0_usize);
-        let before = |slot: &SlotId| shard_of(*slot) < self.next_shard;
-        let from = eligible.iter().filter(|slot| !before(slot));
-        let mut last = self.next_shard;
-        for slot in from.chain(eligible.iter().filter(before)) {
-            if scanned >= MAX_SCANNED || found >= REPORT_SLOTS {
+        let shard_of = |slot: &SlotId| slot.index() / SLOTS_PER_SHARD;
+        let ahead = eligible.iter().filter(|it| shard_of(it) >= self.next_shard);
+        let wrapped = eligible.iter().filter(|it| shard_of(it) < self.next_shard);
+        let (mut destination, mut slots) = (ReportTo::Later, Vec::new());
+        let mut last_shard = self.next_shard;
+        for slot in ahead.chain(wrapped).take(MAX_SCANNED) {
+            last_shard = shard_of(&slot);
+            let target = to(slot);
+            if destination == ReportTo::Later {
+                destination.clone_from(&target);
+            }
+            if target != ReportTo::Later && target == destination {
+                slots.push(slot);
+            }
+            if slots.len() >= REPORT_SLOTS {
                 break;
             }
-            scanned = scanned.saturating_add(1);
-            last = shard_of(slot);
-            let target = to(slot);
-            match &mut chosen {
-                _ if target == ReportTo::Later => {}
-                Some((chosen, slots)) if *chosen == target => {
-                    slots.insert(slot);
-                    found = found.saturating_add(1);
-                }
-                Some(_) => {}
-                None => {
-                    chosen = Some((target, [slot].into_iter().collect()));
-                    found = 1;
-                }
+        }
+        match destination {
+            ReportTo::Peer(peer) => Some((Some(peer), slots.into_iter().collect())),
+            ReportTo::Here => Some((None, slots.into_iter().collect())),
+            ReportTo::Later => {
+                // No scanned slot has a reachable owner, so the next poll continues from here.
+                self.next_shard = last_shard;
+                None
             }
         }
-        let Some((target, slots)) = chosen else {
-            // No scanned slot has a reachable owner, so the next poll continues from here.
-            self.next_shard = last;
-            return None;
-        };
-        let to = match target {
-            ReportTo::Peer(peer) => Some(peer),
-            ReportTo::Here | ReportTo::Later => None,
-        };
-        Some((to, slots))
     }
 
     /// Records that a report is sent in `frames` frames, and returns their numbers.
@@ -224,18 +218,18 @@ impl Reports {
         report: Report,
         (frames, withdrawn): (u64, Vec<Series>),
     ) -> Range<u64> {
-        let first = self.next_number;
+        let first = self.next_frame;
         let Some(to) = report.to.filter(|_| frames > 0) else {
             return first..first;
         };
-        self.next_number = first.saturating_add(frames);
-        let numbers = first..self.next_number;
+        self.next_frame = first.saturating_add(frames);
+        let numbers = first..self.next_frame;
         self.in_flight_slots.extend(&report.slots);
         self.withdrawn_count = self.withdrawn_count.saturating_add(withdrawn.len());
-        self.in_flight.push_back(SentReport {
+        self.in_flight.push(SentReport {
             to,
             slots: report.slots,
-            numbers: numbers.clone(),
+            unacked_frames: numbers.clone(),
             sent_at: now,
             withdrawn,
         });
@@ -250,17 +244,17 @@ impl Reports {
 
     /// Records a peer's acknowledgement of one frame. Frames are acknowledged in order.
     pub fn handle_reported(&mut self, peer: &NodeId, number: u64) {
-        let is_next_frame = |sent: &SentReport| sent.to == *peer && sent.numbers.start == number;
+        let is_next_frame =
+            |sent: &SentReport| sent.to == *peer && sent.unacked_frames.start == number;
         let Some(at) = self.in_flight.iter().position(is_next_frame) else {
             return;
         };
         let Some(report) = self.in_flight.get_mut(at) else {
             return;
         };
-        report.numbers.next();
-        if report.numbers.is_empty()
-            && let Some(done) = self.in_flight.remove(at)
-        {
+        report.unacked_frames.next();
+        if report.unacked_frames.is_empty() {
+            let done = self.in_flight.remove(at);
             self.in_flight_slots.subtract(&done.slots);
             self.withdrawn_count = self.withdrawn_count.saturating_sub(done.withdrawn.len());
         }
@@ -271,7 +265,7 @@ impl Reports {
         self.requeue_if(|report| report.to == *peer);
     }
 
-    /// Lifts the throttle, so that a leaving node reports everything at once.
+    /// Ends the current [`REPORT_INTERVAL`] of every slot, so that a leaving node reports everything at once.
     pub fn rest_no_more(&mut self) {
         self.throttled = SlotSet::new();
         self.throttle_ends.clear();
@@ -313,21 +307,14 @@ impl Reports {
     }
 
     fn expire(&mut self, now: Nanos) {
-        while let Some((until, slot)) = self.throttle_ends.front().copied()
-            && until <= now
-        {
-            self.throttle_ends.pop_front();
+        while let Some((_, slot)) = self.throttle_ends.pop_front_if(|it| it.0 <= now) {
             self.throttled.remove(slot);
         }
         self.requeue_if(|report| report.sent_at.saturating_add(REPORT_TIMEOUT) <= now);
     }
 
     fn requeue_if(&mut self, has_failed: impl Fn(&SentReport) -> bool) {
-        let (failed, in_flight) = std::mem::take(&mut self.in_flight)
-            .into_iter()
-            .partition(has_failed);
-        self.in_flight = in_flight;
-        let failed: VecDeque<SentReport> = failed;
+        let failed: Vec<_> = self.in_flight.extract_if(.., |it| has_failed(it)).collect();
         for report in failed {
             self.in_flight_slots.subtract(&report.slots);
             self.requeue(report.sent_at, &report.slots, report.withdrawn);
@@ -344,88 +331,6 @@ impl Reports {
         }
     }
 }
-
-/// An atomic bitmap of slots with unreported counts. Shared by all threads. INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot
-/// after counting in it, so that the thread that takes the mark finds the count.
-#[derive(Debug)]
-pub struct OwedSlots {
-    words: Box<[AtomicU64]>,
-    /// Whether a bit may be set.
-    any: AtomicBool,
-}
-
-const BITS: usize = 64;
-
-impl OwedSlots {
-    /// Marks a slot that another node owns. Costs two atomic writes.
-    pub fn mark(&self, slot: SlotId) {
-        let (at, bit) = word_and_bit(slot);
-        if let Some(word) = self.words.get(at) {
-            // Write even if the bit is set, to publish the new count to the thread that takes the mark.
-            word.fetch_or(bit, Ordering::AcqRel);
-            self.any.store(true, Ordering::Release);
-        }
-    }
-
-    /// Marks each of these slots.
-    pub fn mark_all(&self, slots: &SlotSet) {
-        for slot in slots.iter() {
-            self.mark(slot);
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        !self.any.load(Ordering::Acquire)
-    }
-
-    fn contains(&self, slot: SlotId) -> bool {
-        let (at, bit) = word_and_bit(slot);
-        let word = self.words.get(at);
-        word.is_some_and(|word| word.load(Ordering::Acquire) & bit != 0)
-    }
-
-    fn snapshot(&self) -> SlotSet {
-        let mut slots = SlotSet::new();
-        if !self.is_empty() {
-            for (shard, word) in self.words.iter().enumerate() {
-                slots.set_shard(shard, word.load(Ordering::Acquire));
-            }
-        }
-        slots
-    }
-
-    fn take_into(&self, slots: &mut SlotSet) {
-        if !self.any.swap(false, Ordering::AcqRel) {
-            return;
-        }
-        for (shard, word) in self.words.iter().enumerate() {
-            if word.load(Ordering::Relaxed) != 0 {
-                let marked = word.swap(0, Ordering::AcqRel);
-                slots.set_shard(shard, slots.of_shard(shard) | marked);
-            }
-        }
-    }
-}
-
-impl Default for OwedSlots {
-    fn default() -> Self {
-        Self {
-            words: (0..SLOT_COUNT / BITS).map(|_| AtomicU64::new(0)).collect(),
-            any: AtomicBool::new(false),
-        }
-    }
-}
-
-fn word_and_bit(slot: SlotId) -> (usize, u64) {
-    let bit = u32::from(slot.number()) % u64::BITS;
-    (slot.index() / BITS, 1_u64.rotate_left(bit))
-}
-
-fn shard_of(slot: SlotId) -> usize {
-    slot.index() / SLOTS_PER_SHARD
-}
-
-const SLOTS_PER_SHARD: usize = 64;
 
 #[cfg(test)]
 mod tests;

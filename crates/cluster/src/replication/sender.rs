@@ -62,7 +62,7 @@ pub struct Source {
     ready: Batches,
     /// The queue and the full copies take turns, so that neither starves.
     queue_went_last: bool,
-    /// Series that the `FinalAfterRedirect` mutant delays, with their release times.
+    /// Series that the `FinalAfterRedirect` mutant (a deliberate bug, for tests) delays, with their release times.
     delayed: VecDeque<(Nanos, Series)>,
 }
 
@@ -156,7 +156,8 @@ impl Source {
         while self.ready.is_empty() {
             self.release_delayed(now);
             let copies_pending = !self.needs_copy.is_empty();
-            let is_queues_turn = !(self.queue.is_empty() || self.queue_went_last && copies_pending);
+            let yields_to_copy = copies_pending && self.queue_went_last;
+            let is_queues_turn = !(self.queue.is_empty() || yields_to_copy);
             self.queue_went_last = is_queues_turn;
             if is_queues_turn {
                 self.send_queued(now, store);
@@ -217,9 +218,8 @@ impl Source {
             if self.ready.push(series) {
                 break;
             }
-            if matches!(self.queue.front(), Some(Queued::Changed(..)))
-                && let Some(Queued::Changed(since, series)) = self.queue.pop_front()
-            {
+            let is_change = |it: &mut Queued| matches!(it, Queued::Changed(..));
+            if let Some(Queued::Changed(since, series)) = self.queue.pop_front_if(is_change) {
                 next = Some((since, series));
             }
         }

@@ -1,38 +1,13 @@
 //! Tests of the adjustment queue.
 
-use tollgate_limit::{
-    Algorithm, Ask, Change, Concurrency, Cost, KeyHash, Nanos, OldestSlice, Rule, SlidingWindow,
-    Window,
-};
+use tollgate_limit::{Algorithm, Change, Concurrency, Nanos};
 use tollgate_wire::identity::BootId;
 
-use super::{AMEND_WINDOW, Adjustment, AdjustmentQueue, QueueFull, Returned};
+use super::{AMEND_WINDOW, AdjustmentQueue, QueueFull, Returned};
 use crate::adjustment::{AGE_MARGIN, Acceptance, AdjustmentWindow};
-use crate::testing::at;
+use crate::testing::{adjustment, at, rollback, window};
 
 const RETRY: Nanos = at(100);
-
-fn amendment(change: Change) -> Adjustment {
-    let rule = Rule::new(Algorithm::SlidingWindow(SlidingWindow {
-        limit: 5,
-        window: Window::new(at(1_000)).unwrap(),
-        slices: 1,
-        oldest: OldestSlice::Weighted,
-    }));
-    let key = KeyHash::from_halves(1, 2);
-    let cost = Cost::ONE;
-    Adjustment {
-        ask: Ask { key, rule, cost },
-        change,
-    }
-}
-
-fn rollback(slice: u64) -> Adjustment {
-    amendment(Change::GiveBack {
-        slice,
-        age: Nanos::ZERO,
-    })
-}
 
 fn due(queue: &mut AdjustmentQueue, now: u64) -> Vec<u64> {
     queue
@@ -48,7 +23,7 @@ fn an_adjustment_is_resent_until_acknowledged() {
     assert_eq!(queue.push(at(0), rollback(8)), Ok(1));
     let sent: Vec<_> = queue.due(at(0), RETRY).collect();
     let age = AGE_MARGIN;
-    let aged = |slice| amendment(Change::GiveBack { slice, age });
+    let aged = |slice| adjustment(Change::GiveBack { slice, age });
     assert_eq!(sent, [(0, aged(7)), (1, aged(8))]);
     assert_eq!(due(&mut queue, 99), []);
     assert!(queue.is_outstanding(0));
@@ -97,7 +72,7 @@ fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
         Change::Failure,
         Change::Reset,
     ]
-    .map(amendment);
+    .map(adjustment);
     for amendment in portable {
         queue.push(at(0), amendment).unwrap();
     }
@@ -125,13 +100,13 @@ fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
 #[test]
 fn a_rejected_adjustment_is_returned_once() {
     let mut queue = AdjustmentQueue::new(BootId(1));
-    let charge = amendment(Change::Charge);
+    let charge = adjustment(Change::Charge);
     queue.push(at(0), rollback(1)).unwrap();
     queue.push(at(0), charge).unwrap();
     let mut release = rollback(9);
     release.ask.rule.algorithm = Algorithm::Concurrency(Concurrency {
         limit: 5,
-        ttl: Window::new(at(1_000)).unwrap(),
+        ttl: window(1_000),
     });
     queue.push(at(0), release).unwrap();
     let (returned, ()) = queue.take_back(0).unwrap();
@@ -160,7 +135,7 @@ fn a_late_adjustment_is_resent_under_a_new_number() {
     let age = at(110).saturating_add(AGE_MARGIN);
     assert_eq!(
         again,
-        [(1, amendment(Change::GiveBack { slice: 7, age }))],
+        [(1, adjustment(Change::GiveBack { slice: 7, age }))],
         "it stays a rollback for the same owner"
     );
     assert_eq!(
@@ -195,7 +170,7 @@ fn the_attached_value_lives_until_acknowledgement_or_expiry() {
     let held = std::sync::Arc::new(());
     let holders = || std::sync::Arc::strong_count(&held) - 1;
     let mut queue = AdjustmentQueue::new(BootId(1));
-    let charge = amendment(Change::Charge);
+    let charge = adjustment(Change::Charge);
     for expires in [500, 900, 900, 900] {
         let held = std::sync::Arc::clone(&held);
         queue.push_until(at(expires), charge, held).unwrap();
@@ -248,12 +223,12 @@ fn a_rollback_becomes_a_refund_for_another_boot() {
         let age = at(2_591);
         let change = Change::GiveBack { slice: 7, age };
         Returned {
-            amendment: amendment(change),
+            amendment: adjustment(change),
             ..queued
         }
     };
     assert_eq!(queued.for_owner(at(500), charged), older(queued));
-    let refund = change(amendment(Change::RefundOf { age: at(2_591) }), None);
+    let refund = change(adjustment(Change::RefundOf { age: at(2_591) }), None);
     assert_eq!(queued.for_owner(at(500), other), refund);
     assert_eq!(refund.for_owner(at(500), other), refund);
     assert_eq!(
@@ -281,7 +256,7 @@ fn a_rerouted_refund_carries_the_current_age_of_the_charge() {
     for now in [500, 700] {
         let sent: Vec<_> = queue.due(at(now), RETRY).collect();
         let age = at(now + 2_091);
-        assert_eq!(sent, [(0, amendment(Change::RefundOf { age }))]);
+        assert_eq!(sent, [(0, adjustment(Change::RefundOf { age }))]);
     }
 }
 

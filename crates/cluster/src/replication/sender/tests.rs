@@ -1,14 +1,14 @@
 //! Tests of the replication stream to one follower.
 
 use tollgate_limit::{
-    Algorithm, Ask, Cost, KeyHash, Mode, Nanos, OldestSlice, Outcome, Rule, SlidingLog,
-    SlidingWindow, SlotId, SlotSet, Store, StoreConfig, Window,
+    Algorithm, Ask, Cost, KeyHash, Mode, Nanos, Outcome, Rule, SlidingLog, SlotId, SlotSet, Store,
+    StoreConfig,
 };
 use tollgate_wire::replica::{Delivery, MAX_BATCH};
 
 use super::{MAX_QUEUED, MAX_QUEUED_BYTES, Source};
 use crate::replication::receiver::{TakenIn, take_in};
-use crate::testing::at;
+use crate::testing::{at, rule, window};
 
 fn store(writer: u64) -> Store {
     Store::new(&StoreConfig {
@@ -22,15 +22,9 @@ fn key(slot: u16, number: u64) -> KeyHash {
 }
 
 fn ask(key: KeyHash, cost: u64) -> Ask {
-    let window = Window::new(at(60_000)).unwrap();
     Ask {
         key,
-        rule: Rule::new(Algorithm::SlidingWindow(SlidingWindow {
-            limit: 1_000,
-            window,
-            slices: 10,
-            oldest: OldestSlice::Full,
-        })),
+        rule: rule(1_000),
         cost: Cost::new(cost).unwrap(),
     }
 }
@@ -65,6 +59,14 @@ fn send(source: &mut Source, now: Nanos, from: &Store, to: &Store) -> Vec<Delive
         }
     }
     markers
+}
+
+/// A stream whose follower has subscribed to `slots` and received their copy.
+fn in_sync(slots: &SlotSet, from: &Store, to: &Store) -> Source {
+    let mut source = Source::new();
+    source.handle_subscribe(slots);
+    send(&mut source, at(0), from, to);
+    source
 }
 
 fn pump(source: &mut Source, now: Nanos, store: &Store) {
@@ -191,9 +193,7 @@ fn a_follower_with_a_replica_gets_only_the_delta() {
 #[test]
 fn queue_overflow_causes_a_full_copy() {
     let (owner, standby) = (store(1), store(2));
-    let mut source = Source::new();
-    source.handle_subscribe(&SlotSet::all());
-    send(&mut source, at(0), &owner, &standby);
+    let mut source = in_sync(&SlotSet::all(), &owner, &standby);
     let keys = u64::try_from(MAX_QUEUED).unwrap() + 1_000;
     let key_of = |number: u64| key(u16::try_from(number % 50_000).unwrap(), number);
     for number in 0..keys {
@@ -220,13 +220,11 @@ fn queue_overflow_causes_a_full_copy() {
 fn the_queue_is_bounded_in_bytes() {
     const ENTRIES: u64 = 8_000;
     let (owner, standby) = (store(1), store(2));
-    let mut source = Source::new();
-    source.handle_subscribe(&SlotSet::all());
-    send(&mut source, at(0), &owner, &standby);
+    let mut source = in_sync(&SlotSet::all(), &owner, &standby);
     let log = Ask {
         rule: Rule::new(Algorithm::SlidingLog(SlidingLog {
             limit: 10_000,
-            window: Window::new(at(3_600_000)).unwrap(),
+            window: window(3_600_000),
         })),
         ..ask(key(1, 1), 1)
     };
@@ -264,9 +262,7 @@ fn the_queue_is_bounded_in_bytes() {
 #[test]
 fn a_queued_series_ages_while_it_waits() {
     let (owner, standby) = (store(1), store(2));
-    let mut source = Source::new();
-    source.handle_subscribe(&slots(&[1]));
-    send(&mut source, at(0), &owner, &standby);
+    let mut source = in_sync(&slots(&[1]), &owner, &standby);
     assert!(charge(&owner, at(1), key(1, 1), 10));
     let mut series = Vec::new();
     owner.take_due(at(300), 10, &mut series);
@@ -312,13 +308,8 @@ fn reports_are_acknowledged_in_order() {
 #[test]
 fn other_followers_also_get_the_final_delta() {
     let (from, new_owner, other) = (store(1), store(2), store(3));
-    let mut sources = [Source::new(), Source::new()];
-    for source in &mut sources {
-        source.handle_subscribe(&slots(&[7]));
-    }
-    let [to_new_owner, to_other] = &mut sources;
-    send(to_new_owner, at(0), &from, &new_owner);
-    send(to_other, at(0), &from, &other);
+    let [to_new_owner, to_other] =
+        &mut [&new_owner, &other].map(|to| in_sync(&slots(&[7]), &from, to));
     assert!(charge(&from, at(1), key(7, 1), 5));
     to_new_owner.give(at(2), &from, &slots(&[7]));
     send(to_new_owner, at(2), &from, &new_owner);
@@ -332,9 +323,7 @@ fn other_followers_also_get_the_final_delta() {
 #[test]
 fn a_slot_reopened_before_final_stays_open() {
     let (from, new_owner) = (store(1), store(2));
-    let mut source = Source::new();
-    source.handle_subscribe(&slots(&[7]));
-    send(&mut source, at(0), &from, &new_owner);
+    let mut source = in_sync(&slots(&[7]), &from, &new_owner);
     source.give(at(1), &from, &slots(&[7, 8]));
     from.open(&slots(&[7]));
     assert!(charge(&from, at(2), key(7, 1), 5));

@@ -1,0 +1,100 @@
+//! Compares two *views* (member list and placement), to find where the counters of each *slot* (key partition) are.
+//!
+//! A slot has an *owner*, a *standby* (the member with its replica) and a *successor* (the member that would own it
+//! without the owner). A member *survives* a change if it is in both views with the same *boot* (run of its process).
+
+use tollgate_limit::{NodeId, SlotId, SlotSet};
+use tollgate_wire::identity::{BootId, Phase};
+
+use super::{assignment::Assignment, by_member::SlotsByMember};
+use crate::placement::MemberIndex;
+
+#[derive(Debug, Default)]
+pub(super) struct ViewChange {
+    /// The members that did not survive, because they left or restarted.
+    pub(super) gone: Vec<(NodeId, BootId)>,
+    /// Survivors that were declared down and are joining again. They decide no slots, but still have their counters.
+    pub(super) rejoining: Vec<NodeId>,
+    /// The slots that peers must hand off: their owner survives, but no longer owns them.
+    pub(super) moving_from_peers: SlotSet,
+    /// Slots that this node had offered to their owner, and that now have another.
+    pub(super) to_offer_again: SlotSet,
+}
+
+impl ViewChange {
+    pub(super) fn between(before: &Assignment, after: &Assignment, offered: &SlotSet) -> Self {
+        let mut change = Self::default();
+        for (node, (boot, phase)) in &before.members {
+            if after.boot(node) != Some(*boot) {
+                change.gone.push((node.clone(), *boot));
+            } else if *phase != Phase::Joining && after.is_in(node, Phase::Joining) {
+                change.rejoining.push(node.clone());
+            }
+        }
+        let has_new_owner = |slot: &SlotId| before.owner(*slot) != after.owner(*slot);
+        change.to_offer_again = offered.iter().filter(has_new_owner).collect();
+        change.moving_from_peers = moving_from_peers(before, after);
+        change
+    }
+}
+
+fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
+    if before.placement.fingerprint() == after.placement.fingerprint() {
+        return SlotSet::new();
+    }
+    let survivors = survivors(before, after);
+    let members = before.placement.members().iter();
+    let new_indices: Vec<_> = members
+        .map(|it| after.placement.index_of(&it.node))
+        .collect();
+    SlotSet::which(|slot| {
+        before.placement.owner(slot).is_some_and(|owner| {
+            let new_index = new_indices.get(owner.index()).copied().flatten();
+            survivors.get(owner.index()) == Some(&true) && new_index != after.placement.owner(slot)
+        })
+    })
+}
+
+/// Picks the member to ask for each slot that this node has `gained`: the one with the [`newest_copy`].
+///
+/// Say this node gains a slot whose owner A has crashed. It asks the standby B, or no one if it was the standby itself.
+/// If no copy survives, a node that has just become active asks the slot's current successor. Others ask no one.
+pub(super) fn sources_of(
+    gained: &SlotSet,
+    before: Option<&Assignment>,
+    after: &Assignment,
+    last_active: Option<&Assignment>,
+) -> SlotsByMember {
+    let Some(before) = before else {
+        return after.successors(gained);
+    };
+    // A view without active members does not say where counters are. The last in which this node was active does.
+    let old = last_active.filter(|_| before.is_vacant()).unwrap_or(before);
+    let survivors = survivors(old, after);
+    let newest = |slot| newest_copy(old, slot, &survivors);
+    let newest_on_peer = |slot| newest(slot).filter(|member| old.index != Some(*member));
+    let mut sources = SlotsByMember::group(&old.placement, gained, newest_on_peer);
+    if !before.is_active() {
+        let without_copy = gained.iter().filter(|slot| newest(*slot).is_none());
+        for (successor, slots) in after.successors(&without_copy.collect()).iter() {
+            sources.add(successor, slots);
+        }
+    }
+    sources
+}
+
+/// The member with the newest counters of a slot: the first of its owner, standby and successor that survives or is
+/// this node. Standby and successor count only if this node is active in `view`.
+fn newest_copy(view: &Assignment, slot: SlotId, survivors: &[bool]) -> Option<MemberIndex> {
+    let replicas = [view.placement.standby(slot), view.placement.successor(slot)];
+    let replicas = replicas.into_iter().flatten().filter(|_| view.is_active());
+    let mut candidates = view.placement.owner(slot).into_iter().chain(replicas);
+    candidates.find(|at| view.index == Some(*at) || survivors.get(at.index()) == Some(&true))
+}
+
+/// Whether each member survives, by its index in the placement of `before`. False for this node.
+fn survivors(before: &Assignment, after: &Assignment) -> Vec<bool> {
+    let members = before.placement.members().iter();
+    let survives = |node| before.boot(node).is_some() && before.boot(node) == after.boot(node);
+    members.map(|member| survives(&member.node)).collect()
+}
