@@ -12,10 +12,10 @@ pub(crate) mod merge;
 use crate::{
     algorithm::{
         admission::{self, Admission},
-        bucket::{self, BucketParams},
+        bucket::{self, BucketParams, BucketUsage},
         fixed_window, log, sliding_window,
     },
-    rule::{Algorithm, LeakyBucket, Rule, TokenBucket},
+    rule::{Algorithm, Rule},
     units::{Cost, MAX_UNITS, Nanos},
     verdict::{Mode, Outcome, Verdict},
 };
@@ -37,7 +37,7 @@ impl Moment {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CounterRef<'a> {
     /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
-    pub(crate) seen: u64,
+    pub(crate) recorded_capacity: u64,
     /// The time of the last charge.
     pub(crate) latest: Nanos,
     pub(crate) words: &'a [u64],
@@ -46,7 +46,7 @@ pub(crate) struct CounterRef<'a> {
 impl CounterRef<'_> {
     pub(crate) const fn empty(rule: &Rule, now: Nanos) -> Self {
         Self {
-            seen: rule.recorded_capacity(),
+            recorded_capacity: rule.recorded_capacity(),
             latest: now,
             words: &[],
         }
@@ -56,7 +56,7 @@ impl CounterRef<'_> {
 #[derive(Debug)]
 pub(crate) struct CounterMut<'a> {
     /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
-    pub(crate) seen: u64,
+    pub(crate) recorded_capacity: u64,
     /// The time of the last charge.
     pub(crate) latest: &'a mut Nanos,
     pub(crate) words: &'a mut [u64],
@@ -65,7 +65,7 @@ pub(crate) struct CounterMut<'a> {
 impl CounterMut<'_> {
     const fn view(&self) -> CounterRef<'_> {
         CounterRef {
-            seen: self.seen,
+            recorded_capacity: self.recorded_capacity,
             latest: *self.latest,
             words: self.words,
         }
@@ -88,12 +88,12 @@ pub(crate) enum CounterUsage<'a> {
     Window(sliding_window::WindowUsage<'a>),
     Log(log::LogUsage<'a>),
     Fixed(fixed_window::FixedUsage),
-    Bucket(bucket::BucketUsage),
+    Bucket(BucketUsage),
 }
 
 impl<'a> CounterUsage<'a> {
     pub(crate) fn at(rule: &'a Rule, counter: CounterRef<'a>, at: Moment) -> Self {
-        let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
+        let (words, latest) = (counter.words, counter.latest);
         match &rule.algorithm {
             Algorithm::SlidingWindow(rule) => {
                 Self::Window(sliding_window::WindowUsage::at(rule, words, latest, at.now))
@@ -108,23 +108,8 @@ impl<'a> CounterUsage<'a> {
                 let (latest, now) = (at.unix(latest), at.unix(at.now));
                 Self::Fixed(fixed_window::FixedUsage::at(rule, words, latest, now))
             }
-            Algorithm::TokenBucket(bucket) => {
-                let params = token_bucket_params(bucket, rule.ceiling);
-                Self::Bucket(bucket::BucketUsage::at(
-                    params,
-                    words,
-                    (seen, latest),
-                    at.now,
-                ))
-            }
-            Algorithm::LeakyBucket(bucket) => {
-                let params = leaky_bucket_params(bucket, rule.ceiling);
-                Self::Bucket(bucket::BucketUsage::at(
-                    params,
-                    words,
-                    (seen, latest),
-                    at.now,
-                ))
+            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
+                Self::Bucket(bucket_usage(bucket_params(rule), counter, at.now))
             }
         }
     }
@@ -224,19 +209,15 @@ pub(crate) fn decide(
             ..admission.verdict(&usage, outcome, (cost, Cost::ZERO))
         };
     }
-    let CounterMut { latest, words, .. } = counter;
-    let position = charge(
-        rule,
-        CounterMut {
-            seen: counter.seen,
-            latest,
-            words,
-        },
-        at,
-        (cost.units(), number),
-    );
+    let (latest, words) = (counter.latest, counter.words);
+    let reborrowed = CounterMut {
+        recorded_capacity: counter.recorded_capacity,
+        latest,
+        words,
+    };
+    let position = charge(rule, reborrowed, at, (cost.units(), number));
     let charged = CounterRef {
-        seen: rule.recorded_capacity(),
+        recorded_capacity: rule.recorded_capacity(),
         latest: *latest,
         words,
     };
@@ -255,7 +236,7 @@ pub(crate) fn charge(
     at: Moment,
     (units, number): (u64, u64),
 ) -> u64 {
-    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
+    let (words, latest) = (counter.words, counter.latest);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::charge(rule, words, latest, at.now, units)
@@ -279,13 +260,15 @@ pub(crate) fn charge(
             *latest = at.now.max(*latest);
             usage.start()
         }
-        Algorithm::TokenBucket(bucket) => {
-            let params = token_bucket_params(bucket, rule.ceiling);
-            charge_bucket(params, (words, latest, seen), at.now, units)
-        }
-        Algorithm::LeakyBucket(bucket) => {
-            let params = leaky_bucket_params(bucket, rule.ceiling);
-            charge_bucket(params, (words, latest, seen), at.now, units)
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
+            let before = CounterRef {
+                recorded_capacity: counter.recorded_capacity,
+                latest: *latest,
+                words,
+            };
+            let usage = bucket_usage(bucket_params(rule), before, at.now);
+            *latest = at.now.max(*latest);
+            bucket::charge(words, &usage, *latest, units)
         }
     }
 }
@@ -298,32 +281,16 @@ pub(crate) fn charge_adjustment(
     at: Moment,
     (units, number): (u64, u64),
 ) {
-    let params = match &rule.algorithm {
-        Algorithm::TokenBucket(bucket) => token_bucket_params(bucket, rule.ceiling),
-        Algorithm::LeakyBucket(bucket) => leaky_bucket_params(bucket, rule.ceiling),
-        Algorithm::SlidingWindow(_)
-        | Algorithm::SlidingLog(_)
-        | Algorithm::FixedWindow(_)
-        | Algorithm::Concurrency(_) => {
-            charge(rule, counter, at, (units, number));
-            return;
-        }
-    };
-    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
-    let params = params.as_stored(words, seen);
-    charge_bucket(params, (words, latest, seen), at.now, units);
-}
-
-fn charge_bucket(
-    params: BucketParams,
-    (words, latest, seen): (&mut [u64], &mut Nanos, u64),
-    now: Nanos,
-    units: u64,
-) -> u64 {
-    let usage = bucket::BucketUsage::at(params, words, (seen, *latest), now);
-    let position = bucket::charge(words, &usage, now.max(*latest), units);
-    *latest = now.max(*latest);
-    position
+    if !matches!(
+        rule.algorithm,
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
+    ) {
+        charge(rule, counter, at, (units, number));
+        return;
+    }
+    let usage = usage_with_stored_params(rule, counter.view(), at.now);
+    *counter.latest = at.now.max(*counter.latest);
+    bucket::charge(counter.words, &usage, *counter.latest, units);
 }
 
 /// Refunds the charge at `position`, which is at most `age` old, down to zero. Returns whether the state
@@ -334,26 +301,22 @@ pub(crate) fn refund_at(
     at: Moment,
     (position, age, cost): (u64, Nanos, Cost),
 ) -> bool {
-    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
-    let target = bucket::Locator::Position(position, age);
+    let (words, latest) = (&mut *counter.words, *counter.latest);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
-            sliding_window::refund_at(rule, words, *latest, at.now, (position, cost))
+            sliding_window::refund_at(rule, words, latest, at.now, (position, cost))
         }
         Algorithm::SlidingLog(_) => log::refund_at(words, log::Locator::Instant(position), cost),
         Algorithm::Concurrency(_) => log::refund_at(words, log::Locator::Number(position), cost),
         Algorithm::FixedWindow(rule) => {
-            let (before, now) = (at.unix(*latest), at.unix(at.now));
+            let (before, now) = (at.unix(latest), at.unix(at.now));
             let usage = fixed_window::FixedUsage::at(rule, words, before, now);
             fixed_window::refund_at(words, &usage, position, cost)
         }
-        Algorithm::TokenBucket(bucket) => {
-            let params = token_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
-        }
-        Algorithm::LeakyBucket(bucket) => {
-            let params = leaky_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
+            refund_bucket(rule, counter, at.now, |words, usage| {
+                bucket::refund_at(words, usage, at.now, (position, age, cost))
+            })
         }
     }
 }
@@ -366,46 +329,34 @@ pub(crate) fn refund(
     at: Moment,
     (cost, age): (Cost, Nanos),
 ) -> bool {
-    let (words, latest, seen) = (counter.words, counter.latest, counter.seen);
-    let target = bucket::Locator::Age(age);
+    let (words, latest) = (&mut *counter.words, *counter.latest);
     match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => {
-            sliding_window::refund(rule, words, *latest, at.now, cost)
-        }
-        Algorithm::SlidingLog(rule) => log::refund(words, rule.window, (*latest, at.now), cost),
+        Algorithm::SlidingWindow(rule) => sliding_window::refund(rule, words, latest, at.now, cost),
+        Algorithm::SlidingLog(rule) => log::refund(words, rule.window, (latest, at.now), cost),
         Algorithm::Concurrency(_) => false,
         Algorithm::FixedWindow(rule) => {
-            let (before, now) = (at.unix(*latest), at.unix(at.now));
+            let (before, now) = (at.unix(latest), at.unix(at.now));
             let usage = fixed_window::FixedUsage::at(rule, words, before, now);
             fixed_window::refund(words, &usage, cost)
         }
-        Algorithm::TokenBucket(bucket) => {
-            let params = token_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
-        }
-        Algorithm::LeakyBucket(bucket) => {
-            let params = leaky_bucket_params(bucket, rule.ceiling);
-            refund_bucket(params, (words, latest, seen), (target, at.now), cost)
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
+            refund_bucket(rule, counter, at.now, |words, usage| {
+                bucket::refund(words, usage, at.now, (cost, age))
+            })
         }
     }
 }
 
 fn refund_bucket(
-    params: BucketParams,
-    (words, latest, seen): (&mut [u64], &mut Nanos, u64),
-    (target, now): (bucket::Locator, Nanos),
-    cost: Cost,
+    rule: &Rule,
+    counter: CounterMut<'_>,
+    now: Nanos,
+    refund: impl FnOnce(&mut [u64], &BucketUsage) -> bool,
 ) -> bool {
-    let params = params.as_stored(words, seen);
-    let usage = bucket::BucketUsage::at(params, words, (seen, *latest), now);
-    let changed = match target {
-        bucket::Locator::Position(position, age) => {
-            bucket::refund_at(words, &usage, now, (position, age, cost))
-        }
-        bucket::Locator::Age(age) => bucket::refund(words, &usage, now, (cost, age)),
-    };
+    let usage = usage_with_stored_params(rule, counter.view(), now);
+    let changed = refund(counter.words, &usage);
     if changed {
-        *latest = now.max(*latest);
+        *counter.latest = now.max(*counter.latest);
     }
     changed
 }
@@ -420,20 +371,22 @@ fn delay(rule: &Rule, before: &CounterUsage<'_>, outcome: Outcome, pending: Cost
     }
 }
 
-const fn token_bucket_params(rule: &TokenBucket, ceiling: u64) -> BucketParams {
-    BucketParams {
-        limit: rule.limit,
-        window: rule.window,
-        capacity: rule.burst,
-        ceiling,
-    }
+/// A bucket's usage under the limit and capacity of its last charge, rather than those of `rule`.
+fn usage_with_stored_params(rule: &Rule, counter: CounterRef<'_>, now: Nanos) -> BucketUsage {
+    let params = bucket_params(rule).as_stored(counter.words, counter.recorded_capacity);
+    bucket_usage(params, counter, now)
 }
 
-const fn leaky_bucket_params(rule: &LeakyBucket, ceiling: u64) -> BucketParams {
+fn bucket_usage(params: BucketParams, counter: CounterRef<'_>, now: Nanos) -> BucketUsage {
+    let last_charge = (counter.recorded_capacity, counter.latest);
+    BucketUsage::at(params, counter.words, last_charge, now)
+}
+
+const fn bucket_params(rule: &Rule) -> BucketParams {
     BucketParams {
-        limit: rule.limit,
-        window: rule.window,
+        limit: rule.algorithm.units_per_window(),
+        window: rule.window(),
         capacity: rule.capacity(),
-        ceiling,
+        ceiling: rule.ceiling,
     }
 }

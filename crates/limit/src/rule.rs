@@ -188,6 +188,18 @@ impl Algorithm {
         }
     }
 
+    /// The `limit` field of any algorithm. It differs from the capacity only for a bucket, where it is the drain rate.
+    pub(crate) const fn units_per_window(&self) -> u64 {
+        match self {
+            Self::TokenBucket(rule) => rule.limit,
+            Self::LeakyBucket(rule) => rule.limit,
+            Self::SlidingWindow(_)
+            | Self::SlidingLog(_)
+            | Self::FixedWindow(_)
+            | Self::Concurrency(_) => self.capacity(),
+        }
+    }
+
     /// The window: the nominal length for a calendar window, and the TTL for permits.
     #[must_use]
     pub const fn window(&self) -> Window {

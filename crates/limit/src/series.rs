@@ -4,14 +4,16 @@
 //! increments the version each time. Every store keeps the highest version, so reordered and repeated deliveries give
 //! the same state. `counter::merge` combines the series into the *total*, on which checks are decided.
 //!
-//! Times in a series are on its writer's monotonic clock. The sender attaches that clock's reading, and the receiver
-//! shifts the times by `now - clock`. Counts therefore expire late by the delivery delay, and never early.
+//! Nodes share no clock, so times in a series are on its writer's monotonic clock, and the sender attaches that clock's
+//! reading. If a series sent at 100 s arrives when the local clock reads 530 s, its charge at 97 s is dated 527 s. This
+//! ignores the time in transit, so counts expire late by the delivery delay, and never early.
 
 use smallvec::SmallVec;
 
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// A writer's id. A node gets a new one when it restarts, and for each slot (range of keys) whose counts it drops.
+/// A writer's id. A node takes a new one whenever it has lost its counts, for example by a restart. Its new series then
+/// start from zero without overwriting the old ones, which other nodes still hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Writer(u64);
 
@@ -29,13 +31,13 @@ impl Writer {
     }
 }
 
-/// Identifies one of a key's counters. Only the algorithm's kind, window and slices distinguish counters; its other
-/// parameters are those that the writer used last.
+/// Identifies one of a key's counters. Algorithms of the same kind, window and slice count name the same counter, so
+/// changing a limit from 100 to 200 per minute keeps its counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Counter {
     /// The charges of checks.
     Charges(Algorithm),
-    /// The reported failures.
+    /// The failures that callers report, such as wrong passwords. Too many start a ban.
     Failures(Algorithm),
     /// The ban of the key.
     Ban,
@@ -52,7 +54,7 @@ pub type SeriesWords = SmallVec<[u64; 12]>;
 pub enum Body {
     /// All of the writer's counts. A negative count, in two's complement, is a refund of another writer's charge.
     Counts {
-        /// The capacity of the rule that last charged the counter; for a bucket, its `Rule::ceiling`.
+        /// The capacity of the rule that last charged the counter. For a bucket, the largest of the rules sharing it.
         seen: u64,
         /// The time of the last charge.
         latest: Nanos,
@@ -74,7 +76,7 @@ pub struct Series {
     pub writer: Writer,
     /// Incremented with each write; below 2^48.
     pub version: u64,
-    /// The writer's clock at the time of export. Differences from it wrap, because either clock may be ahead.
+    /// The reading of the writer's clock when the series was sent, in nanoseconds.
     pub clock: u64,
     /// The counts, or a tombstone.
     pub body: Body,
@@ -105,7 +107,7 @@ pub(crate) struct SeriesRef<'a> {
 }
 
 impl<'a> SeriesRef<'a> {
-    /// Wraps the words of a total as a series on the local clock. Its writer is a placeholder.
+    /// Wraps the words of a total as a series on the local clock. A total has no writer, so the id is a placeholder.
     pub(crate) const fn from_total(latest: Nanos, words: &'a [u64]) -> Self {
         Self {
             writer: SEED,
@@ -126,18 +128,30 @@ impl<'a> SeriesRef<'a> {
     }
 }
 
-/// The ids of the local and the deleted writers of a counter. Only buckets use them when they merge.
+/// What a bucket's merge must know about writers. Each series of a bucket also lists what the other writers have
+/// charged, and the merge must recognise this node and deleted writers in those lists.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Writers<'a> {
-    /// The local writer.
-    pub(crate) own: u64,
-    /// The writers whose series are tombstones after this merge.
-    pub(crate) tombstoned: &'a [u64],
-    /// The writers whose series were tombstones before it.
-    pub(crate) was_tombstoned: &'a [u64],
+    pub(crate) local: u64,
+    /// The writers whose series have been replaced by a tombstone ([`Body::Void`]). Their charges no longer count.
+    pub(crate) deleted: &'a [u64],
+    /// The same list before the update that is being merged.
+    pub(crate) deleted_before: &'a [u64],
 }
 
-/// The writer id of a *seed*: initial usage that another store has counted. No store has this id or sends a seed.
+impl<'a> Writers<'a> {
+    /// For an operation that does not change which writers are deleted.
+    pub(crate) const fn new(local: u64, deleted: &'a [u64]) -> Self {
+        Self {
+            local,
+            deleted,
+            deleted_before: deleted,
+        }
+    }
+}
+
+/// The writer id reserved for a *seed*. A node that cannot reach a key's owner starts its own counter from the usage
+/// that the owner last reported. It stores that usage as a series of this writer, and never sends it.
 pub(crate) const SEED: u64 = u64::MAX;
 
 /// Adds a two's complement `offset` to an instant, saturating at both ends.
@@ -148,10 +162,14 @@ pub(crate) fn shifted(instant: u64, offset: u64) -> u64 {
     }
 }
 
-/// The [`SeriesRef::offset`] of a series that was sent at `clock` and arrives at `now`: `now - clock`. If a faulty
-/// writer dates its `latest` charge after `clock`, it is `now - latest`, so that no charge lies in the future.
-pub(crate) fn clock_offset(now: Nanos, clock: u64, latest: Nanos) -> u64 {
-    let ahead = latest.as_nanos().wrapping_sub(clock).cast_signed().max(0);
-    let clock = clock.wrapping_add(ahead.unsigned_abs());
-    now.as_nanos().wrapping_sub(clock)
+/// The [`SeriesRef::offset`] of a series that was sent at `sent_at` on its writer's clock and arrives at `now`.
+pub(crate) fn clock_offset(now: Nanos, sent_at: u64, latest: Nanos) -> u64 {
+    // A faulty writer may date its `latest` charge after `sent_at`. Use the later time, so no charge is in the future.
+    let is_faulty = latest.as_nanos().wrapping_sub(sent_at).cast_signed() > 0;
+    let sent_at = if is_faulty {
+        latest.as_nanos()
+    } else {
+        sent_at
+    };
+    now.as_nanos().wrapping_sub(sent_at)
 }

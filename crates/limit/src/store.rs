@@ -42,7 +42,7 @@ use smallvec::SmallVec;
 pub use self::replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER};
 use self::{
     cell::{Identity, Part},
-    replication::outbox::Signals,
+    replication::signals::Signals,
     shard::Shard,
 };
 use crate::{

@@ -27,15 +27,17 @@
 
 mod history;
 pub(crate) mod merge;
+mod position;
 
-pub(crate) use self::history::Locator;
 use crate::{
     algorithm::admission,
     units::{Cost, Nanos, Window},
 };
 
 pub(crate) const WORDS: usize = history::END;
-/// The index of the cumulative charges. A charge's *position* holds their value just after it. They start at the time
+const LIMIT: usize = 2;
+const CAPACITY: usize = 3;
+/// The index of the cumulative charges. A charge's [`position`] holds their value just after it. They start at the time
 /// of the first charge, in nanoseconds, to stay above the positions issued by an earlier counter of the same key.
 const CUMULATIVE: usize = 4;
 /// The index of the units that this writer has charged. Refunds do not reduce them.
@@ -59,26 +61,22 @@ pub(crate) struct BucketParams {
 
 impl BucketParams {
     /// The parameters for an adjustment (a refund or an extra charge after the check). These are the stored ones,
-    /// because the adjustment carries the check's rule, which may be outdated. `seen` is the stored ceiling.
-    pub(crate) fn as_stored(self, words: &[u64], seen: u64) -> Self {
+    /// because the adjustment carries the check's rule, which may be outdated.
+    pub(crate) fn as_stored(self, words: &[u64], stored_ceiling: u64) -> Self {
         Self {
             limit: limit_of(words),
             capacity: capacity_of(words),
-            ceiling: self.ceiling.max(seen),
+            ceiling: self.ceiling.max(stored_ceiling),
             ..self
         }
     }
 
-    fn parts_per_unit(&self) -> u128 {
-        u128::from(self.window.span().as_nanos())
-    }
-
     fn units_to_parts(&self, units: u64) -> u128 {
-        self.parts_per_unit().saturating_mul(u128::from(units))
+        parts_per_unit(self.window).saturating_mul(u128::from(units))
     }
 
     fn parts_to_units(&self, parts: u128) -> u64 {
-        u64::try_from(parts.div_ceil(self.parts_per_unit().max(1))).unwrap_or(u64::MAX)
+        parts_to_units(parts, self.window)
     }
 
     fn drained(&self, time: Nanos) -> u128 {
@@ -112,27 +110,19 @@ pub(crate) struct BucketUsage {
 }
 
 impl BucketUsage {
-    /// Reads a bucket that was last charged at `latest`, when its ceiling was `seen`.
+    /// Reads a bucket that was last charged at `latest`, under `stored_ceiling`.
     pub(crate) fn at(
         params: BucketParams,
         words: &[u64],
-        (seen, latest): (u64, Nanos),
+        (stored_ceiling, latest): (u64, Nanos),
         now: Nanos,
     ) -> Self {
-        let stored = match words {
-            [high, low, ..] => (u128::from(*high).unbounded_shl(u64::BITS)) | u128::from(*low),
-            _ => 0,
-        };
-        // A lowered ceiling clamps the level, but debt above the old ceiling is preserved.
-        let lowered = seen.saturating_sub(params.ceiling);
-        let stored = match lowered {
-            0 => stored,
-            _ => {
-                let full = params.units_to_parts(params.ceiling);
-                let debt = stored.saturating_sub(params.units_to_parts(seen));
-                stored.min(full.saturating_add(debt))
-            }
-        };
+        let mut stored = level_of(words);
+        if params.ceiling < stored_ceiling {
+            // A lowered ceiling clamps the level, but debt above the old ceiling is preserved.
+            let debt = stored.saturating_sub(params.units_to_parts(stored_ceiling));
+            stored = stored.min(params.units_to_parts(params.ceiling).saturating_add(debt));
+        }
         let elapsed = now.saturating_sub(latest);
         Self {
             params,
@@ -183,7 +173,7 @@ pub(crate) fn charge(words: &mut [u64], usage: &BucketUsage, now: Nanos, units: 
     let slice = history::charge(words, usage, now, units);
     write_level(words, usage, level);
     record_charged(words, now, units);
-    history::position(slice, add_cumulative(words, now, units))
+    position::encode(slice, add_cumulative(words, now, units))
 }
 
 fn record_charged(words: &mut [u64], now: Nanos, units: u64) {
@@ -197,7 +187,9 @@ fn record_refunded(words: &mut [u64], now: Nanos, params: &BucketParams, parts: 
     if let Some([cumulative, _, started_at, refunded]) = words.get_mut(CUMULATIVE..=REFUNDED) {
         start_totals((cumulative, started_at), now);
         let scaled = parts.saturating_mul(u128::from(REFUND_SCALE));
-        let scaled = scaled.checked_div(params.parts_per_unit()).unwrap_or(0);
+        let scaled = scaled
+            .checked_div(parts_per_unit(params.window))
+            .unwrap_or(0);
         *refunded = refunded.wrapping_add(u64::try_from(scaled).unwrap_or(u64::MAX));
     }
 }
@@ -234,18 +226,17 @@ pub(crate) fn refund_at(
     now: Nanos,
     (position, age, cost): (u64, Nanos, Cost),
 ) -> bool {
-    let cumulative = words.get(CUMULATIVE).copied().unwrap_or(0);
-    let started_at = words.get(STARTED_AT).copied().unwrap_or(0);
+    let cumulative = word(words, CUMULATIVE);
+    let started_at = word(words, STARTED_AT);
     // An invalid position, beyond the cumulative charges, wraps to a huge difference, so the first bound is zero.
-    let charged_after = history::charged_after(position, cumulative);
+    let charged_after = position::charged_after(position, cumulative);
     let later_charges = usage.params.units_to_parts(charged_after);
     let requested = usage.params.units_to_parts(cost.units());
     let mut refundable = usage.level.saturating_sub(later_charges);
     // A position from before `started_at` belongs to an earlier counter and gets only the first bound.
     if started_at > 0 && charged_after <= cumulative.wrapping_sub(started_at) {
         refundable = refundable.max(requested.saturating_sub(usage.params.drained(age)));
-        let locator = Locator::Position(position, age);
-        if let Some(floor) = history::remove(words, usage, now, (locator, cost)) {
+        if let Some(floor) = history::remove_by_position(words, usage, now, (position, age, cost)) {
             refundable = refundable.max(usage.level.saturating_sub(floor));
         }
     }
@@ -268,23 +259,22 @@ pub(crate) fn refund(
 ) -> bool {
     let requested = usage.params.units_to_parts(cost.units());
     let mut refundable = requested.saturating_sub(usage.params.drained(age));
-    if refundable < requested {
-        let locator = Locator::Age(age);
-        if let Some(floor) = history::remove(words, usage, now, (locator, cost)) {
-            refundable = refundable.max(usage.level.saturating_sub(floor));
-        }
+    if refundable < requested
+        && let Some(floor) = history::remove_by_age(words, usage, now, (cost, age))
+    {
+        refundable = refundable.max(usage.level.saturating_sub(floor));
     }
     lower_level(words, usage, now, requested.min(refundable))
 }
 
 /// The capacity at the bucket's last write.
 pub(crate) fn capacity_of(words: &[u64]) -> u64 {
-    words.get(3).copied().unwrap_or(0)
+    word(words, CAPACITY)
 }
 
 /// The limit at the bucket's last write.
 pub(crate) fn limit_of(words: &[u64]) -> u64 {
-    words.get(2).copied().unwrap_or(0)
+    word(words, LIMIT)
 }
 
 /// Lowers the level by up to `parts` and records the refund. Returns whether the level changed.
@@ -303,12 +293,38 @@ fn lower_level(words: &mut [u64], usage: &BucketUsage, now: Nanos, parts: u128) 
 }
 
 fn write_level(words: &mut [u64], usage: &BucketUsage, parts: u128) {
-    if let [high, low, limit, capacity, ..] = words {
+    set_level(words, parts);
+    set_params(words, usage.params.limit, usage.params.capacity);
+}
+
+fn word(words: &[u64], index: usize) -> u64 {
+    words.get(index).copied().unwrap_or(0)
+}
+
+fn level_of(words: &[u64]) -> u128 {
+    u128::from(word(words, 0)).unbounded_shl(u64::BITS) | u128::from(word(words, 1))
+}
+
+fn set_level(words: &mut [u64], parts: u128) {
+    if let [high, low, ..] = words {
         *high = u64::try_from(parts >> u64::BITS).unwrap_or(u64::MAX);
         *low = u64::try_from(parts & u128::from(u64::MAX)).unwrap_or(u64::MAX);
-        *limit = usage.params.limit;
-        *capacity = usage.params.capacity;
     }
+}
+
+fn set_params(words: &mut [u64], limit: u64, capacity: u64) {
+    if let Some(params) = words.get_mut(LIMIT..=CAPACITY) {
+        params.copy_from_slice(&[limit, capacity]);
+    }
+}
+
+fn parts_per_unit(window: Window) -> u128 {
+    u128::from(window.span().as_nanos()).max(1)
+}
+
+/// Rounds up.
+fn parts_to_units(parts: u128, window: Window) -> u64 {
+    u64::try_from(parts.div_ceil(parts_per_unit(window))).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::{
 
 const HEADER_WORDS: usize = 2;
 /// An entry's instant, cost and number.
-pub(crate) const ENTRY_WORDS: usize = 3;
+const ENTRY_WORDS: usize = 3;
 const MIN_ENTRIES: usize = 3;
 
 pub(crate) const MIN_WORDS: usize = words_for(MIN_ENTRIES);
@@ -207,13 +207,14 @@ pub(crate) fn refund(
 /// Copies a log's entries into the larger allocation `longer`, when the ring grows.
 pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
     longer.fill(0);
-    let old = Ring::of(words);
-    let mut new = RingMut::of(longer);
-    for at in 0..old.length() {
-        if let Some(entry) = old.entry(at) {
-            new.push(entry);
-        }
-    }
+    let mut ring = RingMut::of(longer);
+    entries_of(words).for_each(|entry| ring.push(entry));
+}
+
+/// All entries of a log, oldest first.
+fn entries_of(words: &[u64]) -> impl Iterator<Item = Entry> {
+    let ring = Ring::of(words);
+    (0..ring.length().min(ring.capacity())).filter_map(move |at| ring.entry(at))
 }
 
 #[derive(Clone, Copy, Debug)]

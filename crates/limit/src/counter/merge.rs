@@ -1,20 +1,19 @@
 //! Merges the replicas of a counter, by dispatching to its algorithm. See `docs/decisions/0008-series.md`.
 //!
-//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. Checks are decided on the
-//! *total* of all series. The store holds the total and the foreign series, but not the local one.
-//! - [`combine`] builds a total from series.
-//! - [`local_series`] recovers the local writer's series: the total minus the foreign series.
-//! - [`replace`] recovers the local series and combines it again, with one foreign series updated.
+//! A *series* is the counts of one *writer* (a node), and is *foreign* if that is another node. Checks are decided on
+//! the *total* of all series. The store holds the total and the foreign series, but not the local one. For example:
 //!
-//! Any order of deliveries therefore gives the same total, and no delivery loses a local count.
+//! 1. Foreign series of 4 and 5 arrive, and [`combine`] builds a total of 9. A local charge of 1 raises it to 10.
+//! 2. [`local_series`] finds what this node must send: 10 - 4 - 5 = 1.
+//! 3. The series of 5 grows to 7, and [`replace`] updates the total: 10 - 5 + 7 = 12.
 //!
-//! Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
-//! delivery delay, plus at most one slice in a sliding window, but never early.
+//! Any order of deliveries therefore gives the same total, and no delivery loses a local count. A bucket differs: its
+//! usage drains as a whole and cannot be split by writer, so each of its series holds all usage known to the writer.
 //!
-//! A negative count is one writer's refund of another writer's charge. If it arrives first, it is kept and
-//! counts as zero until the charge follows.
-//!
-//! A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
+//! - Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
+//!   delivery delay, plus at most one slice in a sliding window, but never early.
+//! - A negative count is one writer's refund of another's charge. It counts as zero until that charge arrives.
+//! - A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
 
 use super::{CounterMut, CounterRef, Moment, word_count};
 use crate::{
@@ -23,41 +22,48 @@ use crate::{
         log::{self, merge::EntryKind},
         sliding_window,
     },
-    rule::{Algorithm, Rule},
+    rule::{Algorithm, FixedWindow, Rule, SlidingWindow},
     series::{Body, Counter, LAST_VERSION, Series, SeriesRef, SeriesWords, Writers},
-    units::Nanos,
+    units::{Nanos, Window},
 };
 
-/// Builds a total from all `series` of a counter. `total` must be zeroed. Counts of `tombstoned` writers, whose series
-/// were reset or compacted, are excluded.
+/// The module that implements an algorithm, with the parameters that its merge needs.
+enum Family<'a> {
+    Sliding(&'a SlidingWindow),
+    Fixed(&'a FixedWindow),
+    Log(EntryKind),
+    Bucket(Window),
+}
+
+const fn family(algorithm: &Algorithm) -> Family<'_> {
+    match algorithm {
+        Algorithm::SlidingWindow(rule) => Family::Sliding(rule),
+        Algorithm::FixedWindow(rule) => Family::Fixed(rule),
+        Algorithm::SlidingLog(rule) => Family::Log(EntryKind::Charges(rule.window)),
+        Algorithm::Concurrency(rule) => Family::Log(EntryKind::Permits(rule.ttl)),
+        Algorithm::TokenBucket(rule) => Family::Bucket(rule.window),
+        Algorithm::LeakyBucket(rule) => Family::Bucket(rule.window),
+    }
+}
+
+/// Builds a total from all `series` of a counter. `total` must be zeroed. For `deleted`, see [`Writers::deleted`].
 pub(crate) fn combine(
     rule: &Rule,
     total: CounterMut<'_>,
     at: Moment,
     series: &[SeriesRef<'_>],
-    tombstoned: &[u64],
+    deleted: &[u64],
 ) {
-    let CounterMut { latest, words, .. } = total;
-    let (now, all) = (at.now, series.iter().copied());
-    match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => {
-            sliding_window::merge::combine(rule, (words, latest), now, all);
-        }
-        Algorithm::SlidingLog(rule) => {
-            log::merge::combine(EntryKind::Log(rule.window), (words, latest), now, all);
-        }
-        Algorithm::Concurrency(rule) => {
-            log::merge::combine(EntryKind::Permits(rule.ttl), (words, latest), now, all);
-        }
-        Algorithm::FixedWindow(_) => fixed_window::merge::combine((words, latest), now, all),
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::combine(rule.window(), (words, latest), now, all, tombstoned);
-        }
+    let (total, now, all) = ((total.words, total.latest), at.now, series.iter().copied());
+    match family(&rule.algorithm) {
+        Family::Sliding(rule) => sliding_window::merge::combine(rule, total, now, all),
+        Family::Fixed(_) => fixed_window::merge::combine(total, now, all),
+        Family::Log(kind) => log::merge::combine(kind, total, now, series),
+        Family::Bucket(window) => bucket::merge::combine(window, total, now, series, deleted),
     }
 }
 
-/// The local writer's series: the total minus the `foreign` series. A bucket's usage cannot be split by writer, so its
-/// series is the whole usage, with each writer's running totals of charges and refunds.
+/// The series that this node sends to others, recovered from its total and the `foreign` series in that total.
 pub(crate) fn local_series(
     rule: &Rule,
     total: CounterRef<'_>,
@@ -65,176 +71,119 @@ pub(crate) fn local_series(
     foreign: &[SeriesRef<'_>],
     writers: Writers<'_>,
 ) -> SeriesWords {
-    let CounterRef { latest, words, .. } = total;
-    let all = foreign.iter().copied();
-    match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => {
-            sliding_window::merge::local_series(rule, (words, latest), all)
-        }
-        Algorithm::SlidingLog(rule) => {
-            log::merge::local_series(EntryKind::Log(rule.window), (words, latest), at.now, all)
-        }
-        Algorithm::Concurrency(rule) => {
-            log::merge::local_series(EntryKind::Permits(rule.ttl), (words, latest), at.now, all)
-        }
-        Algorithm::FixedWindow(_) => fixed_window::merge::local_series(words, all),
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::local_series((words, latest), at.now, all, writers)
-        }
+    let (words, latest, all) = (total.words, total.latest, foreign.iter().copied());
+    match family(&rule.algorithm) {
+        Family::Sliding(rule) => sliding_window::merge::local_series(rule, (words, latest), all),
+        Family::Fixed(_) => fixed_window::merge::local_series(words, all),
+        Family::Log(kind) => log::merge::local_series(kind, (words, latest), at.now, foreign),
+        Family::Bucket(_) => bucket::merge::local_series((words, latest), at.now, foreign, writers),
     }
 }
 
-/// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign
-/// series. Returns whether a bucket adopted the parameters of `new`.
+/// Updates a total after a `change` of one writer's series, given as `(old, new)`. `others` are the remaining foreign
+/// series. Returns true if the counter is a bucket and has adopted the limit and capacity of the new series.
 pub(crate) fn replace(
     rule: &Rule,
     total: CounterMut<'_>,
     at: Moment,
     others: &[SeriesRef<'_>],
-    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
+    change: (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
     writers: Writers<'_>,
 ) -> bool {
-    let CounterMut { latest, words, .. } = total;
-    let now = at.now;
-    match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => {
-            sliding_window::merge::replace(rule, (words, latest), now, others, (old, new));
-        }
-        Algorithm::SlidingLog(rule) => {
-            log::merge::replace(
-                EntryKind::Log(rule.window),
-                (words, latest),
-                now,
-                others,
-                (old, new),
-            );
-        }
-        Algorithm::Concurrency(rule) => {
-            log::merge::replace(
-                EntryKind::Permits(rule.ttl),
-                (words, latest),
-                now,
-                others,
-                (old, new),
-            );
-        }
-        Algorithm::FixedWindow(_) => {
-            fixed_window::merge::replace((words, latest), now, others, (old, new));
-        }
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            let (window, others) = (rule.window(), others.iter().copied());
-            let change = (old, new);
-            return bucket::merge::replace(window, (words, latest), now, others, change, writers);
+    let (total, now) = ((total.words, total.latest), at.now);
+    match family(&rule.algorithm) {
+        Family::Sliding(rule) => sliding_window::merge::replace(rule, total, now, others, change),
+        Family::Fixed(_) => fixed_window::merge::replace(total, now, others, change),
+        Family::Log(kind) => log::merge::replace(kind, total, now, others, change),
+        Family::Bucket(window) => {
+            return bucket::merge::replace(window, total, now, others, change, writers);
         }
     }
     false
 }
 
-/// Compacts two series into one with a new writer id. Returns its last charge's time on the local clock, and its words.
+/// Sums two series into one, to bound their number. Returns the local time of its last charge, and its words.
 pub(crate) fn compact(
     rule: &Rule,
     at: Moment,
     both: [SeriesRef<'_>; 2],
     writers: Writers<'_>,
 ) -> (Nanos, SeriesWords) {
+    if let Family::Bucket(window) = family(&rule.algorithm) {
+        return bucket::merge::compact(window, at.now, both, writers);
+    }
     let (mut latest, mut words) = (Nanos::ZERO, vec![0; words_needed(rule, None, &both)]);
-    let seen = rule.recorded_capacity();
-    let total = CounterMut {
-        seen,
+    let sum = CounterMut {
+        recorded_capacity: rule.recorded_capacity(),
         latest: &mut latest,
         words: &mut words,
     };
-    match &rule.algorithm {
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            return bucket::merge::compact(rule.window(), at.now, both, writers);
-        }
-        Algorithm::SlidingWindow(_)
-        | Algorithm::SlidingLog(_)
-        | Algorithm::FixedWindow(_)
-        | Algorithm::Concurrency(_) => combine(rule, total, at, &both, writers.tombstoned),
-    }
-    let total = CounterRef {
-        seen,
-        latest,
+    combine(rule, sum, at, &both, writers.deleted);
+    let sum = CounterRef {
         words: &words,
+        ..CounterRef::empty(rule, latest)
     };
-    (latest, local_series(rule, total, at, &[], writers))
+    // With no foreign series to subtract, this only encodes the sum as a series.
+    (latest, local_series(rule, sum, at, &[], writers))
 }
 
-/// Makes a series its writer's final version. A bucket then reports only its remaining usage as charged.
+/// Marks a series as its writer's last, when that node hands its counters over and forgets them.
 pub(crate) fn finalize(series: &mut Series) {
     let Body::Counts { latest, words, .. } = &mut series.body else {
         return;
     };
     series.version = LAST_VERSION;
-    if let Counter::Charges(algorithm @ (Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_))) =
-        &series.counter
+    if let Counter::Charges(algorithm) = &series.counter
+        && let Family::Bucket(window) = family(algorithm)
     {
-        let elapsed = Nanos::new(series.clock).saturating_sub(*latest);
-        bucket::merge::finalize(algorithm.window(), words, elapsed);
+        let since_last_charge = Nanos::new(series.clock).saturating_sub(*latest);
+        bucket::merge::encoding::finalize(window, words, since_last_charge);
     }
 }
 
-/// Removes the local writer's claim to a total's usage, before the store keeps that usage as a foreign series. Only a
-/// bucket records its own charges; for the other algorithms, `total - foreign` is then zero anyway.
+/// Erases a total's record of what this node has charged, without changing its usage. Only a bucket has such a record.
 pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
-    match &rule.algorithm {
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::clear_local_charges(words);
-        }
-        Algorithm::SlidingWindow(_)
-        | Algorithm::SlidingLog(_)
-        | Algorithm::FixedWindow(_)
-        | Algorithm::Concurrency(_) => {}
+    if let Family::Bucket(_) = family(&rule.algorithm) {
+        bucket::merge::encoding::clear_local_charges(words);
     }
 }
 
 /// The words that a total needs to merge `series`. Only a log's size varies: it holds every entry, up to a bound.
 pub(crate) fn words_needed(rule: &Rule, total: Option<&[u64]>, series: &[SeriesRef<'_>]) -> usize {
-    match &rule.algorithm {
-        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => {
-            let series = series.iter().map(|source| source.words);
-            log::merge::words_needed(total.into_iter().chain(series))
-        }
-        Algorithm::SlidingWindow(_)
-        | Algorithm::FixedWindow(_)
-        | Algorithm::TokenBucket(_)
-        | Algorithm::LeakyBucket(_) => word_count(&rule.algorithm),
+    let rings = total.into_iter().chain(series.iter().map(|it| it.words));
+    match family(&rule.algorithm) {
+        Family::Log(_) => log::merge::words_needed(rings),
+        Family::Sliding(_) | Family::Fixed(_) | Family::Bucket(_) => word_count(&rule.algorithm),
     }
 }
 
-/// The length of the series in `cell`, its allocation in the store, which may be padded.
-pub(crate) fn words_in_use(rule: &Rule, cell: &[u64]) -> usize {
-    let most = match &rule.algorithm {
-        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => log::merge::words_in_use(cell),
-        Algorithm::SlidingWindow(_) | Algorithm::FixedWindow(_) => word_count(&rule.algorithm),
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::words_in_use(cell.len())
-        }
+/// The length of a stored series without the padding that the store has added to it.
+pub(crate) fn words_in_use(rule: &Rule, padded: &[u64]) -> usize {
+    let in_use = match family(&rule.algorithm) {
+        Family::Sliding(_) | Family::Fixed(_) => word_count(&rule.algorithm),
+        Family::Log(_) => log::merge::words_in_use(padded),
+        Family::Bucket(_) => bucket::merge::encoding::words_in_use(padded.len()),
     };
-    most.min(cell.len())
+    in_use.min(padded.len())
 }
 
 /// When a series stops counting, on the local clock.
 pub(crate) fn expires_at(rule: &Rule, at: Moment, source: SeriesRef<'_>) -> Nanos {
-    match &rule.algorithm {
-        Algorithm::SlidingWindow(rule) => sliding_window::merge::expires_at(rule, source),
-        Algorithm::SlidingLog(rule) => log::merge::expires_at(rule.window, source),
-        Algorithm::Concurrency(rule) => log::merge::expires_at(rule.ttl, source),
-        Algorithm::FixedWindow(_) => fixed_window::merge::expires_at(at.unix_origin, source.words),
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            bucket::merge::expires_at(rule.window(), source)
-        }
+    match family(&rule.algorithm) {
+        Family::Sliding(rule) => sliding_window::merge::expires_at(rule, source),
+        Family::Fixed(_) => fixed_window::merge::expires_at(at.unix_origin, source.words),
+        Family::Log(kind) => log::merge::expires_at(kind, source),
+        Family::Bucket(window) => bucket::merge::encoding::expires_at(window, source),
     }
 }
 
 /// Whether `words` are a well-formed series for `rule`. A peer's series is stored only if they are.
 pub(crate) fn is_valid(rule: &Rule, words: &[u64]) -> bool {
-    match &rule.algorithm {
-        Algorithm::SlidingWindow(_) => words.len() == word_count(&rule.algorithm),
-        Algorithm::SlidingLog(_) | Algorithm::Concurrency(_) => log::merge::is_valid(words),
-        Algorithm::FixedWindow(rule) => fixed_window::merge::is_valid(rule, words),
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => bucket::merge::is_valid(words),
+    match family(&rule.algorithm) {
+        Family::Sliding(_) => words.len() == word_count(&rule.algorithm),
+        Family::Fixed(rule) => fixed_window::merge::is_valid(rule, words),
+        Family::Log(_) => log::merge::is_valid(words),
+        Family::Bucket(_) => bucket::merge::encoding::is_valid(words),
     }
 }
 

@@ -1,9 +1,11 @@
 //! Bans: how long a key is refused after too many failures, and how repeated bans escalate.
 //!
-//! A key's *level* counts its recent bans: it rises by one with each ban, and falls by one for each period of the
-//! rule's `longest` without a ban. A ban at level n lasts `length · escalation^n`, at most `longest`. The state is
-//! three words: the end on the monotonic clock, the level of the next ban, and `longest`. When several *writers*
-//! (stores) have banned a key, the latest end and the highest level apply.
+//! A key's *level* counts its recent bans. A ban at level n lasts `length · escalation^n`, at most `longest`. Each ban
+//! raises the level by one, and each period of `longest` without one lowers it. With a length of 1 hour, an escalation
+//! of 2 and a `longest` of 24 hours, successive bans last 1, 2 and 4 hours. Two quiet days later, the next lasts 2.
+//!
+//! The state is three `u64` words: `until` (the ban's end on the monotonic clock), the level of the next ban, and
+//! `longest`. When several *writers* (stores) have banned a key, the latest end and the highest level apply.
 
 use super::{
     cell::{self, CounterId, Role},
@@ -75,23 +77,20 @@ pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
     }
     // Even if the writer's clock is wrong, a ban lasts no longer than `longest`.
     let latest_end = now.as_nanos().saturating_add(other_longest);
-    let other = [
-        shifted(other_until, offset).min(latest_end),
-        other_level.min(MAX_LEVEL),
-        other_longest,
-    ];
-    let end = words.first().copied().unwrap_or(0).max(other[0]);
+    let other_until = shifted(other_until, offset).min(latest_end);
+    let other = [other_until, other_level.min(MAX_LEVEL), other_longest];
     // Levels decay, so both are compared at the same instant: the later end.
-    let level = level(words, Nanos::new(end)).max(level(&other, Nanos::new(end)));
+    let later_end = end(words).max(Nanos::new(other_until));
+    let level = level(words, later_end).max(level(&other, later_end));
     if let [until, next_level, longest] = words {
-        *until = end;
+        *until = later_end.as_nanos();
         *next_level = level;
         *longest = (*longest).max(other_longest);
     }
 }
 
 /// When the level reaches zero: `end + level * longest`. Adding `offset` converts `end` to the local clock.
-pub(super) fn forgotten_at(words: &[u64], offset: u64) -> Nanos {
+pub(super) fn level_zero_at(words: &[u64], offset: u64) -> Nanos {
     let [until, level, longest] = *words else {
         return Nanos::ZERO;
     };
@@ -131,7 +130,7 @@ fn length_at(ban: &Ban, level: u64) -> Nanos {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{MAX_LEVEL, WORDS, begin, forgotten_at, is_valid, merge, remaining};
+    use super::{MAX_LEVEL, WORDS, begin, is_valid, level_zero_at, merge, remaining};
     use crate::{rule::Ban, store::eviction::usage::CellUsage, units::Nanos};
 
     const HOUR: u64 = 3_600_000;
@@ -206,9 +205,9 @@ mod tests {
         let known = local;
         merge(&mut local, hours(7), &remote, offset);
         assert_eq!(local, known);
-        assert_eq!(forgotten_at(&local, 0), hours(11 + 3 * 24));
+        assert_eq!(level_zero_at(&local, 0), hours(11 + 3 * 24));
         assert_eq!(
-            CellUsage::of_ban(&local, forgotten_at(&local, 0)),
+            CellUsage::of_ban(&local, level_zero_at(&local, 0)),
             CellUsage::Empty
         );
         // An endless ban comes from a wrong clock and is capped.
@@ -251,7 +250,7 @@ mod tests {
             let before = remaining(&words, now);
             merge(&mut words, now, &other, offset);
             prop_assert!(remaining(&words, now) >= before);
-            let _ = (forgotten_at(&words, offset), CellUsage::of_ban(&words, now), is_valid(&other));
+            let _ = (level_zero_at(&words, offset), CellUsage::of_ban(&words, now), is_valid(&other));
         }
     }
 }

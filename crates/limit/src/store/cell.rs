@@ -9,12 +9,12 @@
 //! | 0, 1 | the key's high and low half | the same | the same |
 //! | 2 | `meta`: slice count, algorithm kind, flags, version | the same | the same |
 //! | 3 | the window in nanoseconds, or a calendar unit and zone | the same | the same |
-//! | 4 | `seen`: the last rule's capacity (for a bucket, [`Rule::ceiling`]) | the same | the same |
+//! | 4 | the capacity of the last rule (for a bucket, [`Rule::ceiling`]) | the same | the same |
 //! | 5 | `latest`: the time of the last charge | the same, on the writer's clock | the expiry |
 //! | 6 | units written since it was last sent | the writer | the writer |
 //! | body | the algorithm's words | the clock offset, then the writer's words | nothing |
 //!
-//! Invariants: a cell's [`CounterId`] and [`Role`] never change, while `seen` follows the most recent rule. A foreign
+//! Invariants: a cell's [`CounterId`] and [`Role`] never change, while its capacity follows the last rule. A foreign
 //! series has exactly the version and words that its writer sent.
 
 mod identity;
@@ -35,7 +35,7 @@ const HEADER_WORDS: usize = 7;
 // Positions in the header.
 const KEY_LOW: usize = 1;
 const META: usize = 2;
-const SEEN: usize = 4;
+const RECORDED_CAPACITY: usize = 4;
 const EXPIRY: usize = 5;
 const UNSENT: usize = 6;
 const WRITER: usize = 6;
@@ -51,8 +51,10 @@ const SLIDING_WINDOW_KIND: u64 = 0;
 const FAILURES_FLAG: u64 = 0x1000;
 const FOREIGN_FLAG: u64 = 0x2000;
 const TOMBSTONE_FLAG: u64 = 0x4000;
-/// On a total: it includes foreign series. On any other cell: it has not been sent yet.
-const MARK_FLAG: u64 = 0x8000;
+/// Only on a total.
+const INCLUDES_FOREIGN_FLAG: u64 = 0x8000;
+/// The same bit on a foreign series or a tombstone.
+const UNSENT_FLAG: u64 = 0x8000;
 /// The version takes the upper 48 bits, so an overflow cannot reach the other fields.
 const VERSION_SHIFT: u32 = 16;
 const VERSION_INCREMENT: u64 = 1 << VERSION_SHIFT;
@@ -120,12 +122,12 @@ pub(super) fn version(cell: &[u64]) -> u64 {
 }
 
 /// The [`Rule::recorded_capacity`] value of the rule that last charged the counter.
-pub(super) fn seen(cell: &[u64]) -> u64 {
-    word(cell, SEEN)
+pub(super) fn recorded_capacity(cell: &[u64]) -> u64 {
+    word(cell, RECORDED_CAPACITY)
 }
 
-pub(super) fn set_seen(cell: &mut [u64], seen: u64) {
-    set_word(cell, SEEN, seen);
+pub(super) fn set_recorded_capacity(cell: &mut [u64], recorded_capacity: u64) {
+    set_word(cell, RECORDED_CAPACITY, recorded_capacity);
 }
 
 /// The algorithm's words, including any padding. Empty for a tombstone.
@@ -140,14 +142,14 @@ pub(super) fn counter_words(cell: &mut [u64]) -> &mut [u64] {
 pub(super) fn is_unsent(cell: &[u64]) -> bool {
     match role(cell) {
         Role::Total => word(cell, UNSENT) > 0,
-        Role::Foreign | Role::Tombstone => word(cell, META) & MARK_FLAG != 0,
+        Role::Foreign | Role::Tombstone => word(cell, META) & UNSENT_FLAG != 0,
     }
 }
 
 pub(super) fn mark_sent(cell: &mut [u64]) {
     match role(cell) {
         Role::Total => set_word(cell, UNSENT, 0),
-        Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) & !MARK_FLAG),
+        Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) & !UNSENT_FLAG),
     }
 }
 
@@ -163,9 +165,15 @@ fn set_word(cell: &mut [u64], position: usize, value: u64) {
 
 // Totals.
 
-pub(super) fn init_total(cell: &mut [u64], id: CounterId, seen: u64, latest: Nanos, version: u64) {
+pub(super) fn init_total(
+    cell: &mut [u64],
+    id: CounterId,
+    recorded_capacity: u64,
+    latest: Nanos,
+    version: u64,
+) {
     if let Some((header, body)) = cell.split_first_chunk_mut() {
-        *header = new_header(id, version, 0, [seen, latest.as_nanos(), 0]);
+        *header = new_header(id, version, 0, [recorded_capacity, latest.as_nanos(), 0]);
         body.fill(0);
     }
 }
@@ -173,13 +181,13 @@ pub(super) fn init_total(cell: &mut [u64], id: CounterId, seen: u64, latest: Nan
 fn new_header(id: CounterId, version: u64, flags: u64, rest: [u64; 3]) -> [u64; HEADER_WORDS] {
     let CounterId { key, identity } = id;
     let meta = version.min(LAST_VERSION).unbounded_shl(VERSION_SHIFT) | identity.meta | flags;
-    let [seen, time, unsent_or_writer] = rest;
+    let [recorded_capacity, time, unsent_or_writer] = rest;
     [
         key.high(),
         key.low(),
         meta,
         identity.window,
-        seen,
+        recorded_capacity,
         time,
         unsent_or_writer,
     ]
@@ -188,11 +196,11 @@ fn new_header(id: CounterId, version: u64, flags: u64, rest: [u64; 3]) -> [u64; 
 /// The counter in a total, in the form that the algorithms read.
 #[inline]
 pub(super) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
-    let [_, _, meta, _, seen, latest, _, words @ ..] = total else {
+    let [_, _, meta, _, recorded_capacity, latest, _, words @ ..] = total else {
         return None;
     };
     Some(CounterRef {
-        seen: *seen,
+        recorded_capacity: *recorded_capacity,
         latest: Nanos::new(*latest),
         words: words.get(..words_in_use(*meta, words.len()))?,
     })
@@ -227,14 +235,24 @@ pub(super) fn write<T>(
     rule: &Rule,
     change: impl FnOnce(CounterMut<'_>) -> (T, Written),
 ) -> Option<(T, Urgency)> {
-    let [_, _, meta, window, seen, latest, unsent, words @ ..] = total else {
+    let [
+        _,
+        _,
+        meta,
+        window,
+        recorded_capacity,
+        latest,
+        unsent,
+        words @ ..,
+    ] = total
+    else {
         return None;
     };
     let in_use = words_in_use(*meta, words.len());
     let words = words.get_mut(..in_use)?;
     let mut instant = Nanos::new(*latest);
     let (result, written) = change(CounterMut {
-        seen: *seen,
+        recorded_capacity: *recorded_capacity,
         latest: &mut instant,
         words,
     });
@@ -243,7 +261,7 @@ pub(super) fn write<T>(
         Written::Nothing => return Some((result, Urgency::None)),
         Written::Adjustment(units) => (*meta & FULL_SLICE_FLAG, units),
         Written::Charge(units) => {
-            *seen = rule.recorded_capacity();
+            *recorded_capacity = rule.recorded_capacity();
             let is_full = has_full_oldest_slice(&rule.algorithm);
             (if is_full { FULL_SLICE_FLAG } else { 0 }, units)
         }
@@ -252,7 +270,7 @@ pub(super) fn write<T>(
     *meta = (*meta & !FULL_SLICE_FLAG | full_slice).wrapping_add(VERSION_INCREMENT);
     let before = *unsent;
     *unsent = before.saturating_add(units.max(1));
-    let urgency = Urgency::after_write(*window, *seen, before, *unsent);
+    let urgency = Urgency::after_write(*window, *recorded_capacity, before, *unsent);
     Some((result, urgency))
 }
 
@@ -261,13 +279,13 @@ pub(super) fn write_unversioned<T: Default>(
     total: &mut [u64],
     change: impl FnOnce(CounterMut<'_>) -> T,
 ) -> T {
-    let [_, _, meta, _, seen, latest, _, words @ ..] = total else {
+    let [_, _, meta, _, recorded_capacity, latest, _, words @ ..] = total else {
         return T::default();
     };
     let in_use = words_in_use(*meta, words.len());
     let mut instant = Nanos::new(*latest);
     let result = change(CounterMut {
-        seen: *seen,
+        recorded_capacity: *recorded_capacity,
         latest: &mut instant,
         words: words.get_mut(..in_use).unwrap_or_default(),
     });
@@ -281,26 +299,26 @@ pub(super) const fn has_full_oldest_slice(algorithm: &Algorithm) -> bool {
 
 /// Whether a total has so many unsent units that it must be sent at once.
 pub(super) fn is_urgent(total: &[u64]) -> bool {
-    matches!(total, [_, _, _, window, seen, _, unsent, ..]
-        if outbox::is_replicated(*window) && *unsent >= outbox::urgent_threshold(*seen))
+    matches!(total, [_, _, _, window, recorded_capacity, _, unsent, ..]
+        if outbox::is_replicated(*window) && *unsent >= outbox::urgent_threshold(*recorded_capacity))
 }
 
 pub(super) fn includes_foreign(total: &[u64]) -> bool {
-    word(total, META) & MARK_FLAG != 0
+    word(total, META) & INCLUDES_FOREIGN_FLAG != 0
 }
 
 pub(super) fn set_includes_foreign(total: &mut [u64]) {
-    set_word(total, META, word(total, META) | MARK_FLAG);
+    set_word(total, META, word(total, META) | INCLUDES_FOREIGN_FLAG);
 }
 
 /// The flags, version and unsent count of a total, which must survive a move to a longer cell.
 #[derive(Clone, Copy)]
-pub(super) struct Bookkeeping {
+pub(super) struct ReplicationState {
     meta: u64,
     unsent: u64,
 }
 
-impl Bookkeeping {
+impl ReplicationState {
     pub(super) fn of(total: &[u64]) -> Self {
         Self {
             meta: word(total, META),
@@ -320,7 +338,7 @@ impl Bookkeeping {
 pub(super) struct SeriesHeader {
     pub(super) writer: u64,
     pub(super) version: u64,
-    pub(super) seen: u64,
+    pub(super) recorded_capacity: u64,
     pub(super) has_full_oldest_slice: bool,
     /// The last charge, on the writer's clock.
     pub(super) latest: Nanos,
@@ -336,7 +354,11 @@ pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeade
     if series.has_full_oldest_slice {
         flags |= FULL_SLICE_FLAG;
     }
-    let rest = [series.seen, series.latest.as_nanos(), series.writer];
+    let rest = [
+        series.recorded_capacity,
+        series.latest.as_nanos(),
+        series.writer,
+    ];
     *header = new_header(id, series.version, flags, rest);
     *offset = series.offset;
     body.fill(0);
@@ -350,7 +372,7 @@ pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeade
 pub(super) struct Tombstone {
     pub(super) writer: u64,
     pub(super) version: u64,
-    pub(super) seen: u64,
+    pub(super) recorded_capacity: u64,
     /// When the tombstone may be dropped, on the local clock.
     pub(super) expiry: Nanos,
 }
@@ -358,7 +380,7 @@ pub(super) struct Tombstone {
 pub(super) fn init_tombstone(cell: &mut [u64], id: CounterId, tombstone: &Tombstone) {
     if let Some(header) = cell.first_chunk_mut() {
         let expiry = tombstone.expiry.as_nanos();
-        let rest = [tombstone.seen, expiry, tombstone.writer];
+        let rest = [tombstone.recorded_capacity, expiry, tombstone.writer];
         *header = new_header(id, tombstone.version, TOMBSTONE_FLAG, rest);
     }
 }
@@ -374,7 +396,7 @@ pub(super) fn writer(cell: &[u64]) -> u64 {
 
 /// Flags a foreign series or a tombstone to be passed on to the followers.
 pub(super) fn mark_unsent(cell: &mut [u64]) {
-    set_word(cell, META, word(cell, META) | MARK_FLAG);
+    set_word(cell, META, word(cell, META) | UNSENT_FLAG);
 }
 
 /// The foreign series in a cell, or `None` if the cell has another role.

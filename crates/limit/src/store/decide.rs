@@ -13,7 +13,7 @@
 use super::{
     Ask, Change, ban,
     cell::{self, CounterId, Part, Written},
-    replication::{outbox::Urgency, tombstone, total},
+    replication::{outbox::Urgency, seed, tombstone, total},
     shard::Shard,
     table::Lookup,
 };
@@ -99,14 +99,14 @@ impl Shard {
     }
 
     fn outcome(&self, at: Moment, ask: &Ask, pending: Cost) -> Outcome {
-        total::with_charges(&self.table, at, ask.key, &ask.rule, |state| {
+        total::with_total(&self.table, at, ask.key, &ask.rule, |state| {
             let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::outcome(&ask.rule, state, at, (ask.cost, pending))
         })
     }
 
     fn preview_unbanned(&self, at: Moment, ask: &Ask, pending: Cost) -> Verdict {
-        total::with_charges(&self.table, at, ask.key, &ask.rule, |state| {
+        total::with_total(&self.table, at, ask.key, &ask.rule, |state| {
             let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::peek(&ask.rule, state, at, (ask.cost, pending))
         })
@@ -123,7 +123,7 @@ impl Shard {
         if let Some(refusal) = self.refusal_if_banned(at, &one, Cost::ZERO) {
             return Some(refusal);
         }
-        let verdict = total::with_charges(&self.table, at, key, rule, |state| {
+        let verdict = total::with_total(&self.table, at, key, rule, |state| {
             state.map(|state| counter::peek(rule, state, at, (Cost::ONE, Cost::ZERO)))
         });
         verdict.filter(|verdict| verdict.used > 0)
@@ -164,7 +164,7 @@ impl Shard {
         let id = CounterId::new(key, rule, Part::Charges);
         if self.table.look_up(id) == Lookup::Missing {
             self.force_charge(self.moment(now), id, rule, (used, 0));
-            total::convert_to_seed(self, now, id);
+            seed::mark_as_seed(self, now, id);
         }
     }
 

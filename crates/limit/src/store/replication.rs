@@ -7,9 +7,11 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `outbox` | Decides when a changed counter is due, and queues it |
+//! | `signals` | Tells the sender which shards have queued counters |
 //! | `export` | Turns a counter's cells into series |
 //! | `merge` | Validates and stores a received series |
 //! | `total` | Combines series into the total on which checks are decided |
+//! | `seed` | Starts a counter from usage that another store has counted |
 //! | `compact` | Bounds the number of series in a counter |
 //! | `tombstone` | Deletes series so that stale copies cannot return |
 //!
@@ -22,6 +24,8 @@ mod compact;
 mod export;
 mod merge;
 pub(super) mod outbox;
+pub(super) mod seed;
+pub(super) mod signals;
 pub(super) mod tombstone;
 pub(super) mod total;
 

@@ -16,9 +16,12 @@ use std::sync::Arc;
 
 use super::{
     SLOTS_PER_SHARD,
-    cell::{self, Bookkeeping, CounterId, SeriesHeader},
+    cell::{self, CounterId, ReplicationState, SeriesHeader},
     eviction::{DropCounts, Evictor, victims::VictimCache},
-    replication::outbox::{Outbox, QueueBounds, Signals, Urgency},
+    replication::{
+        outbox::{Outbox, QueueBounds, Urgency},
+        signals::Signals,
+    },
     table::Table,
     wall_clock::Corrections,
 };
@@ -161,14 +164,14 @@ impl Shard {
 
     // Insertion.
 
-    /// Adds an empty total with a body of `words`, evicting if necessary. `seen` is the rule's recorded capacity and
-    /// `latest` the time of the last charge. The version is the number of microseconds since `first_total_at`, or one
-    /// more than the highest version of a removed total if that is greater.
+    /// Adds an empty total with a body of `words`, evicting if necessary. `latest` is the time of the last charge. The
+    /// version is the number of microseconds since `first_total_at`, or one more than the highest version of a
+    /// removed total if that is greater.
     pub(super) fn insert_total(
         &mut self,
         now: Nanos,
         id: CounterId,
-        (seen, latest): (u64, Nanos),
+        (recorded_capacity, latest): (u64, Nanos),
         words: usize,
     ) -> &mut [u64] {
         let length = cell::length(words);
@@ -180,7 +183,7 @@ impl Shard {
         let version = unused_version.max(microseconds);
         self.table
             .insert(id.key, length, self.table_budget(), |cell| {
-                cell::init_total(cell, id, seen, latest, version);
+                cell::init_total(cell, id, recorded_capacity, latest, version);
             })
     }
 
@@ -225,13 +228,13 @@ impl Shard {
         }
         let mut copy = vec![0; words];
         log::copy_to(ring.words, &mut copy);
-        let (seen, latest, old_words) = (ring.seen, ring.latest, ring.words.len());
-        let bookkeeping = Bookkeeping::of(total);
+        let (last_charge, old_words) = ((ring.recorded_capacity, ring.latest), ring.words.len());
+        let replication_state = ReplicationState::of(total);
         self.table.remove_total(id);
         let fits = self.try_make_room(now, cell::length(words));
         let words = if fits { words } else { old_words };
-        let total = self.insert_total(now, id, (seen, latest), words);
-        bookkeeping.restore(total);
+        let total = self.insert_total(now, id, last_charge, words);
+        replication_state.restore(total);
         log::copy_to(&copy, cell::counter_words(total));
     }
 

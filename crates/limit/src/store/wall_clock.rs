@@ -68,8 +68,8 @@ impl Corrections {
     /// Moves counts into the current window after a correction, and returns the keys to replicate. For a minute window:
     ///
     /// - A step from 12:05 back to 12:00 leaves a count more than one window ahead. The count moves to 12:00.
-    /// - A step forward to 12:05 undoes that (`has_returned`). It skips the rest of the 12:00 window (`was_cut_short`),
-    ///   so the count would expire early. The count moves to 12:05.
+    /// - A step forward to 12:05 undoes that (`undoes_rewind`) and skips the rest of the 12:00 window
+    ///   (`was_cut_short`), so the count would expire early. It moves to 12:05.
     pub(super) fn carry_counts(
         &self,
         table: &mut Table,
@@ -94,13 +94,13 @@ impl Corrections {
                 continue;
             };
             let current = fixed.window_at(unix);
-            let has_returned = (current.0..current.1).contains(&self.rewound_from);
+            let undoes_rewind = (current.0..current.1).contains(&self.rewound_from);
             let was_cut_short = |end| before < end && end <= current.0;
             match cell::counter_words(cell) {
                 // A fixed window's words are its start, its end and its count.
                 [start, end, _]
                     if *start > current.1.as_nanos()
-                        || has_returned && was_cut_short(Nanos::new(*end)) =>
+                        || undoes_rewind && was_cut_short(Nanos::new(*end)) =>
                 {
                     (*start, *end) = (current.0.as_nanos(), current.1.as_nanos());
                 }

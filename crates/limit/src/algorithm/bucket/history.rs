@@ -4,204 +4,174 @@
 //! Refunding all 10 would now erase the 5 too. The refund must stop at the *floor*: the level that the later charges
 //! alone would have produced. Here the floor is 5, so only 2 units are refunded.
 //!
-//! The floor is the largest `charges since t - drain since t` for any time `t` after the charge (Lindley, 1952).
-//! The history knows only the time slice of each charge, so its floor can be too high by one slice's drain.
-//! That error does not grow with the number of refunds, and does not depend on their order.
-//!
-//! The history is the last ten `u64` words of a bucket: the *span* of time that it covers, the time at which recording
-//! started, and the eight counters of a sliding window that divides the span into seven slices.
+//! To find the floor, the history counts the charged units per time slice, with the `sliding_window` algorithm. It is
+//! stored in the last ten of the bucket's `u64` words. It does not know when in its slice a charge was made, so a floor
+//! can be too high by one slice's drain. That error does not depend on the number or order of refunds.
 //!
 //! Invariant: the counts from any slice onwards are at least the unrefunded charges since that slice began,
 //! so the floor is never too low.
 
 use smallvec::SmallVec;
 
-use super::{BucketParams, BucketUsage, REFUNDED, limit_of};
+use super::{BucketParams, BucketUsage, REFUNDED, limit_of, position, word};
 use crate::{
-    algorithm::sliding_window,
+    algorithm::sliding_window::{self, Slice},
     rule::{OldestSlice, SlidingWindow},
     series::SeriesRef,
     units::{Cost, Nanos, Window},
 };
 
+/// The index of the *span*: how far back the history reaches, in nanoseconds. It is zero until recording starts.
 const SPAN: usize = REFUNDED + 1;
-/// The index of the time since which the slices are complete.
+/// The index of the time at which recording started. Earlier charges are not in the history.
 const STARTED_AT: usize = SPAN + 1;
-const FIRST_SLICE: usize = SPAN + 2;
-/// Seven slices for the span, and the current one.
-const SLICES: usize = 8;
+/// The index of the first count. There is one for each slice of the span, and one for the current slice.
+const FIRST_COUNT: usize = SPAN + 2;
+const COUNTS: usize = 8;
+const SLICES_PER_SPAN: u8 = 7;
 /// The end of the history, and of the bucket's words.
-pub(super) const END: usize = FIRST_SLICE + SLICES;
-/// Receipts expire after an hour, so older charges need no history.
+pub(super) const END: usize = FIRST_COUNT + COUNTS;
+
+/// A refund needs the check's receipt, which expires after an hour, so older charges need no history.
 const MAX_SPAN: Nanos = Nanos::from_millis(3_600_000);
-
 /// How far a refund may overstate a charge's age, because receipts record whole seconds.
-const AGE_PADDING: Nanos = Nanos::from_millis(2_500);
+const MAX_AGE_ERROR: Nanos = Nanos::from_millis(2_500);
+/// The age, in spans, from which a charge's [`position`] no longer identifies its slice.
+const AMBIGUOUS_AFTER_SPANS: u64 = position::SLICE_PERIOD / 7 - 1;
 
-/// A *position* identifies a charge for its refund. Its low bits hold the bucket's cumulative charges, which cannot
-/// wrap around in a receipt's lifetime. Its high eight bits hold the slice number, modulo 256.
-const CUMULATIVE_BITS: u32 = 56;
-const CUMULATIVE_MASK: u64 = (1 << CUMULATIVE_BITS) - 1;
-/// The age, in spans, below which eight bits identify a position's slice.
-const UNAMBIGUOUS_SPANS: u64 = 256 / 7 - 1;
-
-/// Packs a charge's slice and the cumulative charges after it into a position.
-pub(super) const fn position(slice: u64, cumulative: u64) -> u64 {
-    slice.unbounded_shl(CUMULATIVE_BITS) | (cumulative & CUMULATIVE_MASK)
-}
-
-pub(super) const fn charged_after(position: u64, cumulative: u64) -> u64 {
-    cumulative.wrapping_sub(position) & CUMULATIVE_MASK
-}
-
-/// Identifies the charge to refund.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Locator {
-    /// By its position and maximum age.
-    Position(u64, Nanos),
-    /// By its maximum age alone.
-    Age(Nanos),
-}
-
-/// Records a charge and returns its slice. Restarts the history if the bucket's parameters have changed.
-pub(super) fn charge(words: &mut [u64], usage: &BucketUsage, now: Nanos, units: u64) -> u64 {
+/// Records a local charge and returns its slice. Restarts the history if the bucket's parameters have changed.
+pub(super) fn charge(words: &mut [u64], usage: &BucketUsage, now: Nanos, mut units: u64) -> u64 {
     let params = &usage.params;
-    let span = span_of(params);
-    let mut units = units;
-    if limit_of(words) != params.limit || words.get(SPAN) != Some(&span) {
+    let span = span_for(params);
+    if limit_of(words) != params.limit || word(words, SPAN) != span.as_nanos() {
         // History from another drain rate is useless. Assume that the whole level was charged now.
-        reset(words, span, now);
+        restart(words, span, now);
         units = units.saturating_add(params.parts_to_units(usage.level));
     }
     record(words, params.window, (usage.latest, now), units)
 }
 
-/// Records `units` at `now` on the existing grid and returns their slice.
+/// Adds `units` to the slice that contains `now`, and returns that slice. `latest` is the time of the previous record.
+/// If recording has not started, it starts with a span of one `window`.
 pub(super) fn record(
     words: &mut [u64],
     window: Window,
     (mut latest, now): (Nanos, Nanos),
     units: u64,
 ) -> u64 {
-    if words.get(SPAN) == Some(&0) {
-        reset(words, window.span().as_nanos(), now);
+    if word(words, SPAN) == 0 {
+        restart(words, window.span(), now);
     }
-    let (grid, slices) = split_words(words);
-    sliding_window::charge(&grid, slices, &mut latest, now, units)
+    sliding_window::charge(&slicing(words), counts_mut(words), &mut latest, now, units)
 }
 
-/// Removes a charge from the history. Returns the floor of the level without it, in *parts* (the fractions of a unit
-/// in which levels are measured), or `None` if the history does not cover the charge.
-pub(super) fn remove(
+/// Removes the charge at `position`, which is at most `age` old. Returns the floor of the level without it, or `None`
+/// if the history does not reach back to the charge.
+pub(super) fn remove_by_position(
     words: &mut [u64],
     usage: &BucketUsage,
     now: Nanos,
-    (locator, cost): (Locator, Cost),
+    (position, age, cost): (u64, Nanos, Cost),
 ) -> Option<u128> {
-    let started_at = Nanos::new(words.get(STARTED_AT).copied().unwrap_or(0));
-    let (grid, slices) = split_words(words);
-    let instants = (usage.latest, now);
-    let slice = match locator {
-        Locator::Position(position, age) => {
-            if age.as_nanos() / UNAMBIGUOUS_SPANS >= grid.window.span().as_nanos() {
-                return None;
-            }
-            // The position holds the slice number modulo 256. Take the most recent slice that matches.
-            let newest = sliding_window::slice_at(&grid, usage.latest, now);
-            let slices_ago = newest.wrapping_sub(position.unbounded_shr(CUMULATIVE_BITS));
-            let slice = newest.checked_sub(slices_ago & (u64::MAX >> CUMULATIVE_BITS))?;
-            sliding_window::refund_at(&grid, slices, usage.latest, now, (slice, cost));
-            slice
-        }
-        Locator::Age(age) => {
-            let at = now.saturating_sub(age);
-            if at.saturating_add(AGE_PADDING) < started_at {
-                return None;
-            }
-            let slice = sliding_window::slice_at(&grid, Nanos::ZERO, at.max(started_at));
-            let is_within = sliding_window::since(&grid, slices, instants, slice).is_some();
-            if !is_within {
-                return None;
-            }
-            // The charge is in this slice or a later one. Removing the oldest counts first keeps the invariant.
-            sliding_window::refund_since(&grid, slices, instants, (slice, cost));
-            slice
-        }
-    };
-    let since = sliding_window::since(&grid, slices, instants, slice)?;
-    Some(floor(&usage.params, since))
+    let (slicing, latest) = (slicing(words), usage.latest);
+    if age.as_nanos() / AMBIGUOUS_AFTER_SPANS >= slicing.window.span().as_nanos() {
+        return None;
+    }
+    let slice = position::slice(position, sliding_window::slice_at(&slicing, latest, now))?;
+    sliding_window::refund_at(&slicing, counts_mut(words), latest, now, (slice, cost));
+    let later = sliding_window::since(&slicing, counts(words), (latest, now), slice)?;
+    Some(floor(&usage.params, later))
 }
 
-/// The highest level that the charges in `since`, newest first, can produce in a bucket that starts empty.
-fn floor(params: &BucketParams, since: impl Iterator<Item = sliding_window::Slice>) -> u128 {
+/// Like [`remove_by_position`], for a charge known only by its maximum `age`.
+pub(super) fn remove_by_age(
+    words: &mut [u64],
+    usage: &BucketUsage,
+    now: Nanos,
+    (cost, age): (Cost, Nanos),
+) -> Option<u128> {
+    let (slicing, times) = (slicing(words), (usage.latest, now));
+    let started_at = Nanos::new(word(words, STARTED_AT));
+    let earliest = now.saturating_sub(age);
+    let slice = sliding_window::slice_at(&slicing, Nanos::ZERO, earliest.max(started_at));
+    let predates_history = earliest.saturating_add(MAX_AGE_ERROR) < started_at;
+    let has_expired = sliding_window::since(&slicing, counts(words), times, slice).is_none();
+    if predates_history || has_expired {
+        return None;
+    }
+    // The charge is in this slice or a later one. Removing the oldest counts first keeps the invariant.
+    sliding_window::refund_since(&slicing, counts_mut(words), times, (slice, cost));
+    let later = sliding_window::since(&slicing, counts(words), times, slice)?;
+    Some(floor(&usage.params, later))
+}
+
+/// The level that these charges leave in a bucket that starts empty: the largest `charged since t - drained since t`
+/// for any time `t` (Lindley, 1952). At 1 unit per second, 9 charged 3 s ago and 2 now leave `max(2, 11 - 3) = 8`.
+fn floor(params: &BucketParams, newest_first: impl Iterator<Item = Slice>) -> u128 {
     let (mut charged, mut highest) = (0_u128, 0_u128);
-    for sliding_window::Slice { units, ago } in since {
+    for Slice { units, ago } in newest_first {
         charged = charged.saturating_add(params.units_to_parts(units));
         highest = highest.max(charged.saturating_sub(params.drained(ago)));
     }
     highest
 }
 
-/// Builds a merged bucket's history from that of one replica, `source`, dating each slice as late as possible. Then
-/// records the `unseen` units, which other nodes charged and `source` lacks, as charged now.
-pub(super) fn adopt(
+/// Replaces the history with that of `source`, another node's copy of the bucket. The two clocks differ, so each count
+/// is recorded anew, at the latest local time at which it can have been charged. Returns the time of the last record.
+pub(super) fn copy_from(
     words: &mut [u64],
     window: Window,
     source: SeriesRef<'_>,
-    (now, unseen): (Nanos, u64),
-) {
-    let mut copy: SmallVec<[u64; END]> = source.words.iter().copied().take(END).collect();
-    let (grid, slices) = split_words(&mut copy);
-    let started_at = source.words.get(STARTED_AT).copied().unwrap_or(0);
-    let started_at = Nanos::new(source.local_time(started_at, now));
-    reset(words, grid.window.span().as_nanos(), started_at);
-    let last = sliding_window::slice_at(&grid, source.latest, source.latest);
-    let oldest = last.saturating_sub(u64::from(grid.slices));
-    let since = sliding_window::since(&grid, slices, (source.latest, source.latest), oldest);
-    let mut newest_first: SmallVec<[_; SLICES]> = since.into_iter().flatten().collect();
-    let mut latest = Nanos::ZERO;
-    while let Some(slice) = newest_first.pop() {
-        let at = source
-            .local_latest(now)
-            .saturating_sub(slice.ago)
-            .max(latest);
+    now: Nanos,
+) -> Nanos {
+    let slicing = slicing(source.words);
+    let started_at = source.local_time(word(source.words, STARTED_AT), now);
+    restart(words, slicing.window.span(), Nanos::new(started_at));
+    let newest = sliding_window::slice_at(&slicing, source.latest, source.latest);
+    let oldest = newest.saturating_sub(u64::from(SLICES_PER_SPAN));
+    let at_last_charge = (source.latest, source.latest);
+    let slices = sliding_window::since(&slicing, counts(source.words), at_last_charge, oldest);
+    let newest_first: SmallVec<[Slice; COUNTS]> = slices.into_iter().flatten().collect();
+    let (last_charge, mut latest) = (source.local_latest(now), Nanos::ZERO);
+    for slice in newest_first.iter().rev() {
+        let at = last_charge.saturating_sub(slice.ago).max(latest);
         record(words, window, (latest, at), slice.units);
         latest = at;
     }
-    record(words, window, (latest, now), unseen);
+    latest
 }
 
-/// The time for a full bucket to drain, at least one window and at most [`MAX_SPAN`].
-fn span_of(params: &BucketParams) -> u64 {
-    let window = params.window.span();
-    let span = if params.limit == 0 || params.ceiling <= params.limit {
-        // Saves most charges a division.
-        window
-    } else {
-        let drain = params.time_to_drain(params.units_to_parts(params.ceiling));
-        drain.max(window)
-    };
-    span.min(MAX_SPAN).as_nanos()
+/// The span that a bucket needs: the time for it to drain when full, at least one window and at most [`MAX_SPAN`].
+fn span_for(params: &BucketParams) -> Nanos {
+    let mut span = params.window.span();
+    if params.limit > 0 && params.ceiling > params.limit {
+        span = span.max(params.time_to_drain(params.units_to_parts(params.ceiling)));
+    }
+    span.min(MAX_SPAN)
 }
 
-fn reset(words: &mut [u64], span: u64, now: Nanos) {
-    if let Some([stored_span, started_at, slices @ ..]) = words.get_mut(SPAN..END) {
-        (*stored_span, *started_at) = (span, now.as_nanos());
-        slices.fill(0);
+fn restart(words: &mut [u64], span: Nanos, now: Nanos) {
+    if let Some([stored_span, started_at, counts @ ..]) = words.get_mut(SPAN..END) {
+        (*stored_span, *started_at) = (span.as_nanos(), now.as_nanos());
+        counts.fill(0);
     }
 }
 
-/// The history as a sliding window: its rule and its counters.
-fn split_words(words: &mut [u64]) -> (SlidingWindow, &mut [u64]) {
-    let (span, slices) = match words.get_mut(SPAN..END) {
-        Some([span, _, slices @ ..]) => (*span, slices),
-        _ => (0, &mut [][..]),
-    };
-    let grid = SlidingWindow {
+/// How the history cuts time into slices, as a rule for the `sliding_window` functions. Its limit is unused.
+fn slicing(words: &[u64]) -> SlidingWindow {
+    let span = Nanos::new(word(words, SPAN)).min(MAX_SPAN);
+    SlidingWindow {
         limit: 0,
-        window: Window::new(Nanos::new(span).min(MAX_SPAN)).unwrap_or(Window::SHORTEST),
-        slices: 7,
+        window: Window::new(span).unwrap_or(Window::SHORTEST),
+        slices: SLICES_PER_SPAN,
         oldest: OldestSlice::Full,
-    };
-    (grid, slices)
+    }
+}
+
+fn counts(words: &[u64]) -> &[u64] {
+    words.get(FIRST_COUNT..END).unwrap_or_default()
+}
+
+fn counts_mut(words: &mut [u64]) -> &mut [u64] {
+    words.get_mut(FIRST_COUNT..END).unwrap_or_default()
 }

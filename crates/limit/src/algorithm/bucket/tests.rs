@@ -27,7 +27,7 @@ fn cost(units: u64) -> Cost {
 struct Bucket {
     params: BucketParams,
     words: [u64; WORDS],
-    seen: u64,
+    stored_ceiling: u64,
     latest: u64,
 }
 
@@ -36,13 +36,13 @@ impl Bucket {
         Self {
             params,
             words: [0; WORDS],
-            seen: params.capacity,
+            stored_ceiling: params.capacity,
             latest: 0,
         }
     }
 
     fn read(&self, now: u64) -> BucketUsage {
-        let before = (self.seen, Nanos::new(self.latest));
+        let before = (self.stored_ceiling, Nanos::new(self.latest));
         BucketUsage::at(self.params, &self.words, before, Nanos::new(now))
     }
 
@@ -51,7 +51,7 @@ impl Bucket {
     }
 
     fn note(&mut self, now: u64) {
-        self.seen = self.params.ceiling;
+        self.stored_ceiling = self.params.ceiling;
         self.latest = self.latest.max(now);
     }
 

@@ -146,11 +146,7 @@ impl Node {
     }
 
     fn writers(&self) -> Writers<'static> {
-        Writers {
-            own: self.number as u64,
-            tombstoned: &[],
-            was_tombstoned: &[],
-        }
+        Writers::new(self.number as u64, &[])
     }
 
     fn at(&self, now: u64) -> Moment {
@@ -166,7 +162,7 @@ impl Node {
         self.version += 1;
         let (mut latest, mut words) = self.current_total(now);
         let counter = CounterRef {
-            seen: self.rule.recorded_capacity(),
+            recorded_capacity: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
@@ -176,7 +172,7 @@ impl Node {
             words = longer;
         }
         let counter = CounterMut {
-            seen: self.rule.recorded_capacity(),
+            recorded_capacity: self.rule.recorded_capacity(),
             latest: &mut latest,
             words: &mut words,
         };
@@ -193,7 +189,7 @@ impl Node {
             let mut words = vec![0; words_needed(&self.rule, None, &series)];
             let mut latest = at.now;
             let total = CounterMut {
-                seen: self.rule.recorded_capacity(),
+                recorded_capacity: self.rule.recorded_capacity(),
                 latest: &mut latest,
                 words: &mut words,
             };
@@ -230,7 +226,7 @@ impl Node {
     fn own(&self, now: u64) -> SeriesWords {
         let (latest, words) = self.current_total(now);
         let counter = CounterRef {
-            seen: self.rule.recorded_capacity(),
+            recorded_capacity: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
@@ -256,7 +252,7 @@ impl Node {
     fn used(&self, now: u64) -> u64 {
         let (latest, words) = self.current_total(now);
         let counter = CounterRef {
-            seen: self.rule.recorded_capacity(),
+            recorded_capacity: self.rule.recorded_capacity(),
             latest,
             words: &words,
         };
@@ -320,7 +316,7 @@ impl Node {
             }
             let others: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
             let total = CounterMut {
-                seen: self.rule.recorded_capacity(),
+                recorded_capacity: self.rule.recorded_capacity(),
                 latest,
                 words,
             };

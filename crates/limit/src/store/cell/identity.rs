@@ -189,10 +189,10 @@ fn alignment_of(word: u64) -> Option<Alignment> {
 
 /// Reconstructs the rule that last charged a cell. Returns `None` for a ban.
 ///
-/// The header word `seen` normally holds the limit. A bucket keeps its rate and capacity in the words after the
-/// header, and uses `seen` for [`Rule::ceiling`], the largest capacity of any rule that shares the bucket.
+/// The header's capacity is normally the limit. A bucket keeps its rate and capacity in the words after the
+/// header, and its header holds [`Rule::ceiling`], the largest capacity of any rule that shares the bucket.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
-    let [_, _, meta, window, seen, _, _, words @ ..] = cell else {
+    let [_, _, meta, window, recorded_capacity, _, _, words @ ..] = cell else {
         return None;
     };
     // A copy of another store's counts starts with a clock offset, which is skipped.
@@ -200,7 +200,7 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
         Role::Total => words,
         Role::Foreign | Role::Tombstone => words.get(1..).unwrap_or_default(),
     };
-    let limit = *seen;
+    let limit = *recorded_capacity;
     let span = Window::new(Nanos::new(*window));
     let algorithm = match Kind::of(*meta)? {
         Kind::SlidingWindow => Algorithm::SlidingWindow(SlidingWindow {

@@ -38,7 +38,7 @@ impl CellUsage {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, at)),
             Role::Tombstone if cell::expiry(cell) <= at.now => Some(Self::Empty),
-            Role::Tombstone => Some(Self::lowest(Nanos::ZERO)),
+            Role::Tombstone => Some(Self::barely_used(Nanos::ZERO)),
             Role::Foreign => {
                 let usage = Self::of_foreign(cell, at);
                 let id = CounterId::of_cell(cell)?;
@@ -54,18 +54,18 @@ impl CellUsage {
         let Some(rule) = cell::rule_of(cell) else {
             return Self::of_ban(state.words, at.now);
         };
-        let counted = CounterUsage::at(&rule, state, at);
+        let usage = CounterUsage::at(&rule, state, at);
         // A total of zero may be another store's +5 and this store's refund of -5, or a refund that replicas have not
         // seen yet. Dropping it would bring the charges back, so it stays until they expire.
-        let is_needed = || {
+        let may_hide_a_refund = || {
             (cell::includes_foreign(cell) || cell::is_unsent(cell))
                 && at.now
                     < merge::expires_at(&rule, at, SeriesRef::from_total(state.latest, state.words))
         };
-        if counted.used() == 0 && !is_needed() {
+        if usage.used() == 0 && !may_hide_a_refund() {
             return Self::Empty;
         }
-        Self::of_counted(&counted, rule.capacity(), state.latest)
+        Self::against_limit(&usage, rule.capacity(), state.latest)
     }
 
     /// The usage of a foreign series, ignoring the other series of its counter.
@@ -82,7 +82,7 @@ impl CellUsage {
         }
         let local_latest = Nanos::new(series.latest.as_nanos().wrapping_add(series.offset));
         if has_negative_count(&rule, series) {
-            return Self::lowest(local_latest);
+            return Self::barely_used(local_latest);
         }
         // A fixed window stores Unix times, so it is read on the local clock. The others use the writer's clock.
         let (latest, now) = match &rule.algorithm {
@@ -94,12 +94,12 @@ impl CellUsage {
             | Algorithm::Concurrency(_) => (series.latest, writer_now),
         };
         let state = CounterRef {
-            seen: rule.recorded_capacity(),
+            recorded_capacity: rule.recorded_capacity(),
             latest,
             words: series.words,
         };
-        let counted = CounterUsage::at(&rule, state, Moment { now, ..at });
-        Self::of_counted(&counted, rule.capacity(), local_latest)
+        let usage = CounterUsage::at(&rule, state, Moment { now, ..at });
+        Self::against_limit(&usage, rule.capacity(), local_latest)
     }
 
     /// An active ban is at its limit. Afterwards its level (the number of recent bans, which decays) counts as usage.
@@ -118,8 +118,8 @@ impl CellUsage {
         }
     }
 
-    fn of_counted(counted: &CounterUsage<'_>, limit: u64, latest: Nanos) -> Self {
-        let used = counted.used();
+    fn against_limit(usage: &CounterUsage<'_>, limit: u64, latest: Nanos) -> Self {
+        let used = usage.used();
         if used < limit {
             return Self::BelowLimit {
                 used,
@@ -128,12 +128,12 @@ impl CellUsage {
             };
         }
         Self::AtLimit {
-            recovers_after: counted.wait_until_within(limit.saturating_sub(1)),
+            recovers_after: usage.wait_until_within(limit.saturating_sub(1)),
         }
     }
 
     /// The lowest usage above `Empty`: the cell stays until memory is full, and then goes before any with a count.
-    const fn lowest(latest: Nanos) -> Self {
+    const fn barely_used(latest: Nanos) -> Self {
         Self::BelowLimit {
             used: 0,
             limit: 1,
@@ -146,12 +146,12 @@ impl CellUsage {
 fn has_negative_count(rule: &Rule, series: SeriesRef<'_>) -> bool {
     let counts: &[u64] = match &rule.algorithm {
         Algorithm::SlidingWindow(_) => series.words,
+        // The first two words are the window's start and end.
         Algorithm::FixedWindow(_) => series.words.get(2..).unwrap_or_default(),
         Algorithm::SlidingLog(_)
         | Algorithm::Concurrency(_)
         | Algorithm::TokenBucket(_)
         | Algorithm::LeakyBucket(_) => &[],
     };
-    // Counts wrap, so a negative one has its top bit set. A fixed window's first two words are its start and end.
-    counts.iter().any(|count| i64::try_from(*count).is_err())
+    counts.iter().any(|count| count.cast_signed() < 0)
 }

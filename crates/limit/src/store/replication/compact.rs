@@ -38,7 +38,7 @@ pub(super) const MAX_OWNER_SERIES: usize = 24;
 /// and whose tombstones have not arrived.
 pub(super) const MAX_REPLICA_SERIES: usize = 32;
 const _: () = assert!(
-    COMPACT_THRESHOLD <= bucket::merge::MAX_OTHER_WRITERS,
+    COMPACT_THRESHOLD <= bucket::merge::encoding::MAX_OTHER_WRITERS,
     "a bucket's series has room for an entry for every writer that its owner keeps"
 );
 
@@ -125,7 +125,7 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
     let [Some(first), Some(second)] = pair.map(|writer| shard.table.writer_cell(id, writer)) else {
         return false;
     };
-    let (rule, seen) = (cell::rule_of(second), cell::seen(second));
+    let (rule, recorded_capacity) = (cell::rule_of(second), cell::recorded_capacity(second));
     let inputs = [first, second].map(Snapshot::of);
     let [Some(first), Some(second)] = inputs.each_ref().map(Snapshot::series) else {
         return false;
@@ -133,11 +133,7 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
     let writer = compacted_writer(pair);
     let (latest, words) = if let Some(rule) = &rule {
         let deleted = shard.table.deleted_writers(id);
-        let writers = Writers {
-            own: writer,
-            tombstoned: &deleted,
-            was_tombstoned: &deleted,
-        };
+        let writers = Writers::new(writer, &deleted);
         merge::compact(rule, at, [first, second], writers)
     } else {
         // Only a ban has no rule.
@@ -152,7 +148,7 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
         let tombstone = Tombstone {
             writer: input.writer,
             version: input.version,
-            seen,
+            recorded_capacity,
             expiry: tombstone::expiry(at, rule.as_ref(), input.series()),
         };
         tombstone::insert(shard, at.now, id, &tombstone);
@@ -160,7 +156,7 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
     let header = SeriesHeader {
         writer,
         version: LAST_VERSION,
-        seen,
+        recorded_capacity,
         has_full_oldest_slice: rule.is_some_and(|it| cell::has_full_oldest_slice(&it.algorithm)),
         latest,
         offset: 0,

@@ -147,11 +147,7 @@ fn local_series(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) -> 
                 cells().filter_map(cell::foreign_series).collect();
             let tombstones = cells().filter(|cell| cell::role(cell) == Role::Tombstone);
             let deleted: SmallVec<[u64; 2]> = tombstones.map(cell::writer).collect();
-            let writers = Writers {
-                own: local,
-                tombstoned: &deleted,
-                was_tombstoned: &deleted,
-            };
+            let writers = Writers::new(local, &deleted);
             merge::local_series(&rule, state, shard.moment(now), &foreign, writers)
         }
         // Foreign series are never added to the total of a ban, so there is nothing to subtract.
@@ -164,7 +160,7 @@ fn local_series(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) -> 
         version: cell::version(total),
         clock: now.as_nanos(),
         body: Body::Counts {
-            seen: state.seen,
+            seen: state.recorded_capacity,
             latest: state.latest,
             words,
         },
@@ -197,7 +193,7 @@ fn export_foreign(
                 Some(series) => (
                     now.as_nanos().wrapping_sub(series.offset),
                     Body::Counts {
-                        seen: cell::seen(cell),
+                        seen: cell::recorded_capacity(cell),
                         latest: series.latest,
                         words: without_padding(cell, series.words),
                     },

@@ -115,9 +115,9 @@ fn update_total(
         deleted_after.push(writer);
     }
     let writers = Writers {
-        own: local,
-        tombstoned: &deleted_after,
-        was_tombstoned: &deleted_before,
+        local,
+        deleted: &deleted_after,
+        deleted_before: &deleted_before,
     };
 
     let Some(total) = shard.table.total_mut(id) else {
@@ -128,7 +128,7 @@ fn update_total(
         merge::replace(&rule, state, at, &others, (old, new), writers)
     });
     if adopted_parameters {
-        cell::set_seen(total, incoming.header.seen);
+        cell::set_recorded_capacity(total, incoming.header.recorded_capacity);
     }
     cell::set_includes_foreign(total);
 }
@@ -152,12 +152,6 @@ fn ring_words_needed(
     others: &[SeriesRef<'_>],
     (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) -> usize {
-    /// Only buckets use the writer ids.
-    const UNUSED: Writers<'_> = Writers {
-        own: SEED,
-        tombstoned: &[],
-        was_tombstoned: &[],
-    };
     let Some(state) = cell::read(total) else {
         return 0;
     };
@@ -169,7 +163,8 @@ fn ring_words_needed(
     }
     // The bound counts foreign entries twice, as the total includes them. Count exactly, from the local series: one
     // entry for each charge of this store, and one for each foreign charge that it has refunded.
-    let local = merge::local_series(rule, state, at, &series, UNUSED);
+    let unused_by_logs = Writers::new(SEED, &[]);
+    let local = merge::local_series(rule, state, at, &series, unused_by_logs);
     series.truncate(others.len());
     series.extend(new);
     cell::round_up_ring(merge::words_needed(rule, Some(&local), &series))
@@ -226,7 +221,7 @@ impl<'a> Incoming<'a> {
         {
             return None;
         }
-        let (seen, latest, words) = match &series.body {
+        let (recorded_capacity, latest, words) = match &series.body {
             Body::Counts {
                 seen,
                 latest,
@@ -235,7 +230,7 @@ impl<'a> Incoming<'a> {
             Body::Void => (0, Nanos::ZERO, None),
         };
         let rule = algorithm.map(|algorithm| Rule {
-            ceiling: seen,
+            ceiling: recorded_capacity,
             ..Rule::new(algorithm)
         });
         let are_valid = |words: &[u64]| {
@@ -258,7 +253,7 @@ impl<'a> Incoming<'a> {
             header: SeriesHeader {
                 writer,
                 version: series.version,
-                seen,
+                recorded_capacity,
                 has_full_oldest_slice: algorithm.as_ref().is_some_and(cell::has_full_oldest_slice),
                 latest,
                 offset: clock_offset(now, series.clock, latest),
@@ -291,7 +286,7 @@ impl<'a> Incoming<'a> {
         Tombstone {
             writer: self.header.writer,
             version,
-            seen: self.header.seen,
+            recorded_capacity: self.header.recorded_capacity,
             expiry: tombstone::expiry(at, self.rule.as_ref(), deleted),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A write makes a counter *due* within [`SEND_AFTER`], or *urgent* (to be sent at once) when its unsent units reach
 //! 1/32 of its limit. Each *shard* (one lock's part of the store) has one deadline, set by its oldest write, so one
-//! visit sends all its changes. [`Signals`] lets the replication task, the *sender*, find ready shards without locks.
+//! visit sends all its changes. The outbox raises [`Signals`] to call in the replication task, the *sender*.
 //!
 //! The queues are only hints, since each *cell* (a stored piece of a counter) records whether it is unsent. A duplicate
 //! entry costs one lookup, and an entry that does not fit causes a scan of the shard.
@@ -10,15 +10,10 @@
 //! Invariant: a queue has at most one entry for every [`CELLS_PER_ENTRY`] cells, or
 //! [`MIN_QUEUE_LIMIT`] entries in a small shard. Beyond that, a scan is no more expensive.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
-};
+use std::sync::Arc;
 
-use crate::{
-    store::SHARD_COUNT,
-    units::{Nanos, Window},
-};
+use super::signals::Signals;
+use crate::units::{Nanos, Window};
 
 /// The longest time from a charge until it is due to be sent.
 pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
@@ -34,8 +29,6 @@ const CELLS_PER_ENTRY: usize = 8;
 const MIN_QUEUE_LIMIT: usize = 32;
 /// A full queue grows by its length divided by this.
 const GROWTH_DIVISOR: usize = 4;
-const SHARDS_PER_WORD: usize = 64;
-const BITSET_WORDS: usize = SHARD_COUNT / SHARDS_PER_WORD;
 
 /// Which queue a counter must join after a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,7 +195,7 @@ impl Outbox {
             signals.raise_urgent(*shard);
         }
         if self.has_due() {
-            signals.due.set(*shard);
+            signals.keep_due(*shard);
         }
     }
 
@@ -239,119 +232,4 @@ fn try_push(queue: &mut Vec<u64>, hash: u64, bounds: QueueBounds) -> bool {
         queue.push(hash);
     }
     fits
-}
-
-/// Which shards of a store have something to send, readable without their locks.
-#[derive(Debug)]
-pub(in crate::store) struct Signals {
-    /// Each shard's deadline.
-    due_at: [AtomicU64; SHARD_COUNT],
-    urgent: ShardSet,
-    due: ShardSet,
-    /// Whether any shard may be urgent.
-    any_urgent: AtomicBool,
-}
-
-impl Default for Signals {
-    fn default() -> Self {
-        Self {
-            due_at: [const { AtomicU64::new(0) }; SHARD_COUNT],
-            urgent: ShardSet::default(),
-            due: ShardSet::default(),
-            any_urgent: AtomicBool::new(false),
-        }
-    }
-}
-
-impl Signals {
-    /// If a shard is urgent or past its deadline, clears its signals and returns true. The caller must then visit it.
-    pub(super) fn take_if_ready(&self, now: Nanos, shard: usize) -> bool {
-        let is_due = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
-        let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(is_due);
-        if is_ready {
-            self.due.take(shard);
-        }
-        is_ready
-    }
-
-    /// The earliest deadline of the pending shards.
-    pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        let deadlines = self.pending(0).filter_map(|shard| self.due_at.get(shard));
-        deadlines
-            .map(|at| Nanos::new(at.load(Ordering::Relaxed)))
-            .min()
-    }
-
-    pub(super) fn has_urgent(&self) -> bool {
-        self.any_urgent.load(Ordering::Relaxed)
-    }
-
-    /// Clears and returns the store-wide flag. The caller visits the shards afterwards, so it cannot miss a write.
-    pub(super) fn take_urgent(&self) -> bool {
-        self.any_urgent.swap(false, Ordering::Relaxed)
-    }
-
-    pub(super) fn set_urgent(&self) {
-        self.any_urgent.store(true, Ordering::Relaxed);
-    }
-
-    /// The shards that are due or urgent, starting at `first` and wrapping around.
-    pub(super) fn pending(&self, first: usize) -> impl Iterator<Item = usize> {
-        let mut words = [0; BITSET_WORDS];
-        for (word, (due, urgent)) in words.iter_mut().zip(self.due.0.iter().zip(&self.urgent.0)) {
-            *word = due.load(Ordering::Relaxed) | urgent.load(Ordering::Relaxed);
-        }
-        // Yields the set bits of the snapshot in ascending order: `word & (word - 1)` clears the lowest.
-        let mut at: usize = 0;
-        let shards = std::iter::from_fn(move || {
-            while *words.get(at)? == 0 {
-                at = at.checked_add(1)?;
-            }
-            let word = words.get_mut(at)?;
-            let bit = usize::try_from(word.trailing_zeros()).ok()?;
-            *word &= word.wrapping_sub(1);
-            at.checked_mul(SHARDS_PER_WORD)?.checked_add(bit)
-        });
-        let before = shards.clone().take_while(move |shard| *shard < first);
-        shards.skip_while(move |shard| *shard < first).chain(before)
-    }
-
-    fn raise_due(&self, shard: usize, at: Nanos) {
-        if let Some(due_at) = self.due_at.get(shard) {
-            due_at.store(at.as_nanos(), Ordering::Relaxed);
-        }
-        self.due.set(shard);
-    }
-
-    fn raise_urgent(&self, shard: usize) {
-        self.urgent.set(shard);
-        self.set_urgent();
-    }
-}
-
-/// An atomic bit for each shard. A thread that changes a counter sets the bit under the shard's lock, and the sender
-/// clears it before taking that lock, so it misses no write.
-#[derive(Debug, Default)]
-struct ShardSet([AtomicU64; BITSET_WORDS]);
-
-impl ShardSet {
-    fn set(&self, shard: usize) {
-        if let Some(word) = self.0.get(shard / SHARDS_PER_WORD) {
-            word.fetch_or(Self::bit(shard), Ordering::Relaxed);
-        }
-    }
-
-    /// Clears a shard's bit, and returns whether it was set.
-    fn take(&self, shard: usize) -> bool {
-        let bit = Self::bit(shard);
-        let Some(word) = self.0.get(shard / SHARDS_PER_WORD) else {
-            return false;
-        };
-        word.load(Ordering::Relaxed) & bit != 0
-            && word.fetch_and(!bit, Ordering::Relaxed) & bit != 0
-    }
-
-    fn bit(shard: usize) -> u64 {
-        1_u64.unbounded_shl(u32::try_from(shard % SHARDS_PER_WORD).unwrap_or(0))
-    }
 }

@@ -62,7 +62,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
         tombstones.push(Tombstone {
             writer,
             version: version.min(LAST_VERSION),
-            seen: rule.map_or(0, |rule| rule.recorded_capacity()),
+            recorded_capacity: rule.map_or(0, |rule| rule.recorded_capacity()),
             expiry: expiry(at, rule.as_ref(), series),
         });
     });
@@ -127,7 +127,7 @@ pub(super) fn expiry(at: Moment, rule: Option<&Rule>, deleted: Option<SeriesRef<
     let Some(rule) = rule else {
         let earliest = at.now.saturating_add(BAN_TOMBSTONE_LIFETIME);
         return deleted.map_or(earliest, |series| {
-            earliest.max(ban::forgotten_at(series.words, series.offset))
+            earliest.max(ban::level_zero_at(series.words, series.offset))
         });
     };
     // A count lasts a window plus a slice, which is at most two windows, or until a bucket refills.

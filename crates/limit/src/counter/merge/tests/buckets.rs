@@ -138,11 +138,7 @@ fn compaction_keeps_the_level() {
         merge_all(&mut owner, START, node);
     }
     let both = [1, 2].map(|number| owner.foreign.remove(&number).expect("it was merged"));
-    let writers = merge::Writers {
-        own: 7,
-        tombstoned: &[],
-        was_tombstoned: &[],
-    };
+    let writers = merge::Writers::new(7, &[]);
     let at = owner.at(START);
     let (latest, words) =
         merge::compact(&rule, at, both.each_ref().map(Foreign::as_series), writers);

@@ -269,12 +269,12 @@ proptest! {
                 .collect();
             let series: Vec<SeriesRef<'_>> = foreign.iter().map(Foreign::as_series).collect();
             let mut words = vec![0; merge::words_needed(&rule, None, &series)];
-            let (seen, mut latest) = (rule.recorded_capacity(), at.now);
-            let counter = CounterMut { seen, latest: &mut latest, words: &mut words };
-            let writers = merge::Writers { own: 1, tombstoned: &[2], was_tombstoned: &[2] };
-            merge::combine(&rule, counter, at, &series, writers.tombstoned);
+            let (recorded_capacity, mut latest) = (rule.recorded_capacity(), at.now);
+            let counter = CounterMut { recorded_capacity, latest: &mut latest, words: &mut words };
+            let writers = merge::Writers::new(1, &[2]);
+            merge::combine(&rule, counter, at, &series, writers.deleted);
             for change in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
-                let counter = CounterMut { seen, latest: &mut latest, words: &mut words };
+                let counter = CounterMut { recorded_capacity, latest: &mut latest, words: &mut words };
                 merge::replace(&rule, counter, at, &series[1..], change, writers);
             }
             let two = [series[0], series[series.len() - 1]];
@@ -285,7 +285,7 @@ proptest! {
             let _ = merge::expires_at(&rule, at, series[0]);
             let _ = merge::words_in_use(&rule, series[0].words);
             prop_assert!(latest <= at.now);
-            let counter = CounterRef { seen, latest, words: &words };
+            let counter = CounterRef { recorded_capacity, latest, words: &words };
             prop_assert!(merge::local_series(&rule, counter, at, &series, writers).len() <= 2 + 3 * 10_000);
             let _ = crate::counter::CounterUsage::at(&rule, counter, at).used();
         }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    algorithm::bucket::merge::MAX_OTHER_WRITERS,
+    algorithm::bucket::merge::encoding::MAX_OTHER_WRITERS,
     series::{Body, Counter},
     store::{
         replication::{compact::MAX_REPLICA_SERIES, tombstone::MAX_TOMBSTONES},

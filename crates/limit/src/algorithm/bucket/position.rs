@@ -1,0 +1,27 @@
+//! The *position* of a charge in a bucket: one `u64` that the caller keeps and presents to have the charge refunded.
+//!
+//! | Bits | Content | What it tells a refund |
+//! | --- | --- | --- |
+//! | High 8 | The time slice of the charge, modulo 256 | Where the bucket's history has counted the charge |
+//! | Low 56 | The sum of all charges up to and including this one | How much was charged later |
+
+/// Enough that the sum cannot wrap around in the hour during which a charge can be refunded.
+const CUMULATIVE_BITS: u32 = 56;
+const CUMULATIVE_MASK: u64 = (1 << CUMULATIVE_BITS) - 1;
+/// The number of slices after which the slice numbers in positions repeat.
+pub(super) const SLICE_PERIOD: u64 = 1 << (u64::BITS - CUMULATIVE_BITS);
+
+pub(super) const fn encode(slice: u64, cumulative: u64) -> u64 {
+    slice.unbounded_shl(CUMULATIVE_BITS) | (cumulative & CUMULATIVE_MASK)
+}
+
+/// The units charged after the charge at `position`, given the current sum of all charges.
+pub(super) const fn charged_after(position: u64, cumulative: u64) -> u64 {
+    cumulative.wrapping_sub(position) & CUMULATIVE_MASK
+}
+
+/// The full slice number of `position`: the most recent match up to `current_slice`.
+pub(super) const fn slice(position: u64, current_slice: u64) -> Option<u64> {
+    let slices_ago = current_slice.wrapping_sub(position.unbounded_shr(CUMULATIVE_BITS));
+    current_slice.checked_sub(slices_ago % SLICE_PERIOD)
+}

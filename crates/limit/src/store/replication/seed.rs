@@ -1,0 +1,45 @@
+//! Keeps usage that another node has counted from being replicated as this node's own.
+//!
+//! A node that cannot reach a key's owner decides the checks itself. It starts its counter from the last usage that the
+//! owner reported, the *seed*. Say the seed is 40 and the node admits 5 more. It must enforce the limit against 45, but
+//! later send only 5, because the owner already has the 40.
+//!
+//! A store sends its *total* (all the usage that it knows of) minus the *foreign series* (the counts received from
+//! other stores). So the seed is stored as a foreign series, under the reserved writer id [`SEED`].
+
+use crate::{
+    counter::merge,
+    series::{SEED, SeriesWords},
+    store::{
+        cell::{self, CounterId, SeriesHeader},
+        shard::Shard,
+    },
+    units::Nanos,
+};
+
+/// Marks all usage of a newly created total as its seed. The total stays the same, but none of it is left to send.
+pub(in crate::store) fn mark_as_seed(shard: &mut Shard, now: Nanos, id: CounterId) {
+    let Some(total) = shard.table.total_mut(id) else {
+        return;
+    };
+    cell::mark_sent(total);
+    cell::set_includes_foreign(total);
+    let Some(state) = cell::read(total) else {
+        return;
+    };
+    let header = SeriesHeader {
+        writer: SEED,
+        version: 1,
+        recorded_capacity: state.recorded_capacity,
+        has_full_oldest_slice: false,
+        latest: state.latest,
+        offset: 0,
+    };
+    let words = SeriesWords::from_slice(state.words);
+    if let Some(rule) = cell::rule_of(total) {
+        cell::write_unversioned(total, |state| {
+            merge::clear_local_charges(&rule, state.words);
+        });
+    }
+    shard.insert_series(now, id, &header, &words);
+}
