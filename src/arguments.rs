@@ -19,7 +19,7 @@ pub use self::{
     },
     policies::{PoliciesCheckArguments, PoliciesCommand},
 };
-use crate::http_client::NodeUrl;
+use crate::http_client::{NodeUrl, UrlError};
 
 /// The command line of `tollgate`.
 #[derive(Debug, Parser)]
@@ -124,8 +124,8 @@ pub struct KeygenArguments {
 /// Arguments of `tollgate check`.
 #[derive(Debug, Args)]
 pub struct CheckArguments {
-    /// URL of the node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
+    /// URL or HOST:PORT of the node
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
     /// The policy to check
     #[arg(long, default_value = "default")]
@@ -144,8 +144,8 @@ pub struct CheckArguments {
 /// Arguments of `tollgate bench`.
 #[derive(Debug, Args)]
 pub struct BenchArguments {
-    /// URL of the node to test over HTTP
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
+    /// URL or HOST:PORT of the node to test over HTTP
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
     /// Test this QUIC address instead of HTTP
     #[arg(long, value_name = "ADDRESS", requires = "authority")]
@@ -188,8 +188,8 @@ pub struct BenchArguments {
 /// Arguments of `tollgate status`.
 #[derive(Debug, Args)]
 pub struct StatusArguments {
-    /// URL of the node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
+    /// URL or HOST:PORT of the node
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
     /// File containing the operator token
     #[arg(long, value_name = "FILE")]
@@ -202,8 +202,8 @@ pub struct StatusArguments {
 /// Arguments of `tollgate top`.
 #[derive(Debug, Args)]
 pub struct TopArguments {
-    /// URL of the node to get the member list from
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
+    /// URL or HOST:PORT of the node to get the member list from
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
     /// File containing the operator token, which must be the same on all nodes
     #[arg(long, value_name = "FILE")]
@@ -219,8 +219,8 @@ pub struct TopArguments {
 /// Arguments of `tollgate health`.
 #[derive(Debug, Args)]
 pub struct HealthArguments {
-    /// URL of the node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
+    /// URL or HOST:PORT of the node
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
 }
 
@@ -278,6 +278,15 @@ pub struct CertsIssueArguments {
     /// Overwrite existing certificate and key files
     #[arg(long)]
     pub replace: bool,
+}
+
+/// Parses a URL, or `HOST:PORT` as plain HTTP.
+fn node_url(text: &str) -> Result<NodeUrl, UrlError> {
+    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    if matches!(port, Some(Ok(_))) && !text.contains('/') {
+        return format!("http://{text}").parse();
+    }
+    text.parse()
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {

@@ -2,14 +2,17 @@
 
 use std::{io::Write as _, process::ExitCode};
 
-use clap::Parser as _;
+use clap::{
+    CommandFactory as _, Parser as _,
+    error::{ContextKind, ContextValue, ErrorKind},
+};
 use tollgate::{arguments::Arguments, command};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = Arguments::try_parse().unwrap_or_else(|error| with_subcommands(error).exit());
     match command::run(arguments.command) {
         Ok(exit) => exit.into(),
         Err(failure) => {
@@ -20,4 +23,28 @@ fn main() -> ExitCode {
             failure.exit().into()
         }
     }
+}
+
+/// Adds the valid names to the error for an unknown subcommand.
+fn with_subcommands(mut error: clap::Error) -> clap::Error {
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        return error;
+    }
+    let root = Arguments::command();
+    let group = std::env::args_os().nth(1);
+    let group = group.and_then(|name| root.find_subcommand(name));
+    let group = group.unwrap_or(&root);
+    let names: Vec<_> = group
+        .get_subcommands()
+        .map(clap::Command::get_name)
+        .collect();
+    let mut tips = vec![format!("the subcommands are: {}", names.join(", ")).into()];
+    if group.get_name() == "keys" {
+        tips.push(
+            "keys are stored as hashes and cannot be listed; `tollgate top` shows the busiest"
+                .into(),
+        );
+    }
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+    error
 }

@@ -26,7 +26,8 @@ pub struct ReplayArguments {
         long,
         value_name = "URL[,URL..]",
         value_delimiter = ',',
-        default_value = "http://127.0.0.1:7600"
+        default_value = "http://127.0.0.1:7600",
+        value_parser = super::node_url
     )]
     pub to: Vec<NodeUrl>,
     /// Policy to check

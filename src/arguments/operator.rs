@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use tollgate_limit::NodeId;
 
-use super::pair;
+use super::{node_url, pair};
 use crate::{config::values, http_client::NodeUrl};
 
 /// The node that an operator command calls.
 #[derive(Debug, Args)]
 pub struct OperatorTarget {
-    /// URL of any node
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600")]
+    /// URL or HOST:PORT of any node
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
     /// File containing the operator token
     #[arg(long, value_name = "FILE")]
@@ -57,7 +57,7 @@ pub enum MembersCommand {
 /// Identifies one counter.
 #[derive(Debug, Args)]
 pub struct KeyArguments {
-    /// Name of the limit
+    /// Name of the limit, or POLICY/LIMIT
     #[arg(long, value_name = "NAME", required_unless_present = "domain")]
     pub limit: Option<String>,
     /// Policy that contains the limit

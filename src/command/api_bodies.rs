@@ -1,6 +1,6 @@
 //! The JSON bodies of the HTTP API that several commands share, with only the fields that they use.
 
-use std::net::SocketAddr;
+use std::{cmp::Reverse, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -193,14 +193,38 @@ impl ClusterResponse {
             .count()
     }
 
-    /// The members whose policy fingerprint is known and differs from the responding node's.
-    pub(super) fn with_other_policies(&self) -> Vec<&str> {
-        let differs = |member: &&Member| {
-            let reported = member.policies.as_ref();
-            reported.is_some_and(|policies| *policies != self.policies)
+    /// Sorts the members by id, with a final number compared by value: n2 comes before n10.
+    pub(super) fn sort_members(&mut self) {
+        self.members.sort_by_cached_key(|Member { id, .. }| {
+            let stem = id.trim_end_matches(|it: char| it.is_ascii_digit());
+            (stem.to_owned(), id.len(), id.clone())
+        });
+    }
+
+    /// Names the members whose policies differ from the most common ones. The responding node wins a tie.
+    pub(super) fn policy_difference(&self) -> Option<String> {
+        let known = || {
+            let members = self.members.iter();
+            members.filter_map(|member| Some((member.id.as_str(), member.policies.as_deref()?)))
         };
-        let differing = self.members.iter().filter(differs);
-        differing.map(|member| member.id.as_str()).collect()
+        let holders = |policies: &str| known().filter(|(_, it)| *it == policies).count();
+        let (reference, common) =
+            known().min_by_key(|(id, policies)| (Reverse(holders(policies)), *id != self.this))?;
+        let others = known().filter(|(_, policies)| *policies != common);
+        let others: Vec<_> = others.map(|(id, _)| id).collect();
+        let verb = match others.len() {
+            0 => return None,
+            1 => "does",
+            _ => "do",
+        };
+        let more = match holders(common).saturating_sub(1) {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        let others = others.join(", ");
+        Some(format!(
+            "the policies differ: {others} {verb} not have those of {reference}{more}"
+        ))
     }
 }
 
@@ -263,6 +287,17 @@ mod tests {
         ];
         let response = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
         let cluster: ClusterResponse = serde_json::from_value(response).unwrap();
-        assert_eq!(cluster.with_other_policies(), ["n2"]);
+        let expected = "the policies differ: n2 does not have those of n1";
+        assert_eq!(cluster.policy_difference().unwrap(), expected);
+
+        // Only the responding node has changed.
+        let members = [("h1", "a"), ("h10", "b"), ("h2", "b"), ("h9", "b")];
+        let members = members.map(|(id, policies)| member(id, Some(policies)));
+        let mut cluster = self::cluster(json!({"self": "h1", "members": members}));
+        cluster.sort_members();
+        let expected = "the policies differ: h1 does not have those of h2 and 2 more";
+        assert_eq!(cluster.policy_difference().unwrap(), expected);
+        cluster.members.remove(0);
+        assert_eq!(cluster.policy_difference(), None);
     }
 }

@@ -41,6 +41,7 @@ pub(super) fn run(arguments: &BacktestArguments) -> Result<Exit, Failure> {
 fn backtest(arguments: &BacktestArguments, sort: SortBounds) -> Result<Report, Failure> {
     // The hash key does not affect decisions, and a fixed one makes reports reproducible.
     let file = PolicyFile::load(&arguments.policies, &HashKey::new([0; 16]))?;
+    super::policies::print_warnings(&file);
     let backtest = Backtest::new(file.policies, arguments.policy.as_deref())
         .map_err(|error| file_error(&arguments.policies, &error))?;
     let mut options = Options::default();

@@ -1,18 +1,39 @@
 //! `tollgate check`: sends one check, prints the response and reports the decision as the exit status.
+//!
+//! Standard output is always the node's JSON, which scripts parse. Sentences for people go to standard error.
 
-use std::collections::HashSet;
+use std::{
+    collections::HashSet,
+    io::{self, IsTerminal as _},
+};
 
 use http::StatusCode;
+use serde::Deserialize;
+use serde_json::Value;
 
 use super::{
     Exit, Failure,
     api_bodies::{CheckBody, CheckResponse},
+    operator::{describe_error, printable},
 };
 use crate::{
     arguments::CheckArguments,
-    http_client::{Call, Connection},
+    http_client::{Answer, Call, Connection},
     output,
 };
+
+/// The response to `POST /v1/explain`.
+#[derive(Deserialize)]
+struct Explanation {
+    limits: Vec<LimitExplanation>,
+    unused_attributes: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct LimitExplanation {
+    name: String,
+    reason: Option<String>,
+}
 
 pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     let mut names = HashSet::new();
@@ -33,15 +54,28 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
         .call(call)
         .await
         .map_err(|error| Failure::Unanswered(error.to_string()))?;
-    let text = String::from_utf8_lossy(&response.body);
     let Ok(parsed) = serde_json::from_slice::<CheckResponse>(&response.body) else {
-        return Err(Failure::Unanswered(format!(
-            "{}: {}",
-            response.status,
-            text.trim()
+        let error = match response.status {
+            // The explanation's error also lists the policies.
+            StatusCode::NOT_FOUND => explain(&mut node, &body).await.filter(blames_policy),
+            _ => None,
+        };
+        return Err(Failure::Unanswered(describe_error(
+            &error.unwrap_or(response),
         )));
     };
-    output::line(indented(&response.body).as_deref().unwrap_or(&text))?;
+    let decision = json(&response);
+    output::line(format_args!("{decision:#}"))?;
+    if parsed.limits.is_empty() {
+        output::note("warning: no limit applied, so nothing was counted");
+        let explanation = explain(&mut node, &body).await;
+        let explanation = explanation.and_then(|it| serde_json::from_slice(&it.body).ok());
+        for line in explanation.into_iter().flat_map(Explanation::lines) {
+            output::note(format_args!("  {}", printable(&line)));
+        }
+    } else if io::stderr().is_terminal() {
+        output::note(printable(&summary(&decision)));
+    }
     match (parsed.allowed, response.status) {
         (true, StatusCode::OK) => Ok(Exit::Done),
         (_, status) if status.is_client_error() || status.is_server_error() => Ok(Exit::Refused),
@@ -49,8 +83,62 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     }
 }
 
-/// Pretty-prints a JSON body.
-fn indented(body: &[u8]) -> Option<String> {
-    let value: serde_json::Value = serde_json::from_slice(body).ok()?;
-    serde_json::to_string_pretty(&value).ok()
+/// Asks which limits apply. Nodes before 0.3.0 respond with 404.
+async fn explain(node: &mut Connection, check: &CheckBody<'_>) -> Option<Answer> {
+    let call = Call::post("/v1/explain", check.bytes());
+    node.call(call).await.ok()
+}
+
+fn blames_policy(response: &Answer) -> bool {
+    json(response)["field"] == "policy"
+}
+
+fn json(response: &Answer) -> Value {
+    serde_json::from_slice(&response.body).unwrap_or_default()
+}
+
+/// The decision in one line.
+fn summary(decision: &Value) -> String {
+    if let Some(detail) = decision["detail"].as_str() {
+        return format!("Refused. {detail}.");
+    }
+    let limits = decision["limits"].as_array().into_iter().flatten();
+    let limits = limits.map(|it| {
+        let name = it["name"].as_str().unwrap_or_default();
+        format!("{name} has {} of {} left", it["remaining"], it["limit"])
+    });
+    format!("Admitted: {}.", Vec::from_iter(limits).join(", "))
+}
+
+impl Explanation {
+    fn lines(self) -> impl Iterator<Item = String> {
+        let limits = self.limits.into_iter();
+        let unused = self.unused_attributes.into_iter();
+        limits
+            .filter_map(|limit| Some(format!("{}: {}", limit.name, limit.reason?)))
+            .chain(unused.map(|name| format!("no limit of the policy uses the attribute {name}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::summary;
+
+    #[test]
+    fn a_decision_is_summarised_in_one_line() {
+        let limits = json!([
+            {"name": "a", "remaining": 19, "limit": 20},
+            {"name": "b", "remaining": 0, "limit": 1},
+        ]);
+        assert_eq!(
+            summary(&json!({"limits": limits})),
+            "Admitted: a has 19 of 20 left, b has 0 of 1 left."
+        );
+        assert_eq!(
+            summary(&json!({"limits": limits, "detail": "Limit b: Too many requests"})),
+            "Refused. Limit b: Too many requests."
+        );
+    }
 }

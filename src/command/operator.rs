@@ -1,8 +1,11 @@
 //! `tollgate keys`, `tollgate members` and `tollgate switch`: the operator endpoints, as commands.
 
-use http::Method;
+use std::path::Path;
+
+use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tollgate_limit::DEFAULT_POLICY;
 use tollgate_logs::format::Table;
 
 use super::{Exit, Failure, files};
@@ -14,6 +17,9 @@ use crate::{
     http_client::{Answer, Call, Connection},
     output,
 };
+
+/// The most characters of an unexpected response that an error quotes.
+const MAX_QUOTED: usize = 200;
 
 /// The fields of `GET /v1/keys` in the table, in order.
 const KEY_FIELDS: [&str; 14] = [
@@ -47,7 +53,7 @@ struct Cluster {
 pub(super) async fn keys(command: KeysCommand) -> Result<Exit, Failure> {
     match command {
         KeysCommand::Show { key, json } => {
-            let counter = parse(&send(&key.target, Call::read(&key_path(&key))).await?)?;
+            let counter = parse(&send(&key.target, Call::read(&key_path(&key)?)).await?)?;
             if json {
                 output::json(&counter)?;
             } else {
@@ -55,13 +61,18 @@ pub(super) async fn keys(command: KeysCommand) -> Result<Exit, Failure> {
             }
         }
         KeysCommand::Reset(key) => {
-            let path = key_path(&key);
+            let path = key_path(&key)?;
+            let before = send(&key.target, Call::read(&path)).await;
+            let before = before.and_then(|response| parse::<Value>(&response));
             let call = Call {
                 method: Method::DELETE,
                 ..Call::read(&path)
             };
             send(&key.target, call).await?;
             output::line("reset")?;
+            if before.is_ok_and(|counter| counter["used"] == 0 && counter["reason"] != "banned") {
+                output::note("warning: this key had no usage and no ban; check its attributes");
+            }
         }
     }
     Ok(Exit::Done)
@@ -106,20 +117,32 @@ pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> 
     Ok(Exit::Done)
 }
 
-fn key_path(key: &KeyArguments) -> String {
+fn key_path(key: &KeyArguments) -> Result<String, Failure> {
     let mut query = form_urlencoded::Serializer::new(String::new());
     let prefix = if let Some(domain) = &key.domain {
         query.append_pair("domain", domain);
         "entry"
     } else {
-        query.append_pair("policy", &key.policy);
-        query.append_pair("limit", key.limit.as_deref().unwrap_or_default());
+        let (policy, limit) = split_limit(&key.policy, key.limit.as_deref().unwrap_or_default())?;
+        query.append_pair("policy", policy);
+        query.append_pair("limit", limit);
         "attr"
     };
     for (name, value) in &key.attributes {
         query.append_pair(&format!("{prefix}.{name}"), value);
     }
-    format!("/v1/keys?{}", query.finish())
+    Ok(format!("/v1/keys?{}", query.finish()))
+}
+
+/// The policy and limit that `--policy` and `--limit` name. The latter may be `POLICY/LIMIT`, as reports print it.
+fn split_limit<'a>(policy: &'a str, limit: &'a str) -> Result<(&'a str, &'a str), Failure> {
+    match limit.split_once('/') {
+        None => Ok((policy, limit)),
+        Some(names @ (named, _)) if policy == named || policy == DEFAULT_POLICY => Ok(names),
+        Some(_) => Err(Failure::Usage(format!(
+            "--limit {limit:?} is not in --policy {policy:?}; leave out --policy"
+        ))),
+    }
 }
 
 fn key_table(counter: &Value) -> Table {
@@ -136,26 +159,41 @@ fn key_table(counter: &Value) -> Table {
 
 /// Makes one call. A 4xx response is a usage error, and any other failure a runtime error.
 async fn send(target: &OperatorTarget, call: Call<'_>) -> Result<Answer, Failure> {
-    let token = target.token_file.as_deref().map(files::read).transpose()?;
-    let token = token
-        .as_deref()
-        .map(|text| text.trim_start_matches('\u{feff}').trim());
+    let token = read_token(target.token_file.as_deref())?;
     let response = Connection::new(target.to.clone())
-        .call(call.with_token(token))
+        .call(call.with_token(token.as_deref()))
         .await
         .map_err(|error| Failure::Runtime(error.to_string()))?;
     let status = response.status;
     if status.is_success() {
         return Ok(response);
     }
-    let problem: Value = parse(&response).unwrap_or_default();
-    let detail = printable(problem["detail"].as_str().unwrap_or("no details"));
-    let message = format!("{status}: {detail}");
-    Err(match status.as_u16() {
-        401 => Failure::Usage(format!("{message}; pass the token with --token-file")),
-        400..500 => Failure::Usage(message),
-        _ => Failure::Runtime(message),
+    let message = describe_error(&response);
+    Err(if status.is_client_error() {
+        Failure::Usage(message)
+    } else {
+        Failure::Runtime(message)
     })
+}
+
+/// Reads the token of `--token-file`.
+pub(super) fn read_token(file: Option<&Path>) -> Result<Option<String>, Failure> {
+    let text = file.map(files::read).transpose()?;
+    Ok(text.map(|text| text.trim_start_matches('\u{feff}').trim().to_owned()))
+}
+
+/// Describes an error response in one line. A body that is not a problem, such as a proxy's page, is shortened.
+pub(super) fn describe_error(response: &Answer) -> String {
+    let problem: Value = parse(response).unwrap_or_default();
+    let body = String::from_utf8_lossy(&response.body);
+    let start = body.trim().lines().next().unwrap_or("no details");
+    let start: String = start.chars().take(MAX_QUOTED).collect();
+    let detail = printable(problem["detail"].as_str().unwrap_or(&start));
+    let advice = match response.status {
+        StatusCode::UNAUTHORIZED => "; pass the token with --token-file",
+        _ => "",
+    };
+    format!("{}: {detail}{advice}", response.status)
 }
 
 fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Failure> {

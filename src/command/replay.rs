@@ -76,10 +76,13 @@ fn policies(arguments: &ReplayArguments) -> Result<Policies, Failure> {
     };
     let policies = PolicyFile::load(path, &HashKey::new([0; 16]))?.policies;
     if policies.policy(&arguments.policy).is_none() {
+        let mut names: Vec<_> = policies.iter().map(|(name, _)| name).collect();
+        names.sort_unstable();
         return Err(Failure::Usage(format!(
-            "{}: unknown policy {:?}; select one with --policy",
+            "{}: unknown policy {:?}; select one with --policy: {}",
             path.display(),
-            arguments.policy
+            arguments.policy,
+            names.join(", ")
         )));
     }
     Ok(policies)
@@ -132,10 +135,7 @@ async fn worker(queue: Arc<Mutex<mpsc::Receiver<Check>>>, nodes: Vec<NodeUrl>) -
         match node.call(Call::post("/v1/check", body)).await {
             Ok(response) => match serde_json::from_slice::<CheckResponse>(&response.body) {
                 Ok(parsed) => report.count_decision(&client, &parsed),
-                Err(_) => {
-                    let text = String::from_utf8_lossy(&response.body);
-                    report.count_error(&client, format!("{}: {}", response.status, text.trim()));
-                }
+                Err(_) => report.count_error(&client, super::operator::describe_error(&response)),
             },
             Err(error) => report.count_error(&client, error.to_string()),
         }

@@ -5,8 +5,7 @@ use tollgate_logs::format::Table;
 use super::{
     Exit, Failure,
     api_bodies::{ClusterResponse, PersistenceStatus},
-    files,
-    operator::printable,
+    operator::{describe_error, printable, read_token},
 };
 use crate::{
     arguments::{HealthArguments, StatusArguments},
@@ -15,32 +14,24 @@ use crate::{
 };
 
 pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
-    let token = arguments
-        .token_file
-        .as_deref()
-        .map(files::read)
-        .transpose()?;
+    let token = read_token(arguments.token_file.as_deref())?;
     let mut node = Connection::new(arguments.to);
-    let call = Call::read("/v1/cluster").with_token(token.as_deref().map(str::trim));
+    let call = Call::read("/v1/cluster").with_token(token.as_deref());
     let response = node
         .call(call)
         .await
         .map_err(|error| Failure::Runtime(error.to_string()))?;
     let text = String::from_utf8_lossy(&response.body);
     if !response.status.is_success() {
-        let advice = advice(response.status);
-        return Err(Failure::Runtime(format!(
-            "{}: {}{advice}",
-            response.status,
-            text.trim()
-        )));
+        return Err(Failure::Runtime(describe_error(&response)));
     }
     if arguments.json {
         output::line(text.trim())?;
         return Ok(Exit::Done);
     }
-    let cluster: ClusterResponse = serde_json::from_slice(&response.body)
+    let mut cluster: ClusterResponse = serde_json::from_slice(&response.body)
         .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))?;
+    cluster.sort_members();
     output::line(format_args!(
         "as {} sees it: {} active, placement {}, policies {}",
         cluster.this,
@@ -73,13 +64,8 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
     if let Some(line) = cluster.expiry_warning() {
         output::line(format_args!("\n{line}"))?;
     }
-    let others = cluster.with_other_policies();
-    if !others.is_empty() {
-        output::line(format_args!(
-            "\nthe policies differ: {} does not have those of {}",
-            others.join(", "),
-            cluster.this
-        ))?;
+    if let Some(line) = cluster.policy_difference() {
+        output::line(format_args!("\n{line}"))?;
     }
     Ok(Exit::Done)
 }
@@ -91,13 +77,6 @@ fn last_write(persistence: &PersistenceStatus) -> String {
     let seconds = std::time::Duration::from_millis(millis).as_secs_f64();
     let mebibytes = persistence.disk_bytes.div_ceil(1 << 20);
     format!("counters last saved {seconds:.1} s ago, {mebibytes} MiB on disk")
-}
-
-fn advice(status: http::StatusCode) -> &'static str {
-    match status {
-        http::StatusCode::UNAUTHORIZED => "; pass the token with --token-file",
-        _ => "",
-    }
 }
 
 fn members(cluster: &ClusterResponse) -> Table {

@@ -16,7 +16,11 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{task::JoinSet, time::timeout};
 
 use self::frame::Frame;
-use super::{Exit, Failure, api_bodies::ClusterResponse, files};
+use super::{
+    Exit, Failure,
+    api_bodies::ClusterResponse,
+    operator::{describe_error, read_token},
+};
 use crate::{
     arguments::TopArguments,
     http_client::{Call, Connection, NodeUrl},
@@ -68,12 +72,8 @@ struct Sample {
 }
 
 pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
-    let token = arguments
-        .token_file
-        .as_deref()
-        .map(files::read)
-        .transpose()?;
-    let token = token.as_deref().map(str::trim);
+    let token = read_token(arguments.token_file.as_deref())?;
+    let token = token.as_deref();
     let mut first = Connection::new(arguments.to);
     let mut members = BTreeMap::new();
     let mut before: Option<Sample> = None;
@@ -180,9 +180,8 @@ async fn fetch<T: DeserializeOwned>(
     let response = timeout(REQUEST_TIMEOUT, node.call(call)).await;
     let response = response.map_err(|_elapsed| "the node did not respond".to_owned())?;
     let response = response.map_err(|error| error.to_string())?;
-    let text = String::from_utf8_lossy(&response.body);
     if !response.status.is_success() {
-        return Err(format!("{}: {}", response.status, text.trim()));
+        return Err(describe_error(&response));
     }
     let parsed = serde_json::from_slice(&response.body);
     parsed.map_err(|error| format!("invalid response from the node: {error}"))

@@ -92,6 +92,7 @@ impl PolicyText {
         }
         for (policy, limits) in by_policy {
             linter.check_limits(&limits, rules_of(policy));
+            linter.check_availability(&limits, raw.caller_attributes(policy));
         }
         linter.check_settings(&raw.attributes, policies.iter().map(|(_, policy)| policy));
         for policy in &raw.policy {

@@ -35,10 +35,14 @@ fn the_commands_and_the_policy_work() {
     }
 
     // The last command started a cluster with the README's policy.
-    let output = terminal.run("tollgate check ip=203.0.113.7 path=/v1/orders api_key=k1 plan=pro");
-    let response: Value = serde_json::from_str(&output).unwrap();
-    assert_eq!(response["limits"][0]["remaining"], 29, "{output}");
-    assert_eq!(response["limits"][1]["remaining"], 5999, "{output}");
+    for (check, remaining) in [
+        ("ip=203.0.113.7", 29),
+        ("--policy api path=/v1/orders api_key=k1 plan=pro", 5999),
+    ] {
+        let output = terminal.run(&format!("tollgate check {check}"));
+        let response: Value = serde_json::from_str(&output).unwrap();
+        assert_eq!(response["limits"][0]["remaining"], remaining, "{output}");
+    }
 }
 
 mod programs {
@@ -139,7 +143,10 @@ impl Terminal {
         let mut script = format!("{}{command}", self.exports);
         let cluster = self.cluster.as_ref().unwrap();
         for (node, port) in cluster.nodes.iter().zip([7600, 7610, 7620]) {
-            script = script.replace(&format!("http://127.0.0.1:{port}"), &node.http);
+            script = script.replace(
+                &format!("127.0.0.1:{port}"),
+                node.http.trim_start_matches("http://"),
+            );
         }
         let output = Command::new("sh")
             .args(["-c", &script])
@@ -148,6 +155,7 @@ impl Terminal {
             .output()
             .unwrap();
         assert!(output.status.success(), "{script}: {output:?}");
+        assert!(!text(&output.stderr).contains("warning"), "{output:?}");
         text(&output.stdout)
     }
 }

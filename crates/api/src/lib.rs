@@ -8,6 +8,7 @@
 mod client_stream;
 pub mod duration;
 pub mod envoy;
+pub mod explain;
 #[cfg(test)]
 mod fakes;
 mod fault;

@@ -30,7 +30,7 @@ use utoipa::{
     },
 };
 
-use crate::operator::json::{ClusterBody, TrafficBody};
+use crate::operator::json::{ClusterBody, ExplanationBody, TrafficBody};
 
 /// The name of the bearer token's security scheme.
 const TOKEN: &str = "token";
@@ -83,6 +83,7 @@ fn components() -> Components {
         schemas_of::<requests::Switch>(),
         schemas_of::<responses::Decision>(),
         schemas_of::<responses::Decisions>(),
+        schemas_of::<ExplanationBody<'_>>(),
         schemas_of::<responses::Counter>(),
         schemas_of::<responses::Amended>(),
         schemas_of::<responses::ProxyRefusal>(),

@@ -4,10 +4,13 @@
 
 use std::fmt;
 
-use tollgate_api::duration;
+use tollgate_api::{
+    duration,
+    explain::{exclusion, missing_attribute},
+};
 use tollgate_limit::{
     Algorithm, Alignment, Attributes, Cost, CostSource, Counted, Enforcement, Fallback, Limit,
-    Mismatch, MismatchCause, OldestSlice, Policy, Rule, Window,
+    OldestSlice, Policy, Rule, Window,
 };
 
 /// The effect of one limit on a request.
@@ -31,38 +34,22 @@ pub(super) enum Explanation {
 
 impl Explanation {
     pub(super) fn of(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) -> Self {
-        let skipped = |reason: String| Self::Skipped { reason };
-        if let Some(Mismatch {
-            attribute, cause, ..
-        }) = limit.explain_mismatch(attributes)
-        {
-            let cause = match cause {
-                MismatchCause::Match => "does not match",
-                MismatchCause::Ambiguous => "is ambiguous, so it cannot be exempt",
-                MismatchCause::Except => "is excluded by `except`",
-                MismatchCause::Absent => "is excluded by `absent`",
-            };
-            return skipped(match attributes.value(attribute) {
-                Some(value) => format!("{attribute}={} {cause}", value.escape_debug()),
-                None => format!("{attribute} is absent, so it does not match"),
-            });
+        if let Some(reason) = exclusion(policy, limit, attributes) {
+            return Self::Skipped { reason };
         }
         if limit.exempts() {
             return Self::Exempts;
         }
-        if let Some(other) = policy.exemption(attributes) {
-            return skipped(format!("{} exempts this request", other.name()));
-        }
-        let Some(rule) = limit.rule_of(attributes) else {
-            return skipped("its tier is unlimited".to_owned());
-        };
         match limit.apply(attributes, Cost::ONE) {
             Ok(Some(application)) => Self::Applies {
-                rule: describe_terms(limit, &rule),
+                rule: describe_terms(limit, &application.rule),
                 cost: describe_cost(limit, application.cost),
                 counter: describe_counter(limit, attributes),
             },
-            Ok(None) => skipped(missing_attribute(limit, attributes)),
+            Ok(None) => Self::Skipped {
+                reason: missing_attribute(limit, attributes)
+                    .unwrap_or_else(|| "it does not apply".to_owned()),
+            },
             Err(error) => Self::Invalid {
                 reason: error.to_string(),
             },
@@ -103,15 +90,6 @@ fn describe_counter(limit: &Limit, attributes: &Attributes<'_>) -> String {
         .counted_key(attributes)
         .map(|(name, value)| format!("{name}={}", value.escape_debug()));
     parts.collect::<Vec<_>>().join(", ")
-}
-
-fn missing_attribute(limit: &Limit, attributes: &Attributes<'_>) -> String {
-    let absent = |name: &&String| attributes.value(name).is_none();
-    match (limit.key().iter().find(absent), limit.cost_source()) {
-        (Some(name), _) => format!("key attribute {name} is absent"),
-        (None, CostSource::Attribute(name)) => format!("{name}, its cost, is absent"),
-        (None, CostSource::Request) => "it does not apply".to_owned(),
-    }
 }
 
 impl fmt::Display for Explanation {

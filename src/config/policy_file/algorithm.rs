@@ -31,6 +31,8 @@ pub(super) fn algorithm_of(
             let wrong = format!("is not a field of algorithm {:?}", kind.name());
             let right = if kind == AlgorithmKind::Concurrency && field == "window" {
                 TTL.to_owned()
+            } else if raw.algorithm.is_none() {
+                format!("write algorithm = {}", names(|other| other.accepts(field)))
             } else {
                 format!(
                     "it is for {}: remove it",

@@ -19,6 +19,8 @@ pub(super) struct RawAttributes {
     client_ip_header: Option<Header>,
     mask: Option<Spanned<Names>>,
     unmask: Option<Spanned<Names>>,
+    /// Attributes that callers pass to `/v1/check`. Only the linter reads this.
+    pub(super) from_caller: Option<Names>,
 }
 
 impl RawAttributes {

@@ -5,14 +5,14 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use http::HeaderName;
-use tollgate_limit::{AttributeRules, Pattern, Policy, parse_network};
+use tollgate_limit::{AttributeRules, Pattern, Policy, TierNumber, parse_network};
 use toml::Spanned;
 
 use super::{
     attributes::RawAttributes,
     raw_limit::{Conditions, RawLimit, RawNumber, RawPolicy},
 };
-use crate::config::{error::ConfigError, source::Source};
+use crate::config::{error::ConfigError, raw::Texts, source::Source};
 
 /// The most warnings for one file.
 const MAX_WARNINGS: usize = 100;
@@ -65,31 +65,27 @@ impl<'a> Linter<'a> {
         for limit in limits {
             self.check_spelling(limit, rules);
             self.warn(&limit.name.span(), "name", unreachable_limit(limit, limits));
+            self.warn(&limit.name.span(), "name", ineffective_raise(limit, limits));
+        }
+    }
+
+    /// Checks that proxied requests can have the attributes that the limits use, except those in `from_caller`.
+    pub(super) fn check_availability(&mut self, limits: &[&RawLimit], from_caller: &[String]) {
+        for (field, span, name) in limits.iter().flat_map(|limit| named_attributes(limit)) {
+            if !from_caller.contains(name) {
+                self.warn(&span, field, unavailable_attribute(name));
+            }
         }
     }
 
     fn check_spelling(&mut self, limit: &RawLimit, rules: &AttributeRules) {
-        let exceptions = limit.except.0.iter().map(|table| ("except", table));
-        for (field, table) in [("match", &limit.matches)].into_iter().chain(exceptions) {
-            for (name, values) in &table.0 {
-                self.warn(&values.span(), field, misspelled_name(name));
-                for value in &values.get_ref().0 {
-                    self.warn(&values.span(), field, impossible_value(name, value, rules));
-                }
-            }
+        for (field, span, name) in named_attributes(limit) {
+            self.warn(&span, field, misspelled_name(name));
         }
-        let key = limit.key.iter().map(|it| ("key", it.span(), it.get_ref()));
-        let absent = limit
-            .absent
-            .iter()
-            .map(|it| ("absent", it.span(), &it.get_ref().0));
-        for (field, span, names) in key.chain(absent) {
-            for name in names {
-                self.warn(&span, field, misspelled_name(name));
+        for (field, name, values) in conditions(limit) {
+            for value in &values.get_ref().0 {
+                self.warn(&values.span(), field, impossible_value(name, value, rules));
             }
-        }
-        if let Some(cost) = &limit.cost {
-            self.warn(&cost.span(), "cost", misspelled_name(cost.get_ref()));
         }
         if let Some(RawNumber::By(tiers)) = limit.limit.as_ref().map(Spanned::get_ref) {
             self.check_literals("limit", &tiers.by, tiers.values.keys(), rules);
@@ -106,7 +102,6 @@ impl<'a> Linter<'a> {
         values: impl IntoIterator<Item = &'v String>,
         rules: &AttributeRules,
     ) {
-        self.warn(&by.span(), field, misspelled_name(by.get_ref()));
         for value in values {
             let warning = if value.contains('*') {
                 Some(format!(
@@ -125,6 +120,61 @@ impl<'a> Linter<'a> {
                 .push(self.source.mistake(span, field, text, ""));
         }
     }
+}
+
+/// The field, attribute and values of each condition in `match` and `except`.
+fn conditions(limit: &RawLimit) -> impl Iterator<Item = (&'static str, &String, &Spanned<Texts>)> {
+    let exceptions = limit.except.0.iter().map(|table| ("except", table));
+    let tables = [("match", &limit.matches)].into_iter().chain(exceptions);
+    tables.flat_map(|(field, table)| table.0.iter().map(move |(name, it)| (field, name, it)))
+}
+
+/// Every attribute that a limit names, with the field and its position.
+fn named_attributes(limit: &RawLimit) -> Vec<(&'static str, Range<usize>, &String)> {
+    let mut named: Vec<_> = conditions(limit)
+        .map(|(field, name, values)| (field, values.span(), name))
+        .collect();
+    let key = limit.key.iter().map(|it| ("key", it.span(), it.get_ref()));
+    let absent = limit
+        .absent
+        .iter()
+        .map(|it| ("absent", it.span(), &it.get_ref().0));
+    for (field, span, names) in key.chain(absent) {
+        named.extend(names.iter().map(|name| (field, span.clone(), name)));
+    }
+    if let Some(cost) = &limit.cost {
+        named.push(("cost", cost.span(), cost.get_ref()));
+    }
+    if let Some(RawNumber::By(tiers)) = limit.limit.as_ref().map(Spanned::get_ref) {
+        named.push(("limit", tiers.by.span(), tiers.by.get_ref()));
+    }
+    if let Some(share) = limit.set_aside.as_ref().map(Spanned::get_ref) {
+        named.push(("set_aside", share.by.span(), share.by.get_ref()));
+    }
+    named
+}
+
+/// Detects a name for a part of the request or response that forward-auth never sees.
+fn unavailable_attribute(name: &str) -> Option<String> {
+    let lower = name.trim().trim_start_matches('$').to_ascii_lowercase();
+    let lower = lower.replace(['_', '-', ':'], ".");
+    let lower = lower.strip_prefix("request.").unwrap_or(&lower);
+    let advice = match lower.split_once('.').unwrap_or((lower, "")) {
+        ("jwt" | "claim" | "claims", _) => {
+            "Tollgate does not read tokens; let the proxy verify the claim and pass it as \"header.NAME\""
+        }
+        ("body" | "json" | "form", _) if lower.starts_with("body") || name.contains('.') => {
+            "proxies do not send the body; use \"query.NAME\" or \"header.NAME\""
+        }
+        ("status", "" | "code") | ("http" | "upstream", "status") | ("response", _) => {
+            "the check comes before the response; use count = \"failures\" and /v1/report"
+        }
+        _ => return None,
+    };
+    Some(format!(
+        "no proxied request has {name:?}: {advice}. If your service passes it to /v1/check, \
+         write from_caller = [{name:?}] in [attributes]"
+    ))
 }
 
 fn unused_name(name: &str, used: &BTreeSet<&String>) -> Option<String> {
@@ -282,6 +332,72 @@ fn unreachable_limit(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
         "limit {:?} never applies: {cause}",
         limit.name.get_ref()
     ))
+}
+
+/// Detects a higher limit for some checks, such as one customer's, to which a lower limit still applies.
+fn ineffective_raise(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
+    let Some(RawNumber::One(raised)) = limit.limit.as_ref().map(Spanned::get_ref) else {
+        return None;
+    };
+    if limit.matches.0.is_empty() || limit.shadow || limit.ban.is_some() {
+        return None;
+    }
+    let lower = policy.iter().find(|other| {
+        let is_plain = other.except.0.is_empty() && other.absent.is_none() && !other.shadow;
+        is_plain
+            && highest_number(other).is_some_and(|number| number < *raised)
+            && has_same_measure(limit, other)
+            && shares_counter(limit, other)
+            && covers(&other.matches, &limit.matches)
+    })?;
+    let (name, lower) = (limit.name.get_ref(), lower.name.get_ref());
+    Some(format!(
+        "limit {name:?} raises nothing: a check must also pass the lower limit {lower:?}; \
+         copy this limit's match to except in {lower:?}"
+    ))
+}
+
+/// The number of a limit's highest tier; `None` if one is unlimited.
+fn highest_number(limit: &RawLimit) -> Option<u64> {
+    match limit.limit.as_ref()?.get_ref() {
+        RawNumber::One(number) => Some(*number),
+        RawNumber::By(tiers) => {
+            let mut tiers = tiers.values.values().chain([&tiers.default]);
+            tiers.try_fold(0, |highest, tier| match tier.get_ref().0 {
+                TierNumber::Units(number) => Some(number.max(highest)),
+                TierNumber::Unlimited => None,
+            })
+        }
+    }
+}
+
+/// Whether two limits count the same units over the same period, so that their numbers can be compared.
+fn has_same_measure(one: &RawLimit, other: &RawLimit) -> bool {
+    let numbers = |limit: &RawLimit| {
+        (
+            [&limit.window, &limit.ttl].map(|it| it.as_ref().map(|span| span.get_ref().0)),
+            [&limit.burst, &limit.queue].map(|it| it.as_ref().map(|size| size.get_ref().0)),
+        )
+    };
+    numbers(one) == numbers(other)
+        && one.algorithm == other.algorithm
+        && one.calendar == other.calendar
+        && one.cost == other.cost
+        && one.count == other.count
+}
+
+/// Whether all checks of one counter of `limit` also go to one counter of `other`.
+fn shares_counter(limit: &RawLimit, other: &RawLimit) -> bool {
+    let is_fixed = |name: &String| {
+        let values = limit
+            .matches
+            .0
+            .get(name)
+            .map(|it| it.get_ref().0.as_slice());
+        matches!(values, Some([value]) if !value.contains(['*', '/']))
+            || limit.key.iter().any(|key| key.get_ref().contains(name))
+    };
+    other.key.iter().flat_map(Spanned::get_ref).all(is_fixed)
 }
 
 /// Whether everything that satisfies `inner` is known to satisfy `outer`.

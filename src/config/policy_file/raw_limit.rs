@@ -26,6 +26,16 @@ pub(super) struct RawFile {
     pub(super) limit: Vec<Spanned<RawLimit>>,
 }
 
+impl RawFile {
+    /// The `from_caller` setting of a policy.
+    pub(super) fn caller_attributes(&self, policy: &str) -> &[String] {
+        let own = self.policy.iter().find(|it| it.name.get_ref() == policy);
+        let own = own.and_then(|policy| policy.attributes.from_caller.as_ref());
+        let names = own.or(self.attributes.from_caller.as_ref());
+        names.map_or(&[], |names| &names.0)
+    }
+}
+
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawPolicy {

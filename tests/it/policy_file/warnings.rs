@@ -7,6 +7,13 @@ fn file(lines: &str) -> String {
     format!("{HEAD}limit = 1\nwindow = \"1m\"\n{lines}\n")
 }
 
+/// A file whose second limit gives one customer a higher number.
+fn raised(first: &str, second: &str) -> String {
+    file(&format!(
+        "{first}\n[[limit]]\nname = 'b'\nmatch.c = 'acme'\nlimit = 500\n{second}"
+    ))
+}
+
 #[test]
 fn a_limit_that_cannot_match_gets_one_warning() {
     for (lines, line, advice) in [
@@ -52,6 +59,19 @@ fn a_limit_that_cannot_match_gets_one_warning() {
             2,
             "\"b\" exempts",
         ),
+        ("key = ['jwt.sub']", 5, "verify the claim"),
+        ("key = ['$jwt_claim_sub']", 5, "verify the claim"),
+        ("match = { 'claims.role' = 'a' }", 5, "verify the claim"),
+        ("key = ['body.email']", 5, "do not send the body"),
+        ("cost = 'request.json.n'", 5, "do not send the body"),
+        ("match = { status = 401 }", 5, "no proxied request has"),
+        ("except = { status_code = 200 }", 5, "/v1/report"),
+        ("absent = ['response.status']", 5, "/v1/report"),
+        (
+            "key = ['c']\n[[limit]]\nname = 'b'\nmatch.c = 'acme'\nlimit = 500\nwindow = '60s'",
+            7,
+            "\"b\" raises nothing",
+        ),
         ("[[policy]]\nname = 'default'\ndeny_status = 503", 7, "4xx"),
     ] {
         let file = taken(&file(lines));
@@ -73,6 +93,15 @@ fn working_limits_get_no_warning() {
         include_str!("../../../cluster-config/policies.toml"),
         &file("match = { ip = ['::/0', '192.0.2.*'], host = ['*.Example.org', '[::1]'] }"),
         &file("match = { path = ['*.php', '/.*', '/a:b'], method = 'post' }"),
+        &file("key = ['form', 'form_id', 'order_status', 'status_page']"),
+        &file("key = ['jwt.sub']\n[attributes]\nfrom_caller = ['jwt.sub']"),
+        &file(
+            "key = ['status']\n[[policy]]\nname = 'default'\nattributes.from_caller = ['status']",
+        ),
+        &raised("except.c = 'acme'", "window = '1m'"),
+        &raised("", "window = '1h'"),
+        &raised("key = ['user']", "window = '1m'"),
+        &raised("shadow = true", "window = '1m'"),
         &file("key = ['header.User-Agent', 'query.K', 'cookie.Id', 'user.id']"),
     ] {
         assert_eq!(taken(policies).settings.warnings(), []);
@@ -86,6 +115,10 @@ fn invalid_conditions_and_settings_name_the_right_form() {
         ("except = '/health'", "{ path = \"/health\" }"),
         ("except = ['/a']", "write a table"),
         ("key = 'ip'", "write a list"),
+        ("calendar = 'month'", "write algorithm = \"fixed-window\""),
+        ("burst = 20", "write algorithm = \"token-bucket\""),
+        ("queue = 20", "write algorithm = \"leaky-bucket\""),
+        ("ttl = '1m'", "write algorithm = \"concurrency\""),
         ("[policy.attributes]", "for all policies"),
         ("except = {}", "at least one attribute"),
         ("[attributes]\nignore_case = true", "attribute names"),

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Host, POLICIES};
+use crate::harness::text;
 
 fn used(host: &Host, key: &str) -> Value {
     let counter = host.run(&format!("keys show --json --to $URL {key}"));
@@ -76,4 +77,123 @@ fn each_switch_lifts_a_limit_until_it_is_turned_off() {
     drop(node);
     let unreachable = host.command("switch --to $URL").output().unwrap();
     assert_eq!(unreachable.status.code(), Some(3));
+}
+
+const TWO_POLICIES: &str = "
+[[limit]]
+name = 'per-ip'
+key = ['ip']
+limit = 20
+window = '1h'
+[[limit]]
+policy = 'api'
+name = 'per-key'
+match.path = '/v1/*'
+key = ['api_key']
+limit = 5
+window = '1h'
+[[limit]]
+policy = 'api'
+name = 'staff'
+match.plan = 'staff'
+unlimited = true";
+
+#[test]
+fn check_says_why_no_limit_applied() {
+    let host = Host::new();
+    host.write("policies.toml", TWO_POLICIES);
+    host.write("token", "a-token-for-operators");
+    let _node = host.start("--policies policies.toml --token-file token");
+    for (check, causes) in [
+        (
+            "ipp=192.0.2.1",
+            "per-ip: key attribute ip is absent\n  no limit of the policy uses the attribute ipp",
+        ),
+        ("--policy api path=/a", "per-key: path=/a does not match"),
+        (
+            "--policy api path=/v1/a plan=staff",
+            "per-key: staff exempts this request",
+        ),
+    ] {
+        let output = host
+            .command(&format!("check --to $URL {check}"))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let decision: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(decision["limits"], json!([]));
+        let expected = format!("warning: no limit applied, so nothing was counted\n  {causes}\n");
+        assert_eq!(text(&output.stderr), expected);
+    }
+    let counted = host.command("check --to $URL ip=192.0.2.1").output();
+    assert_eq!(text(&counted.unwrap().stderr), "");
+
+    let mut api = host.api();
+    let check = json!({"attributes": {"ip": "192.0.2.1"}}).to_string();
+    assert_eq!(
+        api.post("/v1/explain", check).unwrap().body,
+        json!({"limits": [{"name": "per-ip", "applies": true, "reason": null}], "unused_attributes": []})
+    );
+    let key = "--token-file token --limit per-ip ip=192.0.2.1";
+    assert_eq!(used(&host, key), 1, "an explanation charges nothing");
+}
+
+#[test]
+fn commands_take_names_as_printed_and_explain_typos() {
+    let host = Host::new();
+    host.write("policies.toml", TWO_POLICIES);
+    let _node = host.start("--policies policies.toml");
+    let address = host.http;
+    host.run(&format!(
+        "check --to {address} --policy api path=/v1/a api_key=k"
+    ));
+    host.run(&format!("health --to {address}"));
+    assert_eq!(used(&host, "--limit api/per-key api_key=k"), 1);
+    for (command, cause) in [
+        ("check --to $URL --policy apii", "one of `api`, `default`"),
+        (
+            "keys show --to $URL --limit apii/a",
+            "one of `api`, `default`",
+        ),
+        ("keys show --to $URL --limit perip", "one of `per-ip`"),
+        (
+            "keys reset --to $URL --limit api/a",
+            "one of `per-key`, `staff`",
+        ),
+        (
+            "keys show --to $URL --policy b --limit api/a",
+            "leave out --policy",
+        ),
+        ("keys list", "show, reset"),
+        ("keys list", "`tollgate top`"),
+    ] {
+        let error = host.assert_rejects(command, cause);
+        assert!(!error.contains('{'), "{error}");
+    }
+    for (key, warns) in [("typo", true), ("k", false)] {
+        let reset = format!("keys reset --to {address} --limit api/per-key api_key={key}");
+        let output = host.command(&reset).output().unwrap();
+        assert_eq!(text(&output.stdout), "reset\n");
+        assert_eq!(text(&output.stderr).contains("had no usage"), warns);
+    }
+}
+
+#[test]
+fn a_missing_token_is_reported_in_a_sentence() {
+    let host = Host::new();
+    host.write("token", "\u{feff}a-token-for-operators\r\n");
+    let _node = host.start("--policies policies.toml --token-file token");
+    for command in ["status", "top --count 1", "switch"] {
+        let output = host
+            .command(&format!("{command} --to $URL"))
+            .output()
+            .unwrap();
+        let error = text(&output.stderr);
+        assert!(!output.status.success() && !error.contains('{'), "{error}");
+        assert!(
+            error.ends_with("pass the token with --token-file\n"),
+            "{error}"
+        );
+        host.run(&format!("{command} --to $URL --token-file token"));
+    }
 }

@@ -11,6 +11,7 @@ use http::StatusCode;
 pub(crate) enum Endpoint {
     Check,
     Checks,
+    Explain,
     ForwardAuth,
     Reserve,
     Settle,
@@ -37,9 +38,10 @@ pub(crate) enum Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::Check,
         Self::Checks,
+        Self::Explain,
         Self::ForwardAuth,
         Self::Reserve,
         Self::Settle,
@@ -96,6 +98,7 @@ impl Endpoint {
         match self {
             Self::Check => "/v1/check",
             Self::Checks => "/v1/checks",
+            Self::Explain => "/v1/explain",
             Self::ForwardAuth => "/v1/forward-auth/",
             Self::Reserve => "/v1/reserve",
             Self::Settle => "/v1/settle",
@@ -125,6 +128,7 @@ impl Endpoint {
         match self {
             Self::Check => "check",
             Self::Checks => "checks",
+            Self::Explain => "explain",
             Self::ForwardAuth => "forward_auth",
             Self::Reserve => "reserve",
             Self::Settle => "settle",

@@ -4,6 +4,7 @@ mod adjust;
 mod admin;
 pub(super) mod check;
 mod envoy;
+mod explain;
 pub(super) mod forward_auth;
 mod monitoring;
 mod switches;
@@ -30,6 +31,7 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
     Router::new()
         .route(Endpoint::Check.path(), post(check::check::<C, O>))
         .route(Endpoint::Checks.path(), post(check::checks::<C, O>))
+        .route(Endpoint::Explain.path(), post(explain::explain::<C, O>))
         .route(Endpoint::Reserve.path(), post(adjust::reserve::<C, O>))
         .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
         .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))

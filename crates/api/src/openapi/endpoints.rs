@@ -3,7 +3,7 @@
 use utoipa::{ToSchema, openapi::HttpMethod};
 
 use super::{envoy::EnvoyRequest, requests, responses};
-use crate::operator::json::{ClusterBody, SwitchesBody, TrafficBody};
+use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
 
 /// The description of one endpoint.
 pub(super) struct Endpoint {
@@ -122,6 +122,15 @@ fn decisions() -> Vec<Endpoint> {
                 "/v1/checks",
                 ResponseKind::Json(name::<responses::Decisions>()),
                 "Decides up to 1000 independent checks.",
+            )
+        },
+        Endpoint {
+            needs_token: false,
+            error_statuses: &[400, 404, 408, 413, 415],
+            ..post::<requests::Check>(
+                "/v1/explain",
+                ResponseKind::Json(name::<ExplanationBody<'_>>()),
+                "Reports which limits of a policy apply to a check, without deciding it.",
             )
         },
         Endpoint {

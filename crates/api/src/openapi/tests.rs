@@ -77,6 +77,7 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             Endpoint::Members => "/v1/members/{id}",
             Endpoint::Check
             | Endpoint::Checks
+            | Endpoint::Explain
             | Endpoint::Reserve
             | Endpoint::Settle
             | Endpoint::Refund

@@ -362,3 +362,24 @@ mod tests {
         );
     }
 }
+
+/// Which limits of a policy apply to a check.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Explanation)]
+pub(crate) struct ExplanationBody<'a> {
+    /// The policy's limits in order, without its exemptions.
+    pub(crate) limits: Vec<LimitExplanationBody<'a>>,
+    /// The check's attributes that no limit of the policy uses.
+    pub(crate) unused_attributes: Vec<&'a str>,
+}
+
+/// Whether one limit applies to a check.
+#[derive(Serialize, ToSchema)]
+#[schema(as = LimitExplanation)]
+pub(crate) struct LimitExplanationBody<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) applies: bool,
+    /// Why it does not apply, for people; `null` if it applies.
+    #[schema(required)]
+    pub(crate) reason: Option<String>,
+}

@@ -9,11 +9,12 @@ use serde::de::MapAccess;
 use tollgate_limit::Attributes;
 
 use super::{
-    field::{keep_first_fault, not_an_object},
+    field::keep_first_fault,
     json::{Members, Object, Value},
 };
 use crate::fault::Fault;
 
+const OBJECT: &str = "a JSON object such as {\"user\": \"42\"}";
 const VALUE: &str = "a string, a number or a boolean";
 const NUMBER: &str = "a number below 2^53, an integer below 2^64, or a string";
 /// 2^53, below which an `f64` represents every integer exactly.
@@ -39,7 +40,7 @@ impl<'a> AttributesBody<'a> {
         };
         let shape = map.next_value_seed(Object(&mut pairs))?;
         Ok(match (shape, pairs.fault.take()) {
-            (Err(value), _) => Err(not_an_object(parent, &value)),
+            (Err(value), _) => Err(Fault::new(parent, value.describe(), OBJECT)),
             (Ok(()), Some(fault)) => Err(*fault),
             (Ok(()), None) => Ok(pairs),
         })

@@ -77,6 +77,14 @@ impl<'a> CheckRequest<'a> {
         }
     }
 
+    /// The attributes of a policy check; `None` for an inline limit.
+    pub(crate) const fn attributes(&self) -> Option<&Attributes<'a>> {
+        match &self.subject {
+            CheckSubject::Policy { attributes, .. } => Some(attributes),
+            CheckSubject::Inline { .. } => None,
+        }
+    }
+
     /// Submits the check. A cost of 0 peeks at a cost of 1.
     pub(crate) fn submit<C: Checker>(
         mut self,

@@ -8,7 +8,7 @@ use axum::body::Body;
 use bytes::{BufMut as _, BytesMut};
 use http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
-use tollgate_limit::CheckError;
+use tollgate_limit::{CheckError, Policies};
 
 use super::ResponseBody;
 use crate::{
@@ -18,6 +18,9 @@ use crate::{
 
 /// The media type of problems and refusals.
 pub(super) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
+
+/// The most names that a problem lists as valid values.
+const MAX_LISTED: usize = 64;
 
 /// An error response.
 #[derive(Debug)]
@@ -62,6 +65,32 @@ impl Problem {
             ),
             field: Some(fault.field),
             expected: Some(fault.expected),
+        }
+    }
+
+    /// The problem of an unknown policy, with the valid names. Not for forward-auth, whose errors reach end users.
+    pub(crate) fn unknown_policy(name: &str, policies: &Policies) -> Self {
+        let name = name.to_owned();
+        let problem = CheckError::UnknownPolicy { name }.to_string();
+        let names = policies.iter().map(|(name, _)| name);
+        let expected = one_of(names, "a configured policy, but this node has none");
+        Self::of(
+            StatusCode::NOT_FOUND,
+            Fault::new("policy", problem, expected),
+        )
+    }
+
+    /// The problem of a counter of `policy`. For an unknown policy or limit, it lists the valid names.
+    pub(crate) fn of_counter(error: CounterError, policy: &str, policies: &Policies) -> Self {
+        match (&error, policies.policy(policy)) {
+            (CounterError::UnknownPolicy { name }, _) => Self::unknown_policy(name, policies),
+            (CounterError::UnknownLimit { .. }, Some(policy)) => {
+                let names = policy.limits().iter().map(|limit| limit.name());
+                let expected = one_of(names, "a limit of the policy");
+                let fault = Fault::new("limit", error.to_string(), expected);
+                Self::of(StatusCode::NOT_FOUND, fault)
+            }
+            _ => error.into(),
         }
     }
 
@@ -139,6 +168,21 @@ impl From<CounterError> for Problem {
             CounterError::Unreachable => Self::new(StatusCode::SERVICE_UNAVAILABLE, problem),
         }
     }
+}
+
+/// Lists names in order, or returns `otherwise` if there are none.
+fn one_of<'a>(names: impl Iterator<Item = &'a str>, otherwise: &str) -> String {
+    let mut names: Vec<_> = names.collect();
+    if names.is_empty() {
+        return otherwise.to_owned();
+    }
+    names.sort_unstable();
+    let more = match names.len().saturating_sub(MAX_LISTED) {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    names.truncate(MAX_LISTED);
+    format!("one of `{}`{more}", names.join("`, `"))
 }
 
 /// Converts a problem response to the body type of the router.

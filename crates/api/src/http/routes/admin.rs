@@ -93,7 +93,8 @@ pub(super) async fn keys<C: Checker, O: Operator>(
                 (query.policy.clone(), shared.operator.counter(query))
             }
         };
-        Ok(counter_response(&policy, &reading.await?))
+        let problem = |error| Problem::of_counter(error, &policy, &shared.checker.policies());
+        Ok(counter_response(&policy, &reading.await.map_err(problem)?))
     };
     read.await
         .unwrap_or_else(|problem: Problem| boxed(problem.into_response()))
@@ -125,13 +126,18 @@ pub(super) async fn reset<C: Checker, O: Operator>(
 ) -> Response {
     let reset = async move {
         authorize(&shared, &request)?;
-        let resetting = match DescriptorQuery::parse(request.uri())? {
-            Some(query) => {
-                query.apply(&shared, |limiter, counter| limiter.reset_counter(counter))?
+        let (policy, resetting) = match DescriptorQuery::parse(request.uri())? {
+            Some(query) => (
+                query.domain(),
+                query.apply(&shared, |limiter, counter| limiter.reset_counter(counter))?,
+            ),
+            None => {
+                let query = counter_query(request.uri())?;
+                (query.policy.clone(), shared.operator.reset(query))
             }
-            None => shared.operator.reset(counter_query(request.uri())?),
         };
-        resetting.await.map_err(Problem::from)
+        let problem = |error| Problem::of_counter(error, &policy, &shared.checker.policies());
+        resetting.await.map_err(problem)
     };
     no_content(reset.await)
 }

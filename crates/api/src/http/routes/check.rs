@@ -29,7 +29,7 @@ use crate::{
     receipts::ReceiptSealer,
 };
 
-const EXAMPLE: &str =
+pub(super) const EXAMPLE: &str =
     "a JSON object such as {\"policy\": \"default\", \"attributes\": {\"ip\": \"203.0.113.7\"}}";
 const BATCH_EXAMPLE: &str =
     "a JSON object such as {\"checks\": [{\"attributes\": {\"ip\": \"203.0.113.7\"}}]}";

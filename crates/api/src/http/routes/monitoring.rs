@@ -103,7 +103,11 @@ pub(super) async fn script() -> Response {
 
 /// `GET /page.css`.
 pub(super) async fn style() -> Response {
-    file("text/css; charset=utf-8", include_str!("page/page.css")).await
+    let style = concat!(
+        include_str!("page/theme.css"),
+        include_str!("page/page.css")
+    );
+    file("text/css; charset=utf-8", style).await
 }
 
 async fn file(media: &'static str, text: &'static str) -> Response {

@@ -9,7 +9,10 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use super::{LimitReport, PeakReport, PolicyReport, Report};
 use crate::format::{format_duration, grouped, per_period, percent, requests};
 
-const STYLE: &str = include_str!("html/style.css");
+const STYLE: &str = concat!(
+    include_str!("html/theme.css"),
+    include_str!("html/style.css")
+);
 
 impl Report {
     /// Renders the report as a self-contained HTML page.

@@ -38,7 +38,9 @@ function fill(id, rows) {
   byId(id).tBodies[0].replaceChildren(...lines);
 }
 
-const rate = (number) => (number < 10 ? number.toFixed(1) : Math.round(number).toLocaleString("en"));
+// The number format of the backtest report and `tollgate top`: 1 234 567.
+const grouped = (number) => Math.round(number).toLocaleString("en").replaceAll(",", " ");
+const rate = (number) => (number < 10 ? number.toFixed(1) : grouped(number));
 
 function plot(points) {
   const space = "http://www.w3.org/2000/svg";
@@ -71,7 +73,7 @@ function showMembers(cluster) {
     cell(member.id),
     cell(member.phase),
     cell(member.reachable ? "yes" : "no", member.reachable ? "" : "trouble"),
-    cell(member.slots.toLocaleString("en"), "number"),
+    cell(grouped(member.slots), "number"),
     cell(member.api),
     cell(same(member.placement, cluster.placement)),
     cell(same(member.policies, cluster.policies)),
@@ -116,8 +118,8 @@ function showLimits(traffic, now) {
 function showProtocols(protocols) {
   fill("protocols", protocols.map(({ protocol, calls, errors }) => [
     cell(protocol),
-    cell(calls.toLocaleString("en"), "number"),
-    cell(errors.toLocaleString("en"), "number"),
+    cell(grouped(calls), "number"),
+    cell(grouped(errors), "number"),
   ]));
 }
 

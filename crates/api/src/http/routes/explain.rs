@@ -1,0 +1,79 @@
+//! `POST /v1/explain`: which limits of a policy apply to a check, and why the others do not.
+//!
+//! It needs no token, because it reveals no counter and none of the values that limits match.
+
+use std::sync::Arc;
+
+use axum::{body::Body, extract::State, response::Response};
+use http::{Request, StatusCode};
+use tollgate_limit::{Attributes, Limit, Policy};
+
+use super::check::EXAMPLE;
+use crate::{
+    explain::{exclusion, missing_attribute},
+    fault::Fault,
+    http::{
+        Shared,
+        request::{IncomingBody, check::CheckRequest, json_body, not_json},
+        response::{
+            JSON,
+            problem::{Problem, boxed},
+            respond, to_json,
+        },
+    },
+    limiter::Checker,
+    operator::{
+        Operator,
+        json::{ExplanationBody, LimitExplanationBody},
+    },
+};
+
+pub(super) async fn explain<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    let body = json_body(&shared.config, IncomingBody::new(request), EXAMPLE).await;
+    body.and_then(|body| respond_to(&*shared.checker, &body))
+        .unwrap_or_else(|problem| boxed(problem.into_response()))
+}
+
+fn respond_to(checker: &impl Checker, body: &[u8]) -> Result<Response, Problem> {
+    let check = CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
+    let attributes = check.attributes().ok_or_else(|| {
+        let expected = "`policy` and `attributes`";
+        Fault::new("limit", "an inline limit always applies", expected)
+    })?;
+    let policies = checker.policies();
+    let policy = policies
+        .policy(check.policy())
+        .ok_or_else(|| Problem::unknown_policy(check.policy(), &policies))?;
+    let limits = policy.limits().iter();
+    let names = attributes.iter().map(|(name, _)| name);
+    let body = ExplanationBody {
+        limits: limits
+            // An exemption that applies is named in the reasons of the other limits.
+            .filter(|limit| !limit.exempts())
+            .map(|limit| explain_limit(policy, limit, attributes))
+            .collect(),
+        unused_attributes: names
+            .filter(|name| !policy.attributes().iter().any(|used| used == name))
+            .collect(),
+    };
+    Ok(respond(StatusCode::OK, JSON, to_json(&body)))
+}
+
+fn explain_limit<'a>(
+    policy: &Policy,
+    limit: &'a Limit,
+    attributes: &Attributes<'_>,
+) -> LimitExplanationBody<'a> {
+    let only_acquire = || "it limits concurrency, so only /v1/acquire uses it".to_owned();
+    let reason = exclusion(policy, limit, attributes)
+        .or_else(|| missing_attribute(limit, attributes))
+        .or_else(|| limit.is_concurrency().then(only_acquire));
+    LimitExplanationBody {
+        name: limit.name(),
+        applies: reason.is_none(),
+        reason,
+    }
+}
