@@ -35,9 +35,9 @@ pub use self::{
     envoy_folder::EnvoyTexts,
     error::{ConfigError, Mistake},
     node_file::{
-        Addresses, ChargeRefused, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings,
-        Identity, LogFormat, LogSettings, NodeFile, PersistenceSettings, QuicSettings,
-        RedisSettings, SecretOrigin, SocketSettings,
+        Addresses, ChargeRefused, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles,
+        HttpSettings, Identity, LogFormat, LogSettings, NodeFile, PersistenceSettings,
+        QuicSettings, RedisSettings, SecretOrigin, SocketSettings,
     },
     policy_file::{PolicyFile, PolicySettings, PolicyText, Settings},
     secret_file::SecretFile,

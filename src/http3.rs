@@ -20,7 +20,7 @@ use tokio::{
 };
 use tollgate_api::{
     Http, MAX_BODY, Multiplexed, Reach,
-    front_end::{FrontEnd as _, Origin},
+    front_end::{BudgetExhausted, FrontEnd as _, Origin},
 };
 use tollgate_node::transport::Http3Connection;
 use tracing::debug;
@@ -84,7 +84,8 @@ async fn serve_connection(
     let config = handler.config();
     let mut builder = h3::server::builder();
     builder.max_field_section_size(MAX_HEAD).send_grease(false);
-    let handshake = builder.build::<_, Bytes>(BoundedConnection::new(quic.clone()));
+    let bounded = BoundedConnection::new(quic.clone(), handler.request_budget().clone());
+    let handshake = builder.build::<_, Bytes>(bounded);
     let mut server = timeout(config.header_timeout, handshake).await??;
 
     let mut expiry = pin!(timeout(accepted.max_age, until_set(draining)));
@@ -172,7 +173,7 @@ async fn serve_request(
 async fn read_body(stream: &mut Stream, announced: Option<&HeaderValue>) -> io::Result<Bytes> {
     let (mut body, mut empty_reads) = (BytesMut::new(), 0);
     while empty_reads < MAX_EMPTY_READS {
-        let Some(data) = stream.recv_data().await.map_err(io::Error::other)? else {
+        let Some(data) = stream.recv_data().await.map_err(body_error)? else {
             empty_reads += 1;
             continue;
         };
@@ -187,6 +188,14 @@ async fn read_body(stream: &mut Stream, announced: Option<&HeaderValue>) -> io::
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(body.freeze())
+}
+
+fn body_error(error: StreamError) -> io::Error {
+    if matches!(&error, StreamError::Undefined { 0: cause, .. } if cause.is::<BudgetExhausted>()) {
+        io::ErrorKind::OutOfMemory.into()
+    } else {
+        io::Error::other(error)
+    }
 }
 
 async fn send(stream: &mut Stream, response: Response<Bytes>) -> Result<(), StreamError> {

@@ -23,10 +23,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tollgate_api::{
-    ClientAccess, Http, HttpConfig,
+    ClientAccess, Http, HttpConfig, HttpOptions,
+    front_end::{RequestBudget, Unauthenticated},
     grpc::{Grpc, GrpcConfig},
     redis::{Redis, RedisConfig},
-    serve_stream_with,
+    serve_stream_within,
 };
 use tollgate_node::{
     Node, NodeConfig, Persistence, Surroundings, TokioClock,
@@ -218,9 +219,14 @@ async fn run_node(
     let data = Arc::new(data);
     former_peers::start(Arc::clone(&node), Arc::clone(&data));
     warm_up(&node).await;
-    let front_ends = start_front_ends(workers, &startup.file, &adapter, bound, grpc, http3)?;
+    let (front_ends, budget) =
+        start_front_ends(workers, &startup.file, &adapter, bound, grpc, http3)?;
     let membership = tokio::spawn(save_generations(Arc::clone(&node), Arc::clone(&data)));
-    workers.spawn(serve_clients(Arc::clone(&node), Arc::clone(&adapter)));
+    workers.spawn(serve_clients(
+        Arc::clone(&node),
+        Arc::clone(&adapter),
+        budget,
+    ));
     let exit = tokio::select! {
         () = stop.received() => Ok(Exit::Done),
         _ = membership => Err(Failure::Runtime(MEMBERSHIP_STOPPED.to_owned())),
@@ -252,31 +258,51 @@ async fn warm_up(node: &Node) {
     drop(restored.await);
 }
 
+/// Also returns the request budget, which the client protocol shares.
 fn start_front_ends(
     workers: &Handle,
     file: &NodeFile,
     adapter: &Arc<NodeAdapter>,
     bound: BoundSockets,
-    grpc: GrpcConfig,
+    mut grpc: GrpcConfig,
     http3: Option<mpsc::Receiver<Http3Connection>>,
-) -> Result<FrontEnds, Failure> {
+) -> Result<(FrontEnds, RequestBudget), Failure> {
     let _context = workers.enter();
+    let budget = RequestBudget::default();
+    let descriptors = resource_limits::descriptors_for_clients();
+    let unauthenticated =
+        Unauthenticated::new(Unauthenticated::DEFAULT_CAPACITY.min(descriptors / 4));
     let config = HttpConfig {
         token: file.http.token.clone(),
         trusted_proxies: file.http.trusted_proxies.clone(),
         max_wait: file.http.max_wait,
         ..HttpConfig::default()
     };
-    let http = Arc::new(Http::new(config, Arc::clone(adapter), Arc::clone(adapter)));
-    let mut front_ends = FrontEnds::default();
+    let mut options = HttpOptions::default();
+    options
+        .service_token
+        .clone_from(&file.front_ends.service_token);
+    options.grpc_token.clone_from(&file.grpc.token);
+    options.budget = budget.clone();
+    let http = Arc::new(Http::with_options(
+        config,
+        options,
+        Arc::clone(adapter),
+        Arc::clone(adapter),
+    ));
+    let mut front_ends = FrontEnds::new(descriptors);
     if let Some(service) = &grpc.envoy {
         http.enable_envoy(Arc::clone(service));
     }
+    grpc.budget = budget.clone();
+    grpc.unauthenticated = unauthenticated.clone();
     let grpc = Grpc::new(grpc, adapter.clone(), http.protocols());
     front_ends.start(Arc::new(grpc), bound.grpc)?;
     let mut config = RedisConfig::default();
     config.token.clone_from(&file.redis.token);
     config.open_refunds = file.open_refunds;
+    config.budget = budget.clone();
+    config.unauthenticated = unauthenticated;
     let redis = Redis::new(config, adapter.clone(), http.protocols());
     front_ends.start(Arc::new(redis), bound.redis)?;
     if let Some(connections) = http3 {
@@ -284,7 +310,7 @@ fn start_front_ends(
     }
     // Last, so that every listener accepts by the time `/readyz` responds.
     front_ends.start(http, bound.http)?;
-    Ok(front_ends)
+    Ok((front_ends, budget))
 }
 
 /// Leaves the cluster, and saves the last changes even if that took too long.
@@ -364,7 +390,7 @@ async fn save_generations(node: Arc<Node>, data: Arc<DataDir>) {
 }
 
 /// Serves the client protocol. Its streams share the QUIC endpoint of the peers and end with it, after the drain.
-async fn serve_clients(node: Arc<Node>, adapter: Arc<NodeAdapter>) {
+async fn serve_clients(node: Arc<Node>, adapter: Arc<NodeAdapter>, budget: RequestBudget) {
     while let Some(authorized) = node.next_authorized_stream().await {
         let access = if authorized.may_adjust {
             ClientAccess::Adjust
@@ -372,7 +398,13 @@ async fn serve_clients(node: Arc<Node>, adapter: Arc<NodeAdapter>) {
             ClientAccess::Check
         };
         let stream = authorized.stream;
-        let serving = serve_stream_with(stream.receive, stream.send, Arc::clone(&adapter), access);
+        let serving = serve_stream_within(
+            stream.receive,
+            stream.send,
+            Arc::clone(&adapter),
+            access,
+            budget.clone(),
+        );
         tokio::spawn(async move {
             if let Err(error) = serving.await {
                 tracing::debug!(%error, client = stream.client, "a client's stream ended early");

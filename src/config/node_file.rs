@@ -17,8 +17,8 @@ use tollgate_limit::NodeId;
 use tollgate_node::{Clients, InlineLimits, NodeOptions, Seed, Timeouts};
 
 pub use self::front_ends::{
-    Addresses, EnvoySettings, GrpcSettings, GrpcTlsFiles, HttpSettings, RedisSettings,
-    SocketSettings,
+    Addresses, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles, HttpSettings,
+    RedisSettings, SocketSettings,
 };
 pub use self::identity::{Identity, SecretOrigin};
 use self::raw::RawNode;
@@ -73,6 +73,8 @@ pub struct NodeFile {
     pub redis: RedisSettings,
     /// Envoy's rate limit service, if it is enabled.
     pub envoy: Option<EnvoySettings>,
+    /// Further settings of the listeners and of Envoy's service.
+    pub front_ends: FrontEndOptions,
     /// Whether untrusted Envoy and Redis callers may refund.
     pub open_refunds: bool,
     /// The log's filter and format.
@@ -175,6 +177,7 @@ impl NodeFile {
             },
             timeouts: timeouts(&source, &raw)?,
             options: options(&source, &raw, environment)?,
+            front_ends: front_ends::options(&source, &raw, &http)?,
             http,
             grpc: front_ends::grpc(&source, &raw.grpc, quic.advertise)?,
             redis: front_ends::redis(&source, &raw.redis)?,

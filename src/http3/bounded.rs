@@ -1,4 +1,4 @@
-//! Wraps `h3-quinn` to limit how much `h3` reads from a stream.
+//! Wraps `h3-quinn` to limit how much `h3` reads from a stream, and to reserve it in the request budget.
 //!
 //! `h3` 0.0.8 buffers every frame other than DATA whole, whatever length it announces. The wrapper also defers
 //! `stop_sending` while a read is pending, because `h3-quinn` 0.0.10 panics in that case.
@@ -14,16 +14,19 @@ use h3::{
     },
 };
 use h3_quinn::{BidiStream, quinn};
-use tollgate_api::MAX_BODY;
+use tollgate_api::{
+    MAX_BODY,
+    front_end::{RequestBudget, Reservation},
+};
 
 /// The most bytes read from one stream: the largest body, with room for headers and framing.
 const MAX_STREAM_BYTES: usize = MAX_BODY + MAX_BODY / 2;
 
-pub(super) struct BoundedConnection<C = h3_quinn::Connection>(C);
+pub(super) struct BoundedConnection<C = h3_quinn::Connection>(C, RequestBudget);
 
 impl BoundedConnection {
-    pub(super) fn new(connection: quinn::Connection) -> Self {
-        Self(h3_quinn::Connection::new(connection))
+    pub(super) fn new(connection: quinn::Connection, budget: RequestBudget) -> Self {
+        Self(h3_quinn::Connection::new(connection), budget)
     }
 }
 
@@ -35,18 +38,21 @@ impl Connection<Bytes> for BoundedConnection {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Self::RecvStream, ConnectionErrorIncoming>> {
-        Connection::<Bytes>::poll_accept_recv(&mut self.0, context).map_ok(BoundedStream::new)
+        Connection::<Bytes>::poll_accept_recv(&mut self.0, context)
+            .map_ok(|stream| BoundedStream::new(stream, &self.1))
     }
 
     fn poll_accept_bidi(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Self::BidiStream, ConnectionErrorIncoming>> {
-        self.0.poll_accept_bidi(context).map_ok(BoundedStream::new)
+        self.0
+            .poll_accept_bidi(context)
+            .map_ok(|stream| BoundedStream::new(stream, &self.1))
     }
 
     fn opener(&self) -> Self::OpenStreams {
-        BoundedConnection(Connection::<Bytes>::opener(&self.0))
+        BoundedConnection(Connection::<Bytes>::opener(&self.0), self.1.clone())
     }
 }
 
@@ -60,7 +66,9 @@ impl<C: OpenStreams<Bytes, BidiStream = BidiStream<Bytes>>> OpenStreams<Bytes>
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Self::BidiStream, StreamErrorIncoming>> {
-        self.0.poll_open_bidi(context).map_ok(BoundedStream::new)
+        self.0
+            .poll_open_bidi(context)
+            .map_ok(|stream| BoundedStream::new(stream, &self.1))
     }
 
     fn poll_open_send(
@@ -79,16 +87,18 @@ pub(super) struct BoundedStream<S> {
     inner: S,
     id: StreamId,
     received: usize,
+    reservation: Reservation,
     is_read_pending: bool,
     deferred_stop: Option<u64>,
 }
 
 impl<S: RecvStream> BoundedStream<S> {
-    fn new(inner: S) -> Self {
+    fn new(inner: S, budget: &RequestBudget) -> Self {
         Self {
             id: inner.recv_id(),
             inner,
             received: 0,
+            reservation: budget.reservation(),
             is_read_pending: false,
             deferred_stop: None,
         }
@@ -114,6 +124,11 @@ impl<S: RecvStream<Buf = Bytes>> RecvStream for BoundedStream<S> {
             self.stop_sending(code);
         } else if let Ok(Some(data)) = &data {
             self.received += data.len();
+            if let Err(error) = self.reservation.resize(self.received) {
+                // With this code the client keeps the response. Stopping also frees what QUIC has buffered.
+                self.stop_sending(Code::H3_NO_ERROR.value());
+                return Poll::Ready(Err(StreamErrorIncoming::Unknown(Box::new(error))));
+            }
         }
         Poll::Ready(data)
     }
@@ -125,6 +140,7 @@ impl<S: RecvStream<Buf = Bytes>> RecvStream for BoundedStream<S> {
             self.inner.stop_sending(code);
             // Fail later reads. A clean end in the middle of a frame would make `h3` close the connection.
             self.received = usize::MAX;
+            self.reservation.release();
         }
     }
 

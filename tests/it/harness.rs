@@ -3,13 +3,14 @@
 mod dev;
 mod node;
 mod processes;
+pub(crate) mod quic;
 mod traffic;
 mod wait;
 
 pub(crate) use self::{
     dev::{Dev, DevNode, DevOptions, PATIENT, is_node},
     node::{Answered, Node},
-    processes::{Signal, resident_bytes, send_signal},
+    processes::{Signal, peak_resident_bytes, resident_bytes, send_signal},
     traffic::{Asked, Traffic},
     wait::{now, until},
 };

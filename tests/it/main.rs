@@ -39,6 +39,7 @@ mod pressure;
 mod programs;
 mod readme;
 mod reload;
+mod request_budget;
 mod setup;
 mod survival;
 mod tidy;

@@ -3,9 +3,10 @@
 //! The frames that have arrived form one batch, which costs one clock reading and one write.
 //!
 //! Memory is bounded: at most [`MAX_WAITING`] requests wait for a peer, about [`MAX_OUTPUT`] bytes
-//! wait to be written, and [`READ_LENGTH`] bytes plus one frame wait to be decided. If a client
+//! wait to be written, and one read plus one frame wait to be decided. If a client
 //! stops reading, the node stops reading too.
 
+mod input;
 mod request;
 mod response;
 #[cfg(test)]
@@ -13,25 +14,26 @@ mod tests;
 
 use std::{io, pin::Pin, sync::Arc};
 
-use bytes::{Buf as _, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tollgate_wire::frame::{self, FrameError, MAX_CLIENT_FRAME};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tollgate_wire::{
+    client::FaultKind,
+    frame::{self, FrameError, MAX_CLIENT_FRAME},
+};
 
 use self::{
+    input::{Arrival, Input, claimed_id},
     request::Started,
-    response::{Response, fault_of_frame},
+    response::{Response, fault, fault_of_frame},
 };
-use crate::limiter::Limiter;
+use crate::{front_end::RequestBudget, limiter::Limiter};
 
 /// The most checks of one stream that may wait for a peer. At this bound, the node stops reading
 /// the stream.
 pub const MAX_WAITING: usize = 1024;
 /// A batch ends and is written once its responses reach this many bytes.
 const MAX_OUTPUT: usize = 1 << 17;
-/// The most bytes of one read.
-const READ_LENGTH: usize = 1 << 16;
 
 /// A stream ended abnormally. Every earlier request got its response, if the transport allowed it.
 #[derive(Debug, Error)]
@@ -77,20 +79,34 @@ pub async fn serve_stream<L: Limiter>(
 /// # Errors
 /// [`StreamError`] if it did not end between two frames.
 pub async fn serve_stream_with<L: Limiter>(
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    limiter: Arc<L>,
+    access: ClientAccess,
+) -> Result<(), StreamError> {
+    serve_stream_within(reader, writer, limiter, access, RequestBudget::default()).await
+}
+
+/// As [`serve_stream_with`], but incomplete frames draw on a budget that other streams share.
+///
+/// # Errors
+/// [`StreamError`] if the stream did not end between two frames.
+pub async fn serve_stream_within<L: Limiter>(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
     limiter: Arc<L>,
     access: ClientAccess,
+    budget: RequestBudget,
 ) -> Result<(), StreamError> {
-    let mut input = BytesMut::new();
+    let mut input = Input::new(&budget);
     let mut output = Vec::new();
     let mut pending = FuturesUnordered::<PendingResponse>::new();
     let mut end = None;
     loop {
         let mut may_continue = true;
         while may_continue && end.is_none() {
-            let batch = Batch::decide(&*limiter, access, &input, &mut output, &pending);
-            input.advance(batch.consumed);
+            let batch = Batch::decide(&*limiter, access, input.bytes(), &mut output, &pending);
+            input.consume(batch.consumed);
             end = batch.error.map(|error| Err(StreamError::Frame(error)));
             // Only a batch that filled the output can continue now. Any other needs more input or a
             // peer's response.
@@ -112,22 +128,19 @@ pub async fn serve_stream_with<L: Limiter>(
                 }
                 write(&mut writer, &mut output).await?;
             }
-            read = read(&mut reader, &mut input), if reading => {
-                if read? == 0 {
-                    let is_between_frames = input.is_empty();
-                    end = Some(if is_between_frames { Ok(()) } else { Err(StreamError::Truncated) });
+            arrival = input.read(&mut reader), if reading => match arrival? {
+                Arrival::Data => {}
+                Arrival::Skipped { id, reason } => {
+                    let response = Response::Fault(fault(FaultKind::Unavailable, None, reason));
+                    response.write(&*limiter, id, &mut output);
                 }
-            }
+                Arrival::End { is_between_frames: true } => end = Some(Ok(())),
+                Arrival::End { is_between_frames: false } => end = Some(Err(StreamError::Truncated)),
+            },
         }
     }
     writer.shutdown().await?;
     end.unwrap_or(Ok(()))
-}
-
-async fn read(reader: &mut (impl AsyncRead + Unpin), input: &mut BytesMut) -> io::Result<usize> {
-    input.reserve(READ_LENGTH);
-    let mut bounded = bytes::BufMut::limit(input, READ_LENGTH);
-    reader.read_buf(&mut bounded).await
 }
 
 async fn write(writer: &mut (impl AsyncWrite + Unpin), output: &mut Vec<u8>) -> io::Result<()> {
@@ -186,10 +199,4 @@ impl Batch {
             error: None,
         }
     }
-}
-
-/// The id in a frame header with an invalid length, or 0 if the id has not arrived.
-fn claimed_id(bytes: &[u8]) -> u64 {
-    let id = bytes.get(5..).and_then(|rest| rest.first_chunk());
-    id.map_or(0, |id| u64::from_le_bytes(*id))
 }

@@ -2,13 +2,16 @@
 //!
 //! A [`Listener`] yields byte streams, each with its [`Origin`]. A [`FrontEnd`] speaks one protocol
 //! on such a stream and gets its decisions from a [`Limiter`]. [`serve`] connects the two: it
-//! accepts connections, limits their number and drains them at shutdown.
+//! accepts connections, limits their number and drains them at shutdown. A node's front ends share one
+//! [`RequestBudget`] and one queue of [`Unauthenticated`] connections.
 
+mod budget;
 mod listener;
 mod pacer;
 mod tally;
 #[cfg(test)]
 mod tests;
+mod unauthenticated;
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,10 +22,16 @@ use tokio::{
 };
 use tracing::warn;
 
-pub(crate) use self::pacer::Pacer;
 pub use self::{
+    budget::{BudgetExhausted, RequestBudget, Reservation},
     listener::{ByteStream, Listener, Origin, Reach, Tcp, Unix},
     tally::{Protocol, ProtocolTally},
+    unauthenticated::Unauthenticated,
+};
+pub(crate) use self::{
+    budget::{Buffer, FREE_BYTES},
+    pacer::Pacer,
+    unauthenticated::Authentication,
 };
 pub use crate::limiter::{Counting, DirectLimiter, Limiter};
 
@@ -32,6 +41,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKLOG: usize = 1024;
 /// Delayed responses are released this long before the drain times out.
 const LAST_RESPONSES: Duration = Duration::from_millis(500);
+
+/// How much of an HTTP/2 request may arrive before the front end reads it, and so outside the [`RequestBudget`].
+pub(crate) const HTTP2_STREAM_WINDOW: u32 = 64 << 10;
 
 /// One protocol's server side, shared by all of its listeners.
 pub trait FrontEnd: Send + Sync + 'static {
@@ -73,21 +85,35 @@ pub enum Stage {
 ///
 /// One front end may be served on several listeners and runtimes at once.
 pub async fn serve<L: Listener>(
-    mut listener: L,
+    listener: L,
     front_end: Arc<impl FrontEnd>,
     shutdown: impl Future<Output = ()> + Send,
 ) {
+    let descriptors = Arc::new(Semaphore::new(Semaphore::MAX_PERMITS));
+    serve_within(listener, front_end, descriptors, shutdown).await;
+}
+
+/// As [`serve`], but each connection also holds a permit of `descriptors`. Listeners that share it cannot use up
+/// the file descriptors of the process.
+pub async fn serve_within<L: Listener>(
+    mut listener: L,
+    front_end: Arc<impl FrontEnd>,
+    descriptors: Arc<Semaphore>,
+    shutdown: impl Future<Output = ()> + Send,
+) {
     let stage = watch::Sender::new(Stage::Serving);
-    let start = |(stream, origin): (L::Stream, Origin), permit: OwnedSemaphorePermit| {
+    let start = |(stream, origin): (L::Stream, Origin), permits: [OwnedSemaphorePermit; 2]| {
         let serving = Arc::clone(&front_end).serve_connection(stream, origin, stage.subscribe());
         tokio::spawn(async move {
             serving.await;
-            drop(permit);
+            drop(permits);
         });
     };
     let accepting = async {
-        while let Ok(permit) = front_end.connections().acquire_owned().await {
-            start(accept(&mut listener).await, permit);
+        while let Ok(permit) = front_end.connections().acquire_owned().await
+            && let Ok(descriptor) = Arc::clone(&descriptors).acquire_owned().await
+        {
+            start(accept(&mut listener).await, [permit, descriptor]);
         }
     };
     tokio::select! {
@@ -95,10 +121,11 @@ pub async fn serve<L: Listener>(
         () = shutdown => {}
     }
     for connection in listener.into_backlog().take(MAX_BACKLOG) {
-        let Ok(permit) = front_end.connections().try_acquire_owned() else {
+        let permits = [front_end.connections(), Arc::clone(&descriptors)];
+        let [Ok(permit), Ok(descriptor)] = permits.map(Semaphore::try_acquire_owned) else {
             break;
         };
-        start(connection, permit);
+        start(connection, [permit, descriptor]);
     }
     drain(&*front_end, &stage).await;
 }

@@ -20,7 +20,10 @@ use tonic::{Status, body::Body};
 use self::{health::Health, message::Budget};
 use crate::{
     envoy::{Caller, RateLimitService, RequestError},
-    front_end::{ByteStream, FrontEnd, Origin, Pacer, Protocol, ProtocolTally, Stage},
+    front_end::{
+        Authentication, ByteStream, FrontEnd, Origin, Pacer, Protocol, ProtocolTally,
+        RequestBudget, Stage, Unauthenticated,
+    },
     operator::Operator,
     token::{Token, bearer},
 };
@@ -53,6 +56,10 @@ pub struct GrpcConfig {
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     /// Whether `tls` requires client certificates. Being local then does not make a caller trusted.
     pub verifies_clients: bool,
+    /// The memory for incomplete requests.
+    pub budget: RequestBudget,
+    /// Bounds the connections that have presented neither the token nor a client certificate.
+    pub unauthenticated: Unauthenticated,
 }
 
 /// The state that the calls of one connection share.
@@ -60,6 +67,7 @@ struct Session {
     server: Arc<Grpc>,
     /// Whether the connection is trusted without a token.
     is_trusted: bool,
+    authentication: Arc<Authentication>,
     budget: Budget,
 }
 
@@ -134,7 +142,10 @@ impl Session {
     fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, Status> {
         let is_trusted = match &self.server.config.token {
             None => self.is_trusted,
-            Some(token) if bearer(headers).is_some_and(|presented| token.is(presented)) => true,
+            Some(token) if bearer(headers).is_some_and(|presented| token.is(presented)) => {
+                self.authentication.complete();
+                true
+            }
             Some(_) => {
                 return Err(Status::unauthenticated(
                     "missing or wrong token; send `authorization: Bearer <token>`",

@@ -3,7 +3,7 @@
 //! `POST /v1/check` and forward-auth bypass the router for speed.
 //!
 //! Invariants: every response is counted once, and no input, however malformed, causes a 5xx status
-//! unless a check is undecided (P8).
+//! unless a check is undecided or the request budget is exhausted (P8).
 
 mod auth;
 mod config;
@@ -29,7 +29,7 @@ use std::{
 
 use axum::Router;
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, Version};
+use http::{Method, Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt as _;
 use hyper::{body::Body, service::Service as _};
 use hyper_util::service::TowerToHyperService;
@@ -37,12 +37,12 @@ use tokio::sync::Semaphore;
 use tollgate_limit as limit;
 
 pub use self::{
-    config::HttpConfig,
+    config::{HttpConfig, HttpOptions},
     server::{Multiplexed, ServeError, serve},
 };
 use self::{
     endpoint::{Endpoint, RequestTally},
-    request::IncomingBody,
+    request::{BodyLimits, IncomingBody},
     response::{ResponseBody, problem::Problem},
     routes::{
         check::{self, CheckContext},
@@ -75,6 +75,7 @@ pub struct Http<C, O> {
 /// The state that all handlers share.
 struct Shared<C, O> {
     config: HttpConfig,
+    options: HttpOptions,
     checker: Arc<C>,
     operator: Arc<O>,
     tally: RequestTally,
@@ -93,9 +94,20 @@ enum Dispatch<'h, B> {
 impl<C: Checker, O: Operator> Http<C, O> {
     /// Creates the API. `checker` decides checks, and `operator` serves the operator endpoints.
     pub fn new(config: HttpConfig, checker: Arc<C>, operator: Arc<O>) -> Self {
+        Self::with_options(config, HttpOptions::default(), checker, operator)
+    }
+
+    /// As [`Self::new`], with further settings.
+    pub fn with_options(
+        config: HttpConfig,
+        options: HttpOptions,
+        checker: Arc<C>,
+        operator: Arc<O>,
+    ) -> Self {
         let max_connections = config.max_connections.min(Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
             config,
+            options,
             checker,
             operator,
             tally: RequestTally::default(),
@@ -155,7 +167,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let endpoint = Endpoint::of(request.uri().path());
         let version = request.version();
         let dispatch = match (endpoint, request.method()) {
-            (Endpoint::Check, &Method::POST) => Dispatch::Check(IncomingBody::new(request)),
+            // The router checks the `Host` of a browser's request.
+            (Endpoint::Check, &Method::POST) if !request.headers().contains_key(header::ORIGIN) => {
+                Dispatch::Check(IncomingBody::new(request))
+            }
             (Endpoint::ForwardAuth, _) => {
                 let Shared {
                     checker, config, ..
@@ -200,10 +215,20 @@ impl<C: Checker, O: Operator> Http<C, O> {
     }
 }
 
+impl<C, O> Shared<C, O> {
+    const fn body_limits(&self) -> BodyLimits<'_> {
+        BodyLimits {
+            timeout: self.config.body_timeout,
+            budget: &self.options.budget,
+        }
+    }
+}
+
 impl<C: Checker, O> Shared<C, O> {
     const fn check_context(&self) -> CheckContext<'_> {
         CheckContext {
             config: &self.config,
+            body_limits: self.body_limits(),
             waiters: &self.waiters,
         }
     }

@@ -25,10 +25,13 @@ pub mod redis;
 mod token;
 
 pub use self::{
-    client_stream::{ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with},
+    client_stream::{
+        ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with,
+        serve_stream_within,
+    },
     front_end::Reach,
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
-    http::{Http, HttpConfig, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve},
+    http::{Http, HttpConfig, HttpOptions, MAX_BODY, MAX_CHECKS, Multiplexed, ServeError, serve},
     limiter::{Acted, Checked, Checker},
     operator::{
         Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,

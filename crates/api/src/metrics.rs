@@ -18,6 +18,7 @@ use prometheus_client::{
 pub(crate) use self::scrape::{Format, Scrapes};
 use crate::{
     envoy::{Outcome, RuleSet},
+    front_end::RequestBudget,
     operator::{
         Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, PeerMetrics,
         PersistenceView, ProtocolCount,
@@ -85,6 +86,7 @@ pub(crate) fn render(
     requests: Requests,
     protocols: Vec<ProtocolCount>,
     envoy: Option<Arc<RuleSet>>,
+    budget: RequestBudget,
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape {
@@ -95,6 +97,7 @@ pub(crate) fn render(
         requests,
         protocols,
         envoy,
+        budget,
     }));
     let mut out = String::new();
     let written = match format {
@@ -115,6 +118,7 @@ struct Scrape {
     requests: Requests,
     protocols: Vec<ProtocolCount>,
     envoy: Option<Arc<RuleSet>>,
+    budget: RequestBudget,
 }
 
 impl Collector for Scrape {
@@ -202,7 +206,12 @@ impl Scrape {
         for count in &self.protocols {
             errors.value(&[("protocol", count.protocol)], count.errors)?;
         }
-        Ok(())
+        let help = "Memory reserved for buffered requests, on all listeners";
+        Family::gauge(encoder, "tollgate_request_budget_used_bytes", help)?
+            .value(&[], self.budget.used_bytes() as u64)?;
+        let help = "Requests refused because the request budget was exhausted";
+        Family::counter(encoder, "tollgate_request_budget_refusals", help)?
+            .value(&[], self.budget.refusals())
     }
 
     fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {

@@ -70,7 +70,11 @@ fn paths() -> Paths {
 }
 
 fn components() -> Components {
-    let token = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+    let mut token = Http::new(HttpAuthScheme::Bearer);
+    let description = "The operator token. Reserve, settle, refund, report, acquire and release also accept the \
+                       service token.";
+    token.description = Some(description.to_owned());
+    let token = SecurityScheme::Http(token);
     let mut components = ComponentsBuilder::new().security_scheme(TOKEN, token);
     let schemas = [
         schemas_of::<requests::Check>(),

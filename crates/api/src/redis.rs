@@ -22,7 +22,9 @@ use tokio::sync::{Semaphore, watch};
 
 pub use self::reader::{Arguments, MAX_ARGUMENTS, MAX_COMMAND_BYTES, ProtocolError, parse_command};
 use crate::{
-    front_end::{ByteStream, FrontEnd, Origin, Pacer, ProtocolTally, Stage},
+    front_end::{
+        ByteStream, FrontEnd, Origin, Pacer, ProtocolTally, RequestBudget, Stage, Unauthenticated,
+    },
     limiter::DirectLimiter,
     token::Token,
 };
@@ -38,6 +40,10 @@ pub struct RedisConfig {
     pub token: Option<Token>,
     /// Whether callers on a network listener may refund without a token. Default `false`.
     pub open_refunds: bool,
+    /// The memory for incomplete commands, transactions and unread replies.
+    pub budget: RequestBudget,
+    /// Bounds the connections that have not presented the token.
+    pub unauthenticated: Unauthenticated,
 }
 
 /// The Redis front end of one node, shared by all of its listeners.
@@ -76,11 +82,21 @@ impl FrontEnd for Redis {
         origin: Origin,
         mut stage: watch::Receiver<Stage>,
     ) {
-        let session = session::Session::new(&self, origin);
-        if let Err(error) =
-            connection::serve(Box::new(stream), session, &self.pacer, &mut stage).await
-        {
-            tracing::debug!(%error, "a Redis connection failed");
+        let config = &self.config;
+        let authentication = config.unauthenticated.register(config.token.is_some());
+        let session = session::Session::new(&self, origin, &authentication);
+        let serving = Box::pin(connection::serve(
+            Box::new(stream),
+            session,
+            &self,
+            &mut stage,
+        ));
+        tokio::select! {
+            biased;
+            result = authentication.unless_evicted(serving) => if let Some(Err(error)) = result {
+                tracing::debug!(%error, "a Redis connection failed");
+            },
+            () = authentication.timed_out() => tracing::debug!("a Redis connection did not authenticate in time"),
         }
     }
 

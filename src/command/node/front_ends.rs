@@ -2,8 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::watch, task::JoinHandle, time::sleep};
-use tollgate_api::front_end::{FrontEnd, Listener, serve};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinHandle,
+    time::sleep,
+};
+use tollgate_api::front_end::{FrontEnd, Listener, serve_within};
 
 use super::sockets::{SocketFile, Sockets};
 use crate::command::Failure;
@@ -11,15 +15,26 @@ use crate::command::Failure;
 /// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
 const DELAYED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
 pub(super) struct FrontEnds {
     front_ends: Vec<Arc<dyn FrontEnd>>,
     listeners: Vec<JoinHandle<()>>,
     socket_files: Vec<SocketFile>,
     draining: watch::Sender<bool>,
+    descriptors: Arc<Semaphore>,
 }
 
 impl FrontEnds {
+    /// The connections of all listeners together may take this many file descriptors.
+    pub(super) fn new(descriptors: usize) -> Self {
+        Self {
+            front_ends: Vec::new(),
+            listeners: Vec::new(),
+            socket_files: Vec::new(),
+            draining: watch::Sender::default(),
+            descriptors: Arc::new(Semaphore::new(descriptors.min(Semaphore::MAX_PERMITS))),
+        }
+    }
+
     /// Serves `front_end` on its sockets, if it has any.
     pub(super) fn start(
         &mut self,
@@ -51,7 +66,13 @@ impl FrontEnds {
     }
 
     fn listen(&mut self, front_end: &Arc<impl FrontEnd>, listener: impl Listener) {
-        let serving = serve(listener, Arc::clone(front_end), self.shutdown());
+        let descriptors = Arc::clone(&self.descriptors);
+        let serving = serve_within(
+            listener,
+            Arc::clone(front_end),
+            descriptors,
+            self.shutdown(),
+        );
         self.listeners.push(tokio::spawn(serving));
     }
 

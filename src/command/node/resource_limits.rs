@@ -8,6 +8,8 @@ use tracing::{debug, warn};
 const MIB: u64 = 1 << 20;
 /// Recommended memory for everything but the counters.
 const HEADROOM_BYTES: u64 = 128 * MIB;
+/// File descriptors that clients cannot take: for listeners, saved counters, reloads and DNS.
+const RESERVED_DESCRIPTORS: u64 = 128;
 
 /// Returns the bytes that counters may use, and warns if the configured budget is too large for the cgroup.
 ///
@@ -45,23 +47,25 @@ fn fit(configured: u64, limit: u64) -> u64 {
     }
 }
 
-/// The lowest limit of the process's cgroup and its ancestors, in cgroup v1 or v2.
+/// The lowest limit of the process's cgroup and its ancestors, in cgroup v1 or v2. Above `memory.high`
+/// the kernel throttles the process, so that counts as a limit too.
 ///
 /// In a container the mount's root may be the cgroup itself, while `membership` shows the path on
 /// the host. Visiting the ancestors covers that case too.
 fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
     let limits = membership.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (root, file) = if controllers.is_empty() {
-            (mount.to_owned(), "memory.max")
+        let (root, files): (_, &[&str]) = if controllers.is_empty() {
+            (mount.to_owned(), &["memory.max", "memory.high"])
         } else if controllers.split(',').any(|name| name == "memory") {
-            (mount.join("memory"), "memory.limit_in_bytes")
+            (mount.join("memory"), &["memory.limit_in_bytes"])
         } else {
             return None;
         };
         Path::new(group)
             .ancestors()
-            .filter_map(|group| fs::read_to_string(root.join(group).join(file)).ok())
+            .flat_map(|group| files.iter().map(move |file| group.join(file)))
+            .filter_map(|file| fs::read_to_string(root.join(file)).ok())
             .filter_map(|text| text.trim().parse::<u64>().ok())
             .min()
     });
@@ -83,6 +87,12 @@ pub(super) fn raise_open_file_limit() {
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         debug!(%error, "cannot raise the limit on open files");
     }
+}
+
+/// The file descriptors that the connections of all listeners may take together.
+pub(super) fn descriptors_for_clients() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit - RESERVED_DESCRIPTORS.min(limit / 2)).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
@@ -109,6 +119,9 @@ mod tests {
             ("pod/memory.max", "500\n"),
             ("pod/small/memory.max", "300\n"),
             ("pod/large/memory.max", "900\n"),
+            ("pod/large/memory.high", "max\n"),
+            ("pod/throttled/memory.max", "450\n"),
+            ("pod/throttled/memory.high", "400\n"),
             ("unlimited/memory.max", "max\n"),
             ("memory/memory.limit_in_bytes", "700\n"),
         ] {
@@ -119,6 +132,7 @@ mod tests {
         for (membership, limit) in [
             ("0::/pod/small\n", Some(300)),
             ("0::/pod/large\n", Some(500)),
+            ("0::/pod/throttled\n", Some(400)),
             ("0::/unlimited\n", None),
             ("5:cpu:/pod\n4:memory:/docker/abc\n0::/\n", Some(700)),
             ("", None),

@@ -108,6 +108,33 @@ pub struct EnvoySettings {
     pub metadata: bool,
 }
 
+/// Further settings of the front ends.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FrontEndOptions {
+    /// The token that may reserve, settle, refund, report and hold permits.
+    pub service_token: Option<Token>,
+}
+
+pub(super) fn options(
+    source: &Source,
+    raw: &RawNode,
+    http: &HttpSettings,
+) -> Result<FrontEndOptions, ConfigError> {
+    let (path, field) = (
+        raw.http.service_token_file.as_ref(),
+        "http.service_token_file",
+    );
+    let service_token = token(source, path, field)?;
+    if let Some(path) = path
+        && service_token == http.token
+    {
+        let right = "create a separate token for services";
+        return Err(source.mistake(&path.span(), field, "holds the operator token", right));
+    }
+    Ok(FrontEndOptions { service_token })
+}
+
 pub(super) fn http(
     source: &Source,
     raw: &RawNode,

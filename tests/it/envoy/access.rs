@@ -17,7 +17,7 @@ use super::{
     LIMITS, PATIENCE, TOKEN, descriptor, grpc_client::GrpcClient, reconfigure, request, start,
     summary,
 };
-use crate::harness::{text, tollgate, until};
+use crate::harness::{Node, run, text, tollgate, until};
 
 fn body(is_refund: bool) -> String {
     request(&[descriptor("user=a", json!({"isNegativeHits": is_refund}))]).to_string()
@@ -47,12 +47,18 @@ fn issue_certificates(folder: &Path) {
 #[test]
 fn without_the_token_nothing_is_counted_or_refunded() {
     let mut cluster = start(2, LIMITS);
-    fs::write(cluster.folder.join("token"), TOKEN).unwrap();
+    let (grpc, service) = ("the-token-of-gateways", "the-token-of-services");
+    for (file, token) in [("token", grpc), ("operator", TOKEN), ("service", service)] {
+        fs::write(cluster.folder.join(file), token).unwrap();
+    }
     reconfigure(
         &mut cluster,
         &[
             ("[grpc]", "token_file = 'token'\nsocket = 'grpc.sock'"),
-            ("[http]", "token_file = 'token'"),
+            (
+                "[http]",
+                "token_file = 'operator'\nservice_token_file = 'service'",
+            ),
         ],
     );
     let [charge, refund] = &charge_and_refund();
@@ -66,7 +72,7 @@ fn without_the_token_nothing_is_counted_or_refunded() {
                 client.with_token("0123456789abcdeX").remaining(request),
                 Err(Code::Unauthenticated)
             );
-            assert_eq!(client.with_token(TOKEN).remaining(request), Ok(remaining));
+            assert_eq!(client.with_token(grpc).remaining(request), Ok(remaining));
         }
     }
     let mut node = cluster.node(0);
@@ -74,31 +80,78 @@ fn without_the_token_nothing_is_counted_or_refunded() {
         node.metric("tollgate_protocol_errors_total{protocol=\"grpc\"}"),
         16
     );
-    for (is_refund, token, expected) in [
-        (false, None, "200 9"),
-        (false, None, "200 8"),
-        (true, None, "403"),
-        (true, Some(TOKEN), "200 9"),
-    ] {
+    assert_json(
+        &mut node,
+        &[
+            (false, None, "401"),
+            (false, Some(service), "401"),
+            (false, Some(TOKEN), "200 9"),
+            (false, Some(grpc), "200 8"),
+            (true, None, "401"),
+            (true, Some(TOKEN), "200 9"),
+            (true, Some(grpc), "200 10"),
+        ],
+    );
+    let keys = Call {
+        token: Some(grpc),
+        ..Call::read("/v1/keys?domain=site&entry.user=a")
+    };
+    assert_eq!(node.call(keys).unwrap().status, 401);
+}
+
+#[test]
+fn without_a_grpc_token_json_needs_a_token_only_for_refunds() {
+    let mut cluster = start(2, LIMITS);
+    let service = "the-token-of-services";
+    fs::write(cluster.folder.join("token"), TOKEN).unwrap();
+    fs::write(
+        cluster.folder.join("service"),
+        format!("\u{feff}{service}\r\n"),
+    )
+    .unwrap();
+    reconfigure(
+        &mut cluster,
+        &[(
+            "[http]",
+            "token_file = 'token'\nservice_token_file = 'service'",
+        )],
+    );
+    assert_json(
+        &mut cluster.node(0),
+        &[
+            (false, None, "200 9"),
+            (false, None, "200 8"),
+            (false, None, "200 7"),
+            (true, None, "403"),
+            (true, Some(TOKEN), "200 8"),
+            (true, Some(service), "200 9"),
+        ],
+    );
+    reconfigure(&mut cluster, &[("", "open_refunds = true")]);
+    assert_json(&mut cluster.node(0), &[(true, None, "200 10")]);
+
+    fs::write(cluster.folder.join("service"), TOKEN).unwrap();
+    let output = run(&[
+        "node",
+        "--config",
+        cluster.nodes[0].config.to_str().unwrap(),
+    ]);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(text(&output.stderr).contains("http.service_token_file: holds the operator token"));
+}
+
+/// Sends charges or refunds to `/json`, each with a token, and compares the summaries of the responses.
+#[track_caller]
+fn assert_json(node: &mut Node, calls: &[(bool, Option<&str>, &str)]) {
+    for &(is_refund, token, expected) in calls {
         let call = Call {
             method: Method::POST,
             path: "/json",
             token,
             body: body(is_refund).into(),
         };
-        assert_eq!(summary(&node.call(call).unwrap()), expected);
+        assert_eq!(summary(&node.call(call).unwrap()), expected, "{token:?}");
     }
-    assert_eq!(
-        node.get("/v1/keys?domain=site&entry.user=a")
-            .unwrap()
-            .status,
-        401
-    );
-    reconfigure(&mut cluster, &[("", "open_refunds = true")]);
-    assert_eq!(
-        summary(&cluster.node(0).post("/json", body(true)).unwrap()),
-        "200 10"
-    );
 }
 
 #[test]

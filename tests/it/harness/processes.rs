@@ -35,8 +35,17 @@ pub(crate) fn try_signal(process_id: u32, signal: Signal) -> bool {
 
 /// The resident memory of a process; `None` where the system does not tell.
 pub(crate) fn resident_bytes(process_id: u32) -> Option<u64> {
+    status_bytes(process_id, "VmRSS:")
+}
+
+/// The most resident memory that a process has had.
+pub(crate) fn peak_resident_bytes(process_id: u32) -> Option<u64> {
+    status_bytes(process_id, "VmHWM:")
+}
+
+fn status_bytes(process_id: u32, field: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{process_id}/status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with("VmRSS:"))?;
+    let line = status.lines().find(|line| line.starts_with(field))?;
     let kilobytes: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
     Some(kilobytes * 1024)
 }

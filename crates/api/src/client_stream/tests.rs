@@ -21,8 +21,11 @@ use tollgate_wire::{
 };
 
 use self::inline::inline;
-use super::{Batch, ClientAccess, MAX_OUTPUT, MAX_WAITING, StreamError, serve_stream};
-use crate::fakes::{FakeChecker, REFUSED};
+use super::{Batch, ClientAccess, MAX_OUTPUT, MAX_WAITING, StreamError, serve_stream_within};
+use crate::{
+    fakes::{FakeChecker, REFUSED},
+    front_end::RequestBudget,
+};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -36,10 +39,20 @@ struct Client {
 impl Client {
     /// A client whose stream buffers `capacity` bytes in each direction.
     fn new(capacity: usize) -> Self {
+        Self::within(capacity, RequestBudget::default())
+    }
+
+    fn within(capacity: usize, budget: RequestBudget) -> Self {
         let (stream, node) = duplex(capacity);
         let (reader, writer) = tokio::io::split(node);
         let checker = Arc::new(FakeChecker::new());
-        let served = tokio::spawn(serve_stream(reader, writer, Arc::clone(&checker)));
+        let served = tokio::spawn(serve_stream_within(
+            reader,
+            writer,
+            Arc::clone(&checker),
+            ClientAccess::Check,
+            budget,
+        ));
         Self {
             stream,
             buffer: Vec::new(),
@@ -354,4 +367,33 @@ fn random_bytes_break_nothing() {
         Ok(())
     });
     outcome.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_frame_without_memory_or_time_is_skipped_and_the_stream_continues() {
+    let frame_of = |id, length| {
+        let mut bytes = Vec::new();
+        let body = |body: &mut Vec<u8>| {
+            body.extend(std::iter::repeat_n(0xff, length));
+            Ok::<_, ()>(())
+        };
+        frame::put(&mut bytes, id, body).unwrap();
+        bytes
+    };
+    let (large, small) = (frame_of(1, 100_000), frame_of(2, 100));
+    let budget = RequestBudget::new(large.len());
+    let [mut slow, mut other] = [(); 2].map(|()| Client::within(1024, budget.clone()));
+    // A frame that was read whole is malformed.
+    let kind = |(id, fault): (u64, Fault)| (id, fault.kind);
+    slow.send(&large[..10_000]).await;
+    assert_eq!(kind(other.fault(&large).await), (1, FaultKind::Unavailable));
+    assert_eq!(kind(other.fault(&small).await), (2, FaultKind::Malformed));
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    assert_eq!(
+        kind(slow.fault(&large[10_000..]).await),
+        (1, FaultKind::Unavailable)
+    );
+    assert_eq!(kind(slow.fault(&large).await), (1, FaultKind::Malformed));
+    assert_eq!(budget.used_bytes(), 0);
+    slow.end().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Serves one connection: the TLS handshake, HTTP/2, and GOAWAY at shutdown.
+//! Serves one connection: the TLS handshake, HTTP/2, and GOAWAY when the connection must end.
 
 use std::{
     convert::Infallible,
@@ -22,12 +22,14 @@ use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
 use super::{Grpc, READ_TIMEOUT, Session, message::Budget};
-use crate::front_end::{ByteStream, Origin, Reach, Stage};
+use crate::front_end::{Authentication, ByteStream, HTTP2_STREAM_WINDOW, Origin, Reach, Stage};
 
 const MAX_STREAMS: u32 = 1024;
 /// An idle connection stays open while it answers pings, which one that stalls within a frame cannot.
 const PING_INTERVAL: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long calls may continue after GOAWAY. Only a health watch takes that long.
+const GOAWAY_GRACE: Duration = Duration::from_secs(60);
 
 /// Boxed, so that the HTTP/2 server is compiled once for all kinds of listener.
 pub(super) fn serve(
@@ -37,10 +39,20 @@ pub(super) fn serve(
     mut stage: watch::Receiver<Stage>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let serving = run(server, stream, origin, stage.clone());
+        let config = &server.config;
+        let needs_credentials =
+            config.token.is_some() || config.verifies_clients && !origin.is_unix_socket;
+        let authentication = Arc::new(config.unauthenticated.register(needs_credentials));
+        let serving = Box::pin(run(
+            server,
+            stream,
+            origin,
+            Arc::clone(&authentication),
+            stage.clone(),
+        ));
         tokio::select! {
             biased;
-            result = serving => if let Err(error) = result {
+            result = authentication.unless_evicted(serving) => if let Some(Err(error)) = result {
                 debug!(%error, peer = ?origin.peer, "gRPC connection failed");
             },
             _ = stage.wait_for(|stage| *stage == Stage::Closing) => {}
@@ -52,6 +64,7 @@ async fn run(
     server: Arc<Grpc>,
     mut stream: Box<dyn ByteStream>,
     origin: Origin,
+    authentication: Arc<Authentication>,
     mut stage: watch::Receiver<Stage>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     // A client that connects after the node began to leave has found no other node, and stays until the drain.
@@ -68,13 +81,17 @@ async fn run(
             TlsAcceptor::from(tls.load_full()).accept(stream),
         )
         .await??;
-        is_trusted |= secured.get_ref().1.peer_certificates().is_some();
+        if secured.get_ref().1.peer_certificates().is_some() {
+            is_trusted = true;
+            authentication.complete();
+        }
         stream = Box::new(secured);
     }
     let session = Arc::new(Session {
+        budget: Budget::new(server.config.budget.clone()),
         server,
         is_trusted,
-        budget: Budget::new(),
+        authentication: Arc::clone(&authentication),
     });
     let service = service_fn(move |request| {
         let session = Arc::clone(&session);
@@ -85,6 +102,7 @@ async fn run(
         .timer(TokioTimer::new())
         .auto_date_header(false)
         .max_concurrent_streams(MAX_STREAMS)
+        .initial_stream_window_size(HTTP2_STREAM_WINDOW)
         // Envoy resets every call that times out, so a short pause of this node must not look like an attack.
         .max_pending_accept_reset_streams(MAX_STREAMS as usize)
         .keep_alive_interval(PING_INTERVAL)
@@ -95,10 +113,11 @@ async fn run(
         biased;
         result = connection.as_mut() => return Ok(result?),
         _ = leaving.changed() => {}
+        () = authentication.timed_out() => {}
         _ = stage.wait_for(|stage| *stage != Stage::Serving) => {}
     }
     connection.as_mut().graceful_shutdown();
-    Ok(connection.await?)
+    Ok(timeout(GOAWAY_GRACE, connection).await??)
 }
 
 const PREFACE_BYTES: usize = 24;

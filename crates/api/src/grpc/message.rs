@@ -25,20 +25,31 @@ use tonic::{
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
 use super::READ_TIMEOUT;
-use crate::http::MAX_BODY;
+use crate::{
+    front_end::{RequestBudget, Reservation},
+    http::MAX_BODY,
+};
 
-/// Messages up to this size do not draw on the budget, so large ones cannot starve them.
+/// Messages up to this size do not draw on the connection's budget, so large ones cannot starve them.
 const FREE_BYTES: usize = 16 << 10;
 const BUDGET_BYTES: usize = 16 << 20;
+/// A compression flag and a 32-bit length precede each message.
+const PREFIX_BYTES: usize = 5;
 const GRPC_ENCODING: http::HeaderName = http::HeaderName::from_static("grpc-encoding");
 
 /// The memory that one connection may hold in incomplete requests and unread responses.
-#[derive(Clone)]
-pub(super) struct Budget(Arc<Semaphore>);
+pub(super) struct Budget {
+    connection: Arc<Semaphore>,
+    /// Requests draw on the node's budget too.
+    node: RequestBudget,
+}
 
 impl Budget {
-    pub(super) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(BUDGET_BYTES)))
+    pub(super) fn new(node: RequestBudget) -> Self {
+        Self {
+            connection: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            node,
+        }
     }
 
     /// Reads a request that consists of exactly one message.
@@ -52,9 +63,11 @@ impl Budget {
             .is_some_and(|encoding| encoding != "identity");
         let body = MeteredBody {
             body: request.into_body(),
-            budget: self.clone(),
+            connection: Arc::clone(&self.connection),
             length: 0,
-            reservation: None,
+            announced: 0,
+            permit: None,
+            reservation: self.node.reservation(),
         };
         async move {
             if is_compressed {
@@ -84,7 +97,7 @@ impl Budget {
         &self,
         message: impl Message + 'static,
     ) -> Result<Response<Body>, Status> {
-        let mut reservation = self.reserve(message.encoded_len())?;
+        let mut reservation = reserve(&self.connection, message.encoded_len())?;
         let response = stream(stream::iter([Ok(message)]));
         if reservation.is_none() {
             return Ok(response);
@@ -99,17 +112,21 @@ impl Budget {
         };
         Ok(response.map(|body| Body::new(body.map_frame(attach))))
     }
+}
 
-    fn reserve(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Status> {
-        if bytes <= FREE_BYTES {
-            return Ok(None);
-        }
-        match Arc::clone(&self.0).try_acquire_many_owned(bytes.try_into().unwrap_or(u32::MAX)) {
-            Ok(reservation) => Ok(Some(reservation)),
-            Err(_) => Err(Status::resource_exhausted(
-                "the connection has more than 16 MiB of large messages in flight",
-            )),
-        }
+/// Takes `bytes` from a connection's budget.
+fn reserve(
+    connection: &Arc<Semaphore>,
+    bytes: usize,
+) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    if bytes <= FREE_BYTES {
+        return Ok(None);
+    }
+    match Arc::clone(connection).try_acquire_many_owned(bytes.try_into().unwrap_or(u32::MAX)) {
+        Ok(reservation) => Ok(Some(reservation)),
+        Err(_) => Err(Status::resource_exhausted(
+            "the connection has more than 16 MiB of large messages in flight",
+        )),
     }
 }
 
@@ -139,9 +156,30 @@ fn buffers() -> BufferSettings {
 /// A request body that reserves what has been read from it.
 struct MeteredBody {
     body: Incoming,
-    budget: Budget,
+    connection: Arc<Semaphore>,
     length: usize,
-    reservation: Option<OwnedSemaphorePermit>,
+    /// The message's length, once the prefix has arrived.
+    announced: u32,
+    permit: Option<OwnedSemaphorePermit>,
+    reservation: Reservation,
+}
+
+impl MeteredBody {
+    fn record(&mut self, data: &[u8]) -> Result<(), Status> {
+        // The flag is shifted out again.
+        for byte in data.iter().take(PREFIX_BYTES.saturating_sub(self.length)) {
+            self.announced = self.announced << 8 | u32::from(*byte);
+        }
+        self.length += data.len();
+        drop(self.permit.take());
+        self.permit = reserve(&self.connection, self.length)?;
+        // tonic allocates the announced length at once, unless it is too large.
+        let announced = usize::try_from(self.announced).ok();
+        let allocated = announced.filter(|it| self.length >= PREFIX_BYTES && *it <= MAX_BODY);
+        let bytes = self.length.max(PREFIX_BYTES + allocated.unwrap_or(0));
+        let reserved = self.reservation.resize(bytes);
+        reserved.map_err(|error| Status::unavailable(error.to_string()))
+    }
 }
 
 impl hyper::body::Body for MeteredBody {
@@ -158,9 +196,9 @@ impl hyper::body::Body for MeteredBody {
         Poll::Ready(
             ready!(Pin::new(&mut self.body).poll_frame(context)).map(|frame| {
                 let frame = frame.map_err(|error| Status::aborted(error.to_string()))?;
-                self.length += frame.data_ref().map_or(0, Bytes::len);
-                drop(self.reservation.take());
-                self.reservation = self.budget.reserve(self.length)?;
+                if let Some(data) = frame.data_ref() {
+                    self.record(data)?;
+                }
                 Ok(frame)
             }),
         )

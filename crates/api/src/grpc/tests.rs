@@ -37,10 +37,11 @@ use super::{
 use crate::{
     envoy::{Options, RateLimitService},
     fakes::FakeOperator,
-    front_end::{FrontEnd as _, Origin, Reach, Stage},
+    front_end::{FrontEnd as _, Origin, Reach, RequestBudget, Stage, Unauthenticated},
     http::MAX_BODY,
     limiter::{Counting, DirectLimiter},
     operator::{CounterError, CounterView, Readiness, Switches},
+    token::Token,
 };
 
 const EMPTY: &[u8] = &[0; 5];
@@ -183,6 +184,58 @@ async fn incomplete_messages_hold_at_most_16_mib_per_connection() {
         (16, 8)
     );
     assert_eq!(client.code(CHECK, whole(&message)).await, Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn incomplete_messages_of_all_connections_share_the_request_budget() {
+    let budget = RequestBudget::new(MAX_BODY + 5);
+    let server = Server::with(GrpcConfig {
+        budget: budget.clone(),
+        ..GrpcConfig::default()
+    });
+    let (slow, other, message) = (server.client().await, server.client().await, largest());
+    let others = async {
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(other.code(CHECK, whole(&message)).await, Code::Unavailable);
+        assert_eq!(other.code(CHECK, whole(EMPTY)).await, Code::Ok);
+    };
+    let (code, ()) = tokio::join!(slow.code(CHECK, stalled(&message[..10])), others);
+    assert_eq!(code, Code::DeadlineExceeded);
+    assert_eq!(other.code(CHECK, whole(&message)).await, Code::NotFound);
+    assert_eq!(budget.used_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_that_never_present_the_token_are_evicted_or_time_out() {
+    const TOKEN: &str = "a-long-enough-token";
+    let server = Server::with(GrpcConfig {
+        token: Some(Token::new(TOKEN).unwrap()),
+        unauthenticated: Unauthenticated::new(2),
+        ..GrpcConfig::default()
+    });
+    let mut known = server.client().await;
+    let request = Request::post(format!("http://node{SHOULD_RATE_LIMIT}"))
+        .header("content-type", "application/grpc")
+        .header("authorization", format!("Bearer {TOKEN}"));
+    known
+        .0
+        .send_request(request.body(whole(EMPTY)).unwrap())
+        .await
+        .unwrap();
+    let mut strangers = Vec::new();
+    for _ in 0..3 {
+        let stranger = server.client().await;
+        assert_eq!(stranger.code(CHECK, whole(EMPTY)).await, Code::Ok);
+        strangers.push(stranger);
+    }
+    let _watch = strangers[2].send(WATCH, whole(EMPTY)).await;
+    // Each connection holds two receivers.
+    for (seconds, connections) in [(1, 3), (10, 2), (60, 1), (3600, 1)] {
+        sleep(Duration::from_secs(seconds)).await;
+        assert_eq!(server.stage.receiver_count(), 2 * connections, "{seconds}");
+        assert!(strangers[0].0.is_closed());
+    }
+    assert_eq!(known.code(CHECK, whole(EMPTY)).await, Code::Ok);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::token::Token;
+use crate::{front_end::RequestBudget, token::Token};
 
 /// Access control, limits and timeouts of the HTTP API.
 #[derive(Clone, Debug)]
@@ -46,6 +46,19 @@ impl Default for HttpConfig {
             shutdown_timeout: Duration::from_secs(5),
         }
     }
+}
+
+/// Further settings of the HTTP API.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct HttpOptions {
+    /// A token that may reserve, settle, refund, report and hold permits, but use no other protected endpoint.
+    /// Default none.
+    pub service_token: Option<Token>,
+    /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
+    pub grpc_token: Option<Token>,
+    /// The memory for request bodies.
+    pub budget: RequestBudget,
 }
 
 const LOOPBACK_V4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8);

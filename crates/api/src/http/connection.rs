@@ -34,7 +34,7 @@ use self::{
 };
 use super::{Http, request::MAX_DRAINED};
 use crate::{
-    front_end::{ByteStream, Origin, Stage, close_in_stages},
+    front_end::{ByteStream, HTTP2_STREAM_WINDOW, Origin, Stage, close_in_stages},
     limiter::Checker,
     operator::Operator,
 };
@@ -125,6 +125,7 @@ pub(super) async fn serve<C: Checker, O: Operator>(
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder
                 .max_concurrent_streams(MAX_STREAMS)
+                .initial_stream_window_size(HTTP2_STREAM_WINDOW)
                 .max_header_list_size(MAX_HEAD);
             let connection = builder.serve_connection(TokioIo::new(stream), service);
             drive(pin!(connection), signals).await;

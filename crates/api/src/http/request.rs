@@ -1,7 +1,7 @@
-//! Reads a request: its body, within bounds on size and time, and the headers that affect a check.
+//! Reads a request: its body, within bounds on size, time and memory, and the headers that affect a check.
 //! The submodules parse the JSON.
 //!
-//! A body that arrives in one chunk is not copied, and one that has already arrived needs no timer.
+//! A body that arrives in one chunk is neither copied nor reserved, and one that has already arrived needs no timer.
 
 pub(super) mod adjust;
 mod attributes;
@@ -12,19 +12,29 @@ pub(super) mod json;
 
 use std::{future::poll_fn, num::NonZeroU64, pin::pin, task::Poll, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
 use thiserror::Error;
 use tollgate_limit::TraceContext;
 
-use super::{HttpConfig, MAX_BODY, response::problem::Problem};
-use crate::fault::Fault;
+use super::{MAX_BODY, response::problem::Problem};
+use crate::{
+    fault::Fault,
+    front_end::{BudgetExhausted, Buffer, RequestBudget},
+};
 
 /// An oversized body is read up to this many bytes before it is rejected. Otherwise a client that
 /// writes everything before it reads would see a reset instead of the response.
 pub(super) const MAX_DRAINED: usize = 4 * MAX_BODY;
+
+/// The time and memory that reading a body may take.
+#[derive(Clone, Copy)]
+pub(super) struct BodyLimits<'a> {
+    pub(super) timeout: Duration,
+    pub(super) budget: &'a RequestBudget,
+}
 
 /// A request body that could not be read.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -38,6 +48,9 @@ pub(super) enum BodyError {
     /// The connection failed, or the framing is invalid.
     #[error("the request body is incomplete")]
     Broken,
+    /// There is no memory for it now.
+    #[error(transparent)]
+    Exhausted(#[from] BudgetExhausted),
 }
 
 impl From<BodyError> for Problem {
@@ -46,6 +59,7 @@ impl From<BodyError> for Problem {
             BodyError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             BodyError::TooSlow => StatusCode::REQUEST_TIMEOUT,
             BodyError::Broken => StatusCode::BAD_REQUEST,
+            BodyError::Exhausted(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error.to_string())
     }
@@ -110,15 +124,15 @@ impl<B: Body<Data = Bytes>> IncomingBody<B> {
         }
     }
 
-    /// Reads the whole body within `limit`.
-    pub(super) async fn collect(self, limit: Duration) -> Result<Bytes, BodyError> {
+    /// Reads the whole body.
+    pub(super) async fn collect(self, limits: BodyLimits<'_>) -> Result<Bytes, BodyError> {
         if self.is_too_large {
             return Err(BodyError::TooLarge);
         }
-        let mut reading = pin!(read(self.body));
+        let mut reading = pin!(read(self.body, limits.budget));
         match poll_fn(|context| Poll::Ready(reading.as_mut().poll(context))).await {
             Poll::Ready(read) => read,
-            Poll::Pending => tokio::time::timeout(limit, reading)
+            Poll::Pending => tokio::time::timeout(limits.timeout, reading)
                 .await
                 .unwrap_or(Err(BodyError::TooSlow)),
         }
@@ -178,10 +192,10 @@ fn prefers_minimal(headers: &HeaderMap) -> bool {
     matches!(value, Some(b"minimal" | b"\"minimal\""))
 }
 
-async fn read<B: Body<Data = Bytes>>(body: B) -> Result<Bytes, BodyError> {
+async fn read<B: Body<Data = Bytes>>(body: B, budget: &RequestBudget) -> Result<Bytes, BodyError> {
     let mut body = pin!(body);
-    let mut first = Bytes::new();
-    let mut more = BytesMut::new();
+    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    let mut buffer: Option<Buffer> = None;
     let mut length: usize = 0;
     // Test for the end first: polling for a frame costs the same whether or not one follows.
     while !body.is_end_stream()
@@ -195,33 +209,32 @@ async fn read<B: Body<Data = Bytes>>(body: B) -> Result<Bytes, BodyError> {
         if length > MAX_DRAINED {
             return Err(BodyError::TooLarge);
         }
-        if length > MAX_BODY {
-            continue;
+        if length.max(announced) > MAX_BODY {
+            buffer = None;
+        } else if let Some(buffer) = &mut buffer {
+            buffer.push(&data)?;
+        } else if body.is_end_stream() {
+            return Ok(data);
+        } else {
+            buffer
+                .insert(Buffer::with_capacity(budget, announced)?)
+                .push(&data)?;
         }
-        if first.is_empty() {
-            first = data;
-            continue;
-        }
-        if more.is_empty() {
-            more.extend_from_slice(&first);
-        }
-        more.extend_from_slice(&data);
     }
-    match (length > MAX_BODY, more.is_empty()) {
-        (true, _) => Err(BodyError::TooLarge),
-        (false, true) => Ok(first),
-        (false, false) => Ok(more.freeze()),
+    if length.max(announced) > MAX_BODY {
+        return Err(BodyError::TooLarge);
     }
+    Ok(buffer.map(Buffer::freeze).unwrap_or_default())
 }
 
 /// Reads a body that must be non-empty and have a JSON media type. `example` describes a valid body.
 pub(super) async fn json_body<B: Body<Data = Bytes>>(
-    config: &HttpConfig,
+    limits: BodyLimits<'_>,
     incoming: IncomingBody<B>,
     example: &'static str,
 ) -> Result<Bytes, Problem> {
     let is_json = incoming.is_json;
-    let body = incoming.collect(config.body_timeout).await?;
+    let body = incoming.collect(limits).await?;
     if !is_json {
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, SEND_JSON));
     }

@@ -24,7 +24,7 @@ use super::{
     response::{ResponseBody, problem::Problem},
 };
 use crate::{
-    front_end::{self, ByteStream, FrontEnd, Origin, Stage, Tcp},
+    front_end::{self, BudgetExhausted, ByteStream, FrontEnd, Origin, RequestBudget, Stage, Tcp},
     limiter::Checker,
     operator::Operator,
 };
@@ -104,8 +104,16 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
         &self.http.shared.config
     }
 
+    /// The budget in which the server must reserve what it reads.
+    #[must_use]
+    pub fn request_budget(&self) -> &RequestBudget {
+        &self.http.shared.options.budget
+    }
+
     /// Answers a request, given the result of reading its body. Reading may stop once the body exceeds
     /// [`MAX_BODY`](super::MAX_BODY). Batches wait while too many earlier response bodies are still held.
+    ///
+    /// A `TimedOut` error gets 408, `OutOfMemory` gets 503, and any other gets 400.
     pub async fn respond(&self, request: Request<io::Result<Bytes>>) -> Response<Bytes> {
         let (head, body) = request.into_parts();
         let is_head = head.method == Method::HEAD;
@@ -122,9 +130,10 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
                 })
             }
             Err(error) => {
-                let is_slow = error.kind() == io::ErrorKind::TimedOut;
-                let error = if is_slow {
+                let error = if error.kind() == io::ErrorKind::TimedOut {
                     BodyError::TooSlow
+                } else if error.kind() == io::ErrorKind::OutOfMemory {
+                    BodyError::Exhausted(BudgetExhausted)
                 } else {
                     BodyError::Broken
                 };

@@ -4,6 +4,7 @@ mod adjust;
 mod admin;
 mod auth;
 mod bodies;
+mod budget;
 mod decisions;
 mod forward_auth;
 mod forward_auth_sockets;
@@ -29,7 +30,7 @@ use serde_json::Value;
 use tollgate_limit::Receipt;
 use tollgate_wire::receipt;
 
-use super::{Http, HttpConfig};
+use super::{Http, HttpConfig, HttpOptions};
 use crate::{
     fakes::{FakeChecker, FakeOperator},
     front_end::{Origin, Reach},
@@ -55,8 +56,12 @@ impl Tester {
     }
 
     pub(crate) fn with(config: HttpConfig, checker: FakeChecker) -> Self {
+        Self::with_options(config, HttpOptions::default(), checker)
+    }
+
+    fn with_options(config: HttpConfig, options: HttpOptions, checker: FakeChecker) -> Self {
         let (checker, operator) = (Arc::new(checker), Arc::new(FakeOperator::new()));
-        let http = Http::new(config, Arc::clone(&checker), Arc::clone(&operator));
+        let http = Http::with_options(config, options, Arc::clone(&checker), Arc::clone(&operator));
         Self {
             http: Arc::new(http),
             checker,

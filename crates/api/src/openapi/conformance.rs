@@ -70,18 +70,23 @@ pub(crate) fn assert_documented(method: &Method, path: &str, parts: &Parts, body
     let essence = media.map(|media| media.split(';').next().unwrap());
     let content = essence.and_then(|essence| contents.get(essence));
     let content = content.unwrap_or_else(|| panic!("{method} {path} {status}: {media:?}"));
-    let Some(schema) = content["schema"]["$ref"].as_str() else {
-        return;
-    };
-    if method == "head" {
+    let schema = &content["schema"];
+    let alternatives = schema["anyOf"].as_array().into_iter().flatten();
+    let references = alternatives
+        .chain([schema])
+        .filter_map(|it| it["$ref"].as_str());
+    let names: Vec<_> = references.filter_map(|it| it.rsplit('/').next()).collect();
+    if method == "head" || names.is_empty() {
         return;
     }
-    let name = schema.rsplit('/').next().unwrap();
     let instance = parsed(body);
-    assert_eq!(
-        violations(name, &instance),
-        [""; 0],
-        "{method} {path} {status}: {instance}"
+    let found: Vec<_> = names
+        .iter()
+        .map(|name| violations(name, &instance))
+        .collect();
+    assert!(
+        found.iter().any(Vec::is_empty),
+        "{method} {path} {status}: {instance}: {found:?}"
     );
 }
 

@@ -117,7 +117,7 @@ fn decisions() -> Vec<Endpoint> {
         },
         Endpoint {
             needs_token: false,
-            error_statuses: &[400, 408, 413, 415],
+            error_statuses: &[400, 403, 408, 413, 415],
             ..post::<requests::Checks>(
                 "/v1/checks",
                 ResponseKind::Json(name::<responses::Decisions>()),
@@ -261,14 +261,11 @@ fn monitoring() -> Vec<Endpoint> {
 
 /// The HTTP endpoints of envoyproxy/ratelimit.
 fn envoy() -> Vec<Endpoint> {
-    let json = "Envoy's `ShouldRateLimit` as proto3 JSON.";
+    let json = "Envoy's `ShouldRateLimit` as proto3 JSON. If the gRPC listener has a token, it requires that \
+                token or the operator token.";
     let health = "Readiness probe of envoyproxy/ratelimit: `OK`, or status 500.";
     vec![
-        Endpoint {
-            needs_token: false,
-            error_statuses: &CHECK_ERRORS,
-            ..post::<EnvoyRequest>("/json", ResponseKind::Envoy, json)
-        },
+        post::<EnvoyRequest>("/json", ResponseKind::Envoy, json),
         Endpoint {
             error_statuses: &[500],
             ..get("/healthcheck", ResponseKind::Text(&[PLAIN]), health)

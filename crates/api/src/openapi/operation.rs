@@ -6,6 +6,7 @@ use utoipa::{
         Content, Header, ObjectBuilder, Ref, Required, Response, ResponseBuilder, Type,
         path::{self, Operation, OperationBuilder, ParameterBuilder, ParameterIn, ParameterStyle},
         request_body::RequestBodyBuilder,
+        schema::{AnyOfBuilder, Schema},
         security::SecurityRequirement,
     },
 };
@@ -41,6 +42,10 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
         operation = operation
             .security(token)
             .security(SecurityRequirement::default());
+    }
+    if endpoint.body.is_some() {
+        // Any body can find the request budget exhausted.
+        operation = operation.response("503", problem(503, endpoint));
     }
     for (status, response) in responses_of(&endpoint.response) {
         operation = operation.response(status, response);
@@ -133,7 +138,8 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
 fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
     let admitted = "Admitted.";
     let refused = "Refused.";
-    let undecided = "No node could decide the check in time, and the limit's fallback is `deny`.";
+    let undecided = "No node could decide the check in time, and the limit's fallback is `deny`. \
+                     Or the node has no memory for a large body now, and responds with a plain problem.";
     let not_passed = "Refused (`deny_status`), undecided (`undecided_status`), or an invalid URL.";
     match response {
         ResponseKind::Decision => vec![
@@ -147,7 +153,9 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
             ),
             (
                 "503",
-                decision::<responses::Decision>(described(undecided), PROBLEM),
+                with_rate_limit_headers(
+                    described(undecided).content(PROBLEM, decision_or_problem()),
+                ),
             ),
         ],
         ResponseKind::Proxy => vec![
@@ -201,6 +209,13 @@ fn decision<T: ToSchema>(response: ResponseBuilder, media: &str) -> Response {
     with_rate_limit_headers(response.content(media, content))
 }
 
+fn decision_or_problem() -> Content {
+    let schemas = AnyOfBuilder::new()
+        .item(Ref::from_schema_name(responses::Decision::name()))
+        .item(Ref::from_schema_name(responses::Problem::name()));
+    Content::new(Some(Schema::AnyOf(schemas.build())))
+}
+
 fn described(description: &str) -> ResponseBuilder {
     ResponseBuilder::new().description(description)
 }
@@ -251,10 +266,12 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         404 if is_member => "No member is waiting for this node.",
         409 if is_member => "The node is still a member.",
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
-        401 => "The bearer token is missing or invalid.",
-        403 if is_envoy => "Limit overrides are disabled, or the caller may not refund.",
+        401 => "The bearer token is missing or invalid, or does not open this endpoint.",
+        403 if is_envoy => {
+            "Limit overrides are disabled, the caller may not refund, or a browser used a foreign `Host`."
+        }
         404 if is_envoy => "`envoy.config` is not set.",
-        403 => "Inline limits are disabled on this node.",
+        403 => "Inline limits are disabled on this node, or a browser used a foreign `Host`.",
         404 => "No such policy, limit or id.",
         408 => "Timed out reading the request body.",
         409 => "The id was already settled, refunded or reported.",

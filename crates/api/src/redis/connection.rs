@@ -10,16 +10,20 @@ use tokio::{
     time::{Sleep, sleep, timeout},
 };
 
-use super::{reply::Replies, session::Session};
-use crate::front_end::{ByteStream, Pacer, Stage, close_in_stages};
+use super::{
+    Redis,
+    reply::{CommandError, Replies},
+    session::Session,
+};
+use crate::front_end::{ByteStream, Stage, close_in_stages};
 
 const READ_BYTES: usize = 16 << 10;
-/// Reading stops at this many bytes of unsent replies. It continues below that, because many clients write
-/// a whole pipeline before they read.
+/// Reading stops at this many bytes of unsent replies, or earlier if the request budget is exhausted. It continues
+/// below that, because many clients write a whole pipeline before they read.
 const MAX_UNSENT: usize = 1 << 20;
 /// Other tasks get a turn after a batch of this many bytes.
 const YIELD_BYTES: usize = 4 << 10;
-/// The time to complete a command once it has begun.
+/// The time to complete a command once it has begun, and to continue a large transaction.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may leave its replies unread.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(75);
@@ -29,31 +33,46 @@ const LINGER: Duration = Duration::from_millis(250);
 pub(super) async fn serve(
     stream: Box<dyn ByteStream>,
     mut session: Session<'_>,
-    pacer: &Pacer,
+    redis: &Redis,
     stage: &mut watch::Receiver<Stage>,
 ) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (mut input, mut output) = (Vec::new(), Replies::default());
     let mut command_deadline: Option<Pin<Box<Sleep>>> = None;
     let mut expects_input = true;
+    let (mut incomplete, mut unsent) = (
+        redis.config.budget.reservation(),
+        redis.config.budget.reservation(),
+    );
+    let mut has_room =
+        |output: &Replies| unsent.overdraw(output.0.len()) && output.0.len() < MAX_UNSENT;
     loop {
-        while !input.is_empty() && output.0.len() < MAX_UNSENT {
-            let _in_progress = pacer.start().await;
+        let mut may_answer = has_room(&output);
+        while !input.is_empty() && may_answer {
+            let _in_progress = redis.pacer.start().await;
             let consumed = session.answer(&input, &mut output).await;
             if consumed == 0 {
                 break;
             }
             consume(&mut input, consumed);
+            incomplete.release();
+            may_answer = has_room(&output);
             command_deadline = None;
             if consumed >= YIELD_BYTES {
                 yield_now().await;
             }
         }
-        let may_read = expects_input && !session.is_closed() && output.0.len() < MAX_UNSENT;
+        let may_read = expects_input && !session.is_closed() && may_answer;
+        if may_read && let Err(error) = incomplete.resize(input.len()) {
+            session.fail(&error.into(), &mut output);
+            input = Vec::new();
+            continue;
+        }
         if !may_read && output.0.is_empty() {
             break;
         }
-        if may_read && !input.is_empty() && command_deadline.is_none() {
+        let is_incomplete = !input.is_empty() || session.has_large_transaction();
+        if may_read && is_incomplete && command_deadline.is_none() {
             command_deadline = Some(Box::pin(sleep(COMMAND_TIMEOUT)));
         }
         input.reserve(READ_BYTES);
@@ -67,7 +86,7 @@ pub(super) async fn serve(
                 expects_input = read? > 0 && matches!(stage.has_changed(), Ok(false));
             }
             Some(()) = OptionFuture::from(command_deadline.as_mut()), if may_read => {
-                session.time_out(&mut output);
+                session.fail(&CommandError::TimedOut, &mut output);
             }
             changed = stage.changed() => {
                 if changed.is_err() || *stage.borrow() == Stage::Closing {
@@ -77,6 +96,7 @@ pub(super) async fn serve(
             }
         }
     }
+    drop((input, incomplete));
     writer.flush().await?;
     close_in_stages(reader.unsplit(writer), u64::MAX, sleep(LINGER)).await
 }

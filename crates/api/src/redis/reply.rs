@@ -5,6 +5,7 @@ use std::{fmt, ops::RangeInclusive};
 use thiserror::Error;
 
 use super::reader::ProtocolError;
+use crate::front_end::BudgetExhausted;
 
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +77,8 @@ pub(super) enum CommandError {
     Protocol(#[from] ProtocolError),
     #[error("ERR Protocol error: timed out waiting for the rest of the command")]
     TimedOut,
+    #[error("ERR {0}")]
+    Exhausted(#[from] BudgetExhausted),
     #[error("ERR unknown command {0}; Tollgate is a rate limiter, use CL.THROTTLE")]
     UnknownCommand(Quoted),
     #[error("ERR unknown subcommand or wrong number of arguments for {0}")]

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 use tollgate_limit::CounterOperation;
 
@@ -13,7 +14,7 @@ use super::{
     throttle,
 };
 use crate::{
-    front_end::{Origin, Protocol, Reach},
+    front_end::{Authentication, Buffer, FREE_BYTES, Origin, Protocol, Reach},
     limiter::DirectLimiter,
 };
 
@@ -27,7 +28,7 @@ pub(super) struct Session<'r> {
     id: u64,
     name: Vec<u8>,
     version: Version,
-    is_authenticated: bool,
+    authentication: &'r Authentication,
     state: State,
 }
 
@@ -38,26 +39,29 @@ enum State {
     /// After an error while queueing. `EXEC` will fail.
     Aborted,
     /// After `EXEC`: these commands run before any further input.
-    Committed(Vec<u8>),
+    Committed(Bytes),
     Closed,
 }
 
-#[derive(Default)]
 struct Transaction {
     /// The commands as they were sent.
-    encoded: Vec<u8>,
+    encoded: Buffer,
     commands: usize,
 }
 
 impl<'r> Session<'r> {
-    pub(super) fn new(redis: &'r Redis, origin: Origin) -> Self {
+    pub(super) fn new(
+        redis: &'r Redis,
+        origin: Origin,
+        authentication: &'r Authentication,
+    ) -> Self {
         Self {
             redis,
             origin,
             id: redis.next_client_id.fetch_add(1, Ordering::Relaxed),
             name: Vec::new(),
             version: Version::Resp2,
-            is_authenticated: redis.config.token.is_none(),
+            authentication,
             state: State::Ready,
         }
     }
@@ -67,9 +71,14 @@ impl<'r> Session<'r> {
         matches!(self.state, State::Closed)
     }
 
-    /// Ends the session because a command was not completed in time.
-    pub(super) fn time_out(&mut self, output: &mut Replies) {
-        output.error(&CommandError::TimedOut);
+    /// Whether an open transaction holds part of the request budget.
+    pub(super) const fn has_large_transaction(&self) -> bool {
+        matches!(&self.state, State::Queueing(queue) if queue.encoded.len() > FREE_BYTES)
+    }
+
+    /// Ends the session because its next command cannot be read.
+    pub(super) fn fail(&mut self, error: &CommandError, output: &mut Replies) {
+        output.error(error);
         self.redis.tally.count(Protocol::Redis, 1, 1);
         self.state = State::Closed;
     }
@@ -83,7 +92,7 @@ impl<'r> Session<'r> {
         if let State::Committed(encoded) = &mut self.state {
             let encoded = std::mem::take(encoded);
             self.state = State::Ready;
-            let mut rest = encoded.as_slice();
+            let mut rest = &*encoded;
             while let (batch, length @ 1..) = self.read_batch(rest) {
                 batch.finish(&**limiter, output).await;
                 // The commands were counted when they were queued.
@@ -152,7 +161,7 @@ impl<'r> Session<'r> {
     fn admit(&self, name: &[u8], arguments: usize) -> Result<Kind, CommandError> {
         let command = Command::named(name);
         let is_exempt = |it: &Command| matches!(it.kind, Kind::Auth | Kind::Hello | Kind::Quit);
-        if !self.is_authenticated && !command.is_some_and(is_exempt) {
+        if !self.authentication.is_complete() && !command.is_some_and(is_exempt) {
             return Err(CommandError::NotAuthenticated);
         }
         let command = command.ok_or_else(|| CommandError::UnknownCommand(Quoted::new(name)))?;
@@ -171,8 +180,8 @@ impl<'r> Session<'r> {
             {
                 return Err(CommandError::TransactionTooLarge);
             }
+            queue.encoded.push(encoded)?;
             queue.commands += 1;
-            queue.encoded.extend_from_slice(encoded);
         }
         Ok(())
     }
@@ -200,7 +209,13 @@ impl<'r> Session<'r> {
             Kind::Command => commands::command(arguments, self.version, replies)?,
             Kind::Info => replies.bulk(commands::info(arguments).as_bytes()),
             Kind::Multi if self.is_in_transaction() => return Err(CommandError::NestedTransaction),
-            Kind::Multi => self.enter(State::Queueing(Transaction::default()), replies),
+            Kind::Multi => {
+                let transaction = Transaction {
+                    encoded: Buffer::new(&self.redis.config.budget),
+                    commands: 0,
+                };
+                self.enter(State::Queueing(transaction), replies)
+            }
             Kind::Exec => replies.array(self.commit()?),
             Kind::Discard if self.is_in_transaction() => self.enter(State::Ready, replies),
             Kind::Discard => return Err(CommandError::NoTransaction("DISCARD")),
@@ -218,7 +233,7 @@ impl<'r> Session<'r> {
     fn commit(&mut self) -> Result<usize, CommandError> {
         match std::mem::replace(&mut self.state, State::Ready) {
             State::Queueing(transaction) => {
-                self.state = State::Committed(transaction.encoded);
+                self.state = State::Committed(transaction.encoded.freeze());
                 Ok(transaction.commands)
             }
             State::Aborted => Err(CommandError::TransactionAborted),
@@ -249,7 +264,7 @@ impl<'r> Session<'r> {
         Ok(())
     }
 
-    fn authenticate(&mut self, credentials: &[&[u8]]) -> Result<(), CommandError> {
+    fn authenticate(&self, credentials: &[&[u8]]) -> Result<(), CommandError> {
         let token = self
             .redis
             .config
@@ -259,7 +274,7 @@ impl<'r> Session<'r> {
         if !matches!(credentials, [password] | [b"default", password] if token.is(password)) {
             return Err(CommandError::WrongPassword);
         }
-        self.is_authenticated = true;
+        self.authentication.complete();
         Ok(())
     }
 
@@ -289,7 +304,7 @@ impl<'r> Session<'r> {
         }
         if let Some(credentials) = credentials {
             self.authenticate(&credentials)?;
-        } else if !self.is_authenticated {
+        } else if !self.authentication.is_complete() {
             return Err(CommandError::NotAuthenticated);
         }
         if let Some(name) = name {

@@ -1,6 +1,6 @@
 //! The endpoints that make or use receipts: reserve, settle, refund, report, acquire and release.
 //!
-//! Each of them can lift a limit, so they all require operator access (P8). A receipt holds the
+//! Each of them can lift a limit, so they require the service token or operator access (P8). A receipt holds the
 //! whole charge, so nothing is looked up here.
 
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use super::check;
 use crate::{
     fault::Fault,
     http::{
-        HttpConfig, Shared, auth,
+        Shared, auth,
         request::{
-            self, IncomingBody,
+            self, BodyLimits, IncomingBody,
             adjust::{AdjustRequest, Adjustment},
         },
         response::{JSON, ResponseBody, number, problem::Problem, text},
@@ -79,7 +79,7 @@ async fn decide<C: Checker, O: Operator>(
     shared: &Shared<C, O>,
     request: Request<Body>,
 ) -> Response<Body> {
-    let result = match auth::authorize(shared, &request) {
+    let result = match auth::authorize_service(shared, &request) {
         Ok(()) => {
             let mut incoming = IncomingBody::new(request);
             // The caller needs the receipt in the body.
@@ -97,10 +97,10 @@ async fn adjust<C: Checker, O: Operator>(
     shared: &Shared<C, O>,
     request: Request<Body>,
 ) -> Response<Body> {
-    let result = match auth::authorize(shared, &request) {
+    let result = match auth::authorize_service(shared, &request) {
         Ok(()) => {
             let incoming = IncomingBody::new(request);
-            apply(adjustment, &*shared.checker, &shared.config, incoming).await
+            apply(adjustment, &*shared.checker, shared.body_limits(), incoming).await
         }
         Err(problem) => Err(problem),
     };
@@ -112,10 +112,10 @@ async fn adjust<C: Checker, O: Operator>(
 async fn apply<C: Checker>(
     adjustment: Adjustment,
     checker: &C,
-    config: &HttpConfig,
+    body_limits: BodyLimits<'_>,
     incoming: IncomingBody<Body>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let body = request::json_body(config, incoming, adjustment.example()).await?;
+    let body = request::json_body(body_limits, incoming, adjustment.example()).await?;
     let parsed = AdjustRequest::read(adjustment, &body);
     let parsed =
         parsed.map_err(|error| request::not_json(&body, &error, adjustment.example()))??;

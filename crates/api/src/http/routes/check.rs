@@ -15,8 +15,8 @@ use tollgate_limit::{Call, Decision, Nanos, TraceContext};
 use crate::{
     header_families::HeaderFamilies,
     http::{
-        HttpConfig, Shared,
-        request::{IncomingBody, check::CheckRequest, json_body, not_json},
+        HttpConfig, Shared, auth,
+        request::{BodyLimits, IncomingBody, check::CheckRequest, json_body, not_json},
         response::{
             JSON, ResponseBody,
             decision::{respond, write_decision},
@@ -47,7 +47,10 @@ pub(super) async fn check<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<axum::body::Body>,
 ) -> axum::response::Response {
-    let response = shared.check(IncomingBody::new(request)).await;
+    let response = match auth::reject_rebinding(&shared, &request) {
+        Ok(()) => shared.check(IncomingBody::new(request)).await,
+        Err(problem) => problem.into_response(),
+    };
     response.map(axum::body::Body::new)
 }
 
@@ -56,7 +59,17 @@ pub(super) async fn checks<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<axum::body::Body>,
 ) -> axum::response::Response {
-    let result = decide_batch(&*shared.checker, &shared.config, IncomingBody::new(request)).await;
+    let result = match auth::reject_rebinding(&shared, &request) {
+        Ok(()) => {
+            decide_batch(
+                &*shared.checker,
+                shared.body_limits(),
+                IncomingBody::new(request),
+            )
+            .await
+        }
+        Err(problem) => Err(problem),
+    };
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(axum::body::Body::new)
 }
@@ -65,6 +78,7 @@ pub(super) async fn checks<C: Checker, O: Operator>(
 #[derive(Clone, Copy)]
 pub(crate) struct CheckContext<'a> {
     pub(crate) config: &'a HttpConfig,
+    pub(crate) body_limits: BodyLimits<'a>,
     pub(crate) waiters: &'a Waiters,
 }
 
@@ -76,8 +90,10 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let (waits, trace, is_minimal) = (incoming.waits?, incoming.trace, incoming.is_minimal);
-    let body = json_body(context.config, incoming, EXAMPLE).await?;
-    let (families, mut decision) = match start(call, checker, &body, (waits, trace), is_minimal)? {
+    let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
+    let started = start(call, checker, &body, (waits, trace), is_minimal)?;
+    drop(body);
+    let (families, mut decision) = match started {
         Started::Now(response) => return Ok(response),
         Started::Later(families, decision) => (families, decision.await),
     };
@@ -125,11 +141,11 @@ fn start<C: Checker>(
 /// Handles a batch. The results are in request order.
 async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     checker: &C,
-    config: &HttpConfig,
+    limits: BodyLimits<'_>,
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let trace = incoming.trace;
-    let body = json_body(config, incoming, BATCH_EXAMPLE).await?;
+    let body = json_body(limits, incoming, BATCH_EXAMPLE).await?;
     let checks = CheckRequest::read_batch(&body)
         .map_err(|error| not_json(&body, &error, BATCH_EXAMPLE))??;
     let mut out = BytesMut::with_capacity(checks.len().saturating_mul(ITEM_LENGTH));

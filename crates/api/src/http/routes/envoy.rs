@@ -19,7 +19,7 @@ use crate::{
     fault::Fault,
     http::{
         Shared,
-        auth::authorize,
+        auth::authorize_envoy,
         request::IncomingBody,
         response::{
             JSON, plain_text,
@@ -46,13 +46,13 @@ async fn decide<C: Checker, O: Operator>(
     request: Request<Body>,
 ) -> Result<Response, Problem> {
     let caller = Caller {
-        is_trusted: authorize(shared, &request).is_ok(),
+        is_trusted: authorize_envoy(shared, &request)?,
         timeout: None,
     };
     let is_from_browser = request.headers().contains_key(header::ORIGIN);
     let incoming = IncomingBody::new(request);
     let is_json = incoming.is_json;
-    let body = incoming.collect(shared.config.body_timeout).await?;
+    let body = incoming.collect(shared.body_limits()).await?;
     let service = service(shared)?;
     // A page of another site can send other media types without a preflight request.
     if is_from_browser && !is_json {

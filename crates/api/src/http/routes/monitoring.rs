@@ -57,7 +57,8 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
     let render = move || {
         let (requests, protocols) = (state.tally.read(), state.protocols.read());
         let envoy = state.envoy.get().map(|service| service.rules());
-        metrics::render(format, &*state.operator, requests, protocols, envoy)
+        let budget = state.options.budget.clone();
+        metrics::render(format, &*state.operator, requests, protocols, envoy, budget)
     };
     match shared.scrapes.text(format, render).await {
         Some(text) => {

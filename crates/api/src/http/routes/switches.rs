@@ -58,7 +58,7 @@ async fn apply<C, O: Operator>(
     switch: Switch,
     incoming: IncomingBody<Body>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let body = request::json_body(&shared.config, incoming, SWITCH_EXAMPLE).await?;
+    let body = request::json_body(shared.body_limits(), incoming, SWITCH_EXAMPLE).await?;
     let on = read_switch(&body);
     let on = on.map_err(|error| request::not_json(&body, &error, SWITCH_EXAMPLE))??;
     let switches = shared.operator.set_switch(switch, on);

@@ -1,14 +1,19 @@
-//! Every endpoint that can lift a limit requires operator access.
+//! Every endpoint that can lift a limit requires a token or a local caller.
 
 use http::{Method, Request, header};
 use http_body_util::Full;
 
 use super::{Tester, sockets::Server};
 use crate::{
-    fakes::FakeChecker, front_end::Reach, http::HttpConfig, operator::Switches, token::Token,
+    fakes::FakeChecker,
+    front_end::{Origin, Reach},
+    http::{HttpConfig, HttpOptions},
+    operator::Switches,
+    token::Token,
 };
 
 const TOKEN: &str = "a-long-enough-token";
+const SERVICE_TOKEN: &str = "a-token-for-services";
 /// Method, path, body, and the status for an authorized caller.
 const CALLS: [(&str, &str, &str, u16); 11] = [
     ("GET", "/v1/traffic", "", 200),
@@ -145,6 +150,100 @@ async fn authorization_applies_over_sockets() {
             let response = server.exchange(request.as_bytes()).await;
             let wanted = format!("HTTP/1.1 {status} ");
             assert!(response.starts_with(&wanted), "{path} {bearer}: {response}");
+        }
+    }
+}
+
+fn with_service_token(config: HttpConfig) -> Tester {
+    let options = HttpOptions {
+        service_token: Some(Token::new(SERVICE_TOKEN).unwrap()),
+        ..HttpOptions::default()
+    };
+    Tester::with_options(config, options, FakeChecker::new())
+}
+
+#[tokio::test]
+async fn the_service_token_opens_only_adjustments_and_permits() {
+    const OPEN: [&str; 6] = [
+        "reserve", "settle", "refund", "report", "acquire", "release",
+    ];
+    let is_open = |path: &str| OPEN.iter().any(|name| path.ends_with(name));
+    let bearer = format!("Bearer {SERVICE_TOKEN}");
+    let headers = [
+        (header::HOST, "localhost"),
+        (header::AUTHORIZATION, &*bearer),
+    ];
+    for config in [with_token(), HttpConfig::default()] {
+        let tester = with_service_token(config);
+        for reach in [Reach::Loopback, Reach::Network] {
+            let wanted = CALLS.map(|(_, path, ..)| is_open(path));
+            assert_eq!(authorized(&tester, reach, &headers).await, wanted);
+        }
+        assert_eq!(
+            authorized(&tester, Reach::Network, &[]).await,
+            [false; CALLS.len()]
+        );
+    }
+
+    // The document lists every protected endpoint.
+    let (tester, mut refused) = (with_service_token(with_token()), 0);
+    let document = tester.get("/openapi.json").await.json();
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for (method, operation) in operations.as_object().unwrap() {
+            if operation["security"].is_null() || is_open(path) || path == "/json" {
+                continue;
+            }
+            let request = Request::builder()
+                .method(&*method.to_ascii_uppercase())
+                .uri(path.replace("{id}", "x"))
+                .header(header::AUTHORIZATION, &bearer);
+            let response = tester.send(request.body(Full::default()).unwrap()).await;
+            assert_eq!(response.status, 401, "{method} {path}");
+            assert!(response.text.contains("the service token cannot"), "{path}");
+            refused += 1;
+        }
+    }
+    assert!(refused >= 7);
+    let operator = format!("Bearer {TOKEN}");
+    let headers = [(header::AUTHORIZATION, &*operator)];
+    assert_eq!(
+        authorized(&tester, Reach::Network, &headers).await,
+        [true; CALLS.len()]
+    );
+}
+
+#[tokio::test]
+async fn a_loopback_listener_refuses_a_browser_that_names_another_host() {
+    let tester = with_service_token(with_token());
+    let [loopback, network] = [Reach::Loopback, Reach::Network].map(|it| Origin::new(it, None));
+    let foreign = "host: rebound.example,origin: http://rebound.example";
+    let with_token = format!("{foreign},authorization: Bearer {SERVICE_TOKEN}");
+    for (path, body, accepted) in [
+        ("/v1/check", "{}", 200),
+        ("/v1/checks", r#"{"checks": [{}]}"#, 200),
+        // Envoy's service is off.
+        ("/json", "{}", 404),
+    ] {
+        for (origin, headers, status) in [
+            (loopback, foreign, 403),
+            (loopback, "host: rebound.example", accepted),
+            (
+                loopback,
+                "host: localhost:7600,origin: http://localhost:7600",
+                accepted,
+            ),
+            (loopback, &with_token, accepted),
+            (network, foreign, accepted),
+            (Origin::UNIX_SOCKET, foreign, accepted),
+        ] {
+            let mut request = Request::post(path).header(header::CONTENT_TYPE, "application/json");
+            for (name, value) in headers.split(',').filter_map(|line| line.split_once(": ")) {
+                request = request.header(name, value);
+            }
+            let response = tester
+                .send_by(origin, request.body(Full::from(body)).unwrap())
+                .await;
+            assert_eq!(response.status, status, "{path} {origin:?} {headers}");
         }
     }
 }

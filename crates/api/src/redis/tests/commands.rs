@@ -20,6 +20,7 @@ fn config(token: Option<&str>, open_refunds: bool) -> RedisConfig {
     RedisConfig {
         token,
         open_refunds,
+        ..RedisConfig::default()
     }
 }
 

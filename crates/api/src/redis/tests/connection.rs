@@ -7,8 +7,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Server, replies};
-use crate::front_end::Stage;
+use super::{FakeLimiter, RedisConfig, Server, replies};
+use crate::{
+    front_end::{BudgetExhausted, RequestBudget, Stage, Unauthenticated},
+    token::Token,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -98,4 +101,67 @@ async fn a_drain_closes_between_replies() {
     assert_eq!(replies(&mut idle).await, "");
     assert_eq!(replies(&mut busy).await, "+PONG|".repeat(2000));
     timeout(SECOND, server.stage.closed()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_that_never_authenticate_are_evicted_or_time_out() {
+    let config = RedisConfig {
+        token: Some(Token::new("a-long-enough-token").unwrap()),
+        unauthenticated: Unauthenticated::new(1),
+        ..RedisConfig::default()
+    };
+    let server = Server::with(config, FakeLimiter::default());
+    let mut known = server.send("AUTH a-long-enough-token\n").await;
+    sleep(SECOND).await;
+    let mut evicted = server.send("").await;
+    let mut guessing = server.send("").await;
+    assert_eq!(timeout(SECOND, replies(&mut evicted)).await.unwrap(), "");
+    sleep(9 * SECOND).await;
+    guessing.write_all(b"AUTH wrong\n").await.unwrap();
+    let reply = timeout(2 * SECOND, replies(&mut guessing)).await.unwrap();
+    assert!(reply.starts_with("-WRONGPASS"), "{reply}");
+    sleep(3600 * SECOND).await;
+    known.write_all(b"PING\nQUIT\n").await.unwrap();
+    assert_eq!(replies(&mut known).await, "+OK|+PONG|+OK|");
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_transactions_and_unread_replies_draw_on_the_request_budget() {
+    let budget = RequestBudget::new(64 << 10);
+    let config = RedisConfig {
+        budget: budget.clone(),
+        ..RedisConfig::default()
+    };
+    let server = Server::with(config, FakeLimiter::default());
+    let echo = |length| format!("ECHO {}\n", "x".repeat(length));
+    let mut slow = server
+        .send(&format!("MULTI\n{}", echo(3000).repeat(20)))
+        .await;
+    sleep(SECOND).await;
+    assert_eq!(budget.used_bytes(), 64 << 10);
+
+    let refusal = format!("-ERR {BudgetExhausted}|");
+    assert_eq!(server.exchange(&echo(9000)).await, refusal);
+    let aborted = server
+        .exchange(&format!("MULTI\n{}EXEC\n", echo(3000).repeat(2)))
+        .await;
+    assert!(
+        aborted.starts_with(&format!("+OK|+QUEUED|{refusal}-EXECABORT")),
+        "{aborted}"
+    );
+    assert_eq!(server.exchange("PING\n").await, "+PONG|");
+    let (mut deaf, command, mut sent) = (server.send("").await, echo(1018), 0);
+    while timeout(SECOND, deaf.write_all(command.as_bytes()))
+        .await
+        .is_ok()
+    {
+        sent += 1;
+        assert!(sent < 20, "the node keeps reading");
+    }
+    deaf.shutdown().await.unwrap();
+    assert_eq!(replies(&mut deaf).await.matches("$1018|").count(), sent);
+
+    let reply = timeout(10 * SECOND, replies(&mut slow)).await.unwrap();
+    assert!(reply.contains("timed out"), "{reply}");
+    assert_eq!(budget.used_bytes(), 0);
 }
