@@ -1,0 +1,180 @@
+// @ts-ignore Without @types/node, these two types become `any` and the rest still compiles.
+import type { IncomingMessage, ServerResponse } from 'node:http';
+
+/** The values that limits match and count by. `null` and `undefined` count as absent. */
+export type Attributes = Record<string, string | number | bigint | boolean | null | undefined>;
+
+export interface ClientOptions {
+  /** The deadline of one call, over all nodes that it tries. Default: 500. */
+  timeoutMs?: number;
+  /** Refuse instead of admitting when no node responds. Default: false. */
+  failClosed?: boolean;
+  /** The token for reserve, permits and adjustments. */
+  token?: string;
+  /** Where warnings go. Default: `console`. */
+  logger?: { warn(message: string): unknown };
+}
+
+/** A limit that the call defines itself. The fields are those of the HTTP API. */
+export interface InlineLimit {
+  name: string;
+  limit: number;
+  algorithm?: 'sliding-window' | 'sliding-log' | 'fixed-window' | 'token-bucket' | 'leaky-bucket' | 'concurrency';
+  /** A duration, such as `'1m'`. */
+  window?: string;
+  slices?: number;
+  hard?: boolean;
+  calendar?: 'hour' | 'day' | 'week' | 'month' | 'year';
+  time_zone?: string;
+  burst?: number;
+  queue?: number;
+  /** The duration after which an unreleased permit expires. */
+  ttl?: string;
+  shadow?: boolean;
+  fallback?: 'local' | 'allow' | 'deny';
+  share?: 'full' | 'fair';
+}
+
+export interface ChargeOptions {
+  /** Default: `'default'`. */
+  policy?: string;
+  /** Replaces `policy`. The attributes are then this limit's key. */
+  limit?: InlineLimit;
+  /** Default: 1. */
+  cost?: number;
+  /** Wait for a turn this long at most. Admitted then means "proceed now". */
+  maxWaitMs?: number;
+}
+
+export interface CheckOptions extends ChargeOptions {
+  /** Decide without charging. */
+  peek?: boolean;
+}
+
+export interface Decision {
+  /** Whether to proceed. */
+  readonly allowed: boolean;
+  /** Why the check was refused, such as `'limit_exceeded'`, or `'unavailable'` if no node responded. */
+  readonly reason?: string;
+  /** No node responded, so `allowed` comes from `failClosed`. */
+  readonly unavailable: boolean;
+  /** The decision is unavailable, or may rest on incomplete counts. */
+  readonly degraded: boolean;
+  /** The capacity of the most restrictive limit. Absent if no limit applied. */
+  readonly limit?: number;
+  readonly remaining?: number;
+  /** Time until the same check is admitted. Absent if no retry can succeed. */
+  readonly retryAfterMs?: number;
+  /** Time until the counter is empty. */
+  readonly resetAfterMs?: number;
+  /** How long a leaky bucket asks you to wait before you proceed. */
+  readonly delayMs: number;
+  /** The names of the limits that refused. */
+  readonly deniedBy: readonly string[];
+  readonly limits: readonly LimitState[];
+  /** The rate limit headers for your own response, with lower-case names. */
+  readonly headers: Readonly<Record<string, string>>;
+  /** The receipt that `report` and `refund` send. Anyone who holds it and the token can return the charge. */
+  readonly id?: string;
+}
+
+/** One limit after the check. */
+export interface LimitState {
+  readonly name: string;
+  readonly algorithm: string;
+  readonly allowed: boolean;
+  readonly limit: number;
+  readonly used: number;
+  readonly remaining: number;
+  readonly windowMs: number;
+  readonly retryAfterMs?: number;
+  readonly resetAfterMs: number;
+  readonly decidedBy: string;
+  readonly node: string;
+  readonly degraded: boolean;
+  readonly shadow: boolean;
+}
+
+/** A charged estimate. Its methods resolve to whether a node accepted the change. */
+export interface Reservation {
+  readonly decision: Decision;
+  /** Replaces the estimate of the limits that charge the call's `cost`. */
+  settle(cost: number): Promise<boolean>;
+  /** Replaces the estimate of the limits that charge these attributes, and with `cost` of the others too. */
+  settle(attributes: Attributes, options?: { cost?: number }): Promise<boolean>;
+  refund(): Promise<boolean>;
+}
+
+export class Client {
+  /**
+   * @param urls `http://HOST:PORT` or `unix:///PATH`, in order of preference. Default: `http://127.0.0.1:7600`.
+   * @throws TypeError if a URL or option is invalid.
+   */
+  constructor(urls?: string | readonly string[], options?: ClientOptions);
+
+  /** Decides a check. Neither a refusal nor an outage is an error; a configuration mistake is a `RequestError`. */
+  check(attributes?: Attributes, options?: CheckOptions): Promise<Decision>;
+
+  /** Charges an estimate and runs `block`, which settles the actual cost. Rejects with `RateLimited` if refused. */
+  reserve<T>(attributes: Attributes, block: (reservation: Reservation) => T): Promise<Awaited<T>>;
+  reserve<T>(attributes: Attributes, options: ChargeOptions, block: (reservation: Reservation) => T): Promise<Awaited<T>>;
+
+  /** Holds a concurrency permit until `block` returns or throws. Rejects with `RateLimited` if refused. */
+  permit<T>(attributes: Attributes, block: (decision: Decision) => T): Promise<Awaited<T>>;
+  permit<T>(attributes: Attributes, options: ChargeOptions, block: (decision: Decision) => T): Promise<Awaited<T>>;
+
+  /** Reports the outcome for a limit that counts failures. Resolves to whether a node accepted the report. */
+  report(decision: Decision, success: boolean): Promise<boolean>;
+
+  /** Returns a charge. Resolves to whether a node accepted the refund. */
+  refund(decision: Decision): Promise<boolean>;
+
+  /** Closes idle connections and stops probing. Optional: an idle client does not keep the process alive. */
+  close(): void;
+}
+
+/** A mistake in the program or its configuration, such as an unknown policy. It never fails open. */
+export class RequestError extends Error {
+  private constructor();
+  /** The node's status. Absent if the response was not valid HTTP. */
+  readonly status?: number;
+  /** The node's explanation. */
+  readonly detail: string;
+}
+
+/** `reserve` or `permit` was refused, so its callback did not run. */
+export class RateLimited extends Error {
+  private constructor();
+  readonly decision: Decision;
+}
+
+export interface MiddlewareOptions<Request = IncomingMessage> {
+  /** A client, or its URL or URLs. Default: a client of the local node. */
+  client?: Client | string | readonly string[];
+  /** Default: `'default'`. */
+  policy?: string;
+  /** The addresses or networks of your reverse proxies. Default: none, so `X-Forwarded-For` is ignored. */
+  trustedProxies?: readonly string[];
+  /** Returns more attributes, such as `user` or `plan`. */
+  attributes?: (request: Request) => Attributes | undefined | Promise<Attributes | undefined>;
+}
+
+/** Middleware for Express. The handler finds the decision in `request.tollgate`. */
+export function rateLimit<Request = IncomingMessage>(
+  options?: MiddlewareOptions<Request>,
+): (request: Request, response: unknown, next: (error?: unknown) => void) => void;
+
+/** Wraps a request listener of `node:http`. The handler finds the decision in `request.tollgate`. */
+export function withRateLimit<Request = IncomingMessage, Response = ServerResponse>(
+  handler: (request: Request & { tollgate: Decision }, response: Response) => unknown,
+  options?: MiddlewareOptions<Request>,
+): (request: Request, response: Response) => void;
+
+declare global {
+  namespace Express {
+    interface Request {
+      /** Set by `rateLimit`. */
+      tollgate?: Decision;
+    }
+  }
+}

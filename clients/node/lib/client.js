@@ -1,0 +1,124 @@
+'use strict';
+// The client's calls. index.d.ts documents them.
+
+const { toDecision, toRequestError, waitOutDelay } = require('./decision');
+const { RateLimited } = require('./errors');
+const { Transport } = require('./transport');
+const { checkMilliseconds, checkOptions, presentAttributes } = require('./validate');
+
+const CHARGE_OPTIONS = ['policy', 'limit', 'cost', 'maxWaitMs'];
+const CHECK_OPTIONS = [...CHARGE_OPTIONS, 'peek'];
+
+/** The key of the method that the middleware calls. It is not part of the package's API. */
+const checkRequest = Symbol('checkRequest');
+
+class Client {
+  #transport;
+  #failClosed;
+  #logger;
+
+  constructor(urls = 'http://127.0.0.1:7600', options = {}) {
+    checkOptions(options, ['timeoutMs', 'failClosed', 'token', 'logger']);
+    const { timeoutMs = 500, failClosed = false, token, logger = console } = options;
+    const list = Array.isArray(urls) ? urls : [urls];
+    if (list.length === 0) throw new TypeError('a Tollgate client needs at least one URL');
+    checkMilliseconds('timeoutMs', timeoutMs, 1);
+    if (typeof failClosed !== 'boolean') throw new TypeError('failClosed must be true or false');
+    if (typeof logger?.warn !== 'function') throw new TypeError('logger must have a warn method');
+    this.#transport = new Transport(list, { timeoutMs, failClosed, token: parseToken(token), logger });
+    this.#failClosed = failClosed;
+    this.#logger = logger;
+  }
+
+  async check(attributes = {}, options = {}) {
+    checkOptions(options, CHECK_OPTIONS);
+    const decision = toDecision(await this.#ask('/v1/check', attributes, options), this.#failClosed);
+    if (mustWait(decision, options)) await waitOutDelay(decision);
+    return decision;
+  }
+
+  async reserve(attributes, ...rest) {
+    const { decision, block } = await this.#admit('/v1/reserve', attributes, rest);
+    const settle = async (actual, options = {}) => {
+      checkOptions(options, ['cost']);
+      const costs = typeof actual === 'number' ? { cost: actual } : { attributes: presentAttributes(actual), ...options };
+      return this.#adjust('settle', decision, { id: decision.id, ...costs });
+    };
+    return block({ decision, settle, refund: () => this.refund(decision) });
+  }
+
+  async permit(attributes, ...rest) {
+    const { decision, block, permitId } = await this.#admit('/v1/acquire', attributes, rest);
+    try {
+      return await block(decision);
+    } finally {
+      if (permitId) await this.#adjust('release', decision, { permit_id: permitId });
+    }
+  }
+
+  async report(decision, success) {
+    if (typeof success !== 'boolean') throw new TypeError('success must be true or false');
+    return this.#adjust('report', decision, { id: decision.id, outcome: success ? 'success' : 'failure' });
+  }
+
+  async refund(decision) {
+    return this.#adjust('refund', decision, { id: decision.id });
+  }
+
+  close() {
+    this.#transport.close();
+  }
+
+  /** Decides the described HTTP request. Also returns the node's response, which is null if there was none. */
+  async [checkRequest](description) {
+    const response = await this.#transport.post('/v1/check-request', description, {});
+    return { decision: toDecision(response, this.#failClosed), response };
+  }
+
+  #ask(path, attributes, { policy, limit, cost, peek, maxWaitMs }) {
+    const present = presentAttributes(attributes);
+    const fields = limit ? { policy, limit, key: present, cost, peek } : { policy, attributes: present, cost, peek };
+    if (maxWaitMs === undefined) return this.#transport.post(path, fields, {});
+    checkMilliseconds('maxWaitMs', maxWaitMs, 0);
+    const waitMs = Math.ceil(maxWaitMs);
+    return this.#transport.post(`${path}?max_wait_ms=${waitMs}`, fields, { waitMs });
+  }
+
+  /** The first half of `reserve` and `permit`, whose `rest` is `[block]` or `[options, block]`. */
+  async #admit(path, attributes, rest) {
+    const [options, block] = rest.length === 1 ? [{}, rest[0]] : rest;
+    if (typeof block !== 'function') throw new TypeError('the last argument must be a function');
+    checkOptions(options, CHARGE_OPTIONS);
+    const response = await this.#ask(path, attributes, options);
+    const decision = toDecision(response, this.#failClosed);
+    if (!decision.allowed) throw new RateLimited(decision);
+    if (mustWait(decision, options)) await waitOutDelay(decision);
+    return { decision, block, permitId: response?.json.permit_id };
+  }
+
+  async #adjust(name, decision, fields) {
+    if (typeof decision.allowed !== 'boolean') throw new TypeError(`${name} needs a decision`);
+    if (!decision.id) return false;
+    const response = await this.#transport.post(`/v1/${name}`, fields, { isAdjustment: true });
+    if (response?.status === 200 && Array.isArray(response.json?.limits)) return true;
+    if (response && response.status !== 404) throw toRequestError(response);
+    this.#logger.warn(`tollgate: ${name} failed: ${response ? toRequestError(response).detail : 'no node responded'}`);
+    return false;
+  }
+}
+
+/** With `maxWaitMs`, admitted means "proceed now". A node older than 0.3.0 ignores the option and returns a delay. */
+function mustWait(decision, { maxWaitMs, peek }) {
+  return maxWaitMs !== undefined && !peek && decision.allowed && decision.delayMs > 0;
+}
+
+/** Accepts a token as read from its file, with a final newline or a byte order mark. */
+function parseToken(token) {
+  if (token === undefined) return undefined;
+  if (typeof token !== 'string' || !/^[!-~]+$/.test(token.trim())) {
+    throw new TypeError('token must be a string of visible ASCII characters');
+  }
+  return token.trim();
+}
+
+module.exports = { Client, checkRequest };

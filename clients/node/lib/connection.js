@@ -1,0 +1,143 @@
+'use strict';
+// One persistent HTTP/1.1 connection to a node, with one request at a time.
+
+const net = require('node:net');
+
+const { parseResponse } = require('./response');
+
+// All connections read into one buffer, which bypasses the socket's stream. Each read is copied before the next.
+const READ_BUFFER = Buffer.allocUnsafe(64 * 1024);
+
+/** A request got no response. If `sent` is true, the node may have counted it. */
+class TransportError extends Error {
+  constructor(message, sent) {
+    super(message);
+    this.sent = sent;
+  }
+}
+
+class Connection {
+  /** False once the connection cannot carry another request. */
+  open = true;
+  /** When the pool last got the connection back. */
+  idleSince = 0;
+
+  #socket;
+  #connected = false;
+  #exchange = null;
+  #partial = '';
+
+  /** `address` holds the options of `net.connect`. */
+  constructor(address) {
+    const onread = { buffer: READ_BUFFER, callback: (length) => this.#read(READ_BUFFER.toString('latin1', 0, length)) };
+    this.#socket = net.connect({ ...address, noDelay: true, onread });
+    this.#socket.on('connect', () => {
+      this.#connected = true;
+      if (this.#exchange) this.#socket.write(this.#exchange.request);
+    });
+    this.#socket.on('error', (error) => this.close(error.code ?? error.message));
+    this.#socket.on('end', () => this.close('the node closed the connection'));
+    // An idle connection must not keep the process alive. During a call, the watchdog's timer does.
+    this.#socket.unref();
+  }
+
+  /**
+   * Sends `request` and calls `done(error, response)` once. Any error but a `TransportError` is a malformed response.
+   * Elapsed time is subtracted from `budget.remainingMs`, of which connecting may use `connectMs`.
+   */
+  send(request, budget, connectMs, done) {
+    this.#exchange = { request, budget, connectMs, done, started: false };
+    if (this.#connected) this.#socket.write(request);
+  }
+
+  /** Charges one tick of the watchdog to the request, and fails the request if its time is up. */
+  tick(elapsedMs) {
+    const exchange = this.#exchange;
+    // The first tick covers time before the request began.
+    if (!exchange.started) {
+      exchange.started = true;
+      return;
+    }
+    exchange.budget.remainingMs -= elapsedMs;
+    exchange.connectMs -= elapsedMs;
+    if (!this.#connected && exchange.connectMs <= 0) this.close('connecting timed out');
+    else if (exchange.budget.remainingMs <= 0) this.close('the request timed out');
+  }
+
+  /** Closes the connection, and fails its request with `cause`. */
+  close(cause) {
+    this.#destroy();
+    if (this.#exchange) this.#finish(new TransportError(cause, this.#connected));
+  }
+
+  #read(chunk) {
+    // An unrequested response must never be taken for the decision of the next request.
+    if (!this.#exchange) {
+      this.#destroy();
+      return;
+    }
+    const text = this.#partial + chunk;
+    let response;
+    try {
+      response = parseResponse(text);
+    } catch (error) {
+      this.#destroy();
+      this.#finish(error);
+      return;
+    }
+    this.#partial = response ? '' : text;
+    if (response?.closes) this.#destroy();
+    if (response) this.#finish(null, response);
+  }
+
+  #destroy() {
+    this.open = false;
+    this.#socket.destroy();
+  }
+
+  #finish(error, response) {
+    const { done } = this.#exchange;
+    this.#exchange = null;
+    done(error, response);
+  }
+}
+
+/**
+ * Times out the requests of many connections with one timer.
+ *
+ * It counts ticks instead of reading the clock. A blocked event loop then costs a request one tick, so an overloaded
+ * application does not mistake its own delay for an outage and stop limiting just when it needs the limit.
+ */
+class Watchdog {
+  #connections = new Set();
+  #timer = null;
+  #tickMs;
+  #keepsProcessAlive;
+
+  constructor(timeoutMs, { keepsProcessAlive }) {
+    this.#tickMs = Math.min(Math.ceil(timeoutMs / 20), 25);
+    this.#keepsProcessAlive = keepsProcessAlive;
+  }
+
+  /** Sends a request as `Connection.send` does, and enforces its time limits. */
+  send(connection, request, budget, connectMs, done) {
+    this.#connections.add(connection);
+    if (!this.#timer) {
+      this.#timer = setInterval(() => this.#tick(), this.#tickMs);
+      if (!this.#keepsProcessAlive) this.#timer.unref();
+    }
+    connection.send(request, budget, connectMs, (error, response) => {
+      this.#connections.delete(connection);
+      done(error, response);
+    });
+  }
+
+  #tick() {
+    for (const connection of this.#connections) connection.tick(this.#tickMs);
+    if (this.#connections.size > 0) return;
+    clearInterval(this.#timer);
+    this.#timer = null;
+  }
+}
+
+module.exports = { Connection, TransportError, Watchdog };

@@ -1,0 +1,93 @@
+'use strict';
+// Turns a node's response, or the lack of one, into a decision.
+
+const { setTimeout: sleep } = require('node:timers/promises');
+const { inspect } = require('node:util');
+
+const { RequestError } = require('./errors');
+const { rateLimitHeaders } = require('./response');
+const { MAX_TIMER_MS } = require('./validate');
+
+/** index.d.ts documents the fields. Most callers read neither `limits` nor `headers`, so those are built on first use. */
+class Decision {
+  #json;
+  #head;
+  #limits;
+  #headers;
+
+  constructor(json, head, unavailable) {
+    this.allowed = json.allowed;
+    this.reason = json.reason;
+    this.unavailable = unavailable;
+    this.degraded = unavailable || json.limits.some((limit) => limit.degraded);
+    this.limit = json.limit;
+    this.remaining = json.remaining;
+    this.retryAfterMs = json.retry_after_ms ?? undefined;
+    this.resetAfterMs = json.reset_after_ms;
+    this.delayMs = json.delay_ms ?? 0;
+    this.deniedBy = json.denied_by ?? [];
+    this.id = json.id;
+    this.#json = json;
+    this.#head = head;
+  }
+
+  get limits() {
+    return (this.#limits ??= this.#json.limits.map(toLimitState));
+  }
+
+  get headers() {
+    return (this.#headers ??= rateLimitHeaders(this.#head));
+  }
+
+  toJSON() {
+    return { ...this, limits: this.limits, headers: this.headers };
+  }
+
+  [inspect.custom]() {
+    return this.toJSON();
+  }
+}
+
+/** `response` is null if no node responded. Throws a `RequestError` for a response without a decision. */
+function toDecision(response, failClosed) {
+  if (!response) {
+    const json = { allowed: !failClosed, reason: 'unavailable', retry_after_ms: failClosed ? 1000 : null, limits: [] };
+    return new Decision(json, failClosed ? '\r\nretry-after: 1\r\n' : '', true);
+  }
+  const { json, head } = response;
+  if (typeof json?.allowed !== 'boolean' || !Array.isArray(json.limits)) throw toRequestError(response);
+  return new Decision(json, head, false);
+}
+
+function toRequestError({ url, status, json }) {
+  if (typeof json?.detail !== 'string') return new RequestError(status, `${url} is not a Tollgate node`);
+  // The body was parsed byte by byte. Only this field can hold more than ASCII.
+  return new RequestError(status, Buffer.from(json.detail, 'latin1').toString());
+}
+
+/** Waits until a leaky bucket lets an admitted request proceed. */
+async function waitOutDelay(decision) {
+  let leftMs = decision.delayMs;
+  decision.delayMs = 0;
+  for (; leftMs > 0; leftMs -= MAX_TIMER_MS) await sleep(Math.min(leftMs, MAX_TIMER_MS));
+}
+
+function toLimitState(json) {
+  return {
+    name: json.name,
+    algorithm: json.algorithm,
+    allowed: json.allowed,
+    limit: json.limit,
+    used: json.used,
+    remaining: json.remaining,
+    windowMs: json.window_ms,
+    retryAfterMs: json.retry_after_ms ?? undefined,
+    resetAfterMs: json.reset_after_ms,
+    decidedBy: json.decided_by,
+    node: json.node,
+    degraded: json.degraded,
+    shadow: json.shadow,
+  };
+}
+
+module.exports = { toDecision, toRequestError, waitOutDelay };

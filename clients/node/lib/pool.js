@@ -1,0 +1,112 @@
+'use strict';
+// The connections to one node, and whether that node is marked down.
+
+const { performance } = require('node:perf_hooks');
+
+const { Connection, TransportError, Watchdog } = require('./connection');
+
+const MAX_IDLE_CONNECTIONS = 64;
+// The node closes a connection after 75 seconds without a request.
+const MAX_IDLE_MS = 60_000;
+const PROBE_INTERVAL_MS = 100;
+
+class Pool {
+  /** While this is true, calls skip the node and a background probe waits for it to be ready. */
+  down = false;
+
+  #address;
+  #timeoutMs;
+  #logger;
+  #idle = [];
+  #calls;
+  #probes;
+  #stopProbing = () => {};
+
+  constructor(url, { timeoutMs, logger }) {
+    const { address, host } = parseUrl(url);
+    this.url = url;
+    this.host = host;
+    this.#address = address;
+    this.#timeoutMs = timeoutMs;
+    this.#logger = logger;
+    this.#calls = new Watchdog(timeoutMs, { keepsProcessAlive: true });
+    this.#probes = new Watchdog(timeoutMs, { keepsProcessAlive: false });
+  }
+
+  /** Sends a request as `Connection.send` does. A `TransportError` marks the node down. */
+  send(request, budget, connectMs, done) {
+    const connection = this.#takeIdle() ?? new Connection(this.#address);
+    this.#calls.send(connection, request, budget, connectMs, (error, response) => {
+      if (error instanceof TransportError) this.markDown(error.message);
+      else this.#putIdle(connection);
+      done(error, response);
+    });
+  }
+
+  markDown(cause) {
+    if (this.down) return;
+    this.down = true;
+    this.#closeIdle();
+    this.#probe();
+    this.#logger.warn(`tollgate: ${this.url} is down: ${cause}`);
+  }
+
+  /** Closes idle connections, stops probing and forgets that the node was down. */
+  reset() {
+    this.down = false;
+    this.#stopProbing();
+    this.#closeIdle();
+  }
+
+  #probe() {
+    const connection = new Connection(this.#address);
+    const request = `GET /readyz HTTP/1.1\r\nhost: ${this.host}\r\n\r\n`;
+    this.#stopProbing = () => connection.close('the client was closed');
+    this.#probes.send(connection, request, { remainingMs: this.#timeoutMs }, Infinity, (error, response) => {
+      connection.close();
+      if (!this.down) return;
+      if (response?.status === 200) {
+        this.down = false;
+        this.#logger.warn(`tollgate: ${this.url} is back`);
+      } else {
+        const timer = setTimeout(() => this.#probe(), PROBE_INTERVAL_MS).unref();
+        this.#stopProbing = () => clearTimeout(timer);
+      }
+    });
+  }
+
+  #takeIdle() {
+    const now = performance.now();
+    for (let connection; (connection = this.#idle.pop()); connection.close()) {
+      if (connection.open && now - connection.idleSince < MAX_IDLE_MS) return connection;
+    }
+    return undefined;
+  }
+
+  #putIdle(connection) {
+    connection.idleSince = performance.now();
+    if (connection.open && !this.down && this.#idle.length < MAX_IDLE_CONNECTIONS) this.#idle.push(connection);
+    else connection.close();
+  }
+
+  #closeIdle() {
+    for (const connection of this.#idle.splice(0)) connection.close();
+  }
+}
+
+/** Returns the options for `net.connect` and the value of the Host header. */
+function parseUrl(text) {
+  const invalid = () => new TypeError(`invalid Tollgate URL "${text}"; expected http://HOST:PORT or unix:///PATH`);
+  if (typeof text !== 'string') throw invalid();
+  if (/^unix:\/\/\/[^\0]+$/.test(text)) return { address: { path: text.slice('unix://'.length) }, host: 'localhost' };
+  let url;
+  try {
+    url = new URL(text);
+  } catch {
+    throw invalid();
+  }
+  if (url.href !== `http://${url.host}/`) throw invalid();
+  return { address: { host: url.hostname.replace(/^\[|\]$/g, ''), port: Number(url.port || 80) }, host: url.host };
+}
+
+module.exports = { Pool };

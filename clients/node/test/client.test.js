@@ -1,0 +1,112 @@
+'use strict';
+// The client's calls, against real nodes.
+
+const assert = require('node:assert/strict');
+const fs = require('node:fs');
+const path = require('node:path');
+const { after, before, test } = require('node:test');
+
+const { RateLimited } = require('tollgate-ratelimit');
+
+const { startCluster } = require('./support/cluster');
+const { newClient } = require('./support/servers');
+
+const POLICIES = `limit = [
+  { name = "per-user", key = ["user"], limit = 2, window = "1h" },
+  { policy = "model", name = "tokens", key = ["user"], cost = "tokens", limit = 1000, window = "1h" },
+  { policy = "login", name = "failures", key = ["user"], count = "failures", limit = 1, window = "1h" },
+  { policy = "jobs", name = "at-once", key = ["user"], algorithm = "concurrency", limit = 1, ttl = "1h" },
+]`;
+
+let cluster;
+before(async () => (cluster = await startCluster(POLICIES)));
+after(() => cluster.stop());
+
+test('three nodes share one count', async (t) => {
+  const decisions = [];
+  for (const url of cluster.urls) decisions.push(await newClient(t, url).check({ user: 'é', plan: null }));
+  assert.deepEqual(decisions.map((each) => [each.allowed, each.remaining]), [[true, 1], [true, 0], [false, 0]]);
+  const { reason, deniedBy, limit, limits, headers, retryAfterMs, degraded, unavailable } = decisions[2];
+  assert.deepEqual([reason, deniedBy, limit, degraded, unavailable], ['limit_exceeded', ['per-user'], 2, false, false]);
+  assert.deepEqual([limits[0].name, limits[0].used, limits[0].windowMs], ['per-user', 2, 3_600_000]);
+  assert.equal(headers['retry-after'], String(Math.ceil(retryAfterMs / 1000)));
+  assert.deepEqual(JSON.parse(JSON.stringify(decisions[2])).headers, headers);
+  assert.deepEqual(Object.keys(headers).sort(), [
+    'ratelimit', 'ratelimit-policy', 'retry-after', 'x-ratelimit-limit', 'x-ratelimit-remaining', 'x-ratelimit-reset',
+  ]);
+});
+
+test('inline limits, costs, peeks and refunds', async (t) => {
+  const client = newClient(t, cluster.urls);
+  const limit = { name: 'mail', limit: 10, window: '1h' };
+  const decision = await client.check({ user: 42 }, { limit, cost: 4 });
+  assert.equal((await client.check({ user: 42n }, { limit, cost: 7, peek: true })).allowed, false);
+  assert.equal((await client.check({ user: 42 }, { limit, cost: 11 })).retryAfterMs, undefined);
+  assert.equal(await client.refund(decision), true);
+  await assert.rejects(client.refund(decision), { name: 'RequestError', status: 409 });
+  assert.equal((await client.check({ user: 42 }, { limit, cost: 1 })).remaining, 9);
+});
+
+test('a burst of calls is counted exactly', async (t) => {
+  const client = newClient(t, cluster.urls);
+  const limit = { name: 'burst', limit: 500, window: '1h' };
+  const decisions = await Promise.all(Array.from({ length: 1500 }, () => client.check({ user: 1 }, { limit })));
+  assert.equal(decisions.filter((decision) => decision.allowed).length, 500);
+  assert.deepEqual(client.warnings, []);
+});
+
+test('a reservation is settled, refunded, or stays charged', async (t) => {
+  const client = newClient(t, cluster.urls);
+  const reserve = (tokens, block) => client.reserve({ user: 'r', tokens }, { policy: 'model' }, block);
+  assert.equal(await reserve(500, ({ settle }) => settle({ tokens: 120 })), true);
+  assert.equal(await reserve(500, ({ refund }) => refund()), true);
+  await assert.rejects(reserve(300, () => Promise.reject(new Error('upstream'))), /upstream/);
+  await assert.rejects(reserve(581, assert.fail), (error) => {
+    return error instanceof RateLimited && error.decision.remaining === 580;
+  });
+
+  assert.equal(await client.reserve({ user: 'r' }, ({ settle }) => settle(2)), true);
+  assert.equal((await client.check({ user: 'r' })).allowed, false);
+});
+
+test('a permit is held during its block and released however that ends', async (t) => {
+  const client = newClient(t, cluster.urls);
+  const permit = (block) => client.permit({ user: 'p' }, { policy: 'jobs' }, block);
+  await permit(() => assert.rejects(permit(assert.fail), RateLimited));
+  await assert.rejects(permit(() => JSON.parse('{')), SyntaxError);
+  assert.equal(await permit(() => 'done'), 'done');
+});
+
+test('only failures count towards a limit on failures', async (t) => {
+  const client = newClient(t, cluster.urls);
+  const login = () => client.check({ user: 'l' }, { policy: 'login' });
+  assert.equal(await client.report(await login(), true), true);
+  const second = await login();
+  assert.equal(await client.report(second, false), true);
+  assert.deepEqual([second.allowed, (await login()).allowed], [true, false]);
+});
+
+test('a configuration error is loud and is not an outage', async (t) => {
+  const client = newClient(t, cluster.urls);
+  await assert.rejects(client.check({}, { policy: 'nope' }), { name: 'RequestError', status: 404, message: /nope/ });
+  await assert.rejects(client.check({ é: 'x'.repeat(5000) }), { name: 'RequestError', status: 400, message: /é/ });
+  assert.deepEqual(client.warnings, []);
+});
+
+test('a unix socket and a token', async (t) => {
+  const single = await startCluster(POLICIES, 1);
+  t.after(() => single.stop());
+  const [node] = single.nodes;
+  const [socket, tokenFile] = ['http.sock', 'token'].map((name) => path.join(single.folder, name));
+  const token = '0123456789abcdef\n';
+  fs.writeFileSync(tokenFile, token);
+  const settings = `[http]\nsocket = "${socket}"\ntoken_file = "${tokenFile}"`;
+  fs.writeFileSync(node.config, fs.readFileSync(node.config, 'utf8').replace('[http]', settings));
+  await single.kill(node);
+  await single.restart(node);
+
+  const permit = (options) =>
+    newClient(t, `unix://${socket}`, options).permit({ user: 1 }, { policy: 'jobs' }, (decision) => decision.limit);
+  await assert.rejects(permit({}), { name: 'RequestError', status: 401 });
+  assert.equal(await permit({ token }), 1);
+});

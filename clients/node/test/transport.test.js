@@ -1,0 +1,185 @@
+'use strict';
+// Failures, waiting and framing, against mock nodes.
+
+const assert = require('node:assert/strict');
+const { execFile } = require('node:child_process');
+const { once } = require('node:events');
+const { test } = require('node:test');
+const { setImmediate: nextTurn } = require('node:timers/promises');
+const { promisify } = require('node:util');
+
+const { Client, RateLimited, RequestError } = require('tollgate-ratelimit');
+
+const cases = require('../../cases.json');
+const { until } = require('./support/cluster');
+const { deadUrl, jsonResponse, newClient, startMock } = require('./support/servers');
+
+const ADMITTED = { id: 'a', allowed: true, limits: [] };
+const admit = (socket) => socket.write(jsonResponse(200, ADMITTED));
+const hang = () => {};
+
+async function outcome(client) {
+  try {
+    const { allowed, unavailable } = await client.check({ user: 1 });
+    if (unavailable) return allowed ? 'failed_open' : 'failed_closed';
+    return allowed ? 'allowed' : 'refused';
+  } catch (error) {
+    if (error instanceof RequestError) return 'error';
+    throw error;
+  }
+}
+
+test('the shared failure cases', { concurrency: true }, async (suite) => {
+  const run = async (t, { nodes, fail_closed: failClosed, outcomes, received }) => {
+    const start = async ({ listen = true, send = '', close }) =>
+      listen
+        ? startMock(t, (socket) => socket[close ? 'end' : 'write'](send, 'latin1'))
+        : { url: await deadUrl(t), requests: [] };
+    const mocks = await Promise.all(nodes.map((name) => start(cases.mocks[name])));
+    const client = newClient(t, mocks.map((mock) => mock.url), { failClosed, timeoutMs: 500 });
+    for (const expected of outcomes) assert.equal(await outcome(client), expected);
+    assert.deepEqual(mocks.map((mock) => mock.requests.length), received);
+  };
+  await Promise.all(cases.failures.map((each) => suite.test(each.name, (t) => run(t, each))));
+});
+
+test('an outage is logged without flooding the log, and the node is used again once it is ready', async (t) => {
+  const mock = await startMock(t, (socket) => (mock.ready ? admit(socket) : socket.destroy()));
+  const client = newClient(t, mock.url, { timeoutMs: 200 });
+  for (let call = 0; call < 50; call++) assert.equal(await outcome(client), 'failed_open');
+  mock.ready = true;
+  await until(() => client.warnings.length === 4);
+  assert.match(client.warnings[0], /is down/);
+  assert.deepEqual(client.warnings.slice(1).sort(), [
+    `tollgate: ${mock.url} is back`,
+    'tollgate: no node responded to 1 call; failing open',
+    'tollgate: no node responded to 49 calls; failing open',
+  ]);
+  assert.equal(await outcome(client), 'allowed');
+});
+
+test('connections are reused, and one that the node closed or wrote to while idle is replaced', async (t) => {
+  const mock = await startMock(t, admit);
+  const client = newClient(t, mock.url);
+  for (const disturb of [(socket) => socket.end(), (socket) => socket.write(jsonResponse(429, {}))]) {
+    assert.deepEqual([await outcome(client), await outcome(client)], ['allowed', 'allowed']);
+    disturb(mock.sockets.at(-1));
+    await once(mock.sockets.at(-1), 'close');
+  }
+  assert.equal(await outcome(client), 'allowed');
+  assert.equal(mock.sockets.length, 3);
+  assert.deepEqual(client.warnings, []);
+});
+
+test('concurrent responses that arrive byte by byte stay apart', async (t) => {
+  const mock = await startMock(t, async (socket, { body }) => {
+    for (const byte of Buffer.from(jsonResponse(200, { ...ADMITTED, id: `id${body.cost}` }))) {
+      socket.write(Buffer.of(byte));
+      await nextTurn();
+    }
+  });
+  const client = newClient(t, mock.url);
+  const decisions = await Promise.all([1, 2, 3].map((cost) => client.check({}, { cost })));
+  assert.deepEqual(decisions.map((decision) => decision.id), ['id1', 'id2', 'id3']);
+});
+
+test('oversized requests and responses are errors, not outages', async (t) => {
+  const mock = await startMock(t, (socket) => socket.write(jsonResponse(200, 'x'.repeat(1 << 20))));
+  const client = newClient(t, mock.url);
+  await assert.rejects(client.check({ user: 'x'.repeat(1 << 20) }), { name: 'RequestError', status: 413 });
+  await assert.rejects(client.check(), /response is larger than 1 MiB/);
+  assert.deepEqual(client.warnings, []);
+});
+
+test('a blocked event loop is not an outage', async (t) => {
+  const client = newClient(t, (await startMock(t, admit)).url, { timeoutMs: 200 });
+  const pending = outcome(client);
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 400);
+  assert.equal(await pending, 'allowed');
+});
+
+test('calls that are queued behind a hung node go to the next node', async (t) => {
+  const [hung, healthy] = [await startMock(t, hang), await startMock(t, admit)];
+  const client = newClient(t, [hung.url, healthy.url]);
+  const pending = Promise.all(Array.from({ length: 300 }, () => outcome(client)));
+  await until(() => hung.requests.length === 256);
+  for (const socket of hung.sockets) socket.destroy();
+  assert.deepEqual(await pending, [...Array(256).fill('failed_open'), ...Array(44).fill('allowed')]);
+  assert.equal(hung.requests.length, 256);
+});
+
+test('maxWaitMs goes to the node and extends the deadline', async (t) => {
+  const mock = await startMock(t, (socket) => setTimeout(admit, 400, socket));
+  const client = newClient(t, mock.url, { timeoutMs: 200 });
+  const options = { maxWaitMs: 30_000 };
+  const decisions = await Promise.all([
+    client.check({}, options),
+    client.permit({}, options, (decision) => decision),
+    client.reserve({}, options, ({ decision }) => decision),
+  ]);
+  assert.deepEqual(decisions.map((decision) => decision.unavailable), [false, false, false]);
+  assert.deepEqual(
+    mock.requests.map((request) => request.target).sort(),
+    ['acquire', 'check', 'reserve'].map((name) => `/v1/${name}?max_wait_ms=30000`),
+  );
+});
+
+test('with maxWaitMs, the client waits out a delay that the node left', async (t) => {
+  const mock = await startMock(t, (socket) => socket.write(jsonResponse(200, { ...ADMITTED, delay_ms: 50 })));
+  const client = newClient(t, mock.url);
+  assert.equal((await client.check()).delayMs, 50);
+  const order = [];
+  const waiting = client.check({}, { maxWaitMs: 1000 }).finally(() => order.push('admitted'));
+  setTimeout(() => order.push('40 ms'), 40);
+  assert.equal((await waiting).delayMs, 0);
+  assert.deepEqual(order, ['40 ms', 'admitted']);
+});
+
+test('an adjustment that fails returns false and leaves the node up', async (t) => {
+  const statuses = [503, 404];
+  const mock = await startMock(t, (socket, { target }) =>
+    target === '/v1/check' ? admit(socket) : socket.write(jsonResponse(statuses.shift(), { detail: 'expired' })),
+  );
+  const client = newClient(t, mock.url);
+  const decision = await client.check();
+  assert.deepEqual([await client.refund(decision), await client.refund(decision)], [false, false]);
+  assert.equal(client.warnings.at(-1), 'tollgate: refund failed: expired');
+  assert.equal(await outcome(client), 'allowed');
+});
+
+test('in an outage, blocks run unless the client fails closed', async (t) => {
+  const url = await deadUrl(t);
+  const open = newClient(t, url);
+  assert.equal(await open.reserve({}, ({ settle }) => settle(5)), false);
+  assert.equal(await open.permit({}, (decision) => decision.reason), 'unavailable');
+  await assert.rejects(newClient(t, url, { failClosed: true }).permit({}, assert.fail), RateLimited);
+});
+
+test('a call keeps the process alive, but idle connections and probes do not', async (t) => {
+  const urls = [await deadUrl(t), (await startMock(t, (socket) => setTimeout(admit, 100, socket))).url];
+  const script = `import { Client } from 'tollgate-ratelimit';
+    console.log((await new Client(${JSON.stringify(urls)}, { timeoutMs: 30000 }).check()).id);`;
+  const flags = ['--input-type=module', '--eval', script];
+  const { stdout } = await promisify(execFile)(process.execPath, flags, { cwd: __dirname, timeout: 60_000 });
+  assert.equal(stdout, 'a\n');
+});
+
+test('invalid arguments are errors that name the cause', async (t) => {
+  const mock = await startMock(t, admit);
+  for (const url of ['localhost:1', 'https://a', 'http://a/v1', 'http://u:p@a', 'unix://relative', '', null, {}]) {
+    assert.throws(() => new Client(url), /invalid Tollgate URL/);
+  }
+  assert.throws(() => new Client([]), /at least one URL/);
+  assert.throws(() => new Client(mock.url, { timeout: 1 }), /unknown option "timeout"/);
+  assert.throws(() => new Client(mock.url, { timeoutMs: NaN }), /timeoutMs/);
+  assert.throws(() => new Client(mock.url, { failClosed: 'false' }), /failClosed/);
+  assert.throws(() => new Client(mock.url, { token: 'a\r\nb: c' }), /token/);
+  const client = newClient(t, mock.url);
+  for (const user of [NaN, () => 1, ['a'], {}]) await assert.rejects(client.check({ user }), /attribute "user"/);
+  for (const each of ['a', new Map(), Promise.resolve({})]) await assert.rejects(client.check(each), /must be an object/);
+  await assert.rejects(client.check({}, { polcy: 'a' }), /unknown option "polcy"/);
+  await assert.rejects(client.check({}, { maxWaitMs: -1 }), /maxWaitMs/);
+  await assert.rejects(client.permit({}, {}), /must be a function/);
+  await assert.rejects(client.refund({}), /needs a decision/);
+  assert.deepEqual(mock.requests, []);
+});
