@@ -32,7 +32,7 @@ pub(super) async fn explain<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let body = json_body(&shared.config, IncomingBody::new(request), EXAMPLE).await;
+    let body = json_body(shared.body_limits(), IncomingBody::new(request), EXAMPLE).await;
     body.and_then(|body| respond_to(&*shared.checker, &body))
         .unwrap_or_else(|problem| boxed(problem.into_response()))
 }
