@@ -60,8 +60,7 @@ function admission(options = {}) {
       policy,
       peer,
       method: request.method,
-      // Express removes the mount path from `url`.
-      target: request.originalUrl ?? request.url,
+      target: routedTarget(request),
       headers: headerLines(request),
       trusted_proxies: trustedProxies,
       attributes: attributes && wellFormed(presentAttributes((await attributes(request)) ?? {})),
@@ -103,6 +102,17 @@ function refuse(response, { status, error, message }) {
 function peerAddress(socket) {
   if (socket.remoteAddress) return socket.remoteAddress.split('%', 1)[0];
   return socket.destroyed || socket.localAddress ? undefined : '127.0.0.1';
+}
+
+/**
+ * The request target. If it has a fragment, Express and `URL` drop that and read the path's backslashes as slashes,
+ * so `/login\#a` reaches the handler of `/login/`. The node would not try that combination of readings.
+ */
+function routedTarget(request) {
+  // Express removes the mount path from `url`.
+  const target = request.originalUrl ?? request.url;
+  if (!target.includes('#')) return target;
+  return target.split('#', 1)[0].replace(/^[^?]*/, (path) => path.replaceAll('\\', '/'));
 }
 
 /** The compatibility API of `node:http2` reports the host as `:authority`. */

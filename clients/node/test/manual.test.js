@@ -59,7 +59,7 @@ test("the settings for Express cover its router's spellings", async (t) => {
   const app = express().use(rateLimit({ client: newClient(t, single.urls) }));
   const port = await listen(t, http.createServer(app.get('/login', (request, response) => response.end())));
   assert.equal((await send(port, { target: '/Login/' })).status, 200);
-  for (const target of ['/login', '/LOGIN', '/login/', '/login#a', '/login\\#a', 'http://a/login']) {
+  for (const target of ['/login', '/LOGIN', '/login/', '/login#a', '/login\\#a', 'http://a/login', 'http://a/login\\']) {
     assert.equal((await send(port, { target })).status, 429, target);
   }
 });
