@@ -2,7 +2,7 @@
 // The client's calls. index.d.ts documents them.
 
 const { toDecision, toRequestError, waitOutDelay } = require('./decision');
-const { RateLimited } = require('./errors');
+const { RateLimited, RequestError } = require('./errors');
 const { Transport } = require('./transport');
 const { checkMilliseconds, checkOptions, presentAttributes } = require('./validate');
 
@@ -109,7 +109,9 @@ class Client {
 
 /** With `maxWaitMs`, admitted means "proceed now". A node older than 0.3.0 ignores the option and returns a delay. */
 function mustWait(decision, { maxWaitMs, peek }) {
-  return maxWaitMs !== undefined && !peek && decision.allowed && decision.delayMs > 0;
+  if (maxWaitMs === undefined || peek || !decision.allowed) return false;
+  if (decision.delayMs > maxWaitMs) throw new RequestError(200, 'the node ignored maxWaitMs, which needs version 0.3.0');
+  return decision.delayMs > 0;
 }
 
 /** Accepts a token as read from its file, with a final newline or a byte order mark. */
