@@ -13,7 +13,8 @@
 //! | --- | --- |
 //! | `decide` | Checks and adjustments on one shard |
 //! | `replication` | Exporting, merging, compacting and deleting series; which slots this store decides |
-//! | `shard` | The state behind one lock: memory budget, writer ids and versions |
+//! | `shard` | The state behind one lock: insertion within the budget, writer ids and versions |
+//! | `budget` | The memory that all shards share, and which of them evicts next |
 //! | `eviction`, `wall_clock` | Which counters to drop; fixed windows after a clock correction |
 //! | `ban` | The length and escalation of bans |
 //! | `table` | Finding, adding and removing cells |
@@ -22,6 +23,7 @@
 
 mod arena;
 mod ban;
+mod budget;
 mod cell;
 mod decide;
 mod eviction;
@@ -41,6 +43,7 @@ use smallvec::SmallVec;
 
 pub use self::replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER};
 use self::{
+    budget::Budget,
     cell::{Identity, Part},
     replication::signals::Signals,
     shard::Shard,
@@ -68,8 +71,8 @@ pub struct StoreConfig {
     pub writer: u64,
     /// The first number for a concurrency permit. Pass a random value, so that stores issue different ones. Default 1.
     pub first_permit: u64,
-    /// The memory budget in bytes, including indexes and bookkeeping, divided equally among the shards. Default 256
-    /// MiB. Clamped to [`StoreConfig::MIN_BYTES`] and [`StoreConfig::MAX_BYTES`].
+    /// The memory budget in bytes, including indexes and bookkeeping, shared by all shards. Default 256 MiB.
+    /// Clamped to [`StoreConfig::MIN_BYTES`] and [`StoreConfig::MAX_BYTES`].
     pub max_bytes: u64,
 }
 
@@ -171,6 +174,7 @@ pub struct StoreStats {
 pub struct Store {
     shards: Box<[PaddedShard]>,
     max_bytes: u64,
+    budget: Arc<Budget>,
     unix_origin: AtomicU64,
     next_permit: AtomicU64,
     /// The shard at which the next `sweep` starts.
@@ -191,16 +195,18 @@ impl Store {
     pub fn new(config: &StoreConfig) -> Self {
         let max_bytes = config.max_bytes;
         let max_bytes = max_bytes.clamp(StoreConfig::MIN_BYTES, StoreConfig::MAX_BYTES);
-        let budget = usize::try_from(max_bytes).unwrap_or(usize::MAX) / SHARD_COUNT;
+        let budget = Budget::new(usize::try_from(max_bytes).unwrap_or(usize::MAX));
+        let budget = Arc::new(budget);
         let signals = Arc::new(Signals::default());
         let shards = (0..SHARD_COUNT).map(|number| {
-            let shard = Shard::new(budget, config.unix_origin);
+            let shard = Shard::sharing(Arc::clone(&budget), config.unix_origin);
             let shard = shard.in_store(Arc::clone(&signals), number, config.writer);
             PaddedShard(Mutex::new(shard))
         });
         Self {
             shards: shards.collect(),
             max_bytes,
+            budget,
             unix_origin: AtomicU64::new(config.unix_origin.as_nanos()),
             next_permit: AtomicU64::new(config.first_permit),
             next_sweep: AtomicUsize::new(0),
@@ -212,7 +218,7 @@ impl Store {
     /// Decides one limit. A refusal or a peek charges nothing, and reports the current usage.
     pub fn decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
         let permit = self.permit_for(&ask.rule);
-        let mut shard = self.lock(shard_of(ask.key));
+        let mut shard = self.lock_to_write(now, ask.key);
         shard.decide(now, ask, mode, permit)
     }
 
@@ -226,7 +232,7 @@ impl Store {
             out.extend([self.decide(now, ask, mode)]);
             return;
         }
-        let mut locked = LockedShards::new(self, asks);
+        let mut locked = LockedShards::new(self, now, asks);
         self.decide_locked(&mut locked, now, (asks, mode), out);
     }
 
@@ -262,7 +268,7 @@ impl Store {
     /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to subtract.
     pub fn amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.permit_for(&ask.rule);
-        self.lock(shard_of(ask.key))
+        self.lock_to_write(now, ask.key)
             .adjust(now, ask, change, permit)
     }
 
@@ -280,7 +286,7 @@ impl Store {
 
     /// Starts a new counter at `used` units that another store has counted. They apply here but are never exported.
     pub fn seed(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
-        self.lock(shard_of(key)).seed(now, key, rule, used);
+        self.lock_to_write(now, key).seed(now, key, rule, used);
     }
 
     /// The verdict of a peek for one unit, or `None` if the key has no usage and no ban.
@@ -353,6 +359,39 @@ impl Store {
         stats
     }
 
+    /// The counters in open slots, whether this store has charged them or only received their counts.
+    #[must_use]
+    pub fn owned_keys(&self) -> u64 {
+        let counts = self.shards.iter().map(|shard| {
+            let mut shard = shard.0.lock();
+            let open_slots = shard.open_slots;
+            shard.table.counters_in(open_slots)
+        });
+        u64::try_from(counts.fold(0, usize::saturating_add)).unwrap_or(u64::MAX)
+    }
+
+    /// Like [`StoreStats::bytes`], but costs one atomic load and may lag behind removals until the next sweep.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        u64::try_from(self.budget.used()).unwrap_or(u64::MAX)
+    }
+
+    /// Locks a key's shard for an operation that may allocate.
+    #[inline]
+    fn lock_to_write(&self, now: Nanos, key: KeyHash) -> MutexGuard<'_, Shard> {
+        self.reclaim(now);
+        self.lock(shard_of(key))
+    }
+
+    /// Evicts counters if the budget is nearly used. The caller must not hold a shard's lock.
+    #[inline]
+    fn reclaim(&self, now: Nanos) {
+        if self.budget.needs_reclaim() {
+            let evict = |shard, victims| self.lock(shard).reclaim(now, victims);
+            self.budget.reclaim(evict);
+        }
+    }
+
     #[expect(
         clippy::indexing_slicing,
         reason = "a shard's number is below SHARD_COUNT"
@@ -369,7 +408,8 @@ struct LockedShards<'a> {
 }
 
 impl<'a> LockedShards<'a> {
-    fn new(store: &'a Store, asks: &[Ask]) -> Self {
+    fn new(store: &'a Store, now: Nanos, asks: &[Ask]) -> Self {
+        store.reclaim(now);
         let mut shards: SmallVec<[usize; INLINE_ASKS]> =
             asks.iter().map(|ask| shard_of(ask.key)).collect();
         shards.sort_unstable();

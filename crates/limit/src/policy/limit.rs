@@ -251,6 +251,12 @@ impl Limit {
         &self.tally
     }
 
+    /// Whether this limit gives a check the same counter as `other` does, so that replacing one keeps its counts.
+    #[must_use]
+    pub fn shares_counters_with(&self, other: &Self) -> bool {
+        self.prefix.finish() == other.prefix.finish() && self.key == other.key
+    }
+
     /// Shares the tally of the limit that this one replaces.
     pub(super) fn inherit(&mut self, before: &Self) {
         self.tally = Arc::clone(&before.tally);

@@ -14,10 +14,14 @@
 //! | 6 | units written since it was last sent | the writer | the writer |
 //! | body | the algorithm's words | the clock offset, then the writer's words | nothing |
 //!
+//! A foreign series is normally *packed*: word 3 holds both the window and the capacity, and word 4 the clock offset.
+//! It is then as long as the total that it copies, so what fitted in memory before a restart or a handoff fits after.
+//!
 //! Invariants: a cell's [`CounterId`] and [`Role`] never change, while its capacity follows the last rule. A foreign
 //! series has exactly the version and words that its writer sent.
 
 mod identity;
+mod packed;
 
 pub(super) use self::identity::{CounterId, Identity, Part, rule_of};
 use super::replication::outbox::{self, Urgency};
@@ -35,6 +39,7 @@ const HEADER_WORDS: usize = 7;
 // Positions in the header.
 const KEY_LOW: usize = 1;
 const META: usize = 2;
+const WINDOW: usize = 3;
 const RECORDED_CAPACITY: usize = 4;
 const EXPIRY: usize = 5;
 const UNSENT: usize = 6;
@@ -113,7 +118,7 @@ fn matches_under_mask(cell: &[u64], id: CounterId, mask: u64) -> bool {
     };
     *low == id.key.low()
         && *high == id.key.high()
-        && *window == id.identity.window
+        && (*window == id.identity.window || packed::window(*window) == id.identity.window)
         && meta & mask == id.identity.meta
 }
 
@@ -123,18 +128,25 @@ pub(super) fn version(cell: &[u64]) -> u64 {
 
 /// The [`Rule::recorded_capacity`] value of the rule that last charged the counter.
 pub(super) fn recorded_capacity(cell: &[u64]) -> u64 {
-    word(cell, RECORDED_CAPACITY)
+    packed::capacity(word(cell, WINDOW)).unwrap_or_else(|| word(cell, RECORDED_CAPACITY))
 }
 
-pub(super) fn set_recorded_capacity(cell: &mut [u64], recorded_capacity: u64) {
-    set_word(cell, RECORDED_CAPACITY, recorded_capacity);
+pub(super) fn set_recorded_capacity(total: &mut [u64], recorded_capacity: u64) {
+    set_word(total, RECORDED_CAPACITY, recorded_capacity);
 }
 
 /// The algorithm's words, including any padding. Empty for a tombstone.
 pub(super) fn counter_words(cell: &mut [u64]) -> &mut [u64] {
-    match (role(cell), cell.get_mut(HEADER_WORDS..)) {
-        (Role::Total, Some(words)) | (Role::Foreign, Some([_, words @ ..])) => words,
-        _ => &mut [],
+    let start = words_start(cell);
+    cell.get_mut(start..).unwrap_or_default()
+}
+
+/// Where the algorithm's words start. In a foreign series that is not packed, the clock offset comes first.
+fn words_start(cell: &[u64]) -> usize {
+    if role(cell) == Role::Total || packed::is_packed(word(cell, WINDOW)) {
+        HEADER_WORDS
+    } else {
+        HEADER_WORDS + 1
     }
 }
 
@@ -347,7 +359,7 @@ pub(super) struct SeriesHeader {
 }
 
 pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeader, words: &[u64]) {
-    let Some((header, [offset, body @ ..])) = cell.split_first_chunk_mut() else {
+    let Some(header) = cell.first_chunk_mut() else {
         return;
     };
     let mut flags = FOREIGN_FLAG;
@@ -360,10 +372,23 @@ pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeade
         series.writer,
     ];
     *header = new_header(id, series.version, flags, rest);
-    *offset = series.offset;
+    if let Some(packed) = packed::pack(id.identity.window, series.recorded_capacity) {
+        set_word(cell, WINDOW, packed);
+    }
+    set_word(cell, offset_position(cell), series.offset);
+    let body = counter_words(cell);
     body.fill(0);
     if let Some(body) = body.get_mut(..words.len()) {
         body.copy_from_slice(words);
+    }
+}
+
+/// Where a foreign series keeps its clock offset.
+fn offset_position(cell: &[u64]) -> usize {
+    if packed::is_packed(word(cell, WINDOW)) {
+        RECORDED_CAPACITY
+    } else {
+        HEADER_WORDS
     }
 }
 
@@ -401,13 +426,14 @@ pub(super) fn mark_unsent(cell: &mut [u64]) {
 
 /// The foreign series in a cell, or `None` if the cell has another role.
 pub(super) fn foreign_series(cell: &[u64]) -> Option<SeriesRef<'_>> {
-    let [_, _, meta, _, _, latest, writer, offset, words @ ..] = cell else {
+    let [_, _, meta, _, _, latest, writer, ..] = cell else {
         return None;
     };
+    let words = cell.get(words_start(cell)..)?;
     (role(cell) == Role::Foreign).then_some(SeriesRef {
         writer: *writer,
         latest: Nanos::new(*latest),
-        offset: *offset,
+        offset: word(cell, offset_position(cell)),
         words: words.get(..words_in_use(*meta, words.len()))?,
     })
 }
@@ -478,9 +504,12 @@ pub(super) const fn length(body_words: usize) -> usize {
         .saturating_add(HEADER_WORDS)
 }
 
-/// The length of a cell for a foreign series of `words`, which follow the clock offset.
-pub(super) const fn foreign_length(words: usize) -> usize {
-    length(words.saturating_add(1))
+/// The length of a cell for a foreign series of `words`.
+pub(super) fn foreign_length(id: CounterId, series: &SeriesHeader, words: usize) -> usize {
+    match packed::pack(id.identity.window, series.recorded_capacity) {
+        Some(_) => length(words),
+        None => length(words.saturating_add(1)),
+    }
 }
 
 /// Whether the rule's counter is a *ring*: a growable circular buffer of entries.

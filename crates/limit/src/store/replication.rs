@@ -32,7 +32,11 @@ pub(super) mod total;
 use std::sync::atomic::Ordering;
 
 use self::export::{Counters, Scope};
-use super::{Ask, Change, LockedShards, Store, shard_of};
+use super::{
+    Ask, Change, LockedShards, Store,
+    cell::{self, Role},
+    shard::slot_bit,
+};
 use crate::{
     counter::merge::finalize,
     series::{Merged, Series},
@@ -45,7 +49,7 @@ impl Store {
     /// Like [`decide`](Self::decide), but does nothing and returns `None` if the slot is closed.
     pub fn try_decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
         let permit = self.permit_for(&ask.rule);
-        let mut shard = self.lock(shard_of(ask.key));
+        let mut shard = self.lock_to_write(now, ask.key);
         shard
             .is_open(ask.key)
             .then(|| shard.decide(now, ask, mode, permit))
@@ -59,7 +63,7 @@ impl Store {
         mode: Mode,
         out: &mut impl Extend<Verdict>,
     ) -> bool {
-        let mut locked = LockedShards::new(self, asks);
+        let mut locked = LockedShards::new(self, now, asks);
         let is_open = |ask: &Ask| {
             let shard = locked.shard(ask.key);
             shard.is_some_and(|shard| shard.is_open(ask.key))
@@ -74,7 +78,7 @@ impl Store {
     /// Like [`amend`](Self::amend), but does nothing if the slot is closed. Returns whether it was open.
     pub fn try_amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.permit_for(&ask.rule);
-        let mut shard = self.lock(shard_of(ask.key));
+        let mut shard = self.lock_to_write(now, ask.key);
         let is_open = shard.is_open(ask.key);
         if is_open {
             shard.adjust(now, ask, change, permit);
@@ -179,7 +183,22 @@ impl Store {
 
     /// Stores a received series if it is newer than the stored one of the same writer.
     pub fn merge(&self, now: Nanos, series: &Series) -> Merged {
-        merge::merge(&mut self.lock(shard_of(series.key)), now, series)
+        merge::merge(&mut self.lock_to_write(now, series.key), now, series)
+    }
+
+    /// Ends the restore of `slots`: marks their foreign series as sent, because the caller has passed them on itself,
+    /// and frees the spare capacity of their shards.
+    pub fn finish_restore(&self, slots: &SlotSet) {
+        for number in slots.shards() {
+            let (mut shard, mask) = (self.lock(number), slots.of_shard(number));
+            shard.table.for_each_mut(|cell| {
+                let is_restored = cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
+                if is_restored && cell::role(cell) == Role::Foreign {
+                    cell::mark_sent(cell);
+                }
+            });
+            shard.trim();
+        }
     }
 
     /// Removes all counters in `slots`; later charges to them get a new writer id. Returns the

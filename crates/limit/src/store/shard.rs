@@ -1,21 +1,25 @@
 //! One shard: the counters of 64 *slots* (ranges of keys), behind one of the store's locks.
 //!
-//! Memory is limited, so every insertion goes through the shard, which evicts until the new *cell* fits. A cell holds
+//! Memory is limited, so every insertion goes through the shard, which records its size in the store's [`Budget`]. The
+//! store normally frees memory before a write; if a new *cell* still does not fit, the shard evicts its own. A cell holds
 //! a *foreign series* (another store's counts), a *total* (all stores' counts, summed) or a *tombstone* (a deletion).
 //!
 //! A store replicates its counts under a *writer id*, and a replica keeps only the highest *version* from each writer.
 //! A counter can be removed here while replicas still hold it. The shard therefore chooses the ids and first versions.
 //!
 //! Invariants:
-//! - `INV-BUDGET`: allocated memory stays within the budget, except while the index is resized.
+//! - `INV-BUDGET`: allocated memory stays within the budget, except while an index is resized, or by one cell
+//!   for each shard that inserts at the same moment.
 //! - A total that is created again starts above every version of a removed total, so that replicas accept it.
 //! - After a slot is *forgotten* (emptied), its counts get a new writer id. Restarting a series at zero would
 //!   overwrite the counts that other stores hold for it.
 
 use std::sync::Arc;
 
+pub(super) use super::table::slot_bit;
 use super::{
     SLOTS_PER_SHARD,
+    budget::{Budget, Found, Victims},
     cell::{self, CounterId, ReplicationState, SeriesHeader},
     eviction::{DropCounts, Evictor, victims::VictimCache},
     replication::{
@@ -28,6 +32,8 @@ use super::{
 use crate::{algorithm::log, counter::Moment, key::KeyHash, units::Nanos};
 
 const NANOS_PER_MICROSECOND: u64 = 1000;
+/// A handle cannot address the cells of a larger shard.
+const MAX_SHARD_BYTES: usize = 64 << 20;
 
 /// The counters of 64 slots.
 ///
@@ -44,8 +50,9 @@ pub(super) struct Shard {
     pub(super) table: Table,
     /// The changed keys that wait for replication.
     pub(super) outbox: Outbox,
-    /// The most bytes that the shard may take, including this struct.
-    budget: usize,
+    budget: Arc<Budget>,
+    /// The size that the budget has on record for this shard.
+    recorded_bytes: usize,
     pub(super) dropped: DropCounts,
     pub(super) corrections: Corrections,
     /// A slot's writer id is this plus the slot's epoch.
@@ -60,7 +67,14 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    pub(super) fn new(budget: usize, unix_origin: Nanos) -> Self {
+    /// A shard with a budget of its own.
+    #[cfg(test)]
+    pub(super) fn new(max_bytes: usize, unix_origin: Nanos) -> Self {
+        Self::sharing(Arc::new(Budget::new(max_bytes)), unix_origin)
+    }
+
+    pub(super) fn sharing(budget: Arc<Budget>, unix_origin: Nanos) -> Self {
+        budget.record(0, size_of::<Self>());
         Self {
             open_slots: u64::MAX,
             unix_origin,
@@ -68,6 +82,7 @@ impl Shard {
             table: Table::default(),
             outbox: Outbox::default(),
             budget,
+            recorded_bytes: size_of::<Self>(),
             dropped: DropCounts::default(),
             corrections: Corrections::NONE,
             base_writer: 1,
@@ -160,6 +175,7 @@ impl Shard {
         self.compactions = 0;
         self.refused_series = 0;
         self.base_writer = self.base_writer.wrapping_add(1);
+        self.record_size();
     }
 
     // Insertion.
@@ -181,10 +197,13 @@ impl Shard {
         let microseconds = age.as_nanos() / NANOS_PER_MICROSECOND;
         let unused_version = self.table.retired_version().saturating_add(1);
         let version = unused_version.max(microseconds);
-        self.table
+        let handle = self
+            .table
             .insert(id.key, length, self.table_budget(), |cell| {
                 cell::init_total(cell, id, recorded_capacity, latest, version);
-            })
+            });
+        self.record_size();
+        self.table.cell_mut(handle).unwrap_or_default()
     }
 
     /// Adds a foreign series or a tombstone, which `init` writes, evicting other cells if necessary.
@@ -197,6 +216,7 @@ impl Shard {
     ) {
         self.make_room(now, length);
         self.table.insert(key, length, self.table_budget(), init);
+        self.record_size();
     }
 
     /// Adds a foreign series that this store has derived itself: a counter's initial usage, or the sum of two series.
@@ -207,7 +227,8 @@ impl Shard {
         header: &SeriesHeader,
         words: &[u64],
     ) {
-        self.insert_cell(now, id.key, cell::foreign_length(words.len()), |cell| {
+        let length = cell::foreign_length(id, header, words.len());
+        self.insert_cell(now, id.key, length, |cell| {
             cell::init_foreign(cell, id, header, words);
         });
     }
@@ -264,10 +285,11 @@ impl Shard {
 
     fn push_to_outbox(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
         // Summing the shard's bytes is only worthwhile if the queue has to grow.
-        let spare_bytes = if self.outbox.has_room(urgency) {
-            0
+        let must_grow = !self.outbox.has_room(urgency);
+        let spare_bytes = if must_grow {
+            self.max_bytes(Victims::Any).saturating_sub(self.bytes())
         } else {
-            self.budget.saturating_sub(self.bytes())
+            0
         };
         let bounds = QueueBounds {
             cells: self.table.len(),
@@ -277,6 +299,9 @@ impl Shard {
             Urgency::None => {}
             Urgency::Due => self.outbox.push_due(now, key.low(), bounds),
             Urgency::Urgent => self.outbox.push_urgent(key.low(), bounds),
+        }
+        if must_grow {
+            self.record_size();
         }
     }
 
@@ -297,20 +322,38 @@ impl Shard {
             .saturating_add(epochs)
     }
 
+    /// Tells the budget the shard's current size.
+    fn record_size(&mut self) {
+        let bytes = self.bytes();
+        self.budget.record(self.recorded_bytes, bytes);
+        self.recorded_bytes = bytes;
+    }
+
+    /// The most bytes that the shard may take now, for a write that may cause the eviction of `victims`.
+    fn max_bytes(&self, victims: Victims) -> usize {
+        let available = self.budget.available_to(self.recorded_bytes, victims);
+        available.min(MAX_SHARD_BYTES)
+    }
+
     fn table_budget(&self) -> usize {
-        self.budget.saturating_sub(self.overhead_bytes())
+        self.max_bytes(Victims::Any)
+            .saturating_sub(self.overhead_bytes())
     }
 
     /// Whether a cell of `length` words fits without eviction.
     pub(super) fn has_room(&self, length: usize) -> bool {
+        self.fits(length, Victims::Any)
+    }
+
+    fn fits(&self, length: usize, victims: Victims) -> bool {
         let more = self.table.bytes_for_one_more(length);
-        self.bytes().saturating_add(more) <= self.budget
+        self.bytes().saturating_add(more) <= self.max_bytes(victims)
     }
 
     /// Whether a cell of `length` words would fit if all others were evicted.
     fn could_ever_fit(&self, length: usize) -> bool {
         let table = self.table.bytes_if_alone(length);
-        table.saturating_add(size_of::<Self>()) <= self.budget
+        table.saturating_add(size_of::<Self>()) <= self.max_bytes(Victims::BelowLimit)
     }
 
     /// Evicts until a cell of `length` words fits, including counters at their limit.
@@ -330,16 +373,37 @@ impl Shard {
 
     /// Like `make_room`, but spares counters at their limit. Returns whether the cell fits.
     pub(super) fn try_make_room(&mut self, now: Nanos, length: usize) -> bool {
-        while !self.has_room(length) {
+        while !self.fits(length, Victims::BelowLimit) {
             if !self.evictor(now).evict_below_limit() {
                 self.trim();
-                return self.has_room(length);
+                return self.fits(length, Victims::BelowLimit);
             }
-            if !self.has_room(length) {
+            if !self.fits(length, Victims::BelowLimit) {
                 self.trim();
             }
         }
         true
+    }
+
+    /// Evicts one batch of counters and returns their memory to the budget.
+    pub(super) fn reclaim(&mut self, now: Nanos, victims: Victims) -> Found {
+        if self.table.len() == 0 {
+            self.victims = None;
+            self.trim();
+            return Found::Nothing;
+        }
+        let before = self.bytes();
+        let has_evicted = self.evictor(now).evict_below_limit();
+        self.trim();
+        if has_evicted {
+            return Found::BelowLimit;
+        }
+        // The scan may have allocated a victim cache, for which the evictions must also make up.
+        while victims == Victims::Any && self.table.len() > 0 && self.bytes() >= before {
+            self.evictor(now).evict();
+            self.trim();
+        }
+        Found::OnlyAtLimit
     }
 
     /// Removes the empty counters and expired tombstones. Returns the number of cells removed.
@@ -348,12 +412,16 @@ impl Shard {
         if removed > 0 {
             self.trim();
         }
+        // Removals by other operations are recorded here at the latest.
+        self.record_size();
         removed
     }
 
-    fn trim(&mut self) {
+    /// Returns unused capacity to the budget.
+    pub(super) fn trim(&mut self) {
         self.table.trim();
         self.outbox.trim();
+        self.record_size();
     }
 
     const fn evictor(&mut self, now: Nanos) -> Evictor<'_> {
@@ -364,13 +432,6 @@ impl Shard {
             dropped: &mut self.dropped,
         }
     }
-}
-
-/// The bit of a key's slot in a mask of its shard's 64 slots.
-#[inline]
-pub(super) fn slot_bit(key: KeyHash) -> u64 {
-    let at = key.slot().index() % SLOTS_PER_SHARD;
-    1_u64.unbounded_shl(u32::try_from(at).unwrap_or(0))
 }
 
 #[cfg(test)]

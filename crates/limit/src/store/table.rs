@@ -10,6 +10,7 @@
 use smallvec::SmallVec;
 
 use super::{
+    SLOTS_PER_SHARD,
     arena::{Arena, Handle},
     cell::{self, CounterId, Role},
     index::Index,
@@ -30,6 +31,10 @@ pub(super) struct Table {
     tombstone_count: usize,
     /// An upper bound on the versions of all removed totals, kept so that this store never reuses a version.
     retired_version: u64,
+    /// The slots that `counters` leaves out, one bit for each.
+    uncounted_slots: u64,
+    /// The number of counters that have a total or a foreign series.
+    counters: usize,
 }
 
 /// The result of looking up a counter.
@@ -59,6 +64,41 @@ impl Table {
 
     pub(super) const fn tombstone_count(&self) -> usize {
         self.tombstone_count
+    }
+
+    /// The number of counters in the slots of a mask. Scans the table only if the mask differs from the last call's.
+    pub(super) fn counters_in(&mut self, slots: u64) -> usize {
+        if self.uncounted_slots != !slots {
+            self.uncounted_slots = !slots;
+            let cells = self.cells();
+            let is_first = |(handle, cell): &(Handle, &[u64])| {
+                self.is_counted(cell) && self.first_series(cell) == Some(*handle)
+            };
+            self.counters = cells.filter(is_first).count();
+        }
+        self.counters
+    }
+
+    fn is_counted(&self, cell: &[u64]) -> bool {
+        cell::role(cell) != Role::Tombstone
+            && cell::key_of(cell).is_some_and(|key| slot_bit(key) & self.uncounted_slots == 0)
+    }
+
+    /// The first total or foreign series of a cell's counter in the index.
+    fn first_series(&self, cell: &[u64]) -> Option<Handle> {
+        let id = CounterId::of_cell(cell)?;
+        self.index.find(id.key.low(), |handle| {
+            self.cell(handle)
+                .is_some_and(|it| cell::belongs_to(it, id) && cell::role(it) != Role::Tombstone)
+        })
+    }
+
+    /// Whether a cell that is not in the index accounts for one of `counters`, because its counter has no other series.
+    fn is_only_series(&self, handle: Handle) -> bool {
+        self.cell(handle).is_some_and(|cell| {
+            // A counter has one total, so a table without foreign series needs no lookup.
+            self.is_counted(cell) && (self.foreign_count == 0 || self.first_series(cell).is_none())
+        })
     }
 
     /// A new total must start above this version, or replicas would ignore it as stale.
@@ -214,6 +254,15 @@ impl Table {
         })
     }
 
+    /// Visits all cells. `change` must leave each cell's counter and role as they are.
+    pub(super) fn for_each_mut(&mut self, mut change: impl FnMut(&mut [u64])) {
+        for arena in &mut self.arenas {
+            for index in 0..arena.len() {
+                change(arena.cell_mut(index).unwrap_or_default());
+            }
+        }
+    }
+
     // Insertion and removal.
 
     /// Adds a cell of `length` words, which `init` fills. The caller has made room for it; spare
@@ -224,14 +273,14 @@ impl Table {
         length: usize,
         max_bytes: usize,
         init: impl FnOnce(&mut [u64]),
-    ) -> &mut [u64] {
+    ) -> Handle {
         let at = self.arena_position(length).unwrap_or_else(|| {
             self.arenas.push(Arena::new(length));
             self.arenas.len().saturating_sub(1)
         });
         let bytes = self.bytes().saturating_add(self.index.bytes_for_one_more());
         let Some(arena) = self.arenas.get_mut(at) else {
-            return &mut [];
+            return Handle::new(at, 0);
         };
         let index = arena.push(max_bytes.saturating_sub(bytes));
         if let Some(cell) = arena.cell_mut(index) {
@@ -242,11 +291,14 @@ impl Table {
                 Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_add(1),
             }
         }
-        let arenas = &self.arenas;
         let handle = Handle::new(at, index);
+        if self.is_only_series(handle) {
+            self.counters = self.counters.saturating_add(1);
+        }
+        let arenas = &self.arenas;
         self.index
             .insert(key.low(), handle, |other| hash_at(arenas, other));
-        self.cell_mut(handle).unwrap_or_default()
+        handle
     }
 
     /// Removes a cell. The last cell of its arena moves into the gap and takes over `handle`.
@@ -254,15 +306,18 @@ impl Table {
         let Some(cell) = self.cell(handle) else {
             return;
         };
-        let hash = cell::hash_of(cell);
-        match cell::role(cell) {
-            Role::Total => self.retire_version(cell::version(cell)),
-            Role::Foreign => self.foreign_count = self.foreign_count.saturating_sub(1),
-            Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_sub(1),
-        }
+        let (hash, role, version) = (cell::hash_of(cell), cell::role(cell), cell::version(cell));
         let arenas = &self.arenas;
         self.index
             .remove(hash, handle, |other| hash_at(arenas, other));
+        if self.is_only_series(handle) {
+            self.counters = self.counters.saturating_sub(1);
+        }
+        match role {
+            Role::Total => self.retire_version(version),
+            Role::Foreign => self.foreign_count = self.foreign_count.saturating_sub(1),
+            Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_sub(1),
+        }
         let Some(arena) = self.arenas.get_mut(handle.arena()) else {
             return;
         };
@@ -276,10 +331,22 @@ impl Table {
 
     /// Removes several cells. The highest handle goes first, because a removal only moves a cell with a higher handle.
     pub(super) fn remove_all(&mut self, mut handles: Vec<Handle>) {
+        if handles.len() == self.len() {
+            return self.remove_every_cell();
+        }
         handles.sort_unstable_by(|a, b| b.cmp(a));
         for handle in handles {
             self.remove(handle);
         }
+    }
+
+    /// Empties the table without updating the index for each cell.
+    fn remove_every_cell(&mut self) {
+        let cells = self.cells().map(|(_, cell)| cell);
+        let totals = cells.filter(|cell| cell::role(cell) == Role::Total);
+        let highest_version = totals.map(cell::version).max();
+        self.retire_version(highest_version.unwrap_or(0));
+        self.clear();
     }
 
     /// Removes all cells of a key. Returns whether it had any.
@@ -318,6 +385,7 @@ impl Table {
     pub(super) fn clear(&mut self) {
         *self = Self {
             retired_version: self.retired_version,
+            uncounted_slots: self.uncounted_slots,
             ..Self::default()
         };
     }
@@ -397,7 +465,18 @@ impl Table {
         }
         assert!(self.index.iter().all(|handle| self.cell(handle).is_some()));
         self.arenas.iter().for_each(Arena::assert_invariants);
+        let counted = self.cells().filter(|(_, cell)| self.is_counted(cell));
+        let ids = counted.map(|(_, cell)| CounterId::of_cell(cell));
+        let ids: std::collections::BTreeSet<_> = ids.collect();
+        assert_eq!(self.counters, ids.len());
     }
+}
+
+/// The bit of a key's slot in a mask of its shard's 64 slots.
+#[inline]
+pub(super) fn slot_bit(key: KeyHash) -> u64 {
+    let at = key.slot().index() % SLOTS_PER_SHARD;
+    1_u64.unbounded_shl(u32::try_from(at).unwrap_or(0))
 }
 
 fn cell_at(arenas: &[Arena], handle: Handle) -> Option<&[u64]> {

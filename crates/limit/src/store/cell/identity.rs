@@ -7,8 +7,8 @@
 //! [`Identity`]: `window` holds the window, and `meta` holds the part, algorithm and slice count as bit fields.
 
 use super::{
-    FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, Role, SLICES_MASK,
-    SLIDING_WINDOW_KIND, key_of, role,
+    FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, SLICES_MASK,
+    SLIDING_WINDOW_KIND, key_of, packed, recorded_capacity, words_start,
 };
 use crate::{
     algorithm::bucket,
@@ -72,7 +72,7 @@ impl Identity {
             return None;
         };
         Some(Self {
-            window: *window,
+            window: packed::window(*window),
             meta: meta & IDENTITY_MASK,
         })
     }
@@ -192,16 +192,12 @@ fn alignment_of(word: u64) -> Option<Alignment> {
 /// The header's capacity is normally the limit. A bucket keeps its rate and capacity in the words after the
 /// header, and its header holds [`Rule::ceiling`], the largest capacity of any rule that shares the bucket.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
-    let [_, _, meta, window, recorded_capacity, _, _, words @ ..] = cell else {
+    let [_, _, meta, window, _, _, _, ..] = cell else {
         return None;
     };
-    // A copy of another store's counts starts with a clock offset, which is skipped.
-    let words = match role(cell) {
-        Role::Total => words,
-        Role::Foreign | Role::Tombstone => words.get(1..).unwrap_or_default(),
-    };
-    let limit = *recorded_capacity;
-    let span = Window::new(Nanos::new(*window));
+    let words = cell.get(words_start(cell)..).unwrap_or_default();
+    let (window, limit) = (packed::window(*window), recorded_capacity(cell));
+    let span = Window::new(Nanos::new(window));
     let algorithm = match Kind::of(*meta)? {
         Kind::SlidingWindow => Algorithm::SlidingWindow(SlidingWindow {
             limit,
@@ -219,7 +215,7 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
         }),
         Kind::FixedWindow => Algorithm::FixedWindow(FixedWindow {
             limit,
-            alignment: alignment_of(*window)?,
+            alignment: alignment_of(window)?,
         }),
         Kind::TokenBucket => Algorithm::TokenBucket(TokenBucket {
             limit: bucket::limit_of(words),

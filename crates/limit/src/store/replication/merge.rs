@@ -173,10 +173,11 @@ fn ring_words_needed(
 /// Stores a series in place of its writer's previous series or tombstone.
 fn store_series(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
     let (id, header) = (incoming.id, &incoming.header);
-    let length = cell::foreign_length(match &incoming.rule {
+    let body = match &incoming.rule {
         Some(rule) if cell::uses_ring(rule) => cell::round_up_ring(words.len()),
         _ => words.len(),
-    });
+    };
+    let length = cell::foreign_length(id, header, body);
     let is_owner = shard.is_open(id.key);
     let init = |cell: &mut [u64]| {
         cell::init_foreign(cell, id, header, words);

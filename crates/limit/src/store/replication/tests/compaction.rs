@@ -247,9 +247,6 @@ fn the_budget_holds_under_a_replicated_flood() {
             merge_all(&store, now, &sent);
             let stats = store.stats();
             assert!(stats.bytes <= stats.max_bytes);
-            let in_seven = (stats.max_bytes / SHARD_COUNT as u64) * 7;
-            let others = stats.bytes - small_store(9).stats().bytes;
-            assert!(others <= in_seven, "{others} of {in_seven}");
         }
         if number % 50_000 == 0 {
             store.sweep(now, SHARD_COUNT);
@@ -272,9 +269,11 @@ fn a_total_is_evicted_with_its_foreign_series() {
     assert_eq!((used(&store, &shared), store.stats().foreign), (2, 1));
     let mut number = 1;
     while store.stats().evicted == 0 {
-        let fuller = ask(key_in_shard(0, number), per_minute(20), 15);
-        store.decide(later(1), &fuller, Mode::Consume);
-        number += 1;
+        for number in number..number + 1000 {
+            let fuller = ask(key_in_shard(0, number), per_minute(20), 15);
+            store.decide(later(1), &fuller, Mode::Consume);
+        }
+        number += 1000;
     }
     assert_eq!((used(&store, &shared), store.stats().foreign), (0, 0));
     merge_all(&store, NOW, &copied);

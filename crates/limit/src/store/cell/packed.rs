@@ -1,0 +1,53 @@
+//! Packs a cell's window and capacity into one word, which frees a header word for a foreign series' clock offset.
+//!
+//! | Bits | Content |
+//! | --- | --- |
+//! | 63 | Set. No window is long enough to have this bit. |
+//! | 26 to 62 | The capacity |
+//! | 25 | Set if the window is a length, and clear if it is the code of a calendar window or a ban |
+//! | 0 to 24 | The length in seconds, or the code |
+
+const PACKED_FLAG: u64 = 1 << 63;
+const CAPACITY_SHIFT: u32 = 26;
+const MAX_CAPACITY: u64 = (1 << 37) - 1;
+const SECONDS_FLAG: u64 = 1 << 25;
+const MAX_WINDOW: u64 = SECONDS_FLAG - 1;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+/// Returns `None` for a capacity above 137 billion, or a window that is not a whole number of seconds up to 388 days.
+pub(super) const fn pack(window: u64, capacity: u64) -> Option<u64> {
+    let seconds = window / NANOS_PER_SECOND;
+    let window = if window <= MAX_WINDOW {
+        window
+    } else if window.is_multiple_of(NANOS_PER_SECOND) && seconds <= MAX_WINDOW {
+        SECONDS_FLAG | seconds
+    } else {
+        return None;
+    };
+    if capacity > MAX_CAPACITY {
+        return None;
+    }
+    Some(PACKED_FLAG | capacity << CAPACITY_SHIFT | window)
+}
+
+#[inline]
+pub(super) const fn is_packed(word: u64) -> bool {
+    word & PACKED_FLAG != 0
+}
+
+/// The window in a word, whether it is packed or not.
+#[inline]
+pub(super) const fn window(word: u64) -> u64 {
+    if !is_packed(word) {
+        word
+    } else if word & SECONDS_FLAG == 0 {
+        word & MAX_WINDOW
+    } else {
+        (word & MAX_WINDOW).saturating_mul(NANOS_PER_SECOND)
+    }
+}
+
+/// The capacity in a word, if it is packed.
+pub(super) fn capacity(word: u64) -> Option<u64> {
+    is_packed(word).then_some((word >> CAPACITY_SHIFT) & MAX_CAPACITY)
+}
