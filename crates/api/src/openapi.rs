@@ -79,6 +79,7 @@ fn components() -> Components {
     let schemas = [
         schemas_of::<requests::Check>(),
         schemas_of::<requests::Checks>(),
+        schemas_of::<requests::CheckRequest>(),
         schemas_of::<requests::RefundById>(),
         schemas_of::<requests::Refund>(),
         schemas_of::<requests::Settle>(),
@@ -91,6 +92,8 @@ fn components() -> Components {
         schemas_of::<responses::Counter>(),
         schemas_of::<responses::Amended>(),
         schemas_of::<responses::ProxyRefusal>(),
+        schemas_of::<responses::InvalidRequest>(),
+        schemas_of::<responses::MiddlewareRefusal>(),
         schemas_of::<ClusterBody<'_>>(),
         schemas_of::<TrafficBody<'_>>(),
         schemas_of::<responses::Problem>(),

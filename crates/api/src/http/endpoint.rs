@@ -13,6 +13,7 @@ pub(crate) enum Endpoint {
     Checks,
     Explain,
     ForwardAuth,
+    CheckRequest,
     Reserve,
     Settle,
     Refund,
@@ -38,11 +39,12 @@ pub(crate) enum Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 24] = [
+    pub(crate) const ALL: [Self; 25] = [
         Self::Check,
         Self::Checks,
         Self::Explain,
         Self::ForwardAuth,
+        Self::CheckRequest,
         Self::Reserve,
         Self::Settle,
         Self::Refund,
@@ -88,8 +90,11 @@ impl Endpoint {
         match status.as_u16() {
             ..400 | 429 => false,
             400 | 404 => true,
-            // Policies choose the status of forward-auth refusals.
-            _ => !matches!(self, Self::ForwardAuth | Self::Readyz | Self::Healthcheck),
+            // Policies choose the status of refusals for proxies and middleware.
+            _ => !matches!(
+                self,
+                Self::ForwardAuth | Self::CheckRequest | Self::Readyz | Self::Healthcheck
+            ),
         }
     }
 
@@ -100,6 +105,7 @@ impl Endpoint {
             Self::Checks => "/v1/checks",
             Self::Explain => "/v1/explain",
             Self::ForwardAuth => "/v1/forward-auth/",
+            Self::CheckRequest => "/v1/check-request",
             Self::Reserve => "/v1/reserve",
             Self::Settle => "/v1/settle",
             Self::Refund => "/v1/refund",
@@ -130,6 +136,7 @@ impl Endpoint {
             Self::Checks => "checks",
             Self::Explain => "explain",
             Self::ForwardAuth => "forward_auth",
+            Self::CheckRequest => "check_request",
             Self::Reserve => "reserve",
             Self::Settle => "settle",
             Self::Refund => "refund",

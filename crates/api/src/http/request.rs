@@ -4,7 +4,7 @@
 //! A body that arrives in one chunk is neither copied nor reserved, and one that has already arrived needs no timer.
 
 pub(super) mod adjust;
-mod attributes;
+pub(super) mod attributes;
 pub(super) mod check;
 pub(super) mod field;
 mod inline;

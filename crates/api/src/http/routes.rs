@@ -3,6 +3,7 @@
 mod adjust;
 mod admin;
 pub(super) mod check;
+mod check_request;
 mod envoy;
 mod explain;
 pub(super) mod forward_auth;
@@ -32,6 +33,10 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .route(Endpoint::Check.path(), post(check::check::<C, O>))
         .route(Endpoint::Checks.path(), post(check::checks::<C, O>))
         .route(Endpoint::Explain.path(), post(explain::explain::<C, O>))
+        .route(
+            Endpoint::CheckRequest.path(),
+            post(check_request::check_request::<C, O>),
+        )
         .route(Endpoint::Reserve.path(), post(adjust::reserve::<C, O>))
         .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
         .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))

@@ -5,6 +5,7 @@ mod admin;
 mod auth;
 mod bodies;
 mod budget;
+mod check_request;
 mod decisions;
 mod forward_auth;
 mod forward_auth_sockets;

@@ -23,7 +23,7 @@ static STRICT_VALIDATORS: LazyLock<HashMap<String, Validator>> = LazyLock::new(|
 });
 
 /// Validates `instance` against the named schema and returns the errors.
-pub(super) fn violations(name: &str, instance: &Value) -> Vec<String> {
+pub(crate) fn violations(name: &str, instance: &Value) -> Vec<String> {
     let violations = STRICT_VALIDATORS[name].iter_errors(instance);
     violations
         .map(|violation| format!("{}: {violation}", violation.instance_path()))

@@ -47,6 +47,8 @@ pub(super) enum ResponseKind {
     Decision,
     /// A decision for a proxy.
     Proxy,
+    /// A decision for middleware.
+    Middleware,
     /// A response of Envoy's rate limit service.
     Envoy,
     /// JSON that follows the named schema.
@@ -141,6 +143,15 @@ fn decisions() -> Vec<Endpoint> {
                 Parameter::UndecidedStatus,
             ],
             ..get("/v1/forward-auth/{policy}", ResponseKind::Proxy, proxy)
+        },
+        Endpoint {
+            needs_token: false,
+            error_statuses: &[],
+            ..post::<requests::CheckRequest>(
+                "/v1/check-request",
+                ResponseKind::Middleware,
+                "Decides a request that an application's middleware describes.",
+            )
         },
         decision("/v1/reserve", &GUARDED_CHECK_ERRORS, reserve),
         decision("/v1/acquire", &GUARDED_CHECK_ERRORS, acquire),

@@ -169,6 +169,7 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
                 decision::<responses::ProxyRefusal>(described(not_passed), PROBLEM),
             ),
         ],
+        ResponseKind::Middleware => middleware_responses(),
         ResponseKind::Envoy => {
             let content = Content::new(Some(Ref::from_schema_name(EnvoyResponse::name())));
             let response = |description| {
@@ -194,6 +195,13 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
         }
         ResponseKind::NoContent => vec![("204", success().build())],
     }
+}
+
+fn middleware_responses() -> Vec<(&'static str, Response)> {
+    let admitted = decision::<responses::Decision>(described("Admitted."), JSON);
+    let other = described("Refused (`deny_status`), undecided (`undecided_status`), or an error.");
+    let other = decision::<responses::MiddlewareRefusal>(other, PROBLEM);
+    vec![("200", admitted), ("4XX", other.clone()), ("5XX", other)]
 }
 
 fn success() -> ResponseBuilder {
@@ -284,6 +292,7 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         ResponseKind::Text(_) => response.content(PLAIN, text()).build(),
         ResponseKind::Decision
         | ResponseKind::Proxy
+        | ResponseKind::Middleware
         | ResponseKind::Envoy
         | ResponseKind::Json(_)
         | ResponseKind::Object

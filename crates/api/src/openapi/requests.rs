@@ -44,6 +44,30 @@ pub(super) struct Checks {
     checks: Vec<Check>,
 }
 
+/// A request that an application received. In `target` and `headers`, each character up to U+00FF stands for one byte.
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CheckRequest {
+    /// The name of a configured policy; `default` if omitted.
+    #[schema(required = false)]
+    policy: String,
+    /// The address of the connection's other end.
+    peer: String,
+    /// The request's method.
+    method: String,
+    /// The request's raw path and query.
+    target: String,
+    /// Header names and values in turn.
+    #[schema(required = false)]
+    headers: Vec<String>,
+    /// The addresses or networks of proxies that may pass on the client's address.
+    #[schema(required = false, max_items = 256)]
+    trusted_proxies: Vec<String>,
+    /// Up to 64 strings, numbers or booleans of any length, which replace derived attributes.
+    #[schema(required = false)]
+    attributes: BTreeMap<String, serde_json::Value>,
+}
+
 /// A limit defined in the request instead of the policy file.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -217,3 +217,33 @@ impl PartialSchema for ProxyRefusal {
 }
 
 impl ToSchema for ProxyRefusal {}
+
+/// The refusal of a request that lacks a required attribute or a valid cost.
+#[derive(ToSchema)]
+pub(super) struct InvalidRequest {
+    /// Always `false`.
+    allowed: bool,
+    /// Always `invalid_request`.
+    reason: String,
+    /// Always `invalid_request`.
+    error: String,
+    /// A sentence that names the attribute.
+    message: String,
+    /// Always empty.
+    limits: Vec<LimitState>,
+}
+
+/// A refusal, or an error in the middleware's call.
+pub(super) struct MiddlewareRefusal;
+
+impl PartialSchema for MiddlewareRefusal {
+    fn schema() -> RefOr<Schema> {
+        AnyOfBuilder::new()
+            .item(Ref::from_schema_name(Decision::name()))
+            .item(Ref::from_schema_name(InvalidRequest::name()))
+            .item(Ref::from_schema_name(Problem::name()))
+            .into()
+    }
+}
+
+impl ToSchema for MiddlewareRefusal {}

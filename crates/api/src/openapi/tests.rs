@@ -78,6 +78,7 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             Endpoint::Check
             | Endpoint::Checks
             | Endpoint::Explain
+            | Endpoint::CheckRequest
             | Endpoint::Reserve
             | Endpoint::Settle
             | Endpoint::Refund

@@ -85,7 +85,8 @@ impl<'a> Members<'a> for AttributesBody<'a> {
     }
 }
 
-fn canonical(value: Value<'_>) -> Result<Cow<'_, str>, (String, &'static str)> {
+/// A value as text, or what is wrong with it and what is expected.
+pub(crate) fn canonical(value: Value<'_>) -> Result<Cow<'_, str>, (String, &'static str)> {
     match value {
         Value::Text(text) => Ok(text),
         Value::Bool(true) => Ok(Cow::Borrowed("true")),

@@ -119,6 +119,17 @@ pub(crate) fn respond_to_proxy<C: Checker>(
     render(decision, body, families, checker, now, statuses)
 }
 
+/// The response to `POST /v1/check-request`: that of a check, with the policy's statuses.
+pub(crate) fn respond_to_middleware<C: Checker>(
+    decision: &Decision,
+    families: HeaderFamilies,
+    checker: &C,
+    statuses: RefusalStatus,
+) -> Response<ResponseBody> {
+    let (body, now) = (Some(Call::Check), checker.now());
+    render(decision, body, families, checker, now, statuses)
+}
+
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
 fn render<C: Checker>(
     decision: &Decision,

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The media type of problems and refusals.
-pub(super) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
+pub(crate) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// The most names that a problem lists as valid values.
 const MAX_LISTED: usize = 64;

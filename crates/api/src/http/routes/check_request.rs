@@ -1,0 +1,231 @@
+//! `POST /v1/check-request`: decides a request that an application's middleware describes.
+//!
+//! Unlike forward-auth, the call carries the peer and the trusted proxies. The attributes therefore
+//! do not depend on which node the middleware reaches, or from which address.
+//!
+//! Invariant: no value that the end user chooses can cause an error response.
+
+use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
+
+use axum::{body::Body, extract::State};
+use http::{Request, Response, StatusCode};
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde_json::json;
+use tollgate_limit::{
+    Attributes, Call, CheckError, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Subject,
+    client_address, header_text, parse_address,
+};
+
+use crate::{
+    fault::Fault,
+    http::{
+        Shared, auth,
+        request::{IncomingBody, attributes::canonical, json::Value, json_body, not_json},
+        response::{
+            decision::{RefusalStatus, respond_to_middleware},
+            problem::{PROBLEM_JSON, Problem, boxed},
+            respond,
+        },
+    },
+    limiter::{Checked, Checker},
+    operator::Operator,
+};
+
+const EXAMPLE: &str =
+    "a JSON object such as {\"peer\": \"203.0.113.7\", \"method\": \"GET\", \"target\": \"/\"}";
+const MAX_TRUSTED_PROXIES: usize = 256;
+const NETWORKS: &str = "up to 256 addresses or networks, such as \"10.0.0.0/8\"";
+
+/// `POST /v1/check-request`.
+pub(super) async fn check_request<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let result = match auth::reject_rebinding(&shared, &request) {
+        Ok(()) => decide(&shared, IncomingBody::new(request)).await,
+        Err(problem) => Err(problem),
+    };
+    result.unwrap_or_else(|problem| boxed(problem.into_response()))
+}
+
+async fn decide<C: Checker, O>(
+    shared: &Shared<C, O>,
+    incoming: IncomingBody<Body>,
+) -> Result<Response<Body>, Problem> {
+    let (checker, trace) = (&*shared.checker, incoming.trace);
+    let body = json_body(shared.body_limits(), incoming, EXAMPLE).await?;
+    let request = DescribedRequest::parse(&body)?;
+    let name = request.fields.policy.as_deref().unwrap_or("default");
+    let statuses = RefusalStatus {
+        decided: checker.deny_status(name),
+        undecided: checker.undecided_status(name),
+    };
+    let checked = {
+        let policies = checker.policies();
+        let attributes = policies.policy(name).map(|it| request.attributes(it));
+        let question = Question {
+            subject: Subject::Policy {
+                name,
+                attributes: attributes.unwrap_or_default(),
+            },
+            cost: Cost::ONE,
+            mode: Mode::Consume,
+            call: Call::Check,
+            trace,
+        };
+        checker.check(checker.now(), &question)
+    };
+    let decision = match checked {
+        Ok(Checked::Now(decision)) => decision,
+        Ok(Checked::Later(decision)) => decision.await,
+        Err(CheckError::Required { attribute, .. } | CheckError::NoCost { attribute, .. }) => {
+            return Ok(refuse(&attribute, statuses.decided));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let response = respond_to_middleware(&decision, checker.headers(name), checker, statuses);
+    Ok(response.map(Body::new))
+}
+
+/// Refuses a request for an attribute that the end user omitted or malformed. An error would blame the application.
+fn refuse(attribute: &str, status: StatusCode) -> Response<Body> {
+    let body = json!({
+        "allowed": false,
+        "reason": "invalid_request",
+        "error": "invalid_request",
+        "message": format!("The request lacks a valid {attribute}"),
+        "limits": [],
+    });
+    respond(status, PROBLEM_JSON, body.to_string())
+}
+
+/// The body as it is written.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, bound = "Value<'a>: Deserialize<'de>")]
+struct Fields<'a> {
+    policy: Option<String>,
+    peer: String,
+    method: String,
+    target: String,
+    /// Names and values in turn.
+    #[serde(default)]
+    headers: Vec<String>,
+    #[serde(default)]
+    trusted_proxies: Vec<String>,
+    #[serde(default)]
+    attributes: BTreeMap<String, Value<'a>>,
+}
+
+/// A validated description of the end user's request.
+#[derive(Debug)]
+struct DescribedRequest<'a> {
+    fields: Fields<'a>,
+    trusted: Vec<IpNet>,
+    /// The application's own attributes, which replace derived ones.
+    given: Vec<(String, Cow<'a, str>)>,
+}
+
+impl<'a> DescribedRequest<'a> {
+    fn parse(body: &'a [u8]) -> Result<Self, Problem> {
+        let mut fields: Fields<'a> = serde_json::from_slice(body).map_err(|error| {
+            if !error.is_data() {
+                return not_json(body, &error, EXAMPLE);
+            }
+            let problem: String = error.to_string().chars().take(256).collect();
+            Fault::new("body", problem, EXAMPLE).into()
+        })?;
+        for (field, value) in [("peer", &fields.peer), ("method", &fields.method)] {
+            if value.is_empty() {
+                return Err(Fault::new(field, "empty", "a non-empty string").into());
+            }
+        }
+        if !fields.headers.len().is_multiple_of(2) {
+            let expected = "names and values in turn";
+            return Err(Fault::new("headers", "a name has no value", expected).into());
+        }
+        if fields.trusted_proxies.len() > MAX_TRUSTED_PROXIES {
+            return Err(Fault::new("trusted_proxies", "too many networks", NETWORKS).into());
+        }
+        if fields.attributes.len() > MAX_ATTRIBUTES {
+            return Err(Fault::new("attributes", "too many", "at most 64 attributes").into());
+        }
+        let trusted = fields.trusted_proxies.iter().map(|it| network(it));
+        let trusted = trusted.collect::<Result<_, _>>()?;
+        let mut given = Vec::new();
+        for (name, value) in std::mem::take(&mut fields.attributes) {
+            let value = canonical(value).map_err(|(problem, expected)| {
+                Fault::new(format!("attributes.{name:.64}"), problem, expected)
+            })?;
+            given.push((name, value));
+        }
+        Ok(Self {
+            fields,
+            trusted,
+            given,
+        })
+    }
+
+    fn attributes<'r>(&'r self, policy: &'r Policy) -> Attributes<'r> {
+        policy.request_attributes(|field| {
+            let header = field.strip_prefix("header.");
+            let is_field = |name: &str| {
+                name == field || (header.is_some() && name.eq_ignore_ascii_case(field))
+            };
+            if let Some((_, value)) = self.given.iter().find(|(name, _)| is_field(name)) {
+                return vec![Cow::Borrowed(value.as_ref())];
+            }
+            match field {
+                "ip" => vec![self.ip(policy).into()],
+                "method" => vec![self.fields.method.as_str().into()],
+                "path" => vec![decode(&self.fields.target)],
+                "host" => self.lines("host"),
+                _ => header.map(|name| self.lines(name)).unwrap_or_default(),
+            }
+        })
+    }
+
+    /// A peer that is not an address, such as a test client's name, counts as written.
+    fn ip(&self, policy: &Policy) -> String {
+        let Some(peer) = parse_address(&self.fields.peer) else {
+            return self.fields.peer.clone();
+        };
+        let is_trusted = |address: IpAddr| self.trusted.iter().any(|it| it.contains(&address));
+        let header = policy.rules().client_ip_header.as_deref();
+        let header = header.unwrap_or("x-forwarded-for");
+        let forwarded = is_trusted(peer).then(|| self.lines(header));
+        forwarded
+            .and_then(|lines| client_address(header, lines, is_trusted))
+            .unwrap_or_else(|| peer.to_string())
+    }
+
+    fn lines(&self, header: &str) -> Vec<Cow<'_, str>> {
+        let (pairs, _) = self.fields.headers.as_chunks();
+        pairs
+            .iter()
+            .filter(|[name, _]| name.eq_ignore_ascii_case(header))
+            .map(|[_, value]| decode(value))
+            .collect()
+    }
+}
+
+fn network(text: &str) -> Result<IpNet, Fault> {
+    let network = text.parse().ok();
+    let network = network.or_else(|| parse_address(text).map(IpNet::from));
+    network.ok_or_else(|| {
+        let problem = format!("`{text:.64}` is not a network");
+        Fault::new("trusted_proxies", problem, NETWORKS)
+    })
+}
+
+/// Reads characters up to U+00FF as bytes, and decodes those as forward-auth decodes a header. A string with a
+/// higher character has been decoded already.
+fn decode(text: &str) -> Cow<'_, str> {
+    if text.is_ascii() {
+        return Cow::Borrowed(text);
+    }
+    let bytes: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
+    bytes.map_or(Cow::Borrowed(text), |bytes| {
+        Cow::Owned(header_text(&bytes).into_owned())
+    })
+}
