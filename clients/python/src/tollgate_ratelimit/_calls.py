@@ -1,0 +1,159 @@
+"""The calls of the HTTP API as operations, shared by the blocking and the async client."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from ipaddress import IPv4Address, IPv6Address
+from json.encoder import encode_basestring as _quote
+from typing import Any
+from uuid import UUID
+
+from ._connection import Operation, pause
+from ._decision import Decision, failed_closed, failed_open, request_too_large
+from ._errors import RequestError
+from ._transport import Transport, logger
+
+Attributes = Mapping[str, str | int | float | bool | UUID | IPv4Address | IPv6Address | None]
+InlineLimit = Mapping[str, Any]
+
+DEFAULT_URL = "http://127.0.0.1:7600"
+DEFAULT_TIMEOUT = 0.5
+MAX_BODY_BYTES = 1 << 20
+
+
+class Calls:
+    """Builds requests and interprets responses."""
+
+    def __init__(self, urls: str | Sequence[str], timeout: float, fail_closed: bool, token: str | None) -> None:
+        self.transport = Transport(urls, timeout, token)
+        self._fail_closed = fail_closed
+
+    def decide(self, path: bytes, body: bytes, max_wait: float | None = None) -> Operation[Decision]:
+        if max_wait is None:
+            return self._decide_once(path, body)
+        if not 0 <= max_wait < math.inf:
+            raise ValueError(f"max_wait must be a number of seconds, not {max_wait!r}")
+        return self._wait_for_turn(path, body, max_wait)
+
+    def decide_request(self, fields: dict[str, Any]) -> Operation[Decision]:
+        body = _encode(fields)
+        if len(body) > MAX_BODY_BYTES:
+            return request_too_large()
+        return (yield from _after_delay((yield from self._decide_once(b"/v1/check-request", body))))
+
+    def settle(self, decision: Decision, attributes: Attributes | None, cost: int | None) -> Operation[bool]:
+        if attributes is None and cost is None:
+            raise ValueError("settle needs the actual cost, in `attributes` or `cost`")
+        fields = {"attributes": attributes and present(attributes), "cost": cost}
+        return self._adjust_by_id(b"/v1/settle", decision.id, present(fields))
+
+    def refund(self, decision: Decision) -> Operation[bool]:
+        return self._adjust_by_id(b"/v1/refund", decision.id, {})
+
+    def report(self, decision: Decision, success: bool) -> Operation[bool]:
+        return self._adjust_by_id(b"/v1/report", decision.id, {"outcome": "success" if success else "failure"})
+
+    def release(self, decision: Decision) -> Operation[bool]:
+        if decision.permit_id is None:
+            return False
+        return (yield from self.adjust(b"/v1/release", _encode({"permit_id": decision.permit_id})))
+
+    def adjust(self, path: bytes, request: bytes) -> Operation[bool]:
+        """Returns whether a node accepted the adjustment."""
+        result = yield from self.transport.post(path, request)
+        if result is None or result[1][0] >= 500:
+            self.transport.warn_unavailable(f"so a call of {path.decode()} may be lost")
+            return False
+        node, (status, _, body) = result
+        if status == 200 and "limits" in _json_object(body):
+            return True
+        error = _rejection(node.url, status, body)
+        if status != 404:
+            raise error
+        logger.warning("Tollgate did not apply a call of %s: %s", path.decode(), error)
+        return False
+
+    def _adjust_by_id(self, path: bytes, receipt: str | None, fields: dict[str, Any]) -> Operation[bool]:
+        if receipt is None:
+            return False
+        return (yield from self.adjust(path, _encode({"id": receipt, **fields})))
+
+    def _decide_once(self, path: bytes, request: bytes, extra_time: float = 0) -> Operation[Decision]:
+        if result := (yield from self.transport.post(path, request, extra_time)):
+            node, (status, head, body) = result
+            # Inside a JSON string the quotes would be escaped, and each limit has an `allowed` only in a decision.
+            if status == 200 and body.startswith(b'{"id":"') and b'"allowed":true' in body:
+                return Decision(True, status, head, body)
+            if isinstance(allowed := _json_object(body).get("allowed"), bool):
+                return Decision(allowed, status, head, body)
+            if status < 500:
+                raise _rejection(node.url, status, body)
+            self.transport.mark_down(node, f"status {status}")
+        self.transport.warn_unavailable("failing closed" if self._fail_closed else "failing open")
+        return failed_closed() if self._fail_closed else failed_open()
+
+    def _wait_for_turn(self, path: bytes, request: bytes, max_wait: float) -> Operation[Decision]:
+        query = b"?max_wait_ms=%d" % round(max_wait * 1000)
+        decision = yield from self._decide_once(path + query, request, max_wait)
+        # An older node ignores the parameter, and returns a leaky bucket's delay.
+        if decision.allowed and decision.delay > max_wait:
+            raise RequestError("the node ignored max_wait, which needs version 0.3.0", decision.status)
+        return (yield from _after_delay(decision))
+
+
+def check_body(
+    attributes: Attributes | None, policy: str | None, limit: InlineLimit | None, cost: int, peek: bool = False
+) -> bytes:
+    """The body of a check, a reservation or an acquire. Setting up a JSON encoder costs more than writing this."""
+    members = []
+    for name, value in attributes.items() if attributes else ():
+        if value is not None:
+            members.append(f"{_quote(name)}:{_quote(value) if type(value) is str else _to_json(value)}")
+    text = '{"attributes":{' if limit is None else f'{{"limit":{_to_json(dict(limit))},"key":{{'
+    text += ",".join(members) + "}"
+    if policy is not None:
+        text += f',"policy":{_quote(policy)}'
+    if cost != 1:
+        text += f',"cost":{_to_json(cost)}'
+    return (text + (',"peek":true}' if peek else "}")).encode("utf-8", "replace")
+
+
+def present(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _after_delay(decision: Decision) -> Operation[Decision]:
+    if decision.allowed and decision.delay:
+        yield from pause(decision.delay)
+        decision._clear_delay()
+    return decision
+
+
+def _as_text(value: object) -> str:
+    # Other objects may print as their address in memory, which would give each request its own counter.
+    if isinstance(value, UUID | IPv4Address | IPv6Address):
+        return str(value)
+    raise TypeError(f"an attribute must be a string, a number or a boolean, not {type(value).__name__}")
+
+
+_to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"), default=_as_text).encode
+
+
+def _encode(fields: dict[str, Any]) -> bytes:
+    # An end user can cause lone surrogates, which a node would reject.
+    return _to_json(fields).encode("utf-8", "replace")
+
+
+def _json_object(body: bytes) -> dict[str, Any]:
+    try:
+        parsed = json.loads(body)
+    except ValueError:
+        return {}
+    return parsed if isinstance(parsed, dict) else {}
+
+
+def _rejection(url: str, status: int, body: bytes) -> RequestError:
+    detail = _json_object(body).get("detail", "the response is not from a Tollgate node")
+    return RequestError(f"{url} responded with {status}: {detail}", status)

@@ -1,0 +1,115 @@
+"""The blocking client."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit, check_body
+from ._connection import run
+from ._decision import Decision
+from ._errors import RateLimited
+
+
+class Client:
+    """A blocking client. Create one and share it: it is safe with threads and across `fork`.
+
+    `urls` are `http://HOST:PORT` or `unix:///PATH`, in order of preference. If no node responds within `timeout`
+    seconds, a check is admitted, or refused with `fail_closed`. A call that a node rejects raises `RequestError`.
+    """
+
+    def __init__(
+        self,
+        urls: str | Sequence[str] = DEFAULT_URL,
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        fail_closed: bool = False,
+        token: str | None = None,
+    ) -> None:
+        self._calls = Calls(urls, timeout, fail_closed, token)
+
+    def check(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        policy: str | None = None,
+        limit: InlineLimit | None = None,
+        cost: int = 1,
+        peek: bool = False,
+        max_wait: float | None = None,
+    ) -> Decision:
+        """Decides a check against a policy, or against an inline `limit` whose key is `attributes`.
+
+        With `max_wait`, waits up to that many seconds for a turn. With `peek`, charges nothing and never waits.
+        """
+        max_wait = None if peek else max_wait
+        return run(self._calls.decide(b"/v1/check", check_body(attributes, policy, limit, cost, peek), max_wait))
+
+    @contextmanager
+    def reserve(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        policy: str | None = None,
+        limit: InlineLimit | None = None,
+        cost: int = 1,
+        max_wait: float | None = None,
+    ) -> Iterator[Reservation]:
+        """Charges an estimate, which stays unless the block settles or refunds it. Raises `RateLimited` if refused."""
+        decision = run(self._calls.decide(b"/v1/reserve", check_body(attributes, policy, limit, cost), max_wait))
+        if not decision.allowed:
+            raise RateLimited(decision)
+        yield Reservation(self._calls, decision)
+
+    @contextmanager
+    def permit(
+        self,
+        attributes: Attributes | None = None,
+        *,
+        policy: str | None = None,
+        limit: InlineLimit | None = None,
+        cost: int = 1,
+        max_wait: float | None = None,
+    ) -> Iterator[Decision]:
+        """Holds a concurrency permit until the block ends. Raises `RateLimited` if refused."""
+        decision = run(self._calls.decide(b"/v1/acquire", check_body(attributes, policy, limit, cost), max_wait))
+        if not decision.allowed:
+            raise RateLimited(decision)
+        try:
+            yield decision
+        finally:
+            run(self._calls.release(decision))
+
+    def report(self, decision: Decision, success: bool) -> bool:
+        """Reports an outcome to the limits that count failures. Returns whether a node accepted it."""
+        return run(self._calls.report(decision, success))
+
+    def refund(self, decision: Decision) -> bool:
+        """Returns a check's charge. Returns whether a node accepted the refund."""
+        return run(self._calls.refund(decision))
+
+    def close(self) -> None:
+        """Closes idle connections and stops probes. A later call connects again."""
+        self._calls.transport.close()
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Reservation:
+    """An admitted estimate. It can be settled or refunded once."""
+
+    def __init__(self, calls: Calls, decision: Decision) -> None:
+        self._calls = calls
+        self.decision = decision
+
+    def settle(self, attributes: Attributes | None = None, *, cost: int | None = None) -> bool:
+        """Replaces the estimate with the actual cost. Returns whether a node accepted it."""
+        return run(self._calls.settle(self.decision, attributes, cost))
+
+    def refund(self) -> bool:
+        """Returns the estimate. Returns whether a node accepted the refund."""
+        return run(self._calls.refund(self.decision))

@@ -1,0 +1,151 @@
+"""The result of a check. Its fields are parsed on first use, because most callers read only `allowed`."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, TypedDict
+
+_RATE_LIMIT_HEADER = re.compile(r"\n((?:x-)?ratelimit[a-z-]*|retry-after|tollgate-degraded): *([^\r]*)", re.IGNORECASE)
+
+
+class LimitState(TypedDict):
+    """The state of one limit, as in the HTTP API."""
+
+    name: str
+    algorithm: str
+    limit: int
+    window_ms: int
+    used: int
+    remaining: int
+    retry_after_ms: int | None
+    reset_after_ms: int
+    allowed: bool
+    decided_by: str
+    node: str
+    degraded: bool
+    shadow: bool
+
+
+class Decision:
+    """Whether a request may proceed, and why. A decision is true if it is allowed."""
+
+    __slots__ = ("_body", "_head", "_parsed", "allowed", "status", "unavailable")
+
+    def __init__(self, allowed: bool, status: int, head: bytes, body: bytes, unavailable: bool = False) -> None:
+        self.allowed = allowed
+        """Whether to proceed."""
+        self.status = status
+        """The HTTP status for the end user: 200, or that of the refusal."""
+        self.unavailable = unavailable
+        """No node responded, so `allowed` comes from the client's `fail_closed`."""
+        self._head = head
+        self._body = body
+        self._parsed: dict[str, Any] | None = None
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+    def __repr__(self) -> str:
+        return f"Decision(allowed={self.allowed}, reason={self.reason!r}, remaining={self.remaining})"
+
+    @property
+    def reason(self) -> str | None:
+        """Why the check was refused, such as `limit_exceeded`, or `unavailable` if no node responded."""
+        return self._fields().get("reason")
+
+    @property
+    def error(self) -> str | None:
+        """The kind of refusal, for an end user's program."""
+        return self._fields().get("error")
+
+    @property
+    def message(self) -> str:
+        """A sentence about a refusal that is safe to show to the end user. Empty if allowed."""
+        return str(self._fields().get("message", ""))
+
+    @property
+    def degraded(self) -> bool:
+        """Whether counts may be missing from this decision."""
+        return self.unavailable or any(limit["degraded"] for limit in self.limits)
+
+    @property
+    def limit(self) -> int | None:
+        """The capacity of the most restrictive limit, or None if no limit applied."""
+        return self._fields().get("limit")
+
+    @property
+    def remaining(self) -> int | None:
+        """The units left of the most restrictive limit, or None if no limit applied."""
+        return self._fields().get("remaining")
+
+    @property
+    def retry_after(self) -> float | None:
+        """Seconds until the same check can be admitted, or None if it never will be or no limit applied."""
+        return self._seconds("retry_after_ms")
+
+    @property
+    def reset_after(self) -> float | None:
+        """Seconds until the most restrictive limit's counter is empty."""
+        return self._seconds("reset_after_ms")
+
+    @property
+    def delay(self) -> float:
+        """Seconds to wait before proceeding, for a leaky bucket."""
+        if self._parsed is None and b'"delay_ms":0,' in self._body:
+            return 0.0
+        return self._seconds("delay_ms") or 0.0
+
+    @property
+    def denied_by(self) -> list[str]:
+        """The names of the limits that refused."""
+        return list(self._fields().get("denied_by", ()))
+
+    @property
+    def limits(self) -> list[LimitState]:
+        """The state of each limit that was evaluated."""
+        return list(self._fields().get("limits", ()))
+
+    @property
+    def id(self) -> str | None:
+        """The receipt of the charge, which any node accepts for one adjustment."""
+        return self._fields().get("id")
+
+    @property
+    def permit_id(self) -> str | None:
+        """The receipt of the permits, if any were taken."""
+        return self._fields().get("permit_id")
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The rate limit headers for the end user's response, with lower-case names."""
+        return {name.lower(): value for name, value in _RATE_LIMIT_HEADER.findall(self._head.decode("latin-1"))}
+
+    def _clear_delay(self) -> None:
+        self._fields()["delay_ms"] = 0
+
+    def _seconds(self, field: str) -> float | None:
+        milliseconds: int | None = self._fields().get(field)
+        return None if milliseconds is None else milliseconds / 1000
+
+    def _fields(self) -> dict[str, Any]:
+        if self._parsed is None:
+            self._parsed = json.loads(self._body)
+        return self._parsed
+
+
+def failed_open() -> Decision:
+    return Decision(True, 200, b"", b'{"reason":"unavailable"}', unavailable=True)
+
+
+def failed_closed() -> Decision:
+    body = (
+        b'{"reason":"unavailable","retry_after_ms":1000,"error":"temporarily_undecided",'
+        b'"message":"The rate limiter is unavailable, retry in 1 second"}'
+    )
+    return Decision(False, 503, b"\r\nretry-after: 1", body, unavailable=True)
+
+
+def request_too_large() -> Decision:
+    body = b'{"reason":"request_too_large","error":"request_too_large","message":"The request headers are too large"}'
+    return Decision(False, 431, b"", body)

@@ -1,0 +1,119 @@
+"""Runs operations on an asyncio event loop.
+
+Adding and removing a reader and a timer for each call would be a third of its CPU time. Each loop therefore has one
+timer for all calls, and on Linux watches one epoll object that holds their sockets. No connection stays registered
+between calls, so any loop or thread can use it next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import select
+import threading
+from time import monotonic
+
+from ._connection import READABLE, Operation, T
+from ._transport import MAX_IDLE_CONNECTIONS
+
+_local = threading.local()
+
+
+class Driver:
+    """Runs one client's operations on the current event loop."""
+
+    def __init__(self) -> None:
+        self._local = threading.local()
+
+    async def run(self, operation: Operation[T], is_limited: bool = True) -> T:
+        """Limited operations take turns at 64 connections, so that a burst cannot use up the process's files."""
+        loop = asyncio.get_running_loop()
+        state: tuple[_Watcher, asyncio.Semaphore] | None = getattr(self._local, "state", None)
+        if state is None or state[0].loop is not loop:
+            state = self._local.state = _watcher_of(loop), asyncio.Semaphore(MAX_IDLE_CONNECTIONS)
+        watcher, slots = state
+        if is_limited:
+            await slots.acquire()
+        try:
+            while True:
+                connection, event, until = next(operation)
+                if connection is None:
+                    # A pause is an operation's last step, and needs no connection.
+                    if is_limited:
+                        slots.release()
+                        is_limited = False
+                    await asyncio.sleep(until - monotonic())
+                    continue
+                descriptor = connection.socket.fileno()
+                ready = watcher.watch(descriptor, event, until)
+                try:
+                    await ready
+                finally:
+                    watcher.forget(descriptor, event)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        finally:
+            # After a cancellation this closes the connection, so no other call reads its response.
+            operation.close()
+            if is_limited:
+                slots.release()
+
+
+class _Watcher:
+    """Wakes the operations of one loop when their socket is ready or their time has come."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._waiting: dict[int, tuple[asyncio.Future[None], float]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = math.inf
+        self._epoll = select.epoll() if hasattr(select, "epoll") else None
+        if self._epoll:
+            loop.add_reader(self._epoll.fileno(), self._wake_ready, self._epoll)
+
+    def watch(self, descriptor: int, event: int, until: float) -> asyncio.Future[None]:
+        if self._epoll:
+            self._epoll.register(descriptor, event)
+        else:
+            (self.loop.add_reader if event == READABLE else self.loop.add_writer)(descriptor, self._wake, descriptor)
+        ready = self.loop.create_future()
+        self._waiting[descriptor] = ready, until
+        if until < self._timer_due:
+            self._set_timer(until)
+        return ready
+
+    def forget(self, descriptor: int, event: int) -> None:
+        del self._waiting[descriptor]
+        if self._epoll:
+            self._epoll.unregister(descriptor)
+        else:
+            (self.loop.remove_reader if event == READABLE else self.loop.remove_writer)(descriptor)
+
+    def _wake(self, descriptor: int) -> None:
+        if (entry := self._waiting.get(descriptor)) and not entry[0].done():
+            entry[0].set_result(None)
+
+    def _wake_ready(self, epoll: select.epoll) -> None:
+        for descriptor, _ in epoll.poll(0, MAX_IDLE_CONNECTIONS):
+            self._wake(descriptor)
+
+    def _wake_overdue(self) -> None:
+        now, self._timer_due = monotonic(), math.inf
+        for descriptor, (_, until) in self._waiting.items():
+            if until <= now:
+                self._wake(descriptor)
+        if later := [until for _, until in self._waiting.values() if until > now]:
+            self._set_timer(min(later))
+
+    def _set_timer(self, due: float) -> None:
+        if self._timer:
+            self._timer.cancel()
+        self._timer, self._timer_due = self.loop.call_later(due - monotonic(), self._wake_overdue), due
+
+
+def _watcher_of(loop: asyncio.AbstractEventLoop) -> _Watcher:
+    watcher: _Watcher | None = getattr(_local, "watcher", None)
+    if watcher is None or watcher.loop is not loop:
+        watcher = _local.watcher = _Watcher(loop)
+    return watcher

@@ -1,0 +1,32 @@
+"""The package's exceptions."""
+
+from __future__ import annotations
+
+from ._decision import Decision
+
+
+class TollgateError(Exception):
+    """The base of this package's exceptions."""
+
+
+class RequestError(TollgateError):
+    """A node rejected the call, or the URL is not a node's. The program or its configuration is wrong."""
+
+    def __init__(self, detail: str, status: int | None = None) -> None:
+        super().__init__(detail)
+        self.status = status
+
+
+class RateLimited(TollgateError):
+    """A reservation or a permit was refused, so its block did not run."""
+
+    def __init__(self, decision: Decision) -> None:
+        super().__init__(decision)
+        self.decision = decision
+
+    def __str__(self) -> str:
+        return self.decision.message
+
+
+class Unavailable(TollgateError):
+    """No node responded. Only the `limits` storage raises this; a client returns an unavailable decision."""

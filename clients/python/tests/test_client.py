@@ -1,0 +1,202 @@
+"""The calls of both clients against three real nodes, and their safety with threads, fork and cancellation."""
+
+import asyncio
+import os
+import signal
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from cluster import PATIENCE, free_port, single_node
+
+from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError
+
+ONE_PERMIT = {"name": "permits", "algorithm": "concurrency", "limit": 1, "ttl": "1h"}
+
+
+def hourly(limit):
+    return {"name": "hourly", "limit": limit, "window": "1h"}
+
+
+def test_nodes_share_a_count(cluster, new_client, unique):
+    decisions = [new_client(url).check({"user": unique, "plan": None}) for url in cluster.urls * 2]
+    assert [(it.allowed, it.remaining) for it in decisions] == [(True, 2), (True, 1), (True, 0), *[(False, 0)] * 3]
+    admitted, refused = decisions[0], decisions[-1]
+    assert admitted and (admitted.reason, admitted.limit, admitted.delay, admitted.degraded) == (None, 3, 0, False)
+    assert not refused and (refused.reason, refused.denied_by) == ("limit_exceeded", ["per-user"])
+    assert 3000 < refused.retry_after <= refused.reset_after < 4000
+    assert refused.limits[0]["used"] == 3
+    assert set(refused.headers) - set(admitted.headers) == {"retry-after"}
+    assert set(admitted.headers) == {"ratelimit", "ratelimit-policy"} | {
+        f"x-ratelimit-{name}" for name in ("limit", "remaining", "reset")
+    }
+
+
+def test_inline_limit_cost_peek_and_refund(cluster, new_client):
+    client, key = new_client(cluster.urls), {"user": uuid.uuid4(), "name": "é\ud800"}
+    charged = client.check(key, limit=hourly(10), cost=7)
+    assert charged.remaining == 3
+    assert not client.check(key, limit=hourly(10), cost=4, peek=True).allowed
+    assert client.check(key, limit=hourly(10), cost=11).retry_after is None
+    assert client.refund(charged)
+    assert client.check(key, limit=hourly(10), cost=10).allowed
+    with pytest.raises(RequestError) as repeated:
+        client.refund(charged)
+    assert repeated.value.status == 409
+
+
+def test_reservations(cluster, new_client, unique):
+    client = new_client(cluster.urls)
+
+    def reserve(tokens):
+        return client.reserve({"user": unique, "tokens": tokens}, policy="tokens")
+
+    with reserve(900) as reservation:
+        assert reservation.settle({"tokens": 100})
+    with reserve(900) as reservation:
+        assert reservation.refund()
+    with pytest.raises(KeyError), reserve(300):
+        raise KeyError
+    with pytest.raises(RateLimited) as refused, reserve(601):
+        pytest.fail("the block ran")
+    assert refused.value.decision.remaining == 600
+    with client.reserve({"user": unique}, limit=hourly(10), cost=10) as reservation:
+        assert reservation.settle(cost=0)
+    assert client.check({"user": unique}, limit=hourly(10)).remaining == 9
+
+
+def test_a_permit_is_released_after_an_error(cluster, new_client, unique):
+    client = new_client(cluster.urls)
+    for _ in range(2):
+        with pytest.raises(KeyError), client.permit({"user": unique}, limit=ONE_PERMIT):
+            with pytest.raises(RateLimited), client.permit({"user": unique}, limit=ONE_PERMIT):
+                pytest.fail("the block ran")
+            raise KeyError
+
+
+def test_only_failures_count(cluster, new_client, unique):
+    client = new_client(cluster.urls)
+    for success in (True, False, True):
+        assert client.report(client.check({"user": unique}, policy="failures"), success)
+    assert client.check({"user": unique}, policy="failures").remaining == 1
+
+
+@pytest.mark.parametrize("algorithm", ["leaky-bucket"])
+def test_waiting_for_a_turn(cluster, new_client, unique, algorithm):
+    client, key = new_client(cluster.urls), {"user": unique}
+    limit = {"name": "turns", "algorithm": algorithm, "limit": 1, "window": "100ms"}
+    limit |= {"queue": 5} if algorithm == "leaky-bucket" else {}
+    start = time.monotonic()
+    decisions = [client.check(key, limit=limit, max_wait=600) for _ in range(3)]
+    assert [(it.allowed, it.delay) for it in decisions] == [(True, 0)] * 3
+    assert time.monotonic() - start >= 0.19
+    assert [client.check(key, limit=hourly(1), max_wait=1).allowed for _ in range(2)] == [True, False]
+
+
+def test_mistakes_are_raised(cluster, new_client):
+    client = new_client(cluster.urls)
+    for arguments, status, cause in [
+        ({"policy": "nope"}, 404, "nope"),
+        ({"attributes": {"user": "u" * 5000}}, 400, "1024 bytes"),
+        ({"attributes": {"user": 1}, "limit": {"name": "a", "limit": 1}}, 400, "window"),
+    ]:
+        with pytest.raises(RequestError, match=cause) as error:
+            client.check(**arguments)
+        assert error.value.status == status
+    with pytest.raises(TypeError, match="not object"):
+        client.check({"user": object()})
+    for urls in ["127.0.0.1:1", "https://127.0.0.1:1", "http://127.0.0.1:1/v1", "http://127.0.0.1:x", "unix://a", []]:
+        with pytest.raises(ValueError):
+            new_client(urls)
+    for options in [{"timeout": 0}, {"token": "a\r\nb"}]:
+        with pytest.raises(ValueError, match=next(iter(options))):
+            new_client(cluster.urls, **options)
+
+
+def test_unix_socket_host_name_and_token(new_client, tmp_path_factory):
+    folder, port = tmp_path_factory.mktemp("unix"), free_port()
+    (folder / "token").write_text("0123456789abcdef\n")
+    with single_node(folder, port, f'socket = "{folder}/http"\ntoken_file = "token"'):
+        client = new_client(f"unix://{folder}/http")
+        decision = client.check({"user": "u"})
+        assert not new_client(f"http://localhost:{port}/").check({"user": "u"}).allowed
+        with pytest.raises(RequestError, match="401"):
+            client.refund(decision)
+        assert new_client(f"unix://{folder}/http", token=(folder / "token").read_text()).refund(decision)
+
+
+def checks_get_their_own_responses(client, user, limit):
+    remaining = [client.check({"user": user}, limit=hourly(limit)).remaining for _ in range(50)]
+    return remaining == list(range(limit - 1, limit - 51, -1))
+
+
+def test_threads(cluster, unique):
+    client = Client(cluster.urls, timeout=PATIENCE)
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(lambda n: checks_get_their_own_responses(client, f"{unique}{n}", 100 * n), range(1, 9)))
+
+
+def test_fork(cluster, new_client, unique):
+    client, children = new_client(cluster.urls, timeout=10), []
+    client.check({"user": unique})
+    for number in range(1, 4):
+        if child := os.fork():
+            children.append(child)
+            continue
+        try:
+            if hasattr(client, "_loop"):
+                client._loop = asyncio.new_event_loop()
+            os._exit(0 if checks_get_their_own_responses(client, f"{unique}{number}", 100 * number) else 1)
+        finally:
+            os._exit(2)
+    is_right = checks_get_their_own_responses(client, unique, 1000)
+    assert [os.waitpid(child, 0)[1] for child in children] == [0, 0, 0] and is_right
+
+
+def test_a_burst_of_tasks_uses_few_connections_on_each_loop(cluster, unique):
+    client = AsyncClient(cluster.urls, timeout=PATIENCE)
+
+    async def check():
+        decision = await client.check({"user": unique}, limit=hourly(700))
+        return decision.allowed, len(os.listdir("/dev/fd"))
+
+    async def burst():
+        return await asyncio.gather(*(check() for _ in range(500)))
+
+    before = len(os.listdir("/dev/fd"))
+    allowed, files = zip(*asyncio.run(burst()), *asyncio.run(burst()), strict=True)
+    assert sum(allowed) == 700
+    assert max(files) < before + 80
+
+
+def test_cancellation(tmp_path):
+    """The node is paused, so that each call is cancelled between its request and its response."""
+    port = free_port()
+    client = AsyncClient(f"http://127.0.0.1:{port}", timeout=PATIENCE)
+
+    async def hold():
+        async with client.permit({"user": "u"}, limit=ONE_PERMIT):
+            await asyncio.Future()
+
+    async def cancel(call, node):
+        await client.check({"user": "warm"})
+        node.send_signal(signal.SIGSTOP)
+        await asyncio.to_thread(os.waitpid, node.pid, os.WUNTRACED)
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(call, 0.05)
+        node.send_signal(signal.SIGCONT)
+        await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}))
+
+    async def scenario(node):
+        await cancel(client.check({"user": "a"}, limit=hourly(10)), node)
+        assert (await client.check({"user": "b"}, limit=hourly(20))).limit == 20
+        await cancel(hold(), node)
+        # The permit is free again, so this time the task is cancelled inside its block.
+        for _ in range(2):
+            with pytest.raises(asyncio.TimeoutError):
+                await asyncio.wait_for(hold(), 0.2)
+            await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}))
+
+    with single_node(tmp_path, port) as node:
+        asyncio.run(scenario(node))

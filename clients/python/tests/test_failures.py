@@ -1,0 +1,140 @@
+"""Failover and failing open: the shared cases against mocks, and real nodes that are killed, paused and restarted."""
+
+import asyncio
+import re
+import signal
+import socket
+import socketserver
+import threading
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from cluster import CASES, ONCE_PER_USER, binary, dev_cluster, free_port, is_listening, process, single_node, wait_until
+
+from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError
+
+
+@contextmanager
+def mock_node(behaviour):
+    """Yields the mock's URL and the checks that it has read."""
+    received = []
+
+    class Handler(socketserver.StreamRequestHandler):
+        def handle(self):
+            while line := self.rfile.readline():
+                head = b"".join(iter(self.rfile.readline, b"\r\n"))
+                if line.startswith(b"POST"):
+                    received.append(self.rfile.read(int(re.search(rb"content-length: (\d+)", head)[1])))
+                    self.wfile.write(behaviour.get("send", "").encode())
+                    if behaviour.get("close"):
+                        return
+
+    if not behaviour.get("listen", True):
+        with socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))
+            yield f"http://127.0.0.1:{closed.getsockname()[1]}", received
+        return
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_address[1]}", received
+        finally:
+            server.shutdown()
+
+
+def outcome(client):
+    try:
+        decision = client.check({"user": "u"})
+    except RequestError:
+        return "error"
+    if decision.unavailable:
+        assert decision.degraded and decision.reason == "unavailable"
+        return "failed_open" if decision.allowed else "failed_closed"
+    return "allowed" if decision.allowed else "refused"
+
+
+@pytest.mark.parametrize("case", CASES["failures"], ids=lambda case: case["name"])
+def test_shared_case(case, new_client, caplog):
+    with ExitStack() as stack:
+        mocks = [stack.enter_context(mock_node(CASES["mocks"][name])) for name in case["nodes"]]
+        timeout = 0.5 if "hang" in case["nodes"] else 30
+        client = new_client([url for url, _ in mocks], timeout, fail_closed=case.get("fail_closed", False))
+        assert [outcome(client) for _ in case["outcomes"]] == case["outcomes"]
+        wait_until(lambda: sum(len(received) for _, received in mocks) >= sum(case["received"]))
+        assert [len(received) for _, received in mocks] == case["received"]
+        assert ("is unavailable" in caplog.text) == any(it.startswith("failed") for it in case["outcomes"])
+
+
+def test_a_node_that_ignores_max_wait(new_client):
+    body = '{"id":"a","allowed":true,"delay_ms":50,"limits":[]}'
+    with mock_node({"send": f"HTTP/1.1 200 OK\r\ncontent-length: {len(body)}\r\n\r\n{body}"}) as (url, _):
+        client = new_client(url)
+        assert (client.check().delay, client.check(max_wait=1).delay) == (0.05, 0)
+        with pytest.raises(RequestError, match="ignored max_wait"):
+            client.check(max_wait=0.04)
+
+
+def test_blocks_during_an_outage(new_client):
+    with mock_node({"listen": False}) as (url, _):
+        client = new_client(url)
+        with client.reserve({"tokens": 1}) as reservation, client.permit() as permit:
+            assert permit.unavailable and not reservation.settle(cost=1)
+        with pytest.raises(RateLimited) as refused, new_client(url, fail_closed=True).permit(max_wait=3600):
+            pytest.fail("the block ran")
+        assert refused.value.decision.retry_after == 1
+
+
+def test_a_restart_between_calls_costs_no_check(new_client, tmp_path):
+    port = free_port()
+    client = new_client(f"http://127.0.0.1:{port}")
+    for _ in range(2):
+        with single_node(tmp_path, port):
+            assert [outcome(client), outcome(client)] == ["allowed", "refused"]
+
+
+def test_the_local_node_is_paused_killed_and_restarted(tmp_path, caplog):
+    policies = tmp_path / "policies.toml"
+    # With the default fallback, a node on a busy machine could admit a check that no owner has seen.
+    policies.write_text(ONCE_PER_USER + 'fallback = "deny"')
+    with dev_cluster(policies, deadline_ms=500) as cluster:
+        blocking, asynchronous = Client(cluster.urls, timeout=1.5), AsyncClient(cluster.urls, timeout=1.5)
+        checks = [blocking.check, lambda key: asyncio.run(asynchronous.check(key))]
+        key = {"user": "u"}
+        wait_until(lambda: blocking.check(key).reason == "limit_exceeded")
+        cluster.wait_for_replication()
+
+        def calls(count):
+            """For each client: how many calls were unavailable, and how many a node admitted."""
+            runs = [[check(key) for _ in range(count)] for check in checks]
+            wait_until(lambda: all(check(key).reason == "limit_exceeded" for check in checks))
+            return [
+                (sum(it.unavailable for it in run), sum(it.allowed and not it.unavailable for it in run))
+                for run in runs
+            ]
+
+        def is_back(count):
+            return lambda: caplog.text.count(f"{cluster.urls[0]} is back") >= count
+
+        cluster.pause(0)
+        assert calls(3) == [(1, 0)] * 2
+        cluster.signal(0, signal.SIGCONT)
+        wait_until(is_back(2))
+
+        cluster.signal(0, signal.SIGKILL)
+        wait_until(lambda: not is_listening(cluster.ports[0]))
+        assert calls(3) == [(0, 0)] * 2
+
+        with process([binary(), "node", "--config", cluster.nodes[0]["config"]]) as restarted:
+            wait_until(is_back(4))
+            assert calls(3) == [(0, 0)] * 2
+
+            # Each call that waits for the timeout marks one node down.
+            caplog.clear()
+            cluster.nodes[0]["pid"] = restarted.pid
+            for index in range(3):
+                cluster.pause(index)
+            client = Client(cluster.urls, timeout=0.3)
+            assert all(it.allowed and it.unavailable for it in [client.check(key) for _ in range(100)])
+            assert caplog.text.count("timed out") == 3
+            assert "failing open" in caplog.text
