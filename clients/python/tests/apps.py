@@ -45,16 +45,19 @@ def fastapi_app(is_dependency=False):
 
     apps = {}
     for name, settings in options():
-        app = apps[name.encode()] = FastAPI(openapi_url=None)
+        app = apps[name] = FastAPI(openapi_url=None)
         if is_dependency:
             app.router.dependencies.append(Depends(RateLimit(**settings, attributes=request_user)))
         else:
             app.add_middleware(asgi.TollgateMiddleware, **settings, attributes=scope_user)
         app.add_api_route("/routed/login", handler, status_code=201)
         app.add_api_route("{path:path}", handler, methods=["GET", "POST"])
+    return asgi_dispatcher(apps)
 
+
+def asgi_dispatcher(apps):
     async def dispatch(scope, receive, send):
-        await apps[dict(scope["headers"])[b"x-options"]](scope, receive, send)
+        await apps[dict(scope["headers"])[b"x-options"].decode()](scope, receive, send)
 
     return dispatch
 
@@ -73,9 +76,10 @@ def flask_app():
     return app
 
 
-def django_app():
+def django_app(is_asgi=False):
     import django
     from django.conf import settings
+    from django.core.handlers.asgi import ASGIHandler
     from django.core.handlers.wsgi import WSGIHandler
 
     middleware = ["tollgate_ratelimit.django.TollgateMiddleware", "apps.django_responder"]
@@ -86,10 +90,13 @@ def django_app():
     apps = {}
     for name, it in options():
         settings.TOLLGATE = {**it, "attributes": lambda request: environ_user(request.META)}
-        apps[name] = WSGIHandler()
+        apps[name] = ASGIHandler() if is_asgi else WSGIHandler()
+    if is_asgi:
+        return asgi_dispatcher(apps)
     return lambda environ, start: apps[environ["HTTP_X_OPTIONS"]](environ, start)
 
 
+django_asgi_app = partial(django_app, is_asgi=True)
 urlpatterns = []
 
 

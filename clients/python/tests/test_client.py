@@ -170,6 +170,13 @@ def test_a_burst_of_tasks_uses_few_connections_on_each_loop(cluster, unique):
     assert max(files) < before + 80
 
 
+def test_short_lived_loops_leave_no_files_open(cluster, unique):
+    client, before = AsyncClient(cluster.urls, timeout=PATIENCE), len(os.listdir("/dev/fd"))
+    for _ in range(30):
+        asyncio.run(client.check({"user": unique}))
+    assert len(os.listdir("/dev/fd")) <= before + 2
+
+
 def test_cancellation(tmp_path):
     """The node is paused, so that each call is cancelled between its request and its response."""
     port = free_port()

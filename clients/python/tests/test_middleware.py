@@ -21,6 +21,7 @@ SERVERS = {
     "fastapi-dependency": UVICORN + "dependency_app",
     "flask": GUNICORN + "flask_app()",
     "django": GUNICORN + "django_app()",
+    "django-asgi": UVICORN + "django_asgi_app",
 }
 shared_cases = pytest.mark.parametrize("case", CASES["requests"], ids=lambda case: case["name"])
 

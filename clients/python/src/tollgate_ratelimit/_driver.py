@@ -12,11 +12,13 @@ import math
 import select
 import threading
 from time import monotonic
+from weakref import WeakValueDictionary
 
 from ._connection import READABLE, Operation, T
 from ._transport import MAX_IDLE_CONNECTIONS
 
-_local = threading.local()
+_watchers: WeakValueDictionary[int, _Watcher] = WeakValueDictionary()
+"""By the id of their loop, which keeps its watcher alive until it closes."""
 
 
 class Driver:
@@ -66,7 +68,6 @@ class _Watcher:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._waiting: dict[int, tuple[asyncio.Future[None], float]] = {}
-        self._timer: asyncio.TimerHandle | None = None
         self._timer_due = math.inf
         self._epoll = select.epoll() if hasattr(select, "epoll") else None
         if self._epoll:
@@ -98,7 +99,10 @@ class _Watcher:
         for descriptor, _ in epoll.poll(0, MAX_IDLE_CONNECTIONS):
             self._wake(descriptor)
 
-    def _wake_overdue(self) -> None:
+    def _wake_overdue(self, due: float) -> None:
+        # Superseded timers are left to fire. Keeping a handle would form a cycle, and so keep the epoll object open.
+        if due != self._timer_due:
+            return
         now, self._timer_due = monotonic(), math.inf
         for descriptor, (_, until) in self._waiting.items():
             if until <= now:
@@ -107,13 +111,12 @@ class _Watcher:
             self._set_timer(min(later))
 
     def _set_timer(self, due: float) -> None:
-        if self._timer:
-            self._timer.cancel()
-        self._timer, self._timer_due = self.loop.call_later(due - monotonic(), self._wake_overdue), due
+        self._timer_due = due
+        self.loop.call_later(due - monotonic(), self._wake_overdue, due)
 
 
 def _watcher_of(loop: asyncio.AbstractEventLoop) -> _Watcher:
-    watcher: _Watcher | None = getattr(_local, "watcher", None)
-    if watcher is None or watcher.loop is not loop:
-        watcher = _local.watcher = _Watcher(loop)
+    watcher = _watchers.get(id(loop))
+    if watcher is None:
+        watcher = _watchers[id(loop)] = _Watcher(loop)
     return watcher
