@@ -117,20 +117,70 @@ impl BacktestArguments {
 }
 
 /// How log fields map to request attributes.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Default)]
 pub struct LogMapping {
+    /// Pairs of an attribute and the field that holds it. The empty attribute marks the value of `--log-format`,
+    /// because this struct cannot gain a field.
+    pub renames: Vec<(String, String)>,
+    /// The logged header that holds the client address.
+    pub client_ip_header: Option<String>,
+    /// The proxies that are skipped in a list of forwarded addresses.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Whether logged values are used without normalisation.
+    pub as_given: bool,
+}
+
+/// The options of [`LogMapping`] as clap parses them.
+#[derive(Args)]
+struct RawMapping {
+    /// Layout of any other text log, in the syntax of nginx's `log_format`
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        conflicts_with = "format",
+        allow_hyphen_values = true
+    )]
+    log_format: Option<String>,
     /// Read an attribute from another field, such as ip=peer.address (repeatable)
     #[arg(long = "field", value_name = "ATTRIBUTE=FIELD", value_parser = rename)]
-    pub renames: Vec<(String, String)>,
+    renames: Vec<(String, String)>,
     /// Take the client address from this logged header, overriding the policy file
     #[arg(long, value_name = "HEADER")]
-    pub client_ip_header: Option<String>,
+    client_ip_header: Option<String>,
     /// Addresses or networks of your proxies; the client is the last forwarded address outside them
     #[arg(long, value_name = "CIDR[,CIDR..]", value_delimiter = ',', value_parser = network)]
-    pub trusted_proxies: Vec<IpNet>,
+    trusted_proxies: Vec<IpNet>,
     /// Use logged values without normalising them, for a log of /v1/check attributes
     #[arg(long, conflicts_with_all = ["client_ip_header", "trusted_proxies"])]
-    pub as_given: bool,
+    as_given: bool,
+}
+
+impl Args for LogMapping {
+    fn augment_args(command: Command) -> Command {
+        RawMapping::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        RawMapping::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for LogMapping {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
+        let raw = RawMapping::from_arg_matches(matches)?;
+        let log_format = raw.log_format.map(|format| (String::new(), format));
+        Ok(Self {
+            renames: raw.renames.into_iter().chain(log_format).collect(),
+            client_ip_header: raw.client_ip_header,
+            trusted_proxies: raw.trusted_proxies,
+            as_given: raw.as_given,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
 }
 
 /// The values of `--log` after the first. Must be declared before the `log` field, which consumes them.
@@ -185,7 +235,13 @@ fn log_options(
     let mut options = LogOptions::default();
     options.paths = [&[first.to_owned()], more.0.as_slice()].concat();
     options.form = form;
-    options.renames.clone_from(&mapping.renames);
+    for (attribute, value) in mapping.renames.iter().cloned() {
+        if attribute.is_empty() {
+            options.log_format = Some(value);
+        } else {
+            options.renames.push((attribute, value));
+        }
+    }
     options.cost = cost.to_vec();
     options
         .client_ip_header

@@ -241,3 +241,75 @@ fn the_page_is_whole_and_escapes_what_a_log_says() {
     );
     assert!(page.contains("prefers-color-scheme: dark"));
 }
+
+/// Two limits that interact: a request that one refuses is not charged to the other.
+fn interacting(algorithm: &str, per_ip: u64, images: u64) -> String {
+    format!(
+        "[[limit]]\nname = 'per-ip'\nkey = ['ip']\nalgorithm = '{algorithm}'\nlimit = {per_ip}\nwindow = '1m'\n\
+         [[limit]]\nname = 'images'\nmatch.path = '*.png'\nlimit = {images}\nwindow = '1m'\n"
+    )
+}
+
+#[test]
+fn half_and_twice_a_limit_equal_a_backtest_of_the_edited_file() {
+    for algorithm in [
+        "sliding-window",
+        "sliding-log",
+        "fixed-window",
+        "token-bucket",
+        "leaky-bucket",
+    ] {
+        let limits = |per_ip, images| {
+            let files = Files::new("", &interacting(algorithm, per_ip, images));
+            let mut report = json(&backtest(ACCESS_LOG.as_ref(), &files.policies, &["--json"]));
+            assert_eq!(report["counters"]["alternatives_evicted"], 0);
+            report["policies"][0]["limits"].take()
+        };
+        let written = limits(9, 8);
+        for (limit, scale, sizes) in [
+            (0, 0, [5, 8]),
+            (0, 1, [18, 8]),
+            (1, 0, [9, 4]),
+            (1, 1, [9, 16]),
+        ] {
+            let alternative = &written[limit]["alternatives"][scale];
+            let edited = &limits(sizes[0], sizes[1])[limit];
+            assert_eq!(alternative["limit"], sizes[limit]);
+            assert_ne!(edited["refused"], written[limit]["refused"]);
+            for field in ["refused", "refused_share"] {
+                assert_eq!(alternative[field], edited[field], "{algorithm} {sizes:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn both_reports_open_with_the_answer_and_compare_sizes() {
+    let unused = "[[limit]]\nname = 'unused'\nmatch.status = 401\nlimit = 1\nwindow = '1m'";
+    let files = Files::new(
+        &formats::log(formats::COMBINED),
+        &format!("{}{unused}", formats::LOGIN),
+    );
+    let page = files.folder.path().join("report.html");
+    let output = files.backtest(&["--html", page.to_str().unwrap()]);
+    assert!(text(&output.stderr).contains("no proxied request has \"status\""));
+    let answer = "Policy default would refuse 33.33 %: 2 of 6 requests.";
+    let report = text(&output.stdout);
+    assert_eq!(report.lines().next(), Some(answer));
+    let sizes = "half 1 3 50.00 % as written 2 2 33.33 % twice 4 0 0.00 %";
+    let words = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
+    assert!(words(&report).contains(sizes), "{report}");
+
+    let page = fs::read_to_string(page).unwrap();
+    let parts = page.split("<body>").nth(1).unwrap().split('<');
+    let parts = parts.filter_map(|part| Some(part.split_once('>')?.1));
+    let visible = words(&Vec::from_iter(parts).join(" "));
+    assert!(
+        visible.starts_with(&format!("Backtest report {answer}")),
+        "{visible}"
+    );
+    assert!(
+        visible.contains(sizes) && visible.contains("limit: 2"),
+        "{visible}"
+    );
+}

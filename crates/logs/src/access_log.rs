@@ -21,6 +21,7 @@ mod prefix;
 mod proxy_formats;
 mod record;
 mod request;
+mod template;
 mod text;
 mod time;
 mod tokens;

@@ -3,6 +3,7 @@
 //! Requests are sorted by time, and each is checked against every policy at its logged time. Memory is
 //! bounded; only the sort's temporary files grow with the logs.
 
+mod alternatives;
 mod engine;
 mod input;
 mod plan;
@@ -78,11 +79,12 @@ impl Backtest {
                 }
             }
         }
-        Ok(Report::new(
+        let report = Report::new(
             ordered.summary,
             (&plans.plans, &tallies),
             &engine.stats(),
             options.max_refused_share,
-        ))
+        );
+        Ok(report.with_alternatives(&engine.alternative_stats()))
     }
 }

@@ -378,6 +378,130 @@ fn a_missing_time_names_the_option_and_the_fields() {
 fn a_failed_gate_on_one_request_lists_the_fields_once() {
     let output = Files::new("time,peer\n1,a\n", LOGIN).backtest(&["--max-refused-share=1"]);
     let all = text(&output.stdout) + &text(&output.stderr);
-    assert!(all.starts_with("1 request from"), "{all}");
+    let opening = "Policy default limits no request in the log.\n\n1 request from";
+    assert!(all.starts_with(opening), "{all}");
     assert_eq!(all.matches("fields: peer, time").count(), 1, "{all}");
+}
+
+#[test]
+fn cloudflare_records_are_read() {
+    for time in [
+        r#""2026-03-03T10:00:0$N.0Z""#,
+        "177253200$N",
+        "177253200$N000000000",
+    ] {
+        let record = format!(
+            r#"{{"ClientIP":"$IP","ClientRequestHost":"a.example","ClientRequestMethod":"POST","ClientRequestURI":"/login?q=1","ClientRequestUserAgent":"app/2","RequestHeaders":{{"x-team":"t"}},"EdgeResponseStatus":401,"EdgeEndTimestamp":1,"EdgeStartTimestamp":{time}}}"#
+        );
+        assert_read(&[&record], &[]);
+        let key = "'host', 'method', 'query.q', 'header.user-agent', 'header.x-team', 'status'";
+        let files = Files::new(&log(&record), &LOGIN.replace("'ip'", key));
+        let report = json(&files.backtest(&["--json"]));
+        assert_eq!(
+            report["policies"][0]["limits"][0]["most_refused"][0]["values"],
+            json!(["a.example", "POST", "1", "app/2", "t", "401"])
+        );
+    }
+}
+
+#[test]
+fn lines_wrapped_by_a_shipper_are_unwrapped() {
+    for line in [format!("$IP {REST}\n"), CADDY.to_owned()] {
+        let late = "2027-01-01T00:00:00Z";
+        let docker = json!({"log": line, "stream": "stdout"}).to_string();
+        for envelope in [
+            json!({"log": line}),
+            json!({"date": 1.5, "kubernetes": {"pod_name": "web"}, "log": line}),
+            json!({"@timestamp": late, "path": "/var/log/access.log", "message": line}),
+            json!({"_PID": "7", "MESSAGE": line}),
+            json!({"timestamp": late, "textPayload": line}),
+            json!({"labels": {"job": "web"}, "line": line}),
+            json!({"result": {"_raw": line}}),
+            json!({"message": docker}),
+        ] {
+            assert_read(&[&envelope.to_string()], &[]);
+        }
+    }
+    // The fields of a record that is already parsed take precedence, and so does `--format json`.
+    let other = format!("192.0.2.1 {REST}");
+    let mut record = json!({"ts": "177253200$N", "ip": "$IP", "path": "/login", "message": other});
+    assert_read(&[&record.to_string()], &["--format=json"]);
+    record["method"] = "POST".into();
+    assert_read(&[&record.to_string()], &[]);
+}
+
+const MANAGER_FORMAT: &str = r#"[$time_local] $upstream_cache_status $upstream_status $status - $request_method $scheme $host "$request_uri" [Client $remote_addr] [Length $body_bytes_sent] [Sent-to $server] "$http_user_agent""#;
+const MANAGER: &str = r#"[03/Mar/2026:10:00:0$N +0000] - 502, 401 401 - POST https a.example "/login" [Client $IP] [Length 1] [Sent-to 10.9.0.3] "app/2 (a b)""#;
+
+#[test]
+fn a_log_format_describes_any_text_log() {
+    let wrapped = json!({"message": MANAGER}).to_string();
+    assert_read(
+        &[MANAGER, &format!("web-1  | {MANAGER}"), &wrapped],
+        &["--log-format", MANAGER_FORMAT, "--cost=body_bytes_sent"],
+    );
+    for (format, line) in [
+        (
+            "log_format main escape=default\n  '$remote_addr - $remote_user [$time_local] \"$request\" '\n  \
+             '$status $body_bytes_sent \"$http_referer\" \"$http_user_agent\"';",
+            "web-1  | $IP $REST",
+        ),
+        (
+            r"$msec\t$remote_addr\t$host$request_uri",
+            "177253200$N.5\t$IP\ta.example/login?a",
+        ),
+        (
+            "${time_iso8601}|$uri$is_args$args|$remote_addr",
+            "2026-03-03T11:00:0$N+01:00|/login?a|$IP",
+        ),
+        (
+            "$msec $uri $request $remote_addr",
+            "177253200$N /index.php POST /login HTTP/1.1 $IP",
+        ),
+    ] {
+        assert_read(&[line], &["--log-format", format]);
+    }
+    let policies = LOGIN.replace("'ip'", "'query.k', 'cookie.sid', 'header.x-api-key'");
+    let files = Files::new(&log("$N /login k s a"), &policies);
+    let format = "--log-format=$msec $uri $arg_k $cookie_sid $http_x_api_key";
+    assert_eq!(
+        json(&files.backtest(&[format, "--json"]))["policies"][0]["refused"],
+        4
+    );
+}
+
+#[test]
+fn a_wrong_log_format_is_rejected_with_its_cause() {
+    let files = Files::new(&log(MANAGER), LOGIN);
+    assert_rejected(&files, &[], "--log-format");
+    for (format, cause) in [
+        ("%h %l %u %t", "has no variable"),
+        ("$ a", "without a name"),
+        ("$status$bytes", "nothing separates $status from $bytes"),
+        (&"$a ".repeat(257), "more than 256"),
+        ("$remote_addr $rest", "line 1: missing field `$remote_addr`"),
+        ("[$time_local] $a $status $b", "missing field `$status`"),
+    ] {
+        assert_rejected(&files, &["--log-format", format], cause);
+    }
+}
+
+#[test]
+fn an_upstream_address_is_not_suggested_as_the_client() {
+    for (line, is_suggested) in [
+        (r#"a.example $IP $REST "10.9.0.3:9000""#, false),
+        (r#"$IP $REST "10.9.0.3""#, false),
+        (r#"$IP $REST "192.0.2.80:443, 192.0.2.81:443""#, false),
+        (r#"10.0.0.$N $REST "10.9.0.3:9000""#, false),
+        (r#"10.0.0.1 $REST "$IP:500$N""#, true),
+        (r#"192.0.2.80 $REST "$IP""#, true),
+    ] {
+        let report = text(&Files::new(&log(line), LOGIN).backtest(&[]).stdout);
+        assert!(report.contains("of 6 requests"), "{line}: {report}");
+        assert_eq!(
+            report.contains("--client-ip-header"),
+            is_suggested,
+            "{line}"
+        );
+    }
 }

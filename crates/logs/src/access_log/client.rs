@@ -1,6 +1,6 @@
 //! Determines the client address of a logged request that may have passed through proxies.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use tollgate_limit::client_address;
@@ -86,7 +86,9 @@ impl ClientResolver {
         } else if self.uses_header {
             self.last_hop_used += u64::from(has_several_hops);
         } else if peer.is_some() {
-            self.header_ignored += u64::from(peer_address != address(&forwarded));
+            let last = lines.last().and_then(|line| line.rsplit(',').next());
+            let is_upstream = last.is_some_and(|last| is_upstream(peer_address, last));
+            self.header_ignored += u64::from(peer_address != address(&forwarded) && !is_upstream);
             return Ok(peer);
         } else if has_several_hops {
             return Err(Fault::AmbiguousHops);
@@ -135,12 +137,7 @@ impl ClientResolver {
 
     /// Warns if the only client looks like a proxy, unless an ignored header already explains it.
     fn proxy_warning(&self) -> Option<String> {
-        let is_internal = match address(self.first_client.as_deref()?)? {
-            IpAddr::V4(ip) => ip.is_private() || ip.is_loopback() || ip.is_link_local(),
-            IpAddr::V6(ip) => {
-                ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()
-            }
-        };
+        let is_internal = is_internal(address(self.first_client.as_deref()?)?);
         let is_only_client = self.first_client_requests > 1 && self.other_client_requests == 0;
         (is_internal && is_only_client && self.header_ignored == 0).then(|| {
             "Every request has the same private or loopback client address. If the logged address \
@@ -168,5 +165,23 @@ impl ClientResolver {
 
     fn trusts(&self, ip: IpAddr) -> bool {
         self.trusted.iter().any(|network| network.contains(&ip))
+    }
+}
+
+/// Whether an address that looks forwarded is more likely the upstream server's, which many formats also log last.
+fn is_upstream(peer: Option<IpAddr>, logged: &str) -> bool {
+    let [is_peer_internal, is_logged_internal] =
+        [peer, address(logged)].map(|ip| ip.is_some_and(is_internal));
+    if is_peer_internal == is_logged_internal {
+        logged.trim().parse::<SocketAddr>().is_ok()
+    } else {
+        is_logged_internal
+    }
+}
+
+const fn is_internal(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private() || ip.is_loopback() || ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local(),
     }
 }

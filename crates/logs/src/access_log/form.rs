@@ -2,7 +2,11 @@
 
 use clap::ValueEnum;
 
-use super::{csv::Header, fields::Fault, line_parser::LineParser};
+use super::{
+    csv::Header,
+    fields::Fault,
+    line_parser::{Expected, LineParser},
+};
 
 /// A family of log formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -28,7 +32,7 @@ impl Form {
 
     /// Detects the format of the log that starts with `head`. A CSV header may contain one of `named`.
     pub(super) fn detect(head: &str, named: &[&str]) -> Option<Self> {
-        let mut parser = LineParser::new(head);
+        let mut parser = LineParser::new(head, Expected::Any);
         let (mut has_json, mut has_unknown_prefix) = (false, false);
         for line in head.lines() {
             parser.load(line);

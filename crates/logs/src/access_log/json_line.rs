@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tollgate_limit::MAX_NAME_LENGTH;
 
-use super::{fields::Fault, names::header_of, record::Record};
+use super::{fields::Fault, names::header_of, prefix, record::Record};
 
 /// Members nested in more objects than this are ignored.
 const MAX_DEPTH: usize = 8;
@@ -16,6 +16,11 @@ pub(super) fn record(line: &str) -> Result<Record<'_>, Fault> {
     let mut record = Record::default();
     flatten(&mut record, "", line, 1).map_err(|error| Fault::NotJson(error.to_string()))?;
     Ok(record)
+}
+
+/// The JSON object in a line that may have a collector's prefix.
+pub(super) fn envelope(line: &str) -> Option<Record<'_>> {
+    record(prefix::candidates(line).find(|it| it.starts_with('{'))?).ok()
 }
 
 /// The line that Docker's `json-file` logging driver wrapped in `line`.

@@ -1,17 +1,40 @@
 //! Parses the lines of text and JSON logs, after removing what log collectors added to them.
 
-use super::{entry, fields::Fault, json_line, prefix, proxy_formats, record::Record};
+use super::{
+    entry, fields::Fault, json_line, prefix, proxy_formats, record::Record, template::Template,
+};
 
 /// Text that every access entry of Caddy or Traefik contains. Both write other messages to the same
 /// stream, and Caddy's error messages repeat the request.
 const ACCESS_MARKERS: [&str; 2] = ["http.log.access", "\"DownstreamStatus\":"];
 
+/// The members in which log shippers and log stores put the original line. Case and punctuation are ignored.
+#[rustfmt::skip]
+const PAYLOAD_MEMBERS: [&str; 10] = [
+    "log", "message", "line", "body", "textPayload", "jsonPayload.message", "jsonPayload.log",
+    "_source.message", "_raw", "result._raw",
+];
+/// The number of lines that are searched for such a member.
+const PAYLOAD_SAMPLE: usize = 100;
+
 const ONE_PER_LINE: &str = "expected one object per line; convert an array with `jq -c '.[]'`";
+
+/// The kind of entry that a log holds.
+#[derive(Clone, Debug)]
+pub(super) enum Expected {
+    /// Any built-in format.
+    Any,
+    Json,
+    Template(Template),
+}
 
 /// A parser for the lines of one log.
 #[derive(Debug)]
 pub(super) struct LineParser {
+    expected: Expected,
     has_line_numbers: bool,
+    /// The member of a shipper's JSON envelope that holds the line.
+    payload_member: Option<&'static str>,
     access_marker: Option<&'static str>,
     /// The names in the latest W3C `#Fields:` directive.
     w3c_fields: Vec<String>,
@@ -21,13 +44,18 @@ pub(super) struct LineParser {
 
 impl LineParser {
     /// Creates a parser for the log that starts with `head`.
-    pub(super) fn new(head: &str) -> Self {
+    pub(super) fn new(head: &str, expected: Expected) -> Self {
         let mut parser = Self {
             has_line_numbers: prefix::has_line_numbers(head),
+            expected,
+            payload_member: None,
             access_marker: None,
             w3c_fields: Vec::new(),
             line: String::new(),
         };
+        let mut sample = head.lines().take(PAYLOAD_SAMPLE);
+        parser.payload_member = sample.find_map(|line| parser.payload_member_of(line));
+        parser.w3c_fields.clear();
         let [caddy, traefik] = ACCESS_MARKERS;
         let mut likely = head
             .lines()
@@ -44,12 +72,37 @@ impl LineParser {
         parser
     }
 
+    /// The member of a JSON line that holds an entry. A line with a method of its own is already parsed.
+    fn payload_member_of(&mut self, line: &str) -> Option<&'static str> {
+        self.load(line);
+        let line = std::mem::take(&mut self.line);
+        let envelope = json_line::envelope(&line)?;
+        if envelope.has("method") {
+            return None;
+        }
+        PAYLOAD_MEMBERS.into_iter().find(|member| {
+            self.load(envelope.value(member).unwrap_or_default());
+            let is_request = |record: Record<'_>| {
+                record.time(None).is_some() && (record.has("ip") || record.has("method"))
+            };
+            let is_text =
+                !matches!(self.expected, Expected::Json) && matches!(self.text(), Ok(Some(_)));
+            is_text || self.json().ok().flatten().is_some_and(is_request)
+        })
+    }
+
     /// Makes `line` the current line.
     pub(super) fn load(&mut self, line: &str) {
         // Concatenating files leaves byte order marks, and `copytruncate` leaves NUL bytes.
         let mut line = line.trim_start_matches(['\u{feff}', '\0']).trim();
         if self.has_line_numbers {
             line = prefix::line_number(line).map_or(line, |(_, rest)| rest);
+        }
+        let envelope = self
+            .payload_member
+            .and_then(|member| Some((json_line::envelope(line)?, member)));
+        if let Some((envelope, member)) = &envelope {
+            line = envelope.value(member).unwrap_or(line);
         }
         let payload = json_line::docker_payload(line);
         payload
@@ -66,6 +119,17 @@ impl LineParser {
     pub(super) fn text(&self) -> Result<Option<Record<'_>>, Fault> {
         if self.is_comment() {
             return Ok(None);
+        }
+        if let Expected::Template(template) = &self.expected {
+            let mut stripped = prefix::candidates(&self.line).skip(1);
+            return template
+                .record(&self.line)
+                .or_else(|fault| {
+                    stripped
+                        .find_map(|it| template.record(it).ok())
+                        .ok_or(fault)
+                })
+                .map(Some);
         }
         if !self.w3c_fields.is_empty() {
             return proxy_formats::w3c(&self.w3c_fields, &self.line).map(Some);

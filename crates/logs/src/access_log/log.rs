@@ -15,10 +15,11 @@ use super::{
     fields::{Fault, Fields, TimeReader},
     form::Form,
     input::{Input, Lines, Text, stored_size},
-    line_parser::LineParser,
+    line_parser::{Expected, LineParser},
     names::TIME_NAMES,
     record::Record,
     request::{Request, pack},
+    template::Template,
     text::{fit_value, quotable_name},
 };
 
@@ -39,6 +40,8 @@ pub struct Log {
 pub(super) struct ReadOptions {
     /// The format; detected if `None`.
     pub(super) form: Option<Form>,
+    /// The layout of a text log; the built-in ones if `None`.
+    pub(super) template: Option<Template>,
     pub(super) fields: Fields,
     /// Pairs of an attribute and the field that holds it.
     pub(super) renames: Vec<(String, String)>,
@@ -86,7 +89,8 @@ pub enum OpenError {
     /// The format was not detected.
     #[error(
         "unrecognised log format; expected a proxy access log, one JSON object per line, or CSV with a \
-         header row (separated by comma, semicolon, tab or `|`). Pass --format to see why it does not parse"
+         header row (separated by comma, semicolon, tab or `|`). Pass --format to see why it does not parse, \
+         or describe another text format with --log-format"
     )]
     UnknownForm,
     /// A CSV file lacks a required column.
@@ -113,6 +117,7 @@ impl Log {
     pub fn open(path: &Path, form: Option<Form>, fields: Fields) -> Result<Self, OpenError> {
         let options = ReadOptions {
             form,
+            template: None,
             fields,
             renames: Vec::new(),
             needs_time: true,
@@ -128,13 +133,23 @@ impl Log {
     ) -> Result<Self, OpenError> {
         let renamed = options.renames.iter().map(|(_, field)| field.as_str());
         let named: Vec<&str> = options.fields.named().chain(renamed).collect();
-        let form = options.form.or_else(|| Form::detect(&head, &named));
+        let form = options.template.as_ref().map(|_| Form::AccessLog);
+        let form = form
+            .or(options.form)
+            .or_else(|| Form::detect(&head, &named));
         let form = form.ok_or(OpenError::UnknownForm)?;
-        if form == Form::AccessLog && !head.contains("#Fields:") {
+        if form == Form::AccessLog && options.template.is_none() && !head.contains("#Fields:") {
             options.check_text_fields()?;
         }
         let source = match form {
-            Form::AccessLog | Form::Json => Source::Lines(Lines::new(text), LineParser::new(&head)),
+            Form::AccessLog => {
+                let expected = options
+                    .template
+                    .clone()
+                    .map_or(Expected::Any, Expected::Template);
+                Source::Lines(Lines::new(text), LineParser::new(&head, expected))
+            }
+            Form::Json => Source::Lines(Lines::new(text), LineParser::new(&head, Expected::Json)),
             Form::Csv => {
                 let header = Header::find(&head, &named).or_else(|| Header::first_row(&head));
                 let header = header.ok_or(OpenError::UnknownForm)?;

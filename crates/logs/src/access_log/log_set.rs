@@ -17,6 +17,7 @@ use super::{
     input::{Input, is_stdin, stored_size},
     log::{Log, ReadOptions},
     record::Record,
+    template::Template,
     text::quotable_name,
 };
 use crate::format::{printable, restart_as_bar};
@@ -36,6 +37,8 @@ pub struct LogOptions {
     pub paths: Vec<PathBuf>,
     /// The format; detected for each file if `None`.
     pub form: Option<Form>,
+    /// The layout of text logs, in the syntax of nginx's `log_format`. Overrides `form`.
+    pub log_format: Option<String>,
     /// Pairs of an attribute and the field that holds it.
     pub renames: Vec<(String, String)>,
     /// The fields whose sum is a request's cost; without any, the cost is 1.
@@ -111,6 +114,9 @@ impl LogSet {
                 "standard input (`-`) can be read only once".to_owned(),
             ));
         }
+        let template = logs.log_format.as_deref().map(Template::new).transpose();
+        let template = template
+            .map_err(|why| LogError::Invalid(printable(&format!("--log-format: {why}"))))?;
         let sizes = paths
             .iter()
             .map(|path| stored_size(path).map_err(|error| invalid(path, error)));
@@ -133,6 +139,7 @@ impl LogSet {
             unseen: renames.chain(header).collect(),
             options: ReadOptions {
                 form: logs.form,
+                template,
                 fields,
                 renames: logs.renames.clone(),
                 needs_time,

@@ -10,32 +10,41 @@ pub(super) const ALIASES: [(&str, &[&str]); 8] = [
     ]),
     ("method", &[
         "request.method", "http.method", "http.request.method", "cs-method",
-        "httpRequest.requestMethod",
+        "httpRequest.requestMethod", "ClientRequestMethod",
     ]),
     ("path", &[
         "request.uri", "request.path", "request.url", "url.original", "uri", "url", "url.path",
-        "cs-uri-stem", "httpRequest.requestUrl", "x-envoy-origin-path",
+        "cs-uri-stem", "httpRequest.requestUrl", "x-envoy-origin-path", "ClientRequestURI",
+        "ClientRequestPath",
     ]),
     ("query", &["query_string", "args", "url.query", "cs-uri-query"]),
-    ("host", &["request.host", "http_host", "authority", "x-host-header", "cs-host", "url.domain"]),
+    ("host", &[
+        "request.host", "http_host", "authority", "x-host-header", "cs-host", "url.domain",
+        "ClientRequestHost",
+    ]),
     ("user", &["remote_user", "ClientUsername", "cs-username", "user_id"]),
     ("status", &[
         "status_code", "response_code", "DownstreamStatus", "sc-status",
-        "http.response.status_code", "httpRequest.status",
+        "http.response.status_code", "httpRequest.status", "EdgeResponseStatus",
     ]),
-    ("bytes", &["body_bytes_sent", "bytes_sent", "size", "DownstreamContentSize", "sc-bytes"]),
+    ("bytes", &[
+        "body_bytes_sent", "bytes_sent", "size", "DownstreamContentSize", "sc-bytes",
+        "EdgeResponseBytes",
+    ]),
 ];
 
 /// Names of the time field, in order of preference. Traefik's `time` is when the line was written.
 #[rustfmt::skip]
-pub(super) const TIME_NAMES: [&str; 10] = [
+pub(super) const TIME_NAMES: [&str; 11] = [
     "StartUTC", "time", "timestamp", "ts", "start_time", "msec", "time_iso8601", "time_local",
-    "datetime", "date",
+    "EdgeStartTimestamp", "datetime", "date",
 ];
 
 #[rustfmt::skip]
-const HEADER_PREFIXES: [&str; 6] =
-    ["header.", "headers.", "request.headers.", "req.headers.", "http.request.headers.", "http_"];
+const HEADER_PREFIXES: [&str; 7] = [
+    "header.", "headers.", "request.headers.", "req.headers.", "http.request.headers.", "http_",
+    "RequestHeaders.",
+];
 
 /// Compares names, ignoring ASCII case, spaces and punctuation: `Client IP` equals `client_ip`.
 pub(super) fn same_name(one: &str, other: &str) -> bool {
@@ -84,5 +93,9 @@ pub(super) fn header_of(field: &str) -> Option<&str> {
                 .find_map(after)
                 .map(|_| field)
         })
-        .or_else(|| bare.into_iter().find(|name| same_name(name, field)))
+        .or_else(|| {
+            // Cloudflare writes `ClientRequestUserAgent`.
+            let field = after("ClientRequest").unwrap_or(field);
+            bare.into_iter().find(|name| same_name(name, field))
+        })
 }

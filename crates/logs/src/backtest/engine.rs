@@ -10,10 +10,10 @@ use tollgate_limit::{
     Policies, Policy, Rule, Store, StoreConfig, StoreStats, Verdict,
 };
 
-use super::plan::Plan;
+use super::{alternatives::Scale, plan::Plan};
 use crate::access_log::{attributes_as_given, field_value, repeated_values};
 
-/// Memory for all counters.
+/// Memory for all counters, and again for those of the alternatives.
 pub(super) const STORE_BYTES: u64 = 256 << 20;
 
 /// The policies of a file and their counters.
@@ -21,6 +21,7 @@ pub(super) const STORE_BYTES: u64 = 256 << 20;
 pub(super) struct Engine {
     policies: Policies,
     store: Store,
+    alternatives: Store,
     /// Whether logged values are used without normalisation.
     pub(super) as_given: bool,
 }
@@ -38,6 +39,8 @@ pub(super) struct Outcome {
     pub(super) is_admitted: bool,
     /// Whether the limit refuses the request. False for a limit in shadow mode.
     pub(super) refuses: bool,
+    /// Whether the limit would refuse it at each size in [`Scale::ALL`].
+    pub(super) refused_if_scaled: [bool; 2],
 }
 
 impl Engine {
@@ -51,6 +54,7 @@ impl Engine {
         Self {
             policies,
             store: Store::new(&config),
+            alternatives: Store::new(&config),
             as_given: false,
         }
     }
@@ -79,19 +83,46 @@ impl Engine {
         let mut verdicts: Vec<Verdict> = Vec::with_capacity(asks.len());
         self.store
             .decide_all(now, &asks, Mode::Consume, &mut verdicts);
+        let (first, mut numbered) = (outcomes.len(), Vec::with_capacity(asks.len()));
         for (applied, verdict) in applied.iter().zip(verdicts) {
             let same = |limit: &Arc<Limit>| Arc::ptr_eq(limit, &applied.limit);
             if let Some(limit) = policy.limits().iter().position(same) {
+                numbered.push((limit, applied.ask()));
                 outcomes.push(Outcome {
                     limit,
                     key: applied.key,
                     cost: applied.cost,
                     is_admitted: verdict.is_allowed(),
                     refuses: !verdict.is_allowed() && applied.rule.is_enforced(),
+                    refused_if_scaled: [false; 2],
                 });
             }
         }
+        if let Some(outcomes) = outcomes.get_mut(first..).filter(|it| !it.is_empty()) {
+            self.check_alternatives(policy, now, &numbered, outcomes);
+        }
         Ok(attributes)
+    }
+
+    /// Decides a check in every alternative, since it charges their other limits even if the scaled one does not apply.
+    fn check_alternatives(
+        &self,
+        policy: &Policy,
+        now: Nanos,
+        asks: &[(usize, Ask)],
+        outcomes: &mut [Outcome],
+    ) {
+        let limits = policy.limits().iter().enumerate();
+        for (scaled, _) in limits.filter(|(_, limit)| counted_rule(limit).is_some()) {
+            let refused = Scale::ALL.map(|it| it.refuses(&self.alternatives, now, scaled, asks));
+            if let Some(outcome) = outcomes.iter_mut().find(|it| it.limit == scaled) {
+                outcome.refused_if_scaled = refused;
+            }
+        }
+    }
+
+    pub(super) fn alternative_stats(&self) -> StoreStats {
+        self.alternatives.stats()
     }
 
     /// The attributes of a request under a policy.

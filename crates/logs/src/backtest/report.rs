@@ -4,15 +4,23 @@ mod html;
 mod text;
 
 use serde::{Serialize, Serializer};
-use tollgate_limit::{CostSource, Counted, Limit, Nanos, StoreStats};
+use tollgate_limit::{CostSource, Counted, Limit, Nanos, Rule, StoreStats};
 
 use super::{
+    alternatives::{Scale, units_per_window},
     input::LogSummary,
     plan::Plan,
-    tally::{LimitTally, PolicyTally, coverage::Coverage, peaks::PeakSummary, timeline::Timeline},
+    tally::{
+        LimitTally, PolicyTally,
+        coverage::Coverage,
+        peaks::{Bucket, Peaks},
+        timeline::Timeline,
+    },
 };
-use crate::format::{format_time, grouped, per_period};
+use crate::format::{format_time, grouped, per_period, percent, requests};
 
+/// The column headings of [`LimitReport::sizes`].
+const SIZE_HEADINGS: [&str; 4] = ["size", "limit", "refused", "share"];
 /// The number of most refused keys that are listed for each limit.
 const SHOWN_KEYS: usize = 10;
 
@@ -42,6 +50,8 @@ struct Counters {
     max_bytes: u64,
     evicted: u64,
     evicted_at_limit: u64,
+    /// The counters of the alternatives that were evicted.
+    alternatives_evicted: u64,
 }
 
 /// The results of one policy.
@@ -72,6 +82,10 @@ struct LimitReport {
     admitted_units: u64,
     refused_units: u64,
     refused_share: f64,
+    /// The results at half and at twice its size.
+    alternatives: Vec<Alternative>,
+    #[serde(skip)]
+    units_per_window: u64,
     /// The attributes that it counts by.
     key: Vec<String>,
     most_refused: Vec<KeyReport>,
@@ -82,6 +96,15 @@ struct LimitReport {
     timeline: Timeline,
     #[serde(skip)]
     why_unused: String,
+}
+
+/// What a limit would refuse at another size, with the policy's other limits unchanged.
+#[derive(Debug, Serialize)]
+struct Alternative {
+    scale: Scale,
+    limit: u64,
+    refused: u64,
+    refused_share: f64,
 }
 
 /// A reason why a live limit would refuse less than the report shows.
@@ -120,7 +143,10 @@ struct PeakReport {
     p999: u64,
     most: u64,
     #[serde(skip)]
-    histogram: Vec<u64>,
+    histogram: Vec<Bucket>,
+    /// The limit, if it applies to this period.
+    #[serde(skip)]
+    limit: Option<u64>,
 }
 
 impl Report {
@@ -160,9 +186,16 @@ impl Report {
                 max_bytes: stats.max_bytes,
                 evicted: stats.evicted,
                 evicted_at_limit: stats.evicted_at_limit,
+                alternatives_evicted: 0,
             },
             exceeded,
         }
+    }
+
+    /// Records the evictions in the store of the alternatives.
+    pub(super) const fn with_alternatives(mut self, stats: &StoreStats) -> Self {
+        self.counters.alternatives_evicted = stats.evicted.saturating_add(stats.evicted_at_limit);
+        self
     }
 
     /// Whether a limit refused more than the allowed share of its requests.
@@ -221,6 +254,24 @@ impl PolicyReport {
             skipped,
         }
     }
+
+    /// The sentence that a report opens with.
+    fn answer(&self) -> String {
+        let name = &self.name;
+        let invalid = match self.faulty {
+            0 => String::new(),
+            count => format!(" It rejects {} as invalid.", requests(count)),
+        };
+        if self.limits.iter().all(LimitReport::is_unused) {
+            return format!("Policy {name} limits no request in the log.{invalid}");
+        }
+        format!(
+            "Policy {name} would refuse {}: {} of {}.{invalid}",
+            percent(share(self.refused, self.admitted)),
+            grouped(self.refused),
+            requests(self.admitted.saturating_add(self.refused)),
+        )
+    }
 }
 
 impl LimitReport {
@@ -242,6 +293,8 @@ impl LimitReport {
             admitted_units: admitted.units,
             refused_units: refused.units,
             refused_share: share(refused.requests, admitted.requests),
+            alternatives: alternatives(tally),
+            units_per_window: units_per_window(&tally.rule),
             key: limit.key().to_vec(),
             most_refused: most_refused
                 .map(|key| KeyReport {
@@ -261,12 +314,50 @@ impl LimitReport {
             peaks: tally
                 .peaks
                 .iter()
-                .filter_map(|peaks| peaks.summary().map(PeakReport::new))
+                .filter_map(|peaks| PeakReport::new(peaks, &tally.rule))
                 .collect(),
             timeline: tally.timeline.clone(),
             why_unused: coverage.why_unused(limit),
         }
     }
+
+    /// The name, limit, refusals and refused share of half the limit, the limit itself and twice the limit.
+    fn sizes(&self) -> Vec<[String; 4]> {
+        let row = |name: &str, limit, refused, share| {
+            [
+                name.to_owned(),
+                grouped(limit),
+                grouped(refused),
+                percent(share),
+            ]
+        };
+        let mut rows = vec![row(
+            "as written",
+            self.units_per_window,
+            self.refused,
+            self.refused_share,
+        )];
+        for it in &self.alternatives {
+            match it.scale {
+                Scale::Half => rows.insert(0, row("half", it.limit, it.refused, it.refused_share)),
+                Scale::Twice => rows.push(row("twice", it.limit, it.refused, it.refused_share)),
+            }
+        }
+        rows
+    }
+}
+
+fn alternatives(tally: &LimitTally) -> Vec<Alternative> {
+    let decided = tally.admitted.requests + tally.refused.requests;
+    let counts = Scale::ALL.into_iter().zip(tally.refused_if_scaled);
+    counts
+        .map(|(scale, refused)| Alternative {
+            scale,
+            limit: units_per_window(&scale.rule(tally.rule)),
+            refused,
+            refused_share: share(refused, decided - refused),
+        })
+        .collect()
 }
 
 fn caveats(limit: &Limit, tally: &LimitTally) -> Vec<Caveat> {
@@ -279,8 +370,11 @@ fn caveats(limit: &Limit, tally: &LimitTally) -> Vec<Caveat> {
 }
 
 impl PeakReport {
-    fn new(summary: PeakSummary) -> Self {
-        Self {
+    fn new(peaks: &Peaks, rule: &Rule) -> Option<Self> {
+        let limit = (peaks.period() == rule.window().span()).then(|| units_per_window(rule));
+        let summary = peaks.summary(limit)?;
+        Some(Self {
+            limit,
             period: summary.period,
             keys: summary.keys,
             exact: summary.exact,
@@ -288,7 +382,7 @@ impl PeakReport {
             p999: summary.p999,
             most: summary.most,
             histogram: summary.histogram,
-        }
+        })
     }
 
     /// Describes the peaks in a sentence, as a guide to choosing the limit.

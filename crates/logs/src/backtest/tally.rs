@@ -45,6 +45,8 @@ pub(super) struct LimitTally {
     pub(super) rule: Rule,
     pub(super) admitted: Sum,
     pub(super) refused: Sum,
+    /// The requests that it would refuse at half and at twice its size.
+    pub(super) refused_if_scaled: [u64; 2],
     pub(super) most_refused: MostRefused,
     pub(super) busiest: BusiestMinute,
     /// Peaks per minute and, if its length differs, per window.
@@ -81,6 +83,7 @@ pub(super) fn new(plans: &[Plan], first: Nanos, last: Nanos) -> Vec<PolicyTally>
             rule,
             admitted: Sum::default(),
             refused: Sum::default(),
+            refused_if_scaled: [0; 2],
             most_refused: MostRefused::new(REFUSED_KEYS / limits),
             busiest: BusiestMinute::default(),
             peaks: peaks
@@ -173,6 +176,13 @@ impl LimitTally {
         };
         sum.requests += 1;
         sum.units = sum.units.saturating_add(outcome.cost.units());
+        for (count, refused) in self
+            .refused_if_scaled
+            .iter_mut()
+            .zip(outcome.refused_if_scaled)
+        {
+            *count += u64::from(refused);
+        }
         self.busiest.count(now);
         self.timeline.count(now, outcome.is_admitted);
         for peaks in &mut self.peaks {

@@ -6,7 +6,7 @@ mod chart;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::{LimitReport, PeakReport, PolicyReport, Report};
+use super::{LimitReport, PeakReport, PolicyReport, Report, SIZE_HEADINGS};
 use crate::format::{format_duration, grouped, per_period, percent, requests};
 
 const STYLE: &str = concat!(
@@ -29,8 +29,9 @@ impl Report {
                 }
                 body {
                     h1 { "Backtest report" }
-                    (self.head())
+                    @for policy in &self.policies { p.answer { (policy.answer()) } }
                     (self.table())
+                    (self.log_and_notes())
                     @for policy in &self.policies {
                         @for limit in &policy.limits {
                             (limit.section(policy, self.has_costs))
@@ -42,10 +43,10 @@ impl Report {
         .into_string()
     }
 
-    fn head(&self) -> Markup {
+    fn log_and_notes(&self) -> Markup {
         let log = &self.log;
         html! {
-            p { (requests(log.requests)) " from " (log.from) " to " (log.to) " (" (log.form) ")" }
+            p.muted { (requests(log.requests)) " from " (log.from) " to " (log.to) " (" (log.form) ")" }
             @if log.unreadable > 0 {
                 p { "Unreadable lines: " (grouped(log.unreadable)) }
                 ul { @for fault in &log.faults { li { (fault) } } }
@@ -65,7 +66,7 @@ impl Report {
                 @for policy in &self.policies {
                     @for limit in &policy.limits {
                         tr {
-                            td { (policy.name) "/" (limit.name) } td { (limit.algorithm) }
+                            td.name { (policy.name) "/" (limit.name) } td.name { (limit.algorithm) }
                             td.n { (grouped(limit.capacity)) } td.n { (format_duration(limit.window)) }
                             td.n { (grouped(limit.admitted)) } td.n { (grouped(limit.refused)) }
                             td.n { (percent(limit.refused_share)) }
@@ -89,15 +90,17 @@ impl LimitReport {
                 @match &self.busiest_minute {
                     None => p { "Applies to no request" (self.unused_reason()) "." }
                     Some(busiest) => {
+                        (self.size_table())
                         p { "Busiest minute: " (busiest.start) ", " (requests(busiest.requests)) "." }
                         figure {
                             figcaption {
                                 "Requests " (per_period(self.timeline.step())) ": "
                                 span.admitted { "admitted" } " and " span.refused { "refused" }
+                                ". Times are in UTC."
                             }
                             (chart::timeline(&self.timeline))
                         }
-                        @for peak in &self.peaks { (self.peak(peak, has_costs)) }
+                        @for peak in &self.peaks { (peak.section(has_costs)) }
                         (self.refused_keys())
                     }
                 }
@@ -105,16 +108,13 @@ impl LimitReport {
         }
     }
 
-    fn peak(&self, peak: &PeakReport, has_costs: bool) -> Markup {
-        let capacity = (peak.period == self.window).then_some(self.capacity);
+    fn size_table(&self) -> Markup {
         html! {
-            p { (peak.describe(has_costs)) "." }
-            figure {
-                figcaption {
-                    "Keys by peak demand " (per_period(peak.period))
-                    @if capacity.is_some() { ", " span.refused { "above the limit" } }
+            table.sizes {
+                tr { @for heading in SIZE_HEADINGS { th.n { (heading) } } }
+                @for row in self.sizes() {
+                    tr { @for cell in row { td.n { (cell) } } }
                 }
-                (chart::peaks(&peak.histogram, capacity))
             }
         }
     }
@@ -128,6 +128,27 @@ impl LimitReport {
                         tr { td { (key.name()) } td.n { (key.count()) } }
                     }
                 }
+            }
+        }
+    }
+}
+
+impl PeakReport {
+    fn section(&self, has_costs: bool) -> Markup {
+        let unit = if has_costs { "units" } else { "requests" };
+        let axis = format!("a key's peak, in {unit} {}", per_period(self.period));
+        html! {
+            p { (self.describe(has_costs)) "." }
+            figure {
+                figcaption {
+                    @if self.exact { "Keys" } @else { "Sampled keys" }
+                    " by peak demand, on a logarithmic scale"
+                    @if self.limit.is_some() {
+                        ": " span.admitted { "within" } " and " span.refused { "above" } " the limit"
+                    }
+                    "."
+                }
+                (chart::peaks(&self.histogram, self.limit, &axis))
             }
         }
     }

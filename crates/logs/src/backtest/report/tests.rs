@@ -78,6 +78,9 @@ fn evictions_are_noted() {
     assert!(report.html().contains(expected));
     let json = serde_json::to_value(&report).unwrap();
     assert_eq!(json["counters"]["evicted_at_limit"], 7);
+    let note = "half and twice the limits did not fit in memory";
+    assert!(!report.to_string().contains(note));
+    assert!(report.with_alternatives(&stats).to_string().contains(note));
 }
 
 #[test]

@@ -2,12 +2,15 @@
 
 use std::fmt;
 
-use super::{Caveat, LimitReport, PolicyReport, Report};
+use super::{Caveat, LimitReport, PolicyReport, Report, SIZE_HEADINGS};
 use crate::format::{Table, format_duration, grouped, percent, requests};
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n\n{}", self.log_lines(), self.totals())?;
+        for policy in &self.policies {
+            writeln!(f, "{}", policy.answer())?;
+        }
+        write!(f, "\n{}\n\n{}", self.log_lines(), self.totals())?;
         for policy in &self.policies {
             for limit in &policy.limits {
                 write!(f, "\n\n{}", limit.details(policy, self.has_costs))?;
@@ -127,6 +130,13 @@ impl Report {
                 grouped(self.counters.evicted_at_limit),
             ));
         }
+        if self.counters.alternatives_evicted > 0 {
+            notes.push(
+                "The counters for half and twice the limits did not fit in memory, so those refusals may be \
+                 under-counted. Select one policy with --policy, or test a shorter log."
+                    .to_owned(),
+            );
+        }
         if !self.exceeded.is_empty() {
             notes.push(format!(
                 "These limits exceed --max-refused-share: {}.",
@@ -144,6 +154,12 @@ impl LimitReport {
             lines.push(format!("  applies to no request{}", self.unused_reason()));
             return lines.join("\n");
         };
+        let mut sizes = Table::default();
+        let headings = SIZE_HEADINGS.map(str::to_owned);
+        for [name, limit, refused, share] in [headings].into_iter().chain(self.sizes()) {
+            sizes.row([format!("  {name}"), limit, refused, share]);
+        }
+        lines.push(sizes.to_string());
         lines.push(format!(
             "  busiest minute: {}, {}",
             busiest.start,

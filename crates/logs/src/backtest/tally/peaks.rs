@@ -4,7 +4,7 @@
 //! as needed. A key that remains has been tracked since its first request, so its peak is exact, and the
 //! percentiles are those of a uniform sample.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use tollgate_limit::{KeyHash, Nanos};
 
@@ -40,8 +40,16 @@ pub(crate) struct PeakSummary {
     pub(crate) p999: u64,
     /// The highest peak in the sample.
     pub(crate) most: u64,
-    /// A histogram of the sampled peaks, with the buckets 0, 1, 2-3, 4-7 and so on.
-    pub(crate) histogram: Vec<u64>,
+    /// The sampled peaks, from the lowest bucket in use to the highest.
+    pub(crate) histogram: Vec<Bucket>,
+}
+
+/// The number of keys whose peak is from `low` to `high`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Bucket {
+    pub(crate) low: u64,
+    pub(crate) high: u64,
+    pub(crate) keys: u64,
 }
 
 impl Peaks {
@@ -52,6 +60,10 @@ impl Peaks {
             keys: HashMap::new(),
             sample_bits: 0,
         }
+    }
+
+    pub(crate) const fn period(&self) -> Nanos {
+        self.period
     }
 
     /// Adds to a key's demand. `now` must not decrease.
@@ -73,21 +85,11 @@ impl Peaks {
         }
     }
 
-    /// Returns `None` if no key was counted.
-    pub(crate) fn summary(&self) -> Option<PeakSummary> {
+    /// Returns `None` if no key was counted. No bucket of the histogram straddles `limit`.
+    pub(crate) fn summary(&self, limit: Option<u64>) -> Option<PeakSummary> {
         let mut peaks: Vec<u64> = self.keys.values().map(|peak| peak.most).collect();
         peaks.sort_unstable();
         let most = *peaks.last()?;
-        let mut histogram = Vec::new();
-        for peak in &peaks {
-            let power = (u64::BITS - peak.leading_zeros()) as usize;
-            if histogram.len() <= power {
-                histogram.resize(power.saturating_add(1), 0_u64);
-            }
-            if let Some(count) = histogram.get_mut(power) {
-                *count = count.saturating_add(1);
-            }
-        }
         let kept = peaks.len() as u64;
         Some(PeakSummary {
             period: self.period,
@@ -96,9 +98,25 @@ impl Peaks {
             p99: quantile(&peaks, 990),
             p999: quantile(&peaks, 999),
             most,
-            histogram,
+            histogram: histogram(&peaks, limit),
         })
     }
+}
+
+/// Counts sorted values in the buckets 0, 1, 2-3, 4-7 and so on. The bucket that holds `limit` is split after it.
+fn histogram(sorted: &[u64], limit: Option<u64>) -> Vec<Bucket> {
+    let ends = (0..=u64::BITS).map(|bits| u64::MAX.checked_shr(bits).unwrap_or(0));
+    let ends: BTreeSet<u64> = ends.chain(limit).collect();
+    let (mut buckets, mut low, mut rest) = (Vec::new(), 0, sorted);
+    for high in ends {
+        let (within, above) = rest.split_at(rest.partition_point(|value| *value <= high));
+        if !rest.is_empty() && above.len() < sorted.len() {
+            let keys = within.len() as u64;
+            buckets.push(Bucket { low, high, keys });
+        }
+        (low, rest) = (high.saturating_add(1), above);
+    }
+    buckets
 }
 
 fn is_sampled(key: KeyHash, sample_bits: u32) -> bool {
@@ -128,14 +146,19 @@ mod tests {
     #[test]
     fn a_peak_covers_one_aligned_minute() {
         let mut peaks = Peaks::new(MINUTE, 10);
-        assert_eq!(peaks.summary(), None);
+        assert_eq!(peaks.summary(None), None);
         for (millis, units) in [(0, 2), (59_999, 3), (60_000, 4), (120_000, 1)] {
             peaks.count(Nanos::from_millis(millis), key(1), units);
         }
         peaks.count(Nanos::from_millis(120_000), key(2), 1);
-        let summary = peaks.summary().unwrap();
+        let summary = peaks.summary(None).unwrap();
         assert_eq!((summary.keys, summary.exact, summary.most), (2, true, 5));
-        assert_eq!(summary.histogram, [0, 1, 0, 1]);
+        let buckets = peaks.summary(Some(4)).unwrap().histogram;
+        let buckets: Vec<_> = buckets
+            .iter()
+            .map(|it| (it.low, it.high, it.keys))
+            .collect();
+        assert_eq!(buckets, [(1, 1, 1), (2, 3, 0), (4, 4, 0), (5, 7, 1)]);
     }
 
     #[test]
@@ -144,7 +167,7 @@ mod tests {
         for number in 1..=1000 {
             peaks.count(Nanos::ZERO, key(number), number);
         }
-        let summary = peaks.summary().unwrap();
+        let summary = peaks.summary(None).unwrap();
         assert_eq!((summary.p99, summary.p999, summary.most), (990, 999, 1000));
     }
 
@@ -157,7 +180,7 @@ mod tests {
                 peaks.count(Nanos::from_millis(request), key(number), units);
             }
         }
-        let summary = peaks.summary().unwrap();
+        let summary = peaks.summary(None).unwrap();
         assert!(!summary.exact);
         assert!(peaks.keys.len() <= 1000, "{}", peaks.keys.len());
         assert!((16_000..25_000).contains(&summary.keys), "{}", summary.keys);

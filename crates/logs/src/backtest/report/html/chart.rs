@@ -6,133 +6,210 @@ use maud::{Markup, html};
 use tollgate_limit::Nanos;
 
 use crate::{
-    backtest::tally::timeline::{Step, Timeline},
+    backtest::tally::{
+        peaks::Bucket,
+        timeline::{Step, Timeline},
+    },
     format::{format_time, grouped},
 };
 
-/// The width and height of a chart, and the height of its tallest bar.
+/// The size of a chart.
 const WIDTH: u64 = 720;
-const HEIGHT: u64 = 170;
-const BAR_HEIGHT: u64 = 130;
-/// The margin above the bars, which holds the label of the maximum.
-const TOP: u64 = 18;
+const HEIGHT: u64 = 210;
+/// The area of the bars. The margins hold the labels.
+const LEFT: u64 = 44;
+const PLOT_WIDTH: u64 = 644;
+const PLOT_HEIGHT: u64 = 130;
+const BASELINE: u64 = 162;
+/// The distance between two lines of labels.
+const LINE: u64 = 14;
 /// Hundredths per SVG unit.
 const SCALE: u64 = 100;
+/// The most labels on the time axis, and under a histogram.
+const MAX_TICKS: u64 = 8;
+const MAX_BUCKET_LABELS: u64 = 16;
+/// Round distances between the labels of the time axis, in seconds.
+const TICK_SECONDS: [u64; 18] = [
+    1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400, 172_800,
+    604_800,
+];
+const SECOND: u64 = 1_000_000_000;
 
 /// Admitted and refused requests over time, as stacked bars.
 pub(super) fn timeline(timeline: &Timeline) -> Markup {
     let steps = timeline.steps();
     let all = |step: &Step| step.admitted.saturating_add(step.refused);
-    let max = steps.iter().map(all).max().unwrap_or(0);
+    let max = round_up(steps.iter().map(all).max().unwrap_or(0));
     let at = |column: u64| {
         let since = timeline.step().as_nanos().saturating_mul(column);
-        format_time(timeline.start().saturating_add(Nanos::new(since)))
+        timeline.start().saturating_add(Nanos::new(since))
     };
     let count = steps.len() as u64;
+    let height = |requests| proportion(requests, max, PLOT_HEIGHT);
     chart(
-        max,
+        "Admitted and refused requests over time",
         html! {
+            @for level in [max / 2, max] {
+                @let y = BASELINE * SCALE - height(level);
+                line x1=(LEFT) x2=(LEFT + PLOT_WIDTH) y1=(hundredths(y)) y2=(hundredths(y)) {}
+                text x=(LEFT - 6) y=(y / SCALE + 4) text-anchor="end" { (abbreviate(level)) }
+            }
+            text x=(LEFT - 6) y=(BASELINE + 4) text-anchor="end" { "0" }
             @for (column, step) in (0..).zip(steps) {
                 @if all(step) > 0 {
                     g {
                         title {
-                            (at(column)) ": " (grouped(step.admitted)) " admitted, " (grouped(step.refused))
-                            " refused"
+                            (format_time(at(column))) ": " (grouped(step.admitted)) " admitted, "
+                            (grouped(step.refused)) " refused"
                         }
-                        (bar("admitted", (column, count), (0, step.admitted), max))
-                        (bar("refused", (column, count), (step.admitted, step.refused), max))
+                        @if step.admitted > 0 {
+                            (bar("admitted", (column, count), 0, height(step.admitted)))
+                        }
+                        @if step.refused > 0 {
+                            (bar("refused", (column, count), height(step.admitted), height(all(step))))
+                        }
                     }
                 }
             }
-            text x="0" y=(HEIGHT - 4) { (at(0)) }
-            text x=(WIDTH) y=(HEIGHT - 4) text-anchor="end" { (at(count)) }
+            (time_axis(at(0).as_nanos() / SECOND, at(count).as_nanos() / SECOND))
         },
     )
 }
 
-/// The histogram of peaks. Buckets above `capacity` have the colour of refusals.
-pub(super) fn peaks(histogram: &[u64], capacity: Option<u64>) -> Markup {
-    let max = histogram.iter().copied().max().unwrap_or(0);
-    let count = histogram.len() as u64;
-    let middle = |column: u64| hundredths((column * 2 + 1) * WIDTH * SCALE / (count * 2).max(1));
-    chart(
-        max,
-        html! {
-            @for (column, keys) in (0_u64..).zip(histogram) {
-                @let (low, high) = bucket_range(column);
-                @let class = if capacity.is_some_and(|capacity| low > capacity) { "refused" } else { "admitted" };
-                g {
-                    title { (grouped(*keys)) " keys peak at " (grouped(low)) " to " (grouped(high)) }
-                    (bar(class, (column, count), (0, *keys), max))
+/// Labels at round times from `start` to `end`, in Unix seconds. The date is shown where it changes.
+fn time_axis(start: u64, end: u64) -> Markup {
+    let span = end.saturating_sub(start);
+    let round = TICK_SECONDS.into_iter().find(|it| span / it < MAX_TICKS);
+    let distance = round.unwrap_or_else(|| (span / 86_400).div_ceil(MAX_TICKS - 1) * 86_400);
+    let first = start.next_multiple_of(distance);
+    let ticks = (0..MAX_TICKS).map(|number| first + number * distance);
+    html! {
+        @for tick in ticks.take_while(|tick| *tick <= end) {
+            @let x = hundredths(LEFT * SCALE + proportion(tick - start, span, PLOT_WIDTH));
+            @let stamp = format_time(Nanos::new(tick * SECOND));
+            @let time = stamp.get(if distance < 60 { 11..19 } else { 11..16 });
+            line x1=(x) x2=(x) y1=(BASELINE) y2=(BASELINE + 5) {}
+            text x=(x) y=(BASELINE + LINE + 3) text-anchor="middle" { (time.unwrap_or_default()) }
+            @if tick == first || tick % 86_400 < distance {
+                text x=(x) y=(BASELINE + 2 * LINE + 3) text-anchor="middle" {
+                    (stamp.get(..10).unwrap_or_default())
                 }
-                text x=(middle(column)) y=(HEIGHT - 4) text-anchor="middle" { (abbreviate(low)) }
+            }
+        }
+    }
+}
+
+/// The histogram of peaks, with a line at `limit`. Heights are logarithmic, so that a single key is visible.
+pub(super) fn peaks(histogram: &[Bucket], limit: Option<u64>, axis: &str) -> Markup {
+    let max = histogram.iter().map(|it| logarithm(it.keys)).max();
+    let count = histogram.len() as u64;
+    let is_above = |bucket: &Bucket| limit.is_some_and(|limit| bucket.low > limit);
+    chart(
+        "Keys by peak demand",
+        html! {
+            @for (column, bucket) in (0_u64..).zip(histogram) {
+                @let x = hundredths(LEFT * SCALE + proportion(column * 2 + 1, count * 2, PLOT_WIDTH));
+                @let height = proportion(logarithm(bucket.keys), max.unwrap_or(0), PLOT_HEIGHT);
+                @if bucket.keys > 0 {
+                    g {
+                        title { "Peak of " (grouped(bucket.low)) " to " (grouped(bucket.high)) ": " (grouped(bucket.keys)) }
+                        (bar(if is_above(bucket) { "refused" } else { "admitted" }, (column, count), 0, height))
+                    }
+                    text x=(x) y=(BASELINE - height / SCALE - 4) text-anchor="middle" { (abbreviate(bucket.keys)) }
+                }
+                @if column.is_multiple_of(count.div_ceil(MAX_BUCKET_LABELS)) {
+                    text x=(x) y=(BASELINE + LINE) text-anchor="middle" { (abbreviate(bucket.low)) }
+                    @if bucket.high > bucket.low {
+                        text x=(x) y=(BASELINE + 2 * LINE - 2) text-anchor="middle" { "to " (abbreviate(bucket.high)) }
+                    }
+                }
+            }
+            text x=(LEFT + PLOT_WIDTH / 2) y=(HEIGHT - 4) text-anchor="middle" { (axis) }
+            @if let Some(limit) = limit {
+                @let within = histogram.iter().filter(|bucket| !is_above(bucket)).count() as u64;
+                @let x = LEFT + proportion(within, count, PLOT_WIDTH) / SCALE;
+                @let (beside, anchor) = if within * 2 > count { (x - 5, "end") } else { (x + 5, "start") };
+                g.limit {
+                    line x1=(x) x2=(x) y1="2" y2=(BASELINE) {}
+                    text x=(beside) y="11" text-anchor=(anchor) { "limit: " (grouped(limit)) }
+                }
             }
         },
     )
 }
 
-fn chart(max: u64, content: Markup) -> Markup {
-    let baseline = TOP + BAR_HEIGHT;
+fn chart(label: &str, content: Markup) -> Markup {
     html! {
-        svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img" {
-            line x1="0" y1=(TOP) x2=(WIDTH) y2=(TOP) {}
-            line x1="0" y1=(baseline) x2=(WIDTH) y2=(baseline) {}
-            text x="0" y=(TOP - 5) { (grouped(max)) }
+        svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img" aria-label=(label) {
+            line x1=(LEFT) x2=(LEFT + PLOT_WIDTH) y1=(BASELINE) y2=(BASELINE) {}
             (content)
         }
     }
 }
 
-/// The bar in column `column` of `columns`, from `from` to `from + length` on a scale that ends at `max`.
-fn bar(class: &str, (column, columns): (u64, u64), (from, length): (u64, u64), max: u64) -> Markup {
-    let left_edge = |column: u64| WIDTH * SCALE * column / columns.max(1);
-    let (left, right) = (left_edge(column), left_edge(column + 1));
+/// The bar in column `column` of `columns`, between two heights. It is at least one unit high.
+fn bar(class: &str, (column, columns): (u64, u64), bottom: u64, top: u64) -> Markup {
+    let [left, right] = [column, column + 1].map(|it| proportion(it, columns, PLOT_WIDTH));
     // Leave a tenth of the column as a gap.
-    let width = (right - left) * 9 / 10;
-    let (bottom, top) = (
-        bar_height(from, max),
-        bar_height(from.saturating_add(length), max),
-    );
+    let margin = (right - left) / 20;
+    let top = top.max(bottom + SCALE);
     html! {
-        @if length > 0 {
-            rect class=(class) x=(hundredths(left)) width=(hundredths(width))
-                y=(hundredths((TOP + BAR_HEIGHT) * SCALE - top)) height=(hundredths((top - bottom).max(SCALE / 2))) {}
-        }
+        rect class=(class) x=(hundredths(LEFT * SCALE + left + margin)) width=(hundredths(right - left - 2 * margin))
+            y=(hundredths(BASELINE * SCALE - top)) height=(hundredths(top - bottom)) {}
     }
 }
 
-/// The height of `count` on a scale that ends at `max`, in hundredths.
-fn bar_height(count: u64, max: u64) -> u64 {
-    let height = u128::from(count) * u128::from(BAR_HEIGHT * SCALE) / u128::from(max.max(1));
-    u64::try_from(height)
-        .unwrap_or(BAR_HEIGHT * SCALE)
-        .min(BAR_HEIGHT * SCALE)
+/// `part / whole` of `length`, in hundredths; at most all of it.
+fn proportion(part: u64, whole: u64, length: u64) -> u64 {
+    let scaled =
+        u128::from(part.min(whole)) * u128::from(length * SCALE) / u128::from(whole.max(1));
+    u64::try_from(scaled).unwrap_or(length * SCALE)
+}
+
+/// One plus the binary logarithm, in eighths; 0 for 0.
+fn logarithm(count: u64) -> u64 {
+    // The eighth power of up to 16 bits fits in 128.
+    let dropped = (u64::BITS - count.leading_zeros()).saturating_sub(16);
+    let eighths = u128::from(count >> dropped).pow(8).checked_ilog2();
+    eighths.map_or(0, |eighths| u64::from(8 + eighths + 8 * dropped))
+}
+
+/// The top of an axis: a round, even number that is not below `max`.
+fn round_up(max: u64) -> u64 {
+    let unit = 10_u64.pow(max.max(1).ilog10()).max(2);
+    max.max(1).checked_next_multiple_of(unit).unwrap_or(max)
 }
 
 fn hundredths(length: u64) -> String {
     format!("{}.{:02}", length / SCALE, length % SCALE)
 }
 
-/// The smallest and largest number with this many binary digits.
-fn bucket_range(digits: u64) -> (u64, u64) {
-    match digits {
-        0 => (0, 0),
-        1..=63 => (1 << (digits - 1), (1 << digits) - 1),
-        _ => (1 << 63, u64::MAX),
+/// Shortens a number of five or more digits, rounding down: 8 191, 16k, 1 048k, 33M.
+fn abbreviate(mut number: u64) -> String {
+    let mut units = ["", "k", "M", "G", "T", "P", "E"].into_iter();
+    while number >= 10_000 {
+        number /= 1000;
+        units.next();
     }
+    format!("{}{}", grouped(number), units.next().unwrap_or_default())
 }
 
-/// Abbreviates a power of two: 512, 4k, 2M.
-fn abbreviate(number: u64) -> String {
-    for (unit, name) in [
-        (1_u64 << 40, "T"),
-        (1 << 30, "G"),
-        (1 << 20, "M"),
-        (1 << 10, "k"),
-    ] {
-        if number >= unit {
-            return format!("{}{name}", number / unit);
+#[cfg(test)]
+mod tests {
+    use super::{MAX_TICKS, SECOND, time_axis};
+
+    #[test]
+    fn a_time_axis_of_any_length_has_a_few_round_labels() {
+        for span in [1, 7, 59, 3600, 86_399, 5_000_000, u64::MAX / SECOND - 77] {
+            let ticks = time_axis(77, 77 + span)
+                .into_string()
+                .matches("<line")
+                .count() as u64;
+            assert!((2..=MAX_TICKS).contains(&ticks), "{span}: {ticks}");
+        }
+        let day = time_axis(80_000, 100_000).into_string();
+        for label in [">23:00<", ">00:00<", ">1970-01-01<", ">1970-01-02<"] {
+            assert_eq!(day.matches(label).count(), 1, "{label}: {day}");
         }
     }
-    number.to_string()
 }
