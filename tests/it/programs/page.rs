@@ -2,7 +2,7 @@
 //!
 //! These tests run alone: as root, Chromium raises its own priority and starves other clusters.
 
-mod browser;
+pub(super) mod browser;
 
 use std::{fs, path::Path, time::Duration};
 

@@ -1,11 +1,12 @@
 //! Runs the same scenarios on each recipe of `docs/proxies.md`, with a real proxy and three nodes.
 
+mod additions;
 mod client;
 mod process;
 mod recipe;
 mod service;
 
-use std::{fs, time::Duration};
+use std::{fs, net::SocketAddr, time::Duration};
 
 use self::{
     client::Client,
@@ -48,6 +49,53 @@ recipe_tests!(caddy, Caddy, "needs caddy");
 recipe_tests!(traefik, Traefik, "needs traefik");
 recipe_tests!(haproxy, Haproxy, "needs haproxy");
 recipe_tests!(envoy, Envoy, "needs envoy");
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_counts_once_and_keeps_the_sites_headers_and_error_pages() {
+    let site = Site::start(Recipe::Nginx, &PATIENT);
+    let own = "add_header Strict-Transport-Security max-age=60 always;
+        root .;
+        error_page 404 /missing.html;";
+    // The second variant redirects twice: to a directory, then to its index.
+    for (host, content, status, body) in [
+        (2, "try_files $uri /app.html;", 200, "app"),
+        (3, "try_files $uri /; index app.html;", 200, "app"),
+        (4, "", 404, "missing"),
+    ] {
+        let location =
+            format!("location /page {{ {content} }}\nlocation = / {{ index app.html; }}");
+        let setup = Recipe::Nginx
+            .setup()
+            .insert_before("listen 127", own)
+            .insert_before("location @tollgate_refused", &location)
+            .insert_before("location @tollgate_open", "location ~ html$ {}")
+            .with_file("app.html", "app")
+            .with_file("missing.html", "missing");
+        let node = address_of(&site.cluster, 0);
+        let proxy = Proxy::start(setup, node, site.service.address, Timeouts::Long);
+        let client = proxy.client(host);
+        for remaining in (0..4).rev() {
+            let admitted = client.expect(status, "GET /page", &[]);
+            assert_eq!(admitted.body, body);
+            assert_eq!(
+                admitted.header("strict-transport-security"),
+                Some("max-age=60")
+            );
+            let rate = admitted.header("ratelimit").unwrap();
+            assert_eq!(
+                rate.matches(&format!("\"page\";r={remaining};")).count(),
+                1,
+                "{rate}"
+            );
+        }
+        let refused = client.expect(429, "GET /page", &[]);
+        assert_eq!(
+            refused.header("strict-transport-security"),
+            Some("max-age=60")
+        );
+    }
+}
 
 fn enforces_limits(recipe: Recipe) {
     let site = Site::start(recipe, &PATIENT);
@@ -284,6 +332,11 @@ fn policies() -> String {
     edit(code_block("Common setup", 0), &replacements) + include_str!("proxies/limits.toml")
 }
 
+fn address_of(cluster: &Dev, node: usize) -> SocketAddr {
+    let url = &cluster.nodes[node].http;
+    url.trim_start_matches("http://").parse().unwrap()
+}
+
 /// Everything behind the proxy.
 struct Site {
     recipe: Recipe,
@@ -306,13 +359,8 @@ impl Site {
     }
 
     fn proxy(&self, node: usize, timeouts: Timeouts) -> Proxy {
-        let node = self.cluster.nodes[node].http.trim_start_matches("http://");
-        Proxy::start(
-            self.recipe,
-            node.parse().unwrap(),
-            self.service.address,
-            timeouts,
-        )
+        let node = address_of(&self.cluster, node);
+        Proxy::start(self.recipe.setup(), node, self.service.address, timeouts)
     }
 
     /// Makes the first node trust only the proxy. The default, 127.0.0.0/8, includes the clients.

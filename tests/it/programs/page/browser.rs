@@ -37,7 +37,7 @@ fn command(program: &Path, profile: &Path) -> Command {
 
 /// A page that is open.
 #[derive(Debug)]
-pub(super) struct Page {
+pub(crate) struct Page {
     browser: Child,
     orders: File,
     answers: Receiver<Value>,
@@ -47,7 +47,7 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub(super) fn open(program: &Path, url: &str) -> Self {
+    pub(crate) fn open(program: &Path, url: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let pipes = ["orders", "answers"].map(|name| folder.path().join(name));
         let made = Command::new("mkfifo").args(&pipes).status().unwrap();
@@ -97,7 +97,7 @@ impl Page {
     }
 
     /// What an expression comes to in the page; `None` if it fails there.
-    pub(super) fn say(&mut self, expression: &str) -> Option<Value> {
+    pub(crate) fn say(&mut self, expression: &str) -> Option<Value> {
         let said = json!({ "expression": expression, "returnByValue": true });
         let said = self.order("Runtime.evaluate", &said);
         let failed = said.get("exceptionDetails").is_some();
@@ -105,7 +105,7 @@ impl Page {
     }
 
     /// Waits until an expression is true in the page, which may not have begun yet.
-    pub(super) fn until(&mut self, what: &str, expression: &str) {
+    pub(crate) fn until(&mut self, what: &str, expression: &str) {
         until(what, SOON, || {
             (self.say(expression) == Some(json!(true))).then_some(())
         });

@@ -10,11 +10,7 @@ use std::{
 use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
-use super::{
-    DEADLINE,
-    client::Client,
-    recipe::{Recipe, Setup},
-};
+use super::{DEADLINE, client::Client, recipe::Setup};
 use crate::harness::until;
 
 /// How long the proxy waits for its node.
@@ -28,18 +24,22 @@ pub(super) enum Timeouts {
 /// Killed when dropped.
 pub(super) struct Proxy {
     child: Child,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     directory: TempDir,
 }
 
 impl Proxy {
     pub(super) fn start(
-        recipe: Recipe,
+        setup: Setup,
         node: SocketAddr,
         service: SocketAddr,
         timeouts: Timeouts,
     ) -> Self {
-        let Setup { mut command, files } = recipe.setup();
+        let Setup {
+            mut command,
+            files,
+            is_http2,
+        } = setup;
         let directory = tempfile::tempdir().unwrap();
         let reserved = [reserve_port(), reserve_port()];
         let [address, private] = reserved
@@ -84,6 +84,9 @@ impl Proxy {
             if has_private_listener {
                 TcpStream::connect(private).ok()?;
             }
+            if is_http2 {
+                return TcpStream::connect(address).ok().map(drop);
+            }
             let response = proxy.client(250).send("GET /private", &[], "").ok()?;
             (response.status == 401).then_some(())
         });
@@ -112,7 +115,7 @@ impl Drop for Proxy {
 }
 
 /// Binds a port without listening. The proxy can bind it too, but Linux assigns it to no one else.
-fn reserve_port() -> Socket {
+pub(super) fn reserve_port() -> Socket {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.set_reuse_address(true).unwrap();
     socket

@@ -1,4 +1,4 @@
-//! Turns the code blocks of `docs/proxies.md` into configuration files and a command.
+//! Turns the code blocks of `docs/proxies.md` and `docs/proxy-recipes.md` into configuration files and a command.
 //!
 //! Each recipe gains the proxy's own access rules: `/private` needs a password, and `/forbidden` is
 //! denied. Admin endpoints, ACME, version checks and telemetry are off.
@@ -26,9 +26,20 @@ pub(super) enum Recipe {
 pub(super) struct Setup {
     pub(super) command: Command,
     pub(super) files: Vec<(&'static str, String)>,
+    /// Whether the site speaks only HTTP/2.
+    pub(super) is_http2: bool,
 }
 
 impl Recipe {
+    /// One recipe for each proxy.
+    pub(super) const ALL: [Self; 5] = [
+        Self::Nginx,
+        Self::Caddy,
+        Self::Traefik,
+        Self::Haproxy,
+        Self::Envoy,
+    ];
+
     pub(super) fn setup(self) -> Setup {
         match self {
             Self::Nginx => nginx(&[]),
@@ -54,13 +65,57 @@ impl Setup {
     fn new(name: &str, arguments: &str, files: Vec<(&'static str, String)>) -> Self {
         let mut command = Command::new(program(name));
         command.args(arguments.split(' '));
-        Self { command, files }
+        Self {
+            command,
+            files,
+            is_http2: false,
+        }
+    }
+
+    /// Replaces text that occurs exactly once in the files.
+    pub(super) fn replace(mut self, from: &str, to: &str) -> Self {
+        let text = self.file_with(from);
+        *text = edit(text.clone(), &[(from, to)]);
+        self
+    }
+
+    /// Inserts a block before the only line that contains `anchor`, with that line's indentation.
+    pub(super) fn insert_before(mut self, anchor: &str, block: &str) -> Self {
+        let text = self.file_with(anchor);
+        assert_eq!(text.matches(anchor).count(), 1, "{anchor:?} in {text}");
+        let start = text.split(anchor).next().unwrap().rfind('\n').unwrap() + 1;
+        let indent: String = text
+            .split_at(start)
+            .1
+            .chars()
+            .take_while(|it| *it == ' ')
+            .collect();
+        let block: String = block
+            .lines()
+            .flat_map(|line| [indent.as_str(), line, "\n"])
+            .collect();
+        text.insert_str(start, &block);
+        self
+    }
+
+    pub(super) fn with_file(mut self, name: &'static str, text: &str) -> Self {
+        self.files.push((name, text.to_owned()));
+        self
+    }
+
+    fn file_with(&mut self, part: &str) -> &mut String {
+        let mut texts = self.files.iter_mut().map(|(_, text)| text);
+        let found = texts.find(|text| text.contains(part));
+        found.unwrap_or_else(|| panic!("no file contains {part:?}"))
     }
 }
 
-/// The code block with this index in a section of the page.
+/// The code block with this index in a section of the pages.
 pub(super) fn code_block(heading: &str, index: usize) -> String {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/proxies.md")).unwrap();
+    let read = |name| fs::read_to_string(format!("{}/docs/{name}.md", env!("CARGO_MANIFEST_DIR")));
+    let page = ["proxies", "proxy-recipes"]
+        .map(|name| read(name).unwrap())
+        .concat();
     let section = page
         .split("\n## ")
         .find(|section| section.lines().next() == Some(heading));

@@ -1,4 +1,4 @@
-//! The service behind the proxy. It echoes each request, and has a few paths that fail.
+//! The service behind the proxy. It echoes each request, allows any origin, and has a few paths that fail.
 
 use std::{
     io,
@@ -82,8 +82,12 @@ async fn respond(request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>
         head.uri,
         String::from_utf8_lossy(&body)
     );
-    Ok(Response::builder()
-        .status(status)
-        .body(echo.into())
-        .unwrap())
+    let mut response = Response::builder().status(status);
+    if let Some(origin) = head.headers.get("origin") {
+        response = response
+            .header("access-control-allow-origin", origin)
+            .header("access-control-allow-headers", "x-api-key")
+            .header("access-control-max-age", "0");
+    }
+    Ok(response.body(echo.into()).unwrap())
 }
