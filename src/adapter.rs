@@ -24,8 +24,8 @@ use tollgate_api::{
     front_end::{Counting, DirectLimiter},
 };
 use tollgate_limit::{
-    Action, CheckError, Cost, CounterOperation, DecidedBy, DirectCounter, HashKey, KeyHash, Limit,
-    LimitDecision, LimitSpec, Nanos, Policies, Question, Receipt, Rule,
+    Action, CheckError, CheckOptions, Cost, CounterOperation, DecidedBy, DirectCounter, HashKey,
+    KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Policies, Question, Receipt, Rule,
 };
 use tollgate_node::{
     Clock as _, InlineLimits, Node, TokioClock,
@@ -193,10 +193,16 @@ impl Checker for NodeAdapter {
     }
 
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
-        Ok(match self.node.check(now, question)? {
-            tollgate_node::Checked::Now(decision) => Checked::Now(decision),
-            tollgate_node::Checked::Later(decision) => Checked::Later(decision),
-        })
+        self.node.check(now, question).map(checked_of)
+    }
+
+    fn check_with(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        self.node.check_with(now, question, options).map(checked_of)
     }
 
     fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {
@@ -231,6 +237,13 @@ impl Checker for NodeAdapter {
 
     fn headers(&self, policy: &str) -> HeaderFamilies {
         self.policies.settings_of(policy).headers
+    }
+}
+
+fn checked_of(checked: tollgate_node::Checked) -> Checked {
+    match checked {
+        tollgate_node::Checked::Now(decision) => Checked::Now(decision),
+        tollgate_node::Checked::Later(decision) => Checked::Later(decision),
     }
 }
 

@@ -146,7 +146,8 @@ impl<C: Checker, O: Operator> Http<C, O> {
         self.is_leaving.load(Ordering::Relaxed)
     }
 
-    /// Sends every response that `?wait=true` is delaying, with the remaining delay, and delays no more.
+    /// Sends every response that is waiting, and holds no more. `?wait=true` reports its remaining delay, and
+    /// `?max_wait_ms` is refused.
     pub fn end_waits(&self) {
         self.shared.waiters.end();
     }

@@ -5,8 +5,8 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, CheckError, CounterOperation, CounterState, Decision,
-    DirectCounter, HashKey, Limit, LimitSpec, Nanos, Policies, Question, Receipt,
+    Action, ActionError, AmendedLimit, CheckError, CheckOptions, CounterOperation, CounterState,
+    Decision, DirectCounter, HashKey, Limit, LimitSpec, Nanos, Policies, Question, Receipt,
 };
 
 use crate::{
@@ -47,6 +47,19 @@ pub trait Checker: Send + Sync + 'static {
     /// # Errors
     /// [`CheckError`] if the check is invalid. Nothing was charged.
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError>;
+
+    /// As [`check`](Self::check), with options. The default ignores them.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the check is invalid. Nothing was charged.
+    fn check_with(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        _options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        self.check(now, question)
+    }
 
     /// Compiles an inline limit.
     ///
@@ -96,6 +109,19 @@ pub trait Limiter: Send + Sync + 'static {
     /// [`CheckError`] if the check is invalid. Nothing was charged.
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError>;
 
+    /// As [`check`](Self::check), with options. The default ignores them.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the check is invalid. Nothing was charged.
+    fn check_with(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        _options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        self.check(now, question)
+    }
+
     /// Compiles an inline limit.
     ///
     /// # Errors
@@ -130,6 +156,15 @@ impl<C: Checker> Limiter for C {
 
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
         Checker::check(self, now, question)
+    }
+
+    fn check_with(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        Checker::check_with(self, now, question, options)
     }
 
     fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {

@@ -29,6 +29,7 @@ mod algorithm;
 mod calendar;
 mod counter;
 mod decision;
+mod delay_cap;
 mod envoy_redis;
 mod key;
 mod policy;
@@ -45,6 +46,7 @@ mod verdict;
 pub use self::{
     calendar::{CalendarUnit, Zone},
     decision::{CheckId, Decision, LimitDecision, NodeId},
+    delay_cap::DelayCap,
     envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
@@ -55,7 +57,7 @@ pub use self::{
             Fallback, LimitNumber, LimitOptions, LimitSpec, SetAsideSpec, SpecError, TierNumber,
         },
     },
-    question::{DEFAULT_POLICY, Question, Subject, TraceContext},
+    question::{CheckOptions, DEFAULT_POLICY, Question, Subject, TraceContext},
     receipt::{
         Action, ActionError, AmendedLimit, Charge, ChargedAt, Ending, Receipt, ReceiptItem,
         ReceiptItems, Settling,

@@ -5,7 +5,7 @@ use std::{num::NonZeroU64, sync::Arc};
 use crate::{
     policy::{Call, Limit},
     request::Attributes,
-    units::Cost,
+    units::{Cost, Nanos},
     verdict::Mode,
 };
 
@@ -25,6 +25,14 @@ pub struct Question<'a> {
     pub call: Call,
     /// The sampled trace that the check belongs to.
     pub trace: Option<TraceContext>,
+}
+
+/// Further terms of a check, which the node that receives it applies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckOptions {
+    /// The longest delay that the caller accepts. A leaky bucket refuses the check rather than delay it for longer.
+    pub max_delay: Option<Nanos>,
 }
 
 /// The limits that a check is decided against.

@@ -20,8 +20,9 @@ use arc_swap::ArcSwap;
 use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Settlement, Step, SwitchBoard, sabotage::NodeMutant};
 use tollgate_limit::{
-    Application, Applied, AppliedLimits, Ask, Call, CheckError, CheckId, Cost, Decision,
-    DirectCounter, Enforcement, Mode, Nanos, Policies, Question, Subject, TraceContext,
+    Application, Applied, AppliedLimits, Ask, Call, CheckError, CheckId, CheckOptions, Cost,
+    Decision, DelayCap, DirectCounter, Enforcement, Mode, Nanos, Policies, Question, Subject,
+    TraceContext,
 };
 use tollgate_wire::identity::BootId;
 
@@ -83,11 +84,38 @@ impl Checker {
         question: &Question<'_>,
         purpose: Purpose,
     ) -> Result<Checked, CheckError> {
-        let (cost, mode) = match question.cost {
-            Cost::ZERO => (Cost::ONE, Mode::Peek),
-            cost => (cost, question.mode),
+        let applied = self.applied(question, question.cost.max(Cost::ONE))?;
+        Ok(self.start(now, question, applied, purpose))
+    }
+
+    /// As [`check`](Self::check), for a client's check with options.
+    pub(crate) fn check_with(
+        self: &Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        let mut applied = self.applied(question, question.cost.max(Cost::ONE))?;
+        let Some(max_delay) = options.max_delay else {
+            return Ok(self.start(now, question, applied, Purpose::Client));
         };
-        let applied = self.applied(question, cost)?;
+        let cap = DelayCap::apply(&mut applied, max_delay);
+        let checked = self.start(now, question, applied, Purpose::Client);
+        Ok(checked.amended(move |decision| cap.restore(decision)))
+    }
+
+    #[inline]
+    fn start(
+        self: &Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+        applied: AppliedLimits,
+        purpose: Purpose,
+    ) -> Checked {
+        let mode = match question.cost {
+            Cost::ZERO => Mode::Peek,
+            _ => question.mode,
+        };
         let span = question
             .trace
             .and_then(|trace| self.spans.begin(trace, now));
@@ -105,7 +133,7 @@ impl Checker {
             Purpose::Client => self.hot.sample(request.id.number, question, &applied),
             Purpose::Claim => None,
         };
-        Ok(self.run(request, applied, sample, span))
+        self.run(request, applied, sample, span)
     }
 
     /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.

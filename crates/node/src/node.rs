@@ -23,8 +23,8 @@ use std::{
 use tokio::sync::{Mutex, mpsc, watch};
 use tollgate_cluster::Switch;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, CheckError, Cost, CounterOperation, KeyHash, KeySpace,
-    Limit, LimitSpec, Nanos, Policies, Question, Receipt, Rule, SlotId, Tally,
+    Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Cost, CounterOperation,
+    KeyHash, KeySpace, Limit, LimitSpec, Nanos, Policies, Question, Receipt, Rule, SlotId, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Switches};
 
@@ -87,6 +87,19 @@ impl Node {
         question: &Question<'_>,
     ) -> Result<Checked, CheckError> {
         self.checker.check(now, question, Purpose::Client)
+    }
+
+    /// As [`check`](Self::check), with options.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the request is invalid; nothing was counted.
+    pub fn check_with(
+        self: &Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        self.checker.check_with(now, question, options)
     }
 
     /// Applies independent operations to counters that an Envoy or Redis client names directly, without a policy. Those

@@ -17,7 +17,7 @@ use http::{HeaderMap, HeaderName, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
 use thiserror::Error;
-use tollgate_limit::TraceContext;
+use tollgate_limit::{Nanos, TraceContext};
 
 use super::{MAX_BODY, response::problem::Problem};
 use crate::{
@@ -65,28 +65,54 @@ impl From<BodyError> for Problem {
     }
 }
 
-/// The query parameter `wait` is neither `true` nor `false`.
+/// The largest `max_wait_ms`.
+const MAX_WAIT_MILLIS: u64 = 3_600_000;
+
+/// What a response waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct InvalidWait;
+pub(super) enum Wait {
+    /// Nothing.
+    No,
+    /// `wait=true`: the delay of an admitted check.
+    Delay,
+    /// `max_wait_ms`: the caller's turn, for at most this long.
+    Turn(Nanos),
+}
+
+/// An invalid query parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InvalidWait {
+    Wait,
+    MaxWait,
+}
 
 impl From<InvalidWait> for Problem {
-    fn from(_: InvalidWait) -> Self {
-        Fault::new("wait", "invalid boolean", "`true` or `false`").into()
+    fn from(invalid: InvalidWait) -> Self {
+        let fault = match invalid {
+            InvalidWait::Wait => Fault::new("wait", "invalid boolean", "`true` or `false`"),
+            InvalidWait::MaxWait => {
+                let expected = format!("a whole number from 0 to {MAX_WAIT_MILLIS}");
+                Fault::new("max_wait_ms", "invalid number of milliseconds", expected)
+            }
+        };
+        fault.into()
     }
 }
 
-/// Parses `wait` from a query. The last occurrence wins, and other parameters are ignored.
-fn parse_wait(query: &str) -> Result<bool, InvalidWait> {
-    let mut waits = Ok(false);
-    for pair in query.split('&') {
-        waits = match pair.strip_prefix("wait=") {
-            Some("true") => Ok(true),
-            Some("false") => Ok(false),
-            Some(_) => Err(InvalidWait),
-            None => continue,
-        };
+/// Parses `wait` and `max_wait_ms`, which overrides it. The last occurrence of each wins, and other
+/// parameters are ignored.
+fn parse_wait(query: &str) -> Result<Wait, InvalidWait> {
+    let last = |name| query.rsplit('&').find_map(|pair| pair.strip_prefix(name));
+    let wait = match last("wait=") {
+        Some("true") => Wait::Delay,
+        Some("false") | None => Wait::No,
+        Some(_) => return Err(InvalidWait::Wait),
+    };
+    match last("max_wait_ms=").map(str::parse) {
+        None => Ok(wait),
+        Some(Ok(millis @ ..=MAX_WAIT_MILLIS)) => Ok(Wait::Turn(Nanos::from_millis(millis))),
+        Some(_) => Err(InvalidWait::MaxWait),
     }
-    waits
 }
 
 /// A request body that has not been read yet, with the options from the request's head.
@@ -99,8 +125,8 @@ pub(super) struct IncomingBody<B> {
     body: B,
     /// Whether the headers allow parsing it as JSON.
     pub(super) is_json: bool,
-    /// Whether to delay the response by the decision's delay: `?wait=true`.
-    pub(super) waits: Result<bool, InvalidWait>,
+    /// What the query asks the response to wait for.
+    pub(super) wait: Result<Wait, InvalidWait>,
     /// The request's trace context, if it is sampled.
     pub(super) trace: Option<TraceContext>,
     /// Whether the client sent `Prefer: return=minimal`.
@@ -118,7 +144,7 @@ impl<B: Body<Data = Bytes>> IncomingBody<B> {
             is_json: is_json(&head.headers),
             is_minimal: prefers_minimal(&head.headers),
             trace: trace_of(&head.headers),
-            waits: head.uri.query().map_or(Ok(false), parse_wait),
+            wait: head.uri.query().map_or(Ok(Wait::No), parse_wait),
             is_too_large: claimed > MAX_DRAINED || (claimed > MAX_BODY && expects_continue()),
             body,
         }

@@ -1,17 +1,33 @@
-//! `?wait=true`: delays the response to an admitted check by the delay of its `leaky-bucket` limits.
+//! Holds the responses of checks that ask to wait.
 //!
-//! Invariants: at most [`MAX_WAITERS`] responses are delayed at once, and none beyond `max_wait` or
-//! shutdown. A response that is not delayed in full reports the remaining delay.
+//! `?wait=true` delays an admitted check by the delay of its `leaky-bucket` limits. A response that is not delayed in
+//! full reports the remaining delay. `?max_wait_ms` also retries a refused check, and never admits before its turn.
+//!
+//! Invariants: at most [`MAX_WAITERS`] responses are held at once, and none beyond its longest wait or shutdown.
 
+mod lines;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod turn_tests;
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
-use tokio::sync::{Notify, Semaphore};
-use tollgate_limit::{Decision, Nanos};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::{sleep, timeout},
+};
+use tollgate_limit::{Action, Algorithm, Cost, Decision, KeyHash, Nanos, Outcome, Reason, Receipt};
 
-/// The most responses that are delayed at once. Further ones are sent immediately and report their delay.
+use self::lines::{Head, Lines};
+use super::response::problem::Problem;
+use crate::limiter::{Checked, Checker};
+
+/// How often a refused acquire is retried. A release can free a permit at any time.
+const PERMIT_RETRY: Nanos = Nanos::from_millis(50);
+/// The most that is added to a pause. Without jitter, the waiters on the key's owner would always retry first.
+const MAX_JITTER: Nanos = Nanos::from_millis(25);
+/// The most responses that are held at once. Further checks are answered without waiting.
 const MAX_WAITERS: usize = 10_000;
 
 /// The responses that are being delayed.
@@ -19,6 +35,7 @@ const MAX_WAITERS: usize = 10_000;
 pub(super) struct Waiters {
     permits: Semaphore,
     ended: Notify,
+    lines: Lines,
 }
 
 impl Default for Waiters {
@@ -32,6 +49,7 @@ impl Waiters {
         Self {
             permits: Semaphore::const_new(waiters),
             ended: Notify::const_new(),
+            lines: Lines::new(),
         }
     }
 
@@ -59,20 +77,127 @@ impl Waiters {
         let Ok(_permit) = self.permits.try_acquire() else {
             return;
         };
-        let since = now();
-        let waited = tokio::select! {
-            () = tokio::time::sleep(Duration::from_nanos(wait.as_nanos())) => wait,
-            () = ended => now().saturating_sub(since).min(wait),
-        };
-        for limit in &mut decision.limits {
-            let verdict = &mut limit.verdict;
-            for time in [
-                &mut verdict.delay,
-                &mut verdict.more_after,
-                &mut verdict.reset_after,
-            ] {
-                *time = time.saturating_sub(waited);
+        delay(decision, wait, ended, now).await;
+    }
+
+    /// Repeats a check until it is admitted and its delay has passed, or returns a refusal that has charged nothing.
+    /// `attempt` submits the check with the longest delay that it may get.
+    pub(super) async fn until_turn<C: Checker>(
+        &self,
+        checker: &C,
+        max_wait: Nanos,
+        attempt: impl Fn(Nanos) -> Result<Checked, Problem>,
+    ) -> Result<Decision, Problem> {
+        let mut ended = pin!(self.ended.notified());
+        let permit = self.permits.try_acquire();
+        let max_wait = permit.as_ref().map_or(Nanos::ZERO, |_| max_wait);
+        let deadline = checker.now().saturating_add(max_wait);
+        let until = |at: Nanos| at.saturating_sub(checker.now());
+        let mut head: Option<Head<'_>> = None;
+        loop {
+            let checked = attempt(until(deadline))?;
+            let mut decision = match checked {
+                Checked::Now(decision) => decision,
+                Checked::Later(decision) => decision.await,
+            };
+            if decision.is_allowed() {
+                drop(head);
+                let wait = decision.delay();
+                if wait > Nanos::ZERO {
+                    delay(&mut decision, wait, ended, || checker.now()).await;
+                }
+                if decision.delay() > Nanos::ZERO {
+                    withdraw(checker, &mut decision).await;
+                }
+                return Ok(decision);
             }
+            let Some((key, pause)) = next_attempt(&decision, until(deadline)) else {
+                return Ok(decision);
+            };
+            let retry_at = checker.now().saturating_add(pause);
+            let waiting = async {
+                head.take_if(|head| head.key() != key);
+                if head.is_none() {
+                    head = Some(self.lines.join(key).await);
+                }
+                sleep(until(retry_at).into()).await;
+            };
+            tokio::select! {
+                biased;
+                () = &mut ended => return Ok(decision),
+                _ = timeout(until(deadline).into(), waiting) => {}
+            }
+        }
+    }
+}
+
+/// Sleeps for `wait`, or until `ended`, and subtracts the time slept from the decision's times.
+async fn delay(
+    decision: &mut Decision,
+    wait: Nanos,
+    ended: impl Future<Output = ()>,
+    now: impl Fn() -> Nanos,
+) {
+    let since = now();
+    let waited = tokio::select! {
+        () = sleep(wait.into()) => wait,
+        () = ended => now().saturating_sub(since).min(wait),
+    };
+    for limit in &mut decision.limits {
+        let verdict = &mut limit.verdict;
+        for time in [
+            &mut verdict.delay,
+            &mut verdict.more_after,
+            &mut verdict.reset_after,
+        ] {
+            *time = time.saturating_sub(waited);
+        }
+    }
+}
+
+/// The key that a refused check waits for, and the pause before its next attempt. `None` if it cannot proceed
+/// within `left`.
+fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
+    let mut longest: Option<(KeyHash, Nanos)> = None;
+    for limit in decision.limits.iter().filter(|limit| limit.refuses()) {
+        let verdict = &limit.verdict;
+        let retry_after = verdict.retry_after?;
+        let (pause, earliest_turn) = match limit.rule.algorithm {
+            Algorithm::Concurrency(_) => (retry_after.min(PERMIT_RETRY), Nanos::ZERO),
+            // The whole queue is served first.
+            Algorithm::LeakyBucket(_) => (retry_after, verdict.reset_after),
+            Algorithm::SlidingWindow(_)
+            | Algorithm::SlidingLog(_)
+            | Algorithm::FixedWindow(_)
+            | Algorithm::TokenBucket(_) => (retry_after, retry_after),
+        };
+        if earliest_turn >= left || verdict.outcome == Outcome::Refuse(Reason::Undecided) {
+            return None;
+        }
+        if longest.is_none_or(|(_, known)| pause > known) {
+            longest = Some((limit.key, pause));
+        }
+    }
+    let (key, pause) = longest?;
+    let range = (pause.as_nanos() / 4).clamp(1, MAX_JITTER.as_nanos());
+    let random = (decision.id.boot ^ decision.id.number).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    Some((key, pause.saturating_add(Nanos::new(random % range))))
+}
+
+/// Turns an admitted check into a refusal, because the node stops before its turn. Returns its charges and permits.
+async fn withdraw<C: Checker>(checker: &C, decision: &mut Decision) {
+    let now = checker.now();
+    let receipt = Receipt::of(decision, checker.wall_seconds(now));
+    for action in [Action::Release, Action::Refund] {
+        // A check without permits has nothing to release. A refund that fails only over-counts.
+        drop(checker.act(now, receipt.clone(), action).await);
+    }
+    for limit in &mut decision.limits {
+        limit.charged = Cost::ZERO;
+        let delay = std::mem::replace(&mut limit.verdict.delay, Nanos::ZERO);
+        if delay > Nanos::ZERO {
+            limit.verdict.outcome = Outcome::Refuse(Reason::QueueFull);
+            limit.verdict.retry_after = Some(delay);
         }
     }
 }

@@ -66,6 +66,8 @@ pub(super) enum ResponseKind {
 pub(super) enum Parameter {
     /// Whether to delay the response by the decision's delay.
     Wait,
+    /// How long to wait for the caller's turn.
+    MaxWait,
     /// The header that asks for a response without a body.
     Prefer,
     /// The policy in the path.
@@ -114,7 +116,7 @@ fn decisions() -> Vec<Endpoint> {
     vec![
         Endpoint {
             needs_token: false,
-            parameters: &[Parameter::Wait, Parameter::Prefer],
+            parameters: &[Parameter::Wait, Parameter::MaxWait, Parameter::Prefer],
             ..decision("/v1/check", &CHECK_ERRORS, "Decides one check.")
         },
         Endpoint {
@@ -304,7 +306,7 @@ fn post<B: ToSchema>(
 /// An endpoint that takes a check and returns a decision.
 fn decision(path: &'static str, error_statuses: &'static [u16], summary: &'static str) -> Endpoint {
     Endpoint {
-        parameters: &[Parameter::Wait],
+        parameters: &[Parameter::Wait, Parameter::MaxWait],
         error_statuses,
         ..post::<requests::Check>(path, ResponseKind::Decision, summary)
     }

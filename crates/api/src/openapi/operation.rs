@@ -86,6 +86,12 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
             built.name("wait").schema(Some(boolean())),
             "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds.",
         ),
+        Parameter::MaxWait => (
+            built
+                .name("max_wait_ms")
+                .schema(Some(integer().minimum(Some(0)).maximum(Some(3_600_000)))),
+            "Wait this long at most for a turn. 200 then means that the caller may proceed now.",
+        ),
         Parameter::Prefer => (
             built
                 .name("Prefer")

@@ -65,6 +65,18 @@ impl Checked {
             Self::Later(decision) => decision.await,
         }
     }
+
+    /// Changes the decision once it is made.
+    pub(super) fn amended(self, amend: impl FnOnce(&mut Decision) + Send + 'static) -> Self {
+        let amend = |mut decision| {
+            amend(&mut decision);
+            decision
+        };
+        match self {
+            Self::Now(decision) => Self::Now(amend(decision)),
+            Self::Later(decision) => Self::Later(Box::pin(async { amend(decision.await) })),
+        }
+    }
 }
 
 /// Decides the limits of a check, wherever their counters are.

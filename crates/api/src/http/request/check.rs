@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
 use tollgate_limit::{
-    Attributes, Call, CheckError, Cost, DEFAULT_POLICY, LimitSpec, Mode, Nanos, Question,
-    SpecError, Subject, TraceContext,
+    Attributes, Call, CheckError, CheckOptions, Cost, DEFAULT_POLICY, LimitSpec, Mode, Nanos,
+    Question, SpecError, Subject, TraceContext,
 };
 
 use super::{
@@ -91,13 +91,14 @@ impl<'a> CheckRequest<'a> {
         call: Call,
         checker: &C,
         (now, trace): (Nanos, Option<TraceContext>),
+        options: CheckOptions,
     ) -> Result<Checked, CheckError> {
         if self.cost == Cost::ZERO {
             self.cost = Cost::ONE;
             self.mode = Mode::Peek;
         }
         self.with_question((call, trace), checker, |question| {
-            checker.check(now, question)
+            checker.check_with(now, question, options)
         })
     }
 

@@ -1,7 +1,7 @@
 //! `POST /v1/check` and `POST /v1/checks`. Reserve and acquire use the same code.
 //!
 //! A request reads the clock once, unless it is forwarded, delayed or a long batch. It waits only
-//! for its body, for a peer, and for the delay of `?wait=true`.
+//! for its body, for a peer, and as `?wait=true` or `?max_wait_ms` asks.
 
 use std::{future::ready, pin::Pin, sync::Arc};
 
@@ -10,13 +10,14 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Request, Response, header};
 use hyper::body::Body;
-use tollgate_limit::{Call, Decision, Nanos, TraceContext};
+use tollgate_limit::{Call, CheckOptions, Decision, Nanos, TraceContext};
 
 use crate::{
+    fault::Fault,
     header_families::HeaderFamilies,
     http::{
         HttpConfig, Shared, auth,
-        request::{BodyLimits, IncomingBody, check::CheckRequest, json_body, not_json},
+        request::{BodyLimits, IncomingBody, Wait, check::CheckRequest, json_body, not_json},
         response::{
             JSON, ResponseBody,
             decision::{respond, write_decision},
@@ -41,6 +42,8 @@ const RESULTS: &[u8] = b"{\"results\":[";
 /// out.
 const TIME_SLICE: Nanos = Nanos::new(500_000);
 const CHECKS_PER_CLOCK_READ: usize = 8;
+/// The longest body of a check with `max_wait_ms`, which is kept for its retries.
+const MAX_WAITING_BODY: usize = 16 * 1024;
 
 /// `POST /v1/check`, for the router.
 pub(super) async fn check<C: Checker, O: Operator>(
@@ -74,7 +77,7 @@ pub(super) async fn checks<C: Checker, O: Operator>(
     response.map(axum::body::Body::new)
 }
 
-/// The timeouts of a check, and the waiters that `?wait=true` joins.
+/// The timeouts of a check, and the waiters that a waiting check joins.
 #[derive(Clone, Copy)]
 pub(crate) struct CheckContext<'a> {
     pub(crate) config: &'a HttpConfig,
@@ -89,8 +92,27 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     context: CheckContext<'_>,
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let (waits, trace, is_minimal) = (incoming.waits?, incoming.trace, incoming.is_minimal);
+    let (wait, trace, is_minimal) = (incoming.wait?, incoming.trace, incoming.is_minimal);
     let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
+    if let Wait::Turn(max_wait) = wait {
+        if body.len() > MAX_WAITING_BODY {
+            return Err(Fault::new("body", "too long for `max_wait_ms`", "at most 16 KiB").into());
+        }
+        // A copy, so that waiters hold none of the buffers that bodies are read into.
+        let check = body.to_vec();
+        drop(body);
+        let families = checker.headers(parse(&check)?.policy());
+        let attempt = |max_delay| {
+            let mut options = CheckOptions::default();
+            options.max_delay = Some(max_delay);
+            Ok(parse(&check)?.submit(call, checker, (checker.now(), trace), options)?)
+        };
+        // Boxed, so that the future of every other check stays small.
+        let decision = Box::pin(context.waiters.until_turn(checker, max_wait, attempt)).await?;
+        let now = checker.now();
+        return Ok(respond(&decision, call, families, checker, now, is_minimal));
+    }
+    let waits = wait == Wait::Delay;
     let started = start(call, checker, &body, (waits, trace), is_minimal)?;
     drop(body);
     let (families, mut decision) = match started {
@@ -104,6 +126,11 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     }
     let now = checker.now();
     Ok(respond(&decision, call, families, checker, now, is_minimal))
+}
+
+#[inline]
+fn parse(body: &[u8]) -> Result<CheckRequest<'_>, Problem> {
+    Ok(CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??)
 }
 
 /// A check that has its response, or waits for a peer or a delay.
@@ -124,18 +151,20 @@ fn start<C: Checker>(
     (waits, trace): (bool, Option<TraceContext>),
     is_minimal: bool,
 ) -> Result<Started, Problem> {
-    let check = CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
+    let check = parse(body)?;
     let families = checker.headers(check.policy());
     let now = checker.now();
-    Ok(match check.submit(call, checker, (now, trace))? {
-        Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
-            Started::Later(families, Box::pin(ready(decision)))
-        }
-        Checked::Now(decision) => {
-            Started::Now(respond(&decision, call, families, checker, now, is_minimal))
-        }
-        Checked::Later(decision) => Started::Later(families, decision),
-    })
+    Ok(
+        match check.submit(call, checker, (now, trace), CheckOptions::default())? {
+            Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
+                Started::Later(families, Box::pin(ready(decision)))
+            }
+            Checked::Now(decision) => {
+                Started::Now(respond(&decision, call, families, checker, now, is_minimal))
+            }
+            Checked::Later(decision) => Started::Later(families, decision),
+        },
+    )
 }
 
 /// Handles a batch. The results are in request order.
@@ -155,9 +184,9 @@ async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
         let now = checker.now();
         let mut started = Vec::new();
         for check in checks.by_ref() {
-            let checked = check
-                .map_err(Problem::from)
-                .and_then(|check| Ok(check.submit(Call::Check, checker, (now, trace))?));
+            let checked = check.map_err(Problem::from).and_then(|check| {
+                Ok(check.submit(Call::Check, checker, (now, trace), CheckOptions::default())?)
+            });
             started.push(decided(checked));
             if started.len().is_multiple_of(CHECKS_PER_CLOCK_READ)
                 && checker.now().saturating_sub(now) >= TIME_SLICE

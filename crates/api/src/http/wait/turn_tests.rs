@@ -1,0 +1,308 @@
+//! `?max_wait_ms` in virtual time: three HTTP servers decide on one real store.
+
+use std::{
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http::{Request, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use serde_json::{Value, json};
+use tokio::{
+    join,
+    time::{Instant, sleep},
+};
+use tollgate_limit::{
+    Action, Applied, Ask, Change, CheckError, CheckId, CheckOptions, Cost, DecidedBy, Decision,
+    DelayCap, HashKey, Limit, LimitDecision, LimitSpec, Nanos, Policies, Question, Receipt, Store,
+    StoreConfig, Subject,
+};
+
+use crate::{
+    fakes::{FakeOperator, node},
+    front_end::{Origin, Reach},
+    header_families::HeaderFamilies,
+    http::{Http, HttpConfig},
+    limiter::{Acted, Checked, Checker},
+};
+
+static KEY: HashKey = HashKey::new([7; 16]);
+/// Each way between a server and the store, except for the first server, which owns the key.
+const LATENCY: Duration = Duration::from_millis(1);
+
+struct Owner {
+    store: Store,
+    start: Instant,
+    checks: AtomicU64,
+}
+
+impl Owner {
+    fn now(&self) -> Nanos {
+        (self.start.elapsed() + Duration::from_secs(3600)).into()
+    }
+}
+
+/// Decides inline limits.
+struct Entry {
+    owner: Arc<Owner>,
+    latency: Duration,
+}
+
+impl Checker for Entry {
+    fn now(&self) -> Nanos {
+        self.owner.now()
+    }
+
+    fn wall_seconds(&self, now: Nanos) -> u64 {
+        now.ceil_seconds()
+    }
+
+    fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
+        self.check_with(now, question, CheckOptions::default())
+    }
+
+    fn check_with(
+        &self,
+        _now: Nanos,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<Checked, CheckError> {
+        let Subject::Inline { limit, key } = &question.subject else {
+            panic!("not an inline limit");
+        };
+        let it = limit.apply(key, question.cost)?.unwrap();
+        let mut applied = [Applied {
+            limit: Arc::clone(limit),
+            key: it.key,
+            rule: it.rule,
+            cost: it.cost,
+        }];
+        let cap = DelayCap::apply(&mut applied, options.max_delay.unwrap_or(Nanos::MAX));
+        let [applied] = applied;
+        let (owner, latency, mode) = (Arc::clone(&self.owner), self.latency, question.mode);
+        Ok(Checked::Later(Box::pin(async move {
+            sleep(latency).await;
+            let verdict = owner.store.decide(owner.now(), &applied.ask(), mode);
+            sleep(latency).await;
+            let number = owner.checks.fetch_add(1, Ordering::Relaxed);
+            let mut decision = Decision {
+                id: CheckId { boot: 1, number },
+                limits: vec![LimitDecision {
+                    limit: applied.limit,
+                    key: applied.key,
+                    rule: applied.rule,
+                    charged: match verdict.is_allowed() {
+                        true => applied.cost,
+                        false => Cost::ZERO,
+                    },
+                    verdict,
+                    decided_by: DecidedBy::Owner,
+                    node: node("n1"),
+                    boot: 1,
+                    degraded: false,
+                }],
+            };
+            cap.restore(&mut decision);
+            decision
+        })))
+    }
+
+    fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {
+        Ok(Arc::new(Limit::inline(spec, &KEY)?))
+    }
+
+    fn receipt_key(&self) -> &HashKey {
+        &KEY
+    }
+
+    fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
+        let items = receipt.items.iter();
+        for item in items.filter(|it| it.is_permit() == (action == Action::Release)) {
+            let (key, rule, cost) = (item.charge.key, item.charge.rule, item.charge.cost);
+            let (slice, age) = (item.charge.slice, Nanos::MAX);
+            let change = Change::GiveBack { slice, age };
+            let ask = Ask { key, rule, cost };
+            self.owner.store.amend(now, &ask, change);
+        }
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
+    fn refund(&self, _now: Nanos, _question: &Question<'_>) -> Result<Acted, CheckError> {
+        panic!("no test refunds without a receipt")
+    }
+
+    fn policies(&self) -> Arc<Policies> {
+        Arc::default()
+    }
+
+    fn deny_status(&self, _policy: &str) -> StatusCode {
+        StatusCode::TOO_MANY_REQUESTS
+    }
+
+    fn headers(&self, _policy: &str) -> HeaderFamilies {
+        HeaderFamilies::default()
+    }
+}
+
+struct Cluster {
+    servers: [Http<Entry, FakeOperator>; 3],
+    start: Instant,
+    check: Value,
+}
+
+impl Cluster {
+    #[expect(clippy::disallowed_methods, reason = "a clock that stands still")]
+    fn new(mut limit: Value) -> Self {
+        let start = Instant::now();
+        let owner = Arc::new(Owner {
+            store: Store::new(&StoreConfig::default()),
+            start,
+            checks: AtomicU64::new(0),
+        });
+        let servers = [Duration::ZERO, LATENCY, LATENCY].map(|latency| {
+            let owner = Arc::clone(&owner);
+            let entry = Arc::new(Entry { owner, latency });
+            Http::new(HttpConfig::default(), entry, Arc::new(FakeOperator::new()))
+        });
+        limit["name"] = "vendor".into();
+        let check = json!({ "limit": limit, "key": { "vendor": "v" } });
+        Self {
+            servers,
+            start,
+            check,
+        }
+    }
+
+    fn millis(&self) -> u128 {
+        self.start.elapsed().as_millis()
+    }
+
+    async fn post(&self, server: usize, path: &str, body: &Value) -> (u16, Value) {
+        let request = Request::post(path).header("host", "localhost");
+        let request = request.body(Full::new(Bytes::from(body.to_string())));
+        let origin = Origin::new(Reach::Loopback, None);
+        let response = self.servers[server].handle(origin, request.unwrap()).await;
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.unwrap().to_bytes();
+        (status, serde_json::from_slice(&body).unwrap())
+    }
+
+    async fn wait(&self, server: usize, max_wait_ms: u64) -> (u16, Value) {
+        let path = format!("/v1/check?max_wait_ms={max_wait_ms}");
+        self.post(server, &path, &self.check).await
+    }
+
+    /// The times at which each of 100 workers proceeds within 30 s.
+    async fn run_workers(&self) -> Vec<Vec<u128>> {
+        let worker = async |number: usize| {
+            let mut turns = Vec::new();
+            while self.millis() < 30_000 {
+                let (status, body) = self.wait(number % 3, 30_000).await;
+                assert_eq!((status, &body["delay_ms"]), (200, &json!(0)), "{body}");
+                turns.push(self.millis());
+            }
+            turns
+        };
+        join_all((0..100).map(worker)).await
+    }
+}
+
+fn leaky(queue: u64) -> Value {
+    json!({ "algorithm": "leaky-bucket", "limit": 10, "window": "1s", "queue": queue })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hundred_workers_keep_the_rate_and_none_starves() {
+    let turns = Cluster::new(leaky(1000)).run_workers().await;
+    assert!(turns.iter().all(|it| it.len() >= 3));
+    let mut all = turns.concat();
+    all.sort_unstable();
+    assert!(all.windows(12).all(|turns| turns[11] - turns[0] > 1000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_turn_that_comes_too_late_is_refused_at_once_and_not_charged() {
+    let cluster = Cluster::new(leaky(1000));
+    let timed = async || {
+        let (status, body) = cluster.wait(0, 250).await;
+        (status, body["reason"].clone(), cluster.millis() / 50 * 50)
+    };
+    let mut results = join_all([timed(), timed(), timed(), timed(), timed()]).await;
+    results.sort_by_key(|(status, _, at)| (*status, *at));
+    let refused = (429, json!("queue_full"), 0);
+    let admitted = [0, 100, 200].map(|at| (200, Value::Null, at));
+    assert_eq!(results[..3], admitted);
+    assert_eq!(results[3..], [refused.clone(), refused]);
+    let (_, body) = cluster.wait(0, 250).await;
+    assert_eq!(cluster.millis() / 50 * 50, 300);
+    assert_eq!(body["limits"][0]["remaining"], 999);
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_algorithm_waits_for_room_or_refuses() {
+    for algorithm in [
+        "sliding-window",
+        "sliding-log",
+        "fixed-window",
+        "token-bucket",
+        "leaky-bucket",
+    ] {
+        let cluster = Cluster::new(json!({ "algorithm": algorithm, "limit": 1, "window": "10s" }));
+        assert_eq!(cluster.wait(1, 0).await.0, 200, "{algorithm}");
+        let (status, body) = cluster.wait(1, 5000).await;
+        assert_eq!((status, &body["limits"][0]["used"]), (429, &json!(1)));
+        assert!(cluster.millis() < 100, "{algorithm} waited in vain");
+        assert_eq!(cluster.wait(2, 20_000).await.0, 200, "{algorithm}");
+        assert!((10_000..11_100).contains(&cluster.millis()), "{algorithm}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acquire_waits_for_a_release() {
+    let cluster = Cluster::new(json!({ "algorithm": "concurrency", "limit": 1, "ttl": "1h" }));
+    let acquire = async || {
+        let path = "/v1/acquire?max_wait_ms=1000";
+        cluster.post(1, path, &cluster.check).await
+    };
+    let permit = json!({ "permit_id": acquire().await.1["permit_id"] });
+    assert_eq!(acquire().await.0, 429);
+    assert_eq!(cluster.millis() / 100, 10);
+    let release = async {
+        sleep(Duration::from_millis(300)).await;
+        cluster.post(0, "/v1/release", &permit).await
+    };
+    assert_eq!(join!(acquire(), release).0.0, 200);
+    assert_eq!(cluster.millis() / 100, 13);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_node_refuses_its_waiters_and_returns_their_charges() {
+    let cluster = Cluster::new(json!({
+        "algorithm": "leaky-bucket", "limit": 1, "window": "10s", "queue": 1
+    }));
+    assert_eq!(cluster.wait(0, 60_000).await.0, 200);
+    let stop = async {
+        sleep(Duration::from_secs(1)).await;
+        cluster.servers[0].end_waits();
+    };
+    let (delayed, retrying, ()) = join!(cluster.wait(0, 60_000), cluster.wait(0, 60_000), stop);
+    assert_eq!((delayed.0, retrying.0), (429, 429));
+    assert_eq!(cluster.wait(0, 60_000).await.1["limits"][0]["used"], 1);
+    assert_eq!(cluster.millis() / 100, 10);
+}
+
+#[tokio::test]
+async fn an_invalid_max_wait_is_named() {
+    let cluster = Cluster::new(leaky(0));
+    for value in ["", "-1", "1.5", "5s", "3600001"] {
+        let path = format!("/v1/check?max_wait_ms={value}");
+        let (status, body) = cluster.post(0, &path, &cluster.check).await;
+        assert_eq!((status, &body["field"]), (400, &json!("max_wait_ms")));
+    }
+}

@@ -1,0 +1,60 @@
+//! Makes leaky buckets refuse a check whose turn would come later than its caller accepts.
+//!
+//! The part of the queue that lies beyond the accepted delay is set aside for the one check. The key's owner therefore
+//! refuses atomically and charges nothing. Charging and refunding instead would give two callers the same turn.
+
+use smallvec::SmallVec;
+
+use crate::{
+    decision::Decision,
+    key::KeyHash,
+    policy::Applied,
+    rule::Algorithm,
+    units::Nanos,
+    verdict::{DecidedBy, Outcome, Reason},
+};
+
+/// The rules that were shortened for one check, each with the units that its limit itself sets aside.
+#[derive(Debug)]
+pub struct DelayCap(SmallVec<[(KeyHash, u64); 2]>);
+
+impl DelayCap {
+    /// Shortens the queue of each enforced leaky bucket to the units that drain within `max_delay`.
+    #[must_use]
+    pub fn apply(limits: &mut [Applied], max_delay: Nanos) -> Self {
+        let mut shortened = SmallVec::new();
+        for limit in limits.iter_mut().filter(|it| it.rule.is_enforced()) {
+            let Algorithm::LeakyBucket(bucket) = limit.rule.algorithm else {
+                continue;
+            };
+            let drained = u128::from(bucket.limit).saturating_mul(max_delay.as_nanos().into());
+            let ahead = drained.checked_div(bucket.window.span().as_nanos().into());
+            let ahead = u64::try_from(ahead.unwrap_or(0)).unwrap_or(u64::MAX);
+            let usable = ahead.saturating_add(limit.cost.units());
+            let beyond = bucket.capacity().saturating_sub(usable);
+            if beyond > limit.rule.set_aside {
+                shortened.push((limit.key, limit.rule.set_aside));
+                limit.rule.set_aside = beyond;
+            }
+        }
+        Self(shortened)
+    }
+
+    /// Makes the decision describe the configured queues. A turn that is too late is refused as `queue_full`.
+    pub fn restore(&self, decision: &mut Decision) {
+        for limit in &mut decision.limits {
+            let Some((_, set_aside)) = self.0.iter().find(|(key, _)| *key == limit.key) else {
+                continue;
+            };
+            limit.rule.set_aside = *set_aside;
+            let verdict = &mut limit.verdict;
+            if verdict.outcome == Outcome::Refuse(Reason::SetAside) {
+                verdict.outcome = Outcome::Refuse(Reason::QueueFull);
+            }
+            // A fallback may have decided with a share of the queue.
+            if verdict.is_allowed() && limit.decided_by != DecidedBy::Fallback {
+                verdict.remaining = limit.rule.open_capacity().saturating_sub(verdict.used);
+            }
+        }
+    }
+}
