@@ -44,7 +44,7 @@ pub use self::{
     source::{Digest, Secret, check_no_pipe},
     values::{Advertised, NotReachable},
 };
-pub(crate) use self::{grpc_tls::GrpcTlsTexts, node_file::own_address};
+pub(crate) use self::{envoy_folder::SkippedFile, grpc_tls::GrpcTlsTexts, node_file::own_address};
 
 /// The values of settings that a file omits.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@
 
 mod bounded;
 
-use std::{io, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h3::{
@@ -36,6 +36,10 @@ const MAX_HEAD: u64 = 64 << 10;
 const MAX_FAILED_REQUESTS: usize = 10_000;
 /// How long the last responses get to arrive. Closing a QUIC connection discards unacknowledged data.
 const LINGER: Duration = Duration::from_secs(1);
+/// Well below the idle timeouts that QUIC endpoints commonly use.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// The connection's flow control window, as the node's endpoint sets it.
+const RECEIVE_WINDOW: u32 = 2 << 20;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -95,7 +99,7 @@ async fn serve_connection(
             // QUIC's stream limit alone would not bound requests that the client cancels.
             next = server.accept(), if requests.len() < MAX_STREAMS.into() => {
                 let Some(resolver) = next? else { break };
-                requests.spawn(serve_request(resolver, Arc::clone(&handler)));
+                requests.spawn(serve_request(resolver, Arc::clone(&handler), quic.clone()));
             }
             Some(result) = requests.join_next() => {
                 if let Err(error) = result? {
@@ -149,6 +153,7 @@ type Stream = RequestStream<BoundedStream<BidiStream<Bytes>>, Bytes>;
 async fn serve_request(
     resolver: RequestResolver<BoundedConnection, Bytes>,
     handler: Arc<Multiplexed<NodeAdapter, NodeAdapter>>,
+    quic: Connection,
 ) -> Result<(), BoxError> {
     let config = handler.config();
     let (request, mut stream) =
@@ -157,7 +162,11 @@ async fn serve_request(
     let body = timeout(config.body_timeout, reading).await;
     let body = body.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let is_read = body.as_ref().is_ok_and(|body| body.len() <= MAX_BODY);
-    let response = handler.respond(request.map(|()| body)).await;
+    let response = tokio::select! {
+        biased;
+        response = handler.respond(request.map(|()| body)) => response,
+        never = keep_alive(&quic) => match never {},
+    };
     timeout(config.idle_timeout, send(&mut stream, response))
         .await
         .inspect_err(|_| stream.stop_stream(Code::H3_REQUEST_CANCELLED))??;
@@ -167,6 +176,16 @@ async fn serve_request(
         drop(timeout(LINGER, read_body(&mut stream, None)).await);
     }
     Ok(())
+}
+
+/// Prevents QUIC's idle timeout while a response is held. quinn cannot ping a single connection, but it announces
+/// a widened window in a packet that the client must acknowledge.
+async fn keep_alive(quic: &Connection) -> Infallible {
+    loop {
+        sleep(KEEP_ALIVE).await;
+        quic.set_receive_window((RECEIVE_WINDOW - 1).into());
+        quic.set_receive_window(RECEIVE_WINDOW.into());
+    }
 }
 
 /// Reads the body until it ends or exceeds [`MAX_BODY`].

@@ -1,6 +1,10 @@
-//! Reads a folder of envoyproxy/ratelimit's YAML files.
+//! Reads a folder of envoyproxy/ratelimit's YAML files, with its subfolders.
+//!
+//! A mistake in the folder's own files is an error. A file in a subfolder is skipped instead, and reported: earlier
+//! releases did not read subfolders, so they may hold backups and unrelated files.
 
 use std::{
+    collections::{HashSet, VecDeque},
     fs, io,
     path::{Path, PathBuf},
 };
@@ -17,76 +21,149 @@ const MAX_FOLDER_BYTES: usize = 64 << 20;
 
 /// The files of the folder at one moment, not yet parsed.
 #[derive(Clone, Debug)]
-pub struct EnvoyTexts(Vec<(PathBuf, String)>);
+pub struct EnvoyTexts {
+    folder: PathBuf,
+    files: Vec<(PathBuf, String)>,
+    unreadable: Vec<SkippedFile>,
+}
+
+/// A file or folder below the top level that is not part of the configuration.
+#[derive(Clone, Debug)]
+pub(crate) struct SkippedFile {
+    pub(crate) path: PathBuf,
+    pub(crate) error: ConfigError,
+}
 
 impl EnvoyTexts {
-    /// Reads the files in name order. Follows symbolic links, and skips subfolders and hidden names.
+    /// Reads the files level by level, in name order. Follows symbolic links, and skips hidden names.
     ///
     /// # Errors
-    /// [`ConfigError`] if the folder or a file is unreadable or too large.
+    /// [`ConfigError`] if the folder or one of its own files is unreadable, or the files are too large.
     pub fn read(folder: &Path) -> Result<Self, ConfigError> {
-        let unreadable = |reason: String| ConfigError::Unreadable {
-            file: folder.to_owned(),
-            reason,
+        let mut texts = Self {
+            folder: folder.to_owned(),
+            files: Vec::new(),
+            unreadable: Vec::new(),
         };
-        let (mut files, mut bytes) = (Vec::new(), 0);
-        for path in list(folder).map_err(|error| unreadable(error.to_string()))? {
-            check_no_pipe(&path)?;
-            let text = read_text(&path)?;
-            bytes += text.len();
-            if bytes > MAX_FOLDER_BYTES {
-                return Err(unreadable("the files exceed 64 MiB in total".to_owned()));
+        let mut visited = HashSet::new();
+        let mut queue = VecDeque::from(list(folder, &mut visited)?);
+        let (mut entries, mut bytes) = (0, 0);
+        while let Some(path) = queue.pop_front() {
+            entries += 1;
+            if entries + queue.len() > MAX_FILES {
+                return Err(unreadable(
+                    folder,
+                    format!("the folder has more than {MAX_FILES} files"),
+                ));
             }
-            // Errors then have the same line and column however the file was saved.
-            let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
-            files.push((path, text.replace('\r', "\n")));
+            if path.is_dir() {
+                match list(&path, &mut visited) {
+                    Ok(paths) => queue.extend(paths),
+                    Err(error) => texts.unreadable.push(SkippedFile { path, error }),
+                }
+                continue;
+            }
+            match check_no_pipe(&path).and_then(|()| read_text(&path)) {
+                Ok(text) => {
+                    bytes += text.len();
+                    // Errors then have the same line and column however the file was saved.
+                    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+                    texts.files.push((path, text.replace('\r', "\n")));
+                }
+                Err(error) if texts.is_top_level(&path) => return Err(error),
+                Err(error) => texts.unreadable.push(SkippedFile { path, error }),
+            }
+            if bytes > MAX_FOLDER_BYTES {
+                return Err(unreadable(folder, "the files exceed 64 MiB in total"));
+            }
         }
-        Ok(Self(files))
+        Ok(texts)
     }
 
     /// The path and text of each file.
     pub fn files(&self) -> impl Iterator<Item = (&Path, &str)> {
-        self.0
+        self.files
             .iter()
             .map(|(path, text)| (path.as_path(), text.as_str()))
+    }
+
+    /// As [`Self::files`], with paths that start at the folder.
+    pub(crate) fn relative_files(&self) -> impl Iterator<Item = (&Path, &str)> {
+        self.files()
+            .map(|(path, text)| (path.strip_prefix(&self.folder).unwrap_or(path), text))
     }
 
     /// Changes when a file's name or text does.
     #[must_use]
     pub fn digest(&self) -> Digest {
-        Digest::of(
-            self.files()
-                .flat_map(|(path, text)| [path.to_str().unwrap_or_default(), text]),
-        )
+        let unreadable = self
+            .unreadable
+            .iter()
+            .map(|file| (file.path.as_path(), "unreadable"));
+        let files = self.files().chain(unreadable);
+        Digest::of(files.flat_map(|(path, text)| [path.to_str().unwrap_or_default(), text]))
     }
 
-    /// Parses and validates the files.
+    /// Parses and validates the files. Invalid files in subfolders are left out.
     ///
     /// # Errors
     /// [`ConfigError`] with the file and line of the first mistake.
     pub fn parse(&self, merge_domains: bool) -> Result<Config, ConfigError> {
-        let texts: Vec<_> = self.files().map(|(_, text)| text).collect();
-        Config::parse(&texts, merge_domains).map_err(|error| {
-            let (path, text) = &self.0[error.file];
+        Ok(self.parse_and_report(merge_domains)?.0)
+    }
+
+    /// As [`Self::parse`], and also returns what was left out.
+    pub(crate) fn parse_and_report(
+        &self,
+        merge_domains: bool,
+    ) -> Result<(Config, Vec<SkippedFile>), ConfigError> {
+        let (mut paths, mut texts): (Vec<_>, Vec<_>) = self.files().unzip();
+        let mut skipped = self.unreadable.clone();
+        loop {
+            let error = match Config::parse(&texts, merge_domains) {
+                Ok(config) => return Ok((config, skipped)),
+                Err(error) => error,
+            };
+            let (path, text) = (paths.remove(error.file), texts.remove(error.file));
             let printable = text.replace(|c: char| c.is_ascii_control() && c != '\n', " ");
-            Source::new(path, printable).mistake(&error.span, error.field, error.message, "")
-        })
+            let error =
+                Source::new(path, printable).mistake(&error.span, error.field, error.message, "");
+            if self.is_top_level(path) {
+                return Err(error);
+            }
+            let path = path.to_owned();
+            skipped.push(SkippedFile { path, error });
+        }
+    }
+
+    fn is_top_level(&self, path: &Path) -> bool {
+        path.parent() == Some(&self.folder)
     }
 }
 
-fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
+/// The visible entries of a folder, or none if a symbolic link has already led to it. Stops after one too many.
+fn list(folder: &Path, visited: &mut HashSet<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
+    let failed = |error: io::Error| unreadable(folder, error.to_string());
     let mut paths = Vec::new();
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if !entry.file_name().as_encoded_bytes().starts_with(b".") && !entry.path().is_dir() {
+    if !visited.insert(folder.canonicalize().map_err(failed)?) {
+        return Ok(paths);
+    }
+    for entry in fs::read_dir(folder).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        if !entry.file_name().as_encoded_bytes().starts_with(b".") {
             paths.push(entry.path());
         }
         if paths.len() > MAX_FILES {
-            return Err(io::Error::other(format!(
-                "the folder has more than {MAX_FILES} files"
-            )));
+            break;
         }
     }
     paths.sort_unstable();
     Ok(paths)
+}
+
+fn unreadable(folder: &Path, reason: impl Into<String>) -> ConfigError {
+    ConfigError::Unreadable {
+        file: folder.to_owned(),
+        reason: reason.into(),
+    }
 }

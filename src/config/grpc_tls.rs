@@ -1,5 +1,7 @@
 //! Reads the PEM files of the gRPC listener and builds its TLS configuration.
 
+mod client_names;
+
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -13,6 +15,7 @@ use rustls::{
     server::{ParsedCertificate, WebPkiClientVerifier},
 };
 
+use self::client_names::NamedClients;
 use super::{
     ConfigError, Digest, GrpcTlsFiles, Secret,
     source::{check_no_pipe, read_text},
@@ -48,7 +51,11 @@ impl GrpcTlsTexts {
         )
     }
 
-    pub(crate) fn server_config(&self) -> Result<ServerConfig, ConfigError> {
+    /// Unless `client_names` is empty, a client's certificate must have one of them.
+    pub(crate) fn server_config(
+        &self,
+        client_names: &[String],
+    ) -> Result<ServerConfig, ConfigError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = match &self.authority {
             None => WebPkiClientVerifier::no_client_auth(),
@@ -63,7 +70,8 @@ impl GrpcTlsTexts {
                     roots.into(),
                     Arc::clone(&provider),
                 );
-                builder.build().map_err(|error| authority.invalid(error))?
+                let chain = builder.build().map_err(|error| authority.invalid(error))?;
+                NamedClients::verifier(chain, client_names)
             }
         };
         let chain = self.certificate.certificates()?;

@@ -307,6 +307,10 @@ fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
         forward,
         standby,
         join,
-        connection_age: fields::connection_age(source, raw)?,
+        connection_age: fields::connection_age(
+            source,
+            raw.quic.get_ref().max_connection_age.as_ref(),
+            DEFAULTS.max_connection_age,
+        )?,
     })
 }

@@ -1,6 +1,6 @@
 //! Loads and reloads the files of the gRPC front end: its certificates and the Envoy rate limit configuration.
 
-use std::{io, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
@@ -15,15 +15,15 @@ use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
     config::{
-        ChargeRefused, ConfigError, Digest, EnvoySettings, EnvoyTexts, GrpcTlsFiles, GrpcTlsTexts,
-        NodeFile,
+        ChargeRefused, ConfigError, Digest, Environment, EnvoySettings, EnvoyTexts, GrpcTlsFiles,
+        GrpcTlsTexts, NodeFile, SkippedFile,
     },
 };
 
 /// The validated files, loaded before any port is bound.
 #[derive(Debug, Default)]
 pub(crate) struct GrpcFiles {
-    envoy: Option<(Config, Digest)>,
+    envoy: Option<(EnvoyFolder, Digest)>,
     tls: Option<(ServerConfig, Digest)>,
 }
 
@@ -32,11 +32,14 @@ impl GrpcFiles {
         let mut loaded = Self::default();
         if let Some(settings) = &file.envoy {
             let texts = EnvoyTexts::read(&settings.config)?;
-            loaded.envoy = Some((texts.parse(settings.merge_domains)?, texts.digest()));
+            loaded.envoy = Some((EnvoyFolder::parse(&texts, settings)?, texts.digest()));
         }
         if let Some(files) = &file.grpc.tls {
             let texts = GrpcTlsTexts::read(files)?;
-            loaded.tls = Some((texts.server_config()?, texts.digest()));
+            loaded.tls = Some((
+                texts.server_config(&file.front_ends.grpc_client_names)?,
+                texts.digest(),
+            ));
         }
         Ok(loaded)
     }
@@ -50,12 +53,10 @@ impl GrpcFiles {
     ) -> io::Result<GrpcConfig> {
         let mut grpc = GrpcConfig::default();
         grpc.token.clone_from(&file.grpc.token);
-        if let (Some(settings), Some((config, digest))) = (file.envoy.clone(), self.envoy) {
-            let mut options = Options::default();
-            options.charge_only_exceeded = settings.charge_refused == ChargeRefused::Exceeded;
-            options.metadata = settings.metadata;
-            options.open_refunds = file.open_refunds;
-            let source = EnvoySource::new(settings, options, config, Arc::clone(adapter));
+        grpc.max_connection_age = Some(file.front_ends.grpc_connection_age);
+        if let (Some(settings), Some((folder, digest))) = (file.envoy.clone(), self.envoy) {
+            let service = service(file, &settings, adapter);
+            let source = EnvoySource::new(settings, service, folder, Arc::clone(adapter));
             grpc.envoy = Some(Arc::clone(&source.service));
             watches.push(Watch::start(source, digest)?);
         }
@@ -66,6 +67,7 @@ impl GrpcFiles {
             watches.push(Watch::start(
                 GrpcTlsSource {
                     files,
+                    client_names: file.front_ends.grpc_client_names.clone(),
                     active,
                     adapter: Arc::clone(adapter),
                 },
@@ -76,6 +78,52 @@ impl GrpcFiles {
     }
 }
 
+/// Envoy's service, still without rules.
+fn service(
+    file: &NodeFile,
+    settings: &EnvoySettings,
+    adapter: &Arc<NodeAdapter>,
+) -> RateLimitService {
+    for (variable, instead) in Environment::ratelimit_variables() {
+        warn!(
+            variable,
+            instead, "ignoring a variable of envoyproxy/ratelimit"
+        );
+    }
+    let mut options = Options::default();
+    options.charge_only_exceeded = settings.charge_refused == ChargeRefused::Exceeded;
+    options.metadata = settings.metadata;
+    options.open_refunds = file.open_refunds;
+    options.shadow_mode = file.front_ends.envoy_shadow_mode;
+    options.near_limit_ratio = file.front_ends.envoy_near_limit_ratio;
+    if options.shadow_mode {
+        warn!("envoy.shadow_mode is on: this node refuses no request of Envoy");
+    }
+    RateLimitService::new(Config::default(), options, adapter.clone())
+        .with_response_headers(file.front_ends.envoy_headers.clone())
+}
+
+/// The parsed folder.
+#[derive(Debug)]
+struct EnvoyFolder {
+    config: Config,
+    loaded: Vec<PathBuf>,
+    skipped: Vec<SkippedFile>,
+}
+
+impl EnvoyFolder {
+    fn parse(texts: &EnvoyTexts, settings: &EnvoySettings) -> Result<Self, ConfigError> {
+        let (config, skipped) = texts.parse_and_report(settings.merge_domains)?;
+        let paths = texts.files().map(|(path, _)| path.to_owned());
+        let loaded = paths.filter(|path| skipped.iter().all(|file| file.path != *path));
+        Ok(Self {
+            config,
+            loaded: loaded.collect(),
+            skipped,
+        })
+    }
+}
+
 #[derive(Debug)]
 struct EnvoySource {
     service: Arc<RateLimitService>,
@@ -83,46 +131,56 @@ struct EnvoySource {
     adapter: Arc<NodeAdapter>,
     fingerprint: u64,
     domains: usize,
+    /// The files of the active configuration.
+    loaded: Vec<PathBuf>,
 }
 
 impl EnvoySource {
-    /// Creates the service with its first configuration.
+    /// Gives the service its first configuration.
     fn new(
         settings: EnvoySettings,
-        options: Options,
-        config: Config,
+        service: RateLimitService,
+        folder: EnvoyFolder,
         adapter: Arc<NodeAdapter>,
     ) -> Self {
-        if config.domains().len() == 0 {
+        if folder.loaded.is_empty() {
             warn!(folder = %settings.config.display(), "the Envoy configuration folder has no files");
         }
-        let service = Arc::new(RateLimitService::new(
-            Config::default(),
-            options,
-            adapter.clone(),
-        ));
         let mut source = Self {
-            service,
+            service: Arc::new(service),
             settings,
             adapter,
             fingerprint: 0,
             domains: 0,
+            loaded: Vec::new(),
         };
-        source.activate(config);
+        source.activate(folder);
         source
     }
 
-    fn parse(&self, texts: &EnvoyTexts) -> Result<Config, ConfigError> {
+    fn parse(&self, texts: &EnvoyTexts) -> Result<EnvoyFolder, ConfigError> {
+        let folder = EnvoyFolder::parse(texts, &self.settings)?;
+        // Skipping a file that is in force would lift its limits.
+        let is_in_force =
+            |file: &&SkippedFile| self.loaded.iter().any(|path| path.starts_with(&file.path));
+        if let Some(file) = folder.skipped.iter().find(is_in_force) {
+            return Err(file.error.clone());
+        }
         // As with an emptied policy file, assume an accident.
-        if self.domains > 0 && texts.files().next().is_none() {
+        if self.domains > 0 && folder.loaded.is_empty() {
             return Err(ConfigError::Emptied {
                 file: self.settings.config.clone(),
             });
         }
-        texts.parse(self.settings.merge_domains)
+        Ok(folder)
     }
 
-    fn activate(&mut self, config: Config) {
+    fn activate(&mut self, folder: EnvoyFolder) {
+        for SkippedFile { error, .. } in folder.skipped {
+            warn!(%error, "skipping an invalid file in a subfolder of the Envoy configuration");
+        }
+        self.loaded = folder.loaded;
+        let config = folder.config;
         let old = std::mem::replace(&mut self.fingerprint, config.fingerprint());
         self.domains = config.domains().len();
         self.service.replace_config(config);
@@ -146,8 +204,8 @@ impl Source for EnvoySource {
 
     fn apply(&mut self, read: Result<EnvoyTexts, ConfigError>) {
         match read.and_then(|texts| self.parse(&texts)) {
-            Ok(config) => {
-                self.activate(config);
+            Ok(folder) => {
+                self.activate(folder);
                 self.adapter.envoy_reloads.record_success();
                 info!(domains = self.domains, "reloaded the Envoy configuration");
             }
@@ -162,6 +220,7 @@ impl Source for EnvoySource {
 #[derive(Debug)]
 struct GrpcTlsSource {
     files: GrpcTlsFiles,
+    client_names: Vec<String>,
     active: Arc<ArcSwap<ServerConfig>>,
     adapter: Arc<NodeAdapter>,
 }
@@ -180,7 +239,7 @@ impl Source for GrpcTlsSource {
     }
 
     fn apply(&mut self, read: Result<GrpcTlsTexts, ConfigError>) {
-        match read.and_then(|texts| texts.server_config()) {
+        match read.and_then(|texts| texts.server_config(&self.client_names)) {
             Ok(config) => {
                 self.active.store(Arc::new(config));
                 self.adapter.grpc_tls_reloads.record_success();

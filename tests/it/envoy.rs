@@ -6,6 +6,7 @@ mod counting;
 mod failover;
 pub(crate) mod gateway;
 mod grpc_client;
+mod migration;
 mod reload;
 
 use std::{fs, time::Duration};

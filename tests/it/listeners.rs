@@ -11,7 +11,9 @@ use std::{
     time::Duration,
 };
 
-use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, run, send_signal, text, until};
+use crate::harness::{
+    Dev, DevOptions, PATIENT, Signal, is_node, quic, run, send_signal, text, until,
+};
 
 pub(crate) const TOKEN: &str = "a-token-for-listeners";
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -194,4 +196,31 @@ fn unusable_listener_settings_stop_the_node_with_their_cause() {
     }
     let exists = ["live", "token", "ours"].map(|name| cluster.folder.join(name).exists());
     assert_eq!(exists, [true, true, false]);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_held_http3_response_outlasts_the_idle_timeout() {
+    let mut cluster = cluster(1);
+    restart_with(&mut cluster, "http.max_wait_ms = 60000");
+    let check = r#"{"limit": {"name": "slow", "algorithm": "leaky-bucket", "limit": 2, "window": "40s"}, "key": {"a": 1}}"#;
+    assert!(
+        cluster
+            .node(0)
+            .post("/v1/check", check)
+            .unwrap()
+            .is_allowed()
+    );
+    let (start, idle_timeout) = (crate::harness::now(), Duration::from_secs(8));
+    let status = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let endpoint = quic::endpoint(&cluster, "h3", idle_timeout);
+        let mut sender = quic::http3(quic::connect(&endpoint, &cluster).await).await;
+        let request = http::Request::post("https://n1/v1/check?wait=true").body(());
+        let mut stream = sender.send_request(request.unwrap()).await.unwrap();
+        stream.send_data(check.into()).await.unwrap();
+        stream.finish().await.unwrap();
+        stream.recv_response().await.unwrap().status()
+    });
+    assert_eq!(status, 200);
+    assert!(start.elapsed() > 2 * idle_timeout);
 }

@@ -113,8 +113,11 @@ fn export_uses_mutual_tls_headers_and_retries() {
         ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", &file("client.pem")),
         ("OTEL_EXPORTER_OTLP_CLIENT_KEY", &file("client.key")),
         ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20abc"),
+        ("OTEL_EXPORTER_OTLP_TRACES_HEADERS", ""),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "0"),
         ("OTEL_SERVICE_NAME", "limiter"),
-        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,zone=a"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,zone=a%20b"),
         ("HTTPS_PROXY", &proxy.url),
     ]);
     ask(&node.url, "192.0.2.1");
@@ -123,7 +126,7 @@ fn export_uses_mutual_tls_headers_and_retries() {
     assert!(retried.head.starts_with("POST /otlp/v1/traces "));
     assert!(retried.head.contains("authorization: Bearer abc\r\n"));
     assert_eq!(retried.resource("service.name"), "limiter");
-    assert_eq!(retried.resource("zone"), "a");
+    assert_eq!(retried.resource("zone"), "a b");
     assert_eq!(retried.spans()[0]["traceId"], TRACE);
 }
 
@@ -134,7 +137,6 @@ fn shutdown_flushes_and_plain_http_ignores_proxies() {
     let node = TracedNode::start(&[
         (ENDPOINT, &collector.url),
         ("OTEL_BSP_SCHEDULE_DELAY", "3600000"),
-        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
         ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip"),
         ("HTTP_PROXY", &proxy.url),
     ]);

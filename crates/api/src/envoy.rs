@@ -18,16 +18,19 @@ use tollgate_envoy::{
 use tollgate_limit::DirectCounter;
 
 use self::plan::Plan;
-pub(crate) use self::rule_set::{Outcome, RuleSet};
+pub use self::response::HeaderNames;
+pub(crate) use self::rule_set::{Hits, Outcome, RuleSet};
 use crate::limiter::DirectLimiter;
 
 const MAX_DESCRIPTORS: usize = 1000;
 const MAX_ENTRIES: usize = 64;
+const NEAR_LIMIT_RATIO: f64 = 0.8;
 
 /// Answers `ShouldRateLimit` requests.
 pub struct RateLimitService {
     rules: ArcSwap<RuleSet>,
     options: Options,
+    header_names: Option<HeaderNames>,
     limiter: Arc<dyn DirectLimiter>,
 }
 
@@ -42,6 +45,10 @@ pub struct Options {
     pub metadata: bool,
     /// Let untrusted callers refund.
     pub open_refunds: bool,
+    /// Count requests, but refuse none.
+    pub shadow_mode: bool,
+    /// The fraction of a limit above which metrics count hits as near it. `None` means 0.8.
+    pub near_limit_ratio: Option<f64>,
 }
 
 /// What the transport knows about a call.
@@ -68,8 +75,16 @@ impl RateLimitService {
         Self {
             rules,
             options,
+            header_names: None,
             limiter,
         }
+    }
+
+    /// With `names`, responses describe the most restrictive limit in three headers.
+    #[must_use]
+    pub fn with_response_headers(mut self, names: Option<HeaderNames>) -> Self {
+        self.header_names = names;
+        self
     }
 
     /// Activates another configuration. Counters and metrics carry over.
@@ -97,11 +112,13 @@ impl RateLimitService {
         let mut plan = Plan::new(&rules, request);
         self.count(&mut plan, caller.timeout).await;
         let mut response = response::build(&plan);
-        plan.record_metrics();
-        if switches.shadow {
+        if switches.shadow || self.options.shadow_mode {
             response.set_overall_code(Code::Ok);
         }
         response::add_headers(&mut response, &plan);
+        if let Some(names) = &self.header_names {
+            response::add_limit_headers(&mut response, &plan, names);
+        }
         if self.options.metadata {
             response.dynamic_metadata = Some(response::build_metadata(request, &plan));
         }
@@ -114,6 +131,7 @@ impl RateLimitService {
         let may_refund = self.options.charge_only_exceeded && plan.counted().count() > 1;
         plan.charge(&*self.limiter, quarters(if may_refund { 2 } else { 3 }))
             .await;
+        plan.record_metrics(self.options.near_limit_ratio.unwrap_or(NEAR_LIMIT_RATIO));
         if may_refund && plan.is_refused() {
             plan.refund_passed(&*self.limiter, quarters(1)).await;
         }

@@ -7,7 +7,14 @@ mod message;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, header};
@@ -42,6 +49,8 @@ pub struct Grpc {
     connections: Arc<Semaphore>,
     pacer: Pacer,
     leaving: watch::Sender<bool>,
+    /// Counts connections, to spread their maximum ages.
+    accepted: AtomicU32,
 }
 
 /// The settings of [`Grpc`]. The default is plaintext, with only the health service.
@@ -60,6 +69,8 @@ pub struct GrpcConfig {
     pub budget: RequestBudget,
     /// Bounds the connections that have presented neither the token nor a client certificate.
     pub unauthenticated: Unauthenticated,
+    /// A connection gets GOAWAY in the last tenth of this age, so that its client can move to a newer node.
+    pub max_connection_age: Option<Duration>,
 }
 
 /// The state that the calls of one connection share.
@@ -81,7 +92,21 @@ impl Grpc {
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             pacer: Pacer::new(),
             leaving: watch::Sender::new(false),
+            accepted: AtomicU32::new(0),
         }
+    }
+
+    /// The lifetime of a new connection. It varies, so that clients do not all reconnect at once.
+    fn next_connection_age(&self) -> Option<Duration> {
+        let age = self.config.max_connection_age?;
+        Some(
+            age - age / 1000
+                * (self
+                    .accepted
+                    .fetch_add(1, Ordering::Relaxed)
+                    .wrapping_mul(37)
+                    % 100),
+        )
     }
 }
 

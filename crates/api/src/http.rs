@@ -68,7 +68,6 @@ pub struct Http<C, O> {
     shared: Arc<Shared<C, O>>,
     router: TowerToHyperService<Router>,
     connections: Arc<Semaphore>,
-    pacer: Pacer,
     is_leaving: AtomicBool,
 }
 
@@ -80,6 +79,7 @@ struct Shared<C, O> {
     operator: Arc<O>,
     tally: RequestTally,
     protocols: Arc<ProtocolTally>,
+    pacer: Pacer,
     waiters: Waiters,
     scrapes: Scrapes,
     envoy: OnceLock<Arc<RateLimitService>>,
@@ -112,6 +112,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             operator,
             tally: RequestTally::default(),
             protocols: Arc::default(),
+            pacer: Pacer::new(),
             waiters: Waiters::default(),
             scrapes: Scrapes::default(),
             envoy: OnceLock::new(),
@@ -120,7 +121,6 @@ impl<C: Checker, O: Operator> Http<C, O> {
             router: TowerToHyperService::new(router(&shared)),
             shared,
             connections: Arc::new(Semaphore::new(max_connections)),
-            pacer: Pacer::new(),
             is_leaving: AtomicBool::new(false),
         }
     }
@@ -167,6 +167,8 @@ impl<C: Checker, O: Operator> Http<C, O> {
     {
         let endpoint = Endpoint::of(request.uri().path());
         let version = request.version();
+        let reads_first =
+            endpoint != Endpoint::ForwardAuth && request::is_read_before_pacing(request.body());
         let dispatch = match (endpoint, request.method()) {
             // The router checks the `Host` of a browser's request.
             (Endpoint::Check, &Method::POST) if !request.headers().contains_key(header::ORIGIN) => {
@@ -186,7 +188,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
             (_, _) => Dispatch::Other(Box::pin(self.route(origin, request))),
         };
         async move {
-            let _in_progress = self.pacer.start().await;
+            let _in_progress = self.shared.pacer.enter();
+            if !reads_first {
+                self.shared.pacer.turn().await;
+            }
             let response = match dispatch {
                 Dispatch::Check(incoming) => self.shared.check(incoming).await,
                 Dispatch::Other(handling) => handling.await,
@@ -221,6 +226,7 @@ impl<C, O> Shared<C, O> {
         BodyLimits {
             timeout: self.config.body_timeout,
             budget: &self.options.budget,
+            pacer: &self.pacer,
         }
     }
 }

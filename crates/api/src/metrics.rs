@@ -17,7 +17,7 @@ use prometheus_client::{
 
 pub(crate) use self::scrape::{Format, Scrapes};
 use crate::{
-    envoy::{Outcome, RuleSet},
+    envoy::{Hits, Outcome, RuleSet},
     front_end::RequestBudget,
     operator::{
         Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, PeerMetrics,
@@ -406,6 +406,12 @@ fn encode_envoy(rules: &RuleSet, encoder: &mut DescriptorEncoder<'_>) -> fmt::Re
                 &[("domain", domain), ("rule", rule), ("outcome", label)],
                 metrics.descriptors(outcome),
             )?;
+        }
+    }
+    for (kind, name, help) in Hits::METRICS {
+        let mut family = Family::counter(encoder, name, help)?;
+        for (domain, rule, metrics) in rules.metrics() {
+            family.value(&[("domain", domain), ("rule", rule)], metrics.hits(kind))?;
         }
     }
     Ok(())

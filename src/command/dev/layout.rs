@@ -1,7 +1,6 @@
 //! The files of a development cluster: certificates, policies, Envoy configuration and each node's settings.
 
 use std::{
-    ffi::OsStr,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -238,18 +237,17 @@ impl EnvoyFiles {
     /// Creates `folder` with these files.
     fn write(&self, folder: &Path) -> io::Result<()> {
         fs::create_dir(folder)?;
-        by_name(&self.0).try_for_each(|(name, text)| fs::write(folder.join(name), text))
+        self.0.relative_files().try_for_each(|(name, text)| {
+            let path = folder.join(name);
+            fs::create_dir_all(path.parent().unwrap_or(folder))?;
+            fs::write(path, text)
+        })
     }
 
     fn differ_from(&self, folder: &Path) -> bool {
-        EnvoyTexts::read(folder).is_ok_and(|texts| by_name(&texts).ne(by_name(&self.0)))
+        EnvoyTexts::read(folder)
+            .is_ok_and(|texts| texts.relative_files().ne(self.0.relative_files()))
     }
-}
-
-fn by_name(texts: &EnvoyTexts) -> impl Iterator<Item = (&OsStr, &str)> {
-    texts
-        .files()
-        .filter_map(|(path, text)| Some((path.file_name()?, text)))
 }
 
 #[cfg(test)]

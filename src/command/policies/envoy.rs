@@ -10,18 +10,24 @@ use crate::{
 };
 
 pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure> {
-    let config = EnvoyTexts::read(&arguments.file)?.parse(arguments.merge_domains)?;
+    let (config, skipped) =
+        EnvoyTexts::read(&arguments.file)?.parse_and_report(arguments.merge_domains)?;
     if arguments.domain.is_none() && !arguments.attributes.is_empty() {
         return Err(Failure::Usage(
             "descriptor entries require --domain".to_owned(),
         ));
     }
-    if config.domains().len() == 0 {
-        let folder = arguments.file.display();
-        let warning = format!("{folder} has no files, and subfolders are not read");
-        if arguments.strict {
-            return Err(Failure::Usage(warning));
-        }
+    let mut warnings: Vec<_> = skipped
+        .iter()
+        .map(|file| format!("skipping {}", file.error))
+        .collect();
+    if config.domains().len() == 0 && warnings.is_empty() {
+        warnings.push(format!("{} has no files", arguments.file.display()));
+    }
+    if arguments.strict && !warnings.is_empty() {
+        return Err(Failure::Usage(warnings.join("\n")));
+    }
+    for warning in warnings {
         output::note(format_args!("warning: {warning}"));
     }
     let rules = config.domains().flat_map(|domain| domain.rules());

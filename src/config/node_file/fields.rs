@@ -8,13 +8,13 @@ use toml::Spanned;
 
 use super::{
     LogFormat, LogSettings,
-    raw::{RawLog, RawNode, RawTraces},
+    raw::{RawLog, RawTraces},
 };
 use crate::{
     config::{
         DEFAULTS,
         error::ConfigError,
-        raw::Whole,
+        raw::{Span, Whole},
         source::Source,
         values::{self, LOG_FILTER_FORM},
     },
@@ -27,7 +27,7 @@ const MAX_SEEDS: usize = 64;
 const MIN_MEMORY_MB: u64 = 1;
 /// The most memory for counters, in MiB: one TiB.
 const MAX_MEMORY_MB: u64 = 1 << 20;
-/// The smallest `quic.max_connection_age`.
+/// The smallest `max_connection_age`.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 /// The largest value of a field in milliseconds.
 const MAX_DEADLINE_MS: u64 = 60_000;
@@ -249,9 +249,13 @@ pub(super) fn millis(
     Err(source.mistake(&span, field, format!("{millis} is out of range"), right))
 }
 
-pub(super) fn connection_age(source: &Source, raw: &RawNode) -> Result<Duration, ConfigError> {
-    let Some(age) = &raw.quic.get_ref().max_connection_age else {
-        return Ok(DEFAULTS.max_connection_age);
+pub(super) fn connection_age(
+    source: &Source,
+    raw: Option<&Spanned<Span>>,
+    default: Duration,
+) -> Result<Duration, ConfigError> {
+    let Some(age) = raw else {
+        return Ok(default);
     };
     let span = Duration::from(age.get_ref().0);
     if span >= MIN_CONNECTION_AGE {

@@ -7,8 +7,10 @@ use std::{
     time::Duration,
 };
 
+use http::HeaderName;
 use ipnet::IpNet;
-use tollgate_api::Token;
+use rustls::pki_types::ServerName;
+use tollgate_api::{Token, envoy::HeaderNames};
 use toml::Spanned;
 
 use super::{
@@ -26,6 +28,9 @@ const DEFAULT_SOCKET_MODE: u32 = 0o660;
 
 /// The most networks of trusted proxies.
 const MAX_TRUSTED_PROXIES: usize = 256;
+
+/// The default of envoyproxy/ratelimit.
+const DEFAULT_GRPC_CONNECTION_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// The HTTP listener.
 #[derive(Clone, Debug)]
@@ -114,6 +119,16 @@ pub struct EnvoySettings {
 pub struct FrontEndOptions {
     /// The token that may reserve, settle, refund, report and hold permits.
     pub service_token: Option<Token>,
+    /// A gRPC client's certificate must have one of these names. Empty admits every name.
+    pub grpc_client_names: Vec<String>,
+    /// How long a gRPC connection is used before its client must reconnect.
+    pub grpc_connection_age: Duration,
+    /// Whether Envoy's service counts requests but refuses none.
+    pub envoy_shadow_mode: bool,
+    /// The fraction of an Envoy limit above which hits count as near it.
+    pub envoy_near_limit_ratio: Option<f64>,
+    /// The rate limit headers of Envoy's responses, if they are on.
+    pub envoy_headers: Option<HeaderNames>,
 }
 
 pub(super) fn options(
@@ -132,7 +147,76 @@ pub(super) fn options(
         let right = "create a separate token for services";
         return Err(source.mistake(&path.span(), field, "holds the operator token", right));
     }
-    Ok(FrontEndOptions { service_token })
+    let (age, envoy) = (raw.grpc.max_connection_age.as_ref(), raw.envoy.as_ref());
+    let ratio = envoy.and_then(|envoy| envoy.near_limit_ratio.as_ref());
+    if let Some(ratio) = ratio.filter(|ratio| !(0.0..=1.0).contains(ratio.get_ref())) {
+        let wrong = format!("{} is out of range", ratio.get_ref());
+        let right = "expected a number from 0 to 1";
+        return Err(source.mistake(&ratio.span(), "envoy.near_limit_ratio", wrong, right));
+    }
+    Ok(FrontEndOptions {
+        service_token,
+        grpc_client_names: client_names(source, &raw.grpc)?,
+        grpc_connection_age: fields::connection_age(source, age, DEFAULT_GRPC_CONNECTION_AGE)?,
+        envoy_shadow_mode: envoy.is_some_and(|envoy| envoy.shadow_mode == Some(true)),
+        envoy_near_limit_ratio: ratio.map(|ratio| *ratio.get_ref()),
+        envoy_headers: envoy.map_or(Ok(None), |envoy| header_names(source, envoy))?,
+    })
+}
+
+fn client_names(source: &Source, raw: &RawGrpc) -> Result<Vec<String>, ConfigError> {
+    const FIELD: &str = "grpc.client_names";
+    let Some(names) = &raw.client_names else {
+        return Ok(Vec::new());
+    };
+    if raw.authority.is_none() {
+        let wrong = "has no effect without client certificates";
+        return Err(source.mistake(&names.span(), FIELD, wrong, "set grpc.authority"));
+    }
+    if names.get_ref().is_empty() {
+        let right = "list a name, or remove the setting to admit every certificate of the CA";
+        return Err(source.mistake(&names.span(), FIELD, "is empty", right));
+    }
+    let validate = |name: &Spanned<String>| {
+        let text = name.get_ref();
+        if text.contains("://") || ServerName::try_from(text.as_str()).is_ok() {
+            return Ok(text.clone());
+        }
+        let right = "expected a DNS name without `*`, an IP address or a URI";
+        Err(source.mistake(
+            &name.span(),
+            FIELD,
+            format!("{text:?} is not a name"),
+            right,
+        ))
+    };
+    names.get_ref().iter().map(validate).collect()
+}
+
+fn header_names(source: &Source, raw: &RawEnvoy) -> Result<Option<HeaderNames>, ConfigError> {
+    let (mut names, is_on) = (HeaderNames::default(), raw.response_headers == Some(true));
+    for (field, written, name) in [
+        ("envoy.limit_header", &raw.limit_header, &mut names.limit),
+        (
+            "envoy.remaining_header",
+            &raw.remaining_header,
+            &mut names.remaining,
+        ),
+        ("envoy.reset_header", &raw.reset_header, &mut names.reset),
+    ] {
+        let Some(written) = written else { continue };
+        let (text, span) = (written.get_ref(), written.span());
+        if HeaderName::try_from(text).is_err() {
+            let wrong = format!("{text:?} is not a header name");
+            return Err(source.mistake(&span, field, wrong, "use letters, digits and `-`"));
+        }
+        if !is_on {
+            let right = "set envoy.response_headers = true";
+            return Err(source.mistake(&span, field, "has no effect", right));
+        }
+        *name = text.clone().into();
+    }
+    Ok(is_on.then_some(names))
 }
 
 pub(super) fn http(

@@ -68,6 +68,8 @@ pub(super) struct RawGrpc {
     pub(super) certificate: Option<Spanned<String>>,
     pub(super) key: Option<Spanned<String>>,
     pub(super) authority: Option<Spanned<String>>,
+    pub(super) client_names: Option<Spanned<Vec<Spanned<String>>>>,
+    pub(super) max_connection_age: Option<Spanned<Span>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -89,6 +91,12 @@ pub(super) struct RawEnvoy {
     pub(super) merge_domains: bool,
     #[serde(default)]
     pub(super) metadata: bool,
+    pub(super) shadow_mode: Option<bool>,
+    pub(super) near_limit_ratio: Option<Spanned<f64>>,
+    pub(super) response_headers: Option<bool>,
+    pub(super) limit_header: Option<Spanned<String>>,
+    pub(super) remaining_header: Option<Spanned<String>>,
+    pub(super) reset_header: Option<Spanned<String>>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -18,7 +18,6 @@ use opentelemetry_otlp::{
 };
 use opentelemetry_sdk::{
     Resource,
-    resource::EnvResourceDetector,
     trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
 };
 use parking_lot::Mutex;
@@ -59,6 +58,7 @@ impl Exporter {
             .with_http()
             .with_shared_http_client(Arc::<Transport>::clone(&transport))
             .with_endpoint(settings.endpoint.as_str())
+            .with_headers(settings.headers.iter().cloned().collect())
             .with_protocol(settings.protocol)
             .with_timeout(settings.timeout)
             .build()?;
@@ -131,13 +131,14 @@ fn read_pem(file: &str) -> Result<String, SetupError> {
 /// Later attributes replace earlier ones.
 fn resource(node: &NodeId, settings: &Settings) -> Resource {
     let name = settings.service_name.clone();
+    let attributes = settings.resource_attributes.iter().cloned();
     Resource::builder_empty()
         .with_attributes([
             KeyValue::new("service.name", "tollgate"),
             KeyValue::new("service.instance.id", node.to_string()),
             KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
         ])
-        .with_detector(Box::new(EnvResourceDetector::new()))
+        .with_attributes(attributes.map(|(name, value)| KeyValue::new(name, value)))
         .with_attributes(name.map(|name| KeyValue::new("service.name", name)))
         .build()
 }

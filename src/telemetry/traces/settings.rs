@@ -1,16 +1,20 @@
 //! Export settings from `traces.collector` and the standard `OTEL_*` variables.
 //!
-//! The OpenTelemetry libraries read the variables for headers, compression and resource attributes.
+//! The OpenTelemetry libraries read the variable for compression. They depart from the specification for empty and
+//! percent-encoded values, so the others are read here.
 
 use std::time::Duration;
 
 use opentelemetry_otlp::Protocol;
+use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use thiserror::Error;
 
 use crate::http_client::NodeUrl;
 
 const TRACES_PATH: &str = "/v1/traces";
+/// Stands for a timeout of 0, which means none.
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 
 /// Where and how spans are exported.
 pub(super) struct Settings {
@@ -21,6 +25,8 @@ pub(super) struct Settings {
     /// How long the first span of a batch waits for more.
     pub(super) batch_delay: Duration,
     pub(super) service_name: Option<String>,
+    pub(super) headers: Vec<(String, String)>,
+    pub(super) resource_attributes: Vec<(String, String)>,
     pub(super) ca_file: Option<String>,
     /// The certificate and key files for mutual TLS.
     pub(super) identity_files: Vec<String>,
@@ -53,6 +59,7 @@ impl Settings {
         };
         if variable("OTEL_SDK_DISABLED").is_some_and(|it| it.is("true"))
             || variable("OTEL_TRACES_EXPORTER").is_some_and(|it| it.is("none"))
+            || variable("OTEL_TRACES_SAMPLER").is_some_and(|it| it.is("always_off"))
         {
             return Ok(None);
         }
@@ -64,11 +71,11 @@ impl Settings {
         };
         let protocol = match otlp("PROTOCOL") {
             Some(it) if it.is("http/protobuf") => Protocol::HttpBinary,
-            // `traces.collector` is an HTTP endpoint, even if the environment describes a gRPC one.
-            Some(it) if !it.is("http/json") && collector.is_none() => {
-                return Err(it.invalid("http/json or http/protobuf"));
-            }
-            Some(_) | None => Protocol::HttpJson,
+            Some(it) if it.is("http/json") => Protocol::HttpJson,
+            // `traces.collector` takes JSON over HTTP, even if the environment describes a gRPC endpoint.
+            Some(_) | None if collector.is_some() => Protocol::HttpJson,
+            Some(it) => return Err(it.invalid("http/json or http/protobuf")),
+            None => Protocol::HttpBinary,
         };
         let identity = ["CLIENT_CERTIFICATE", "CLIENT_KEY"]
             .into_iter()
@@ -76,9 +83,14 @@ impl Settings {
         Ok(Some(Self {
             endpoint,
             protocol,
-            timeout: duration(otlp("TIMEOUT"), 10_000),
+            timeout: match duration(otlp("TIMEOUT"), 10_000) {
+                Duration::ZERO => NO_TIMEOUT,
+                timeout => timeout,
+            },
             batch_delay: duration(variable("OTEL_BSP_SCHEDULE_DELAY"), 1000),
             service_name: variable("OTEL_SERVICE_NAME").map(|it| it.value),
+            headers: pairs(otlp("HEADERS")),
+            resource_attributes: pairs(variable("OTEL_RESOURCE_ATTRIBUTES")),
             ca_file: otlp("CERTIFICATE").map(|it| it.value),
             identity_files: identity.map(|it| it.value).collect(),
         }))
@@ -118,11 +130,25 @@ fn with_traces_path(mut url: Url) -> Url {
     url
 }
 
+/// Parses `name=value` pairs, separated by commas and percent-encoded.
+fn pairs(variable: Option<Variable>) -> Vec<(String, String)> {
+    let decode = |text: &str| {
+        percent_decode_str(text.trim())
+            .decode_utf8_lossy()
+            .into_owned()
+    };
+    let text = variable.map(|it| it.value).unwrap_or_default();
+    let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
+    pairs
+        .map(|(name, value)| (decode(name), decode(value)))
+        .collect()
+}
+
 fn duration(variable: Option<Variable>, default_ms: u32) -> Duration {
     let millis = variable.and_then(|variable| {
-        let millis = variable.value.parse().ok().filter(|millis| *millis > 0);
+        let millis = variable.value.parse().ok();
         if millis.is_none() {
-            let error = variable.invalid("a positive number of milliseconds");
+            let error = variable.invalid("a whole number of milliseconds");
             tracing::warn!(%error, default_ms, "ignoring an invalid environment variable");
         }
         millis
@@ -132,7 +158,9 @@ fn duration(variable: Option<Variable>, default_ms: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use super::Settings;
+    use opentelemetry_otlp::Protocol;
+
+    use super::{NO_TIMEOUT, Settings};
 
     const BASE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
     const EXACT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
@@ -169,6 +197,30 @@ mod tests {
         assert_eq!(
             endpoint("", &[base, ("OTEL_TRACES_EXPORTER", "none")]),
             "off"
+        );
+    }
+
+    #[test]
+    fn defaults_and_special_values_follow_the_specification() {
+        let variables = [(BASE, "http://base"), ("OTEL_EXPORTER_OTLP_TIMEOUT", "0")];
+        let environment = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
+        for (collector, protocol) in [
+            ("", Protocol::HttpBinary),
+            ("http://file", Protocol::HttpJson),
+        ] {
+            let settings = Settings::resolve(collector.parse().ok().as_ref(), &environment);
+            let settings = settings.unwrap().unwrap();
+            assert_eq!(
+                (settings.protocol, settings.timeout),
+                (protocol, NO_TIMEOUT)
+            );
+        }
+        let with_sampler =
+            |sampler| endpoint("", &[variables[0], ("OTEL_TRACES_SAMPLER", sampler)]);
+        assert_eq!(with_sampler("always_off"), "off");
+        assert_eq!(
+            with_sampler("parentbased_always_off"),
+            "http://base/v1/traces"
         );
     }
 

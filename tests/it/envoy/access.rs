@@ -10,6 +10,7 @@ use std::{
 use http::Method;
 use serde_json::json;
 use tollgate::http_client::Call;
+use tollgate_cluster::{ClusterName, Role};
 use tollgate_envoy::{json::parse_request, messages::Request};
 use tonic::Code;
 
@@ -210,6 +211,52 @@ fn client_certificates_are_required_and_reloaded() {
         Err(Code::Unavailable)
     );
     assert_eq!(plain.with_tls(new, Some(new)).remaining(charge), Ok(6));
+}
+
+#[test]
+fn only_certificates_with_a_listed_name_are_admitted() {
+    let mut cluster = start(2, LIMITS);
+    let tls = &cluster.folder.join("tls");
+    issue_certificates(tls);
+    // Node certificates have DNS names, and client certificates only a URI.
+    let folders = [
+        ("node", "gateway"),
+        ("node", "other"),
+        ("client", "mesh"),
+        ("client", "stranger"),
+    ]
+    .map(|(role, name)| {
+        let arguments = ["certs", "issue", &format!("--{role}"), name];
+        assert!(
+            tollgate()
+                .args(arguments)
+                .current_dir(tls)
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+        fs::create_dir(tls.join(name)).unwrap();
+        for kind in ["pem", "key"] {
+            fs::copy(
+                tls.join(format!("{name}.{kind}")),
+                tls.join(format!("{name}/client.{kind}")),
+            )
+            .unwrap();
+        }
+        tls.join(name)
+    });
+    let uri = Role::Client("mesh".to_owned()).uri(&ClusterName::new("grpc").unwrap());
+    let settings = format!(
+        "certificate = 'tls/n1.pem'\nkey = 'tls/n1.key'\nauthority = 'tls/authority.pem'\n\
+         client_names = ['gateway', '{uri}']"
+    );
+    reconfigure(&mut cluster, &[("[grpc]", &settings)]);
+    let ([charge, _], client) = (charge_and_refund(), GrpcClient::new(&cluster.nodes[0].grpc));
+    assert_eq!(
+        folders.map(|folder| client.with_tls(tls, Some(&folder)).remaining(&charge)),
+        [Ok(9), Err(Code::Unavailable), Ok(8), Err(Code::Unavailable)]
+    );
 }
 
 #[test]

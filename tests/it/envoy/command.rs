@@ -94,17 +94,40 @@ fn a_folder_without_files_is_a_warning() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path();
     fs::create_dir(folder.join("config")).unwrap();
-    fs::write(folder.join("config/limits.yaml"), LIMITS).unwrap();
     let output = run(&["policies", "check", "--envoy", folder.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
     assert!(text(&output.stderr).contains("has no files"), "{output:?}");
-    assert_check(folder, "--strict", 2, "subfolders are not read");
+    assert_check(folder, "--strict", 2, "has no files");
+}
+
+#[test]
+fn subfolders_are_read_and_their_invalid_files_are_warnings() {
+    let temporary = tempfile::tempdir().unwrap();
+    let folder = temporary.path();
+    fs::create_dir_all(folder.join("a/b")).unwrap();
+    std::os::unix::fs::symlink("..", folder.join("a/loop")).unwrap();
+    fs::write(folder.join("site.yaml"), LIMITS).unwrap();
+    let front = "\u{feff}name: front\r\ndomain: front\r\ndescriptors: [{key: k, rate_limit: {unit: HOUR, requests_per_unit: 7}}]";
+    fs::write(folder.join("a/b/front.yaml"), front).unwrap();
+    assert_check(folder, "--strict --domain front k=1", 0, "7 per hour");
+
+    fs::write(folder.join("a/backup.yaml"), LIMITS).unwrap();
+    fs::write(folder.join("a/binary"), [0xff]).unwrap();
+    assert_check(folder, "", 0, "domains: 2");
+    assert_check(
+        folder,
+        "--strict",
+        2,
+        "backup.yaml:1:1: domain: duplicate domain",
+    );
+    assert_check(folder, "--strict", 2, "binary: cannot be read");
 }
 
 #[test]
 fn dev_names_its_copy_of_the_folder() {
     let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("limits"), LIMITS).unwrap();
+    fs::create_dir(folder.path().join("site")).unwrap();
+    fs::write(folder.path().join("site/limits"), LIMITS).unwrap();
     let mut dev = tollgate()
         .args(["dev", "--nodes", "1", "--base-port", "0", "--envoy-config"])
         .arg(folder.path())
@@ -117,7 +140,7 @@ fn dev_names_its_copy_of_the_folder() {
         .take_while(|line| !line.contains("Ctrl-C"))
         .find_map(|line| {
             let (copy, _) = line.split_once("copied to ")?.1.rsplit_once(';')?;
-            fs::read_to_string(Path::new(copy).join("limits")).ok()
+            fs::read_to_string(Path::new(copy).join("site/limits")).ok()
         });
     send_signal(dev.id(), Signal::Terminate);
     dev.wait().unwrap();

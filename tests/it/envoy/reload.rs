@@ -98,6 +98,22 @@ fn changes_keep_counts_and_errors_keep_the_last_good_configuration() {
 }
 
 #[test]
+fn a_mistake_in_a_subfolder_does_not_lift_its_limits() {
+    let cluster = start(1, &yaml(1_000_000));
+    let (folder, mut load) = (cluster.folder.join("envoy"), Load::new(&cluster));
+    fs::create_dir(folder.join("team")).unwrap();
+    fs::write(folder.join("team/notes.txt"), "]").unwrap();
+    cluster.until_logged(0, "skipping an invalid file in a subfolder", 1);
+    let file = folder.join("team/limits.yaml");
+    fs::rename(folder.join("limits.yaml"), &file).unwrap();
+    fs::write(folder.join("other.yaml"), "domain: other").unwrap();
+    fs::write(&file, yaml(2_000_000)).unwrap();
+    load.until(2_000_000, None);
+    fs::write(&file, yaml(5).replace("year", "eon")).unwrap();
+    load.until(2_000_000, Some("team/limits.yaml:5:13: unit: "));
+}
+
+#[test]
 #[ignore = "long tier"]
 fn a_change_is_active_within_two_seconds() {
     let cluster = start(3, &yaml(1_000_000));

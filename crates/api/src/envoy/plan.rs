@@ -7,9 +7,11 @@ use tollgate_envoy::{
     RateLimit, Rule, Unit,
     messages::{Descriptor, Request},
 };
-use tollgate_limit::{CounterOperation, CounterState, DirectCounter, Nanos, Window};
+use tollgate_limit::{
+    CounterOperation, CounterState, DecidedBy, DirectCounter, MAX_UNITS, Nanos, Window,
+};
 
-use super::rule_set::{DomainRules, Outcome, RuleMetrics, RuleSet};
+use super::rule_set::{DomainRules, Hits, Outcome, RuleMetrics, RuleSet};
 use crate::limiter::DirectLimiter;
 
 /// One item per descriptor, in request order.
@@ -116,9 +118,10 @@ impl<'a> Plan<'a> {
         group(false).max().max(group(true).min())
     }
 
-    pub(super) fn record_metrics(&self) {
+    pub(super) fn record_metrics(&self, near_limit_ratio: f64) {
         for item in &self.items {
             item.metrics.record(item.outcome());
+            item.record_hits(near_limit_ratio);
         }
     }
 }
@@ -183,7 +186,52 @@ impl<'a> Item<'a> {
         self.limit().is_some_and(|limit| limit.shadow_mode)
     }
 
-    fn is_quota(&self) -> bool {
+    fn record_hits(&self, near_limit_ratio: f64) {
+        let Some(
+            counted @ Counted {
+                state: Some(state), ..
+            },
+        ) = &self.counted
+        else {
+            return;
+        };
+        let (hits, limit) = (
+            counted.cost.min(MAX_UNITS),
+            u64::from(counted.requests_per_unit),
+        );
+        if counted.is_refund {
+            return self.metrics.add_hits(Hits::Refunded, hits);
+        }
+        // The count of a cached refusal does not include these hits.
+        let before = match state.decided_by {
+            DecidedBy::Cached => state.used.max(limit),
+            DecidedBy::Owner | DecidedBy::Standby | DecidedBy::Fallback | DecidedBy::Switch => {
+                state.used.saturating_sub(hits)
+            }
+        };
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "rounds a fraction of a u32 down"
+        )]
+        let near = (f64::from(counted.requests_per_unit) * near_limit_ratio) as u64;
+        let after = before.saturating_add(hits);
+        self.metrics.add_hits(Hits::Total, hits);
+        self.metrics.add_hits(
+            Hits::NearLimit,
+            after.min(limit).saturating_sub(before.max(near)),
+        );
+        if !state.is_over {
+            return self.metrics.add_hits(Hits::WithinLimit, hits);
+        }
+        let over = after.saturating_sub(before.max(limit));
+        self.metrics.add_hits(Hits::OverLimit, over);
+        if self.is_shadow() {
+            self.metrics.add_hits(Hits::Shadowed, over);
+        }
+    }
+
+    pub(super) fn is_quota(&self) -> bool {
         self.counted.is_some() && self.limit().is_some_and(|limit| limit.quota_mode)
     }
 

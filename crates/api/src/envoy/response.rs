@@ -2,13 +2,39 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use prost_types::{Duration, Struct, Value, value::Kind};
-use tollgate_envoy::messages::{Code, Entry, Rate, Request, Response, Status};
+use tollgate_envoy::{
+    Unit,
+    messages::{Code, Descriptor, Entry, Rate, Request, Response, Status},
+};
 
 use super::{
     plan::{Counted, Item, Plan},
     rule_set::Outcome,
 };
+
+/// The names of the headers that describe the most restrictive limit. The defaults are ratelimit's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HeaderNames {
+    /// For the requests per unit. Default `RateLimit-Limit`.
+    pub limit: Bytes,
+    /// For the hits that remain. Default `RateLimit-Remaining`.
+    pub remaining: Bytes,
+    /// For the seconds until the window ends. Default `RateLimit-Reset`.
+    pub reset: Bytes,
+}
+
+impl Default for HeaderNames {
+    fn default() -> Self {
+        Self {
+            limit: "RateLimit-Limit".into(),
+            remaining: "RateLimit-Remaining".into(),
+            reset: "RateLimit-Reset".into(),
+        }
+    }
+}
 
 pub(super) fn build(plan: &Plan<'_>) -> Response {
     let mut response = Response::default();
@@ -40,6 +66,26 @@ pub(super) fn add_headers(response: &mut Response, plan: &Plan<'_>) {
             .response_headers_to_add
             .push(Entry::new("tollgate-degraded", "fallback"));
     }
+}
+
+/// Describes the last ordinary limit that refuses, or else the first with the fewest hits left, as ratelimit does.
+pub(super) fn add_limit_headers(response: &mut Response, plan: &Plan<'_>, names: &HeaderNames) {
+    let refuses = |item: &&Item<'_>| item.outcome() == Outcome::OverLimit && !item.is_quota();
+    let refusing = plan
+        .items
+        .iter()
+        .rfind(refuses)
+        .and_then(|item| item.counted.as_ref());
+    let Some(counted) = refusing.or_else(|| plan.counted().min_by_key(|it| it.remaining())) else {
+        return;
+    };
+    let headers = [
+        (&names.limit, counted.requests_per_unit.into()),
+        (&names.remaining, counted.remaining()),
+        (&names.reset, counted.seconds_until_reset()),
+    ];
+    let entries = headers.map(|(name, value)| Entry::new(name.clone(), value.to_string()));
+    response.response_headers_to_add.extend(entries);
 }
 
 fn status(item: &Item<'_>) -> Status {
@@ -91,14 +137,7 @@ fn retry(item: &Item<'_>) -> Retry {
 
 /// Builds `dynamic_metadata` from the request and the metadata of the rules that passed.
 pub(super) fn build_metadata(request: &Request, plan: &Plan<'_>) -> Struct {
-    let descriptors = request.descriptors.iter().map(|descriptor| {
-        let entries: Vec<Value> = descriptor
-            .entries
-            .iter()
-            .map(|entry| entry.to_string().into())
-            .collect();
-        Value::from(BTreeMap::from([("entries".to_owned(), entries.into())]))
-    });
+    let descriptors = request.descriptors.iter().map(describe);
     let mut fields = BTreeMap::from([
         (
             "domain".to_owned(),
@@ -123,6 +162,34 @@ pub(super) fn build_metadata(request: &Request, plan: &Plan<'_>) -> Struct {
         fields.insert("metadata".to_owned(), merged.fields.into());
     }
     Struct { fields }
+}
+
+fn describe(descriptor: &Descriptor) -> Value {
+    let entries = descriptor
+        .entries
+        .iter()
+        .map(|entry| Value::from(entry.to_string()));
+    let mut fields = BTreeMap::from([(
+        "entries".to_owned(),
+        Value::from(entries.collect::<Vec<_>>()),
+    )]);
+    if let Some(limit) = &descriptor.limit {
+        // Protobuf's text format, which omits a zero.
+        let unit = Unit::try_from(limit.unit).map_or("UNKNOWN", Unit::name);
+        let text = match limit.requests_per_unit {
+            0 => format!("unit:{unit}"),
+            requests => format!("requests_per_unit:{requests} unit:{unit}"),
+        };
+        fields.insert("limit".to_owned(), text.into());
+    }
+    if let Some(hits) = descriptor.hits_addend {
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "a `Struct` has no other numbers"
+        )]
+        fields.insert("hitsAddend".to_owned(), (hits as f64).into());
+    }
+    fields.into()
 }
 
 /// Merges maps recursively. Any other existing value is kept.

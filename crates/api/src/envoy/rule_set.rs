@@ -91,9 +91,20 @@ impl DomainRules {
 #[derive(Debug, Default)]
 pub(crate) struct RuleMetrics {
     descriptors: [AtomicU64; Outcome::LABELS.len()],
+    hits: [AtomicU64; Hits::METRICS.len()],
 }
 
 impl RuleMetrics {
+    pub(super) fn add_hits(&self, kind: Hits, hits: u64) {
+        if hits > 0 {
+            self.hits[kind as usize].fetch_add(hits, Relaxed);
+        }
+    }
+
+    pub(crate) fn hits(&self, kind: Hits) -> u64 {
+        self.hits[kind as usize].load(Relaxed)
+    }
+
     pub(super) fn record(&self, outcome: Outcome) {
         self.descriptors[outcome as usize].fetch_add(1, Relaxed);
     }
@@ -119,5 +130,52 @@ impl Outcome {
         (Self::OverLimit, "over_limit"),
         (Self::Shadowed, "shadow_mode"),
         (Self::NotCounted, "not_counted"),
+    ];
+}
+
+/// A count of hits, that is, units of cost. The kinds overlap as ratelimit's statistics do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hits {
+    Total,
+    WithinLimit,
+    NearLimit,
+    OverLimit,
+    Shadowed,
+    Refunded,
+}
+
+impl Hits {
+    /// The name and help text of each kind's metric.
+    pub(crate) const METRICS: [(Self, &str, &str); 6] = [
+        (
+            Self::Total,
+            "tollgate_envoy_hits",
+            "Hits that Envoy descriptors asked for",
+        ),
+        (
+            Self::WithinLimit,
+            "tollgate_envoy_within_limit_hits",
+            "Hits of descriptors that stayed within their limit",
+        ),
+        (
+            Self::NearLimit,
+            "tollgate_envoy_near_limit_hits",
+            "Hits between envoy.near_limit_ratio of the limit and the limit",
+        ),
+        (
+            Self::OverLimit,
+            "tollgate_envoy_over_limit_hits",
+            "Hits beyond the limit, including those of rules in shadow mode",
+        ),
+        (
+            Self::Shadowed,
+            "tollgate_envoy_shadow_mode_hits",
+            "Hits beyond the limit of a rule in shadow mode",
+        ),
+        (
+            Self::Refunded,
+            "tollgate_envoy_refunded_hits",
+            "Negative hits that Envoy descriptors asked for",
+        ),
     ];
 }

@@ -34,13 +34,23 @@ impl Pacer {
 
     /// Waits until a request may start. Cancel safe.
     pub(crate) async fn start(&self) -> InProgress<'_> {
-        let others = self.requests.fetch_add(1, Ordering::Relaxed);
-        let in_progress = InProgress(&self.requests);
-        if others >= BUSY {
+        let in_progress = self.enter();
+        self.turn().await;
+        in_progress
+    }
+
+    /// Counts a request that waits for its [`turn`](Self::turn) later.
+    pub(crate) fn enter(&self) -> InProgress<'_> {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        InProgress(&self.requests)
+    }
+
+    /// Waits until a request that has entered may start. Cancel safe.
+    pub(crate) async fn turn(&self) {
+        if self.requests.load(Ordering::Relaxed) > BUSY {
             let _start = self.starts.acquire().await;
             yield_now().await;
         }
-        in_progress
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::{
@@ -69,6 +69,7 @@ async fn run(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     // A client that connects after the node began to leave has found no other node, and stays until the drain.
     let mut leaving = server.leaving.subscribe();
+    let expiry = OptionFuture::from(server.next_connection_age().map(sleep));
     let mut is_trusted = origin.reach == Reach::Loopback && !server.config.verifies_clients;
     if let Some(tls) = server
         .config
@@ -114,6 +115,7 @@ async fn run(
         result = connection.as_mut() => return Ok(result?),
         _ = leaving.changed() => {}
         () = authentication.timed_out() => {}
+        Some(()) = expiry => {}
         _ = stage.wait_for(|stage| *stage != Stage::Serving) => {}
     }
     connection.as_mut().graceful_shutdown();

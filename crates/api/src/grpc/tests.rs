@@ -302,6 +302,30 @@ async fn leaving_ends_watches_and_connections_but_serves_new_clients_until_the_d
         .unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn connections_end_at_different_times_before_the_maximum_age_and_finish_their_calls() {
+    let server = Server::with(GrpcConfig {
+        max_connection_age: Some(Duration::from_secs(100)),
+        ..GrpcConfig::default()
+    });
+    let (busy, idle) = (server.client().await, server.client().await);
+    sleep(Duration::from_secs(90)).await;
+    assert_eq!(idle.code(CHECK, whole(EMPTY)).await, Code::Ok);
+    sleep(Duration::from_secs(8)).await;
+    assert!(idle.0.is_closed() && !busy.0.is_closed());
+    let late = stream::once(async {
+        sleep(Duration::from_secs(5)).await;
+        Ok::<_, Infallible>(Frame::data(Bytes::from(EMPTY)))
+    });
+    assert_eq!(
+        busy.code(CHECK, Body::new(StreamBody::new(late))).await,
+        Code::Ok
+    );
+    timeout(Duration::from_secs(1), server.stage.closed())
+        .await
+        .unwrap();
+}
+
 /// Records the timeout of each call.
 #[derive(Default)]
 struct Timeouts(Mutex<Vec<Option<Duration>>>);

@@ -22,7 +22,7 @@ use tollgate_limit::{Nanos, TraceContext};
 use super::{MAX_BODY, response::problem::Problem};
 use crate::{
     fault::Fault,
-    front_end::{BudgetExhausted, Buffer, RequestBudget},
+    front_end::{BudgetExhausted, Buffer, FREE_BYTES, Pacer, RequestBudget},
 };
 
 /// An oversized body is read up to this many bytes before it is rejected. Otherwise a client that
@@ -34,6 +34,15 @@ pub(super) const MAX_DRAINED: usize = 4 * MAX_BODY;
 pub(super) struct BodyLimits<'a> {
     pub(super) timeout: Duration,
     pub(super) budget: &'a RequestBudget,
+    pub(super) pacer: &'a Pacer,
+}
+
+/// A body that may be large is read, or refused, before it waits for its turn. Otherwise it would pile up outside the
+/// budget meanwhile, and small checks would queue behind it.
+pub(super) fn is_read_before_pacing(body: &impl Body) -> bool {
+    body.size_hint()
+        .upper()
+        .is_none_or(|length| length > FREE_BYTES as u64)
 }
 
 /// A request body that could not be read.
@@ -155,13 +164,18 @@ impl<B: Body<Data = Bytes>> IncomingBody<B> {
         if self.is_too_large {
             return Err(BodyError::TooLarge);
         }
+        let needs_turn = is_read_before_pacing(&self.body);
         let mut reading = pin!(read(self.body, limits.budget));
-        match poll_fn(|context| Poll::Ready(reading.as_mut().poll(context))).await {
+        let body = match poll_fn(|context| Poll::Ready(reading.as_mut().poll(context))).await {
             Poll::Ready(read) => read,
             Poll::Pending => tokio::time::timeout(limits.timeout, reading)
                 .await
                 .unwrap_or(Err(BodyError::TooSlow)),
+        }?;
+        if needs_turn {
+            limits.pacer.turn().await;
         }
+        Ok(body)
     }
 }
 

@@ -130,7 +130,7 @@ fn decisions() -> Vec<Endpoint> {
         },
         Endpoint {
             needs_token: false,
-            error_statuses: &[400, 404, 408, 413, 415],
+            error_statuses: &CHECK_ERRORS,
             ..post::<requests::Check>(
                 "/v1/explain",
                 ResponseKind::Json(name::<ExplanationBody<'_>>()),

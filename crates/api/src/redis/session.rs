@@ -265,14 +265,12 @@ impl<'r> Session<'r> {
     }
 
     fn authenticate(&self, credentials: &[&[u8]]) -> Result<(), CommandError> {
-        let token = self
-            .redis
-            .config
-            .token
-            .as_ref()
-            .ok_or(CommandError::NoPassword)?;
-        if !matches!(credentials, [password] | [b"default", password] if token.is(password)) {
-            return Err(CommandError::WrongPassword);
+        // As in Redis, the user `default` accepts any password if none is set.
+        match (&self.redis.config.token, credentials) {
+            (None, [_]) => return Err(CommandError::NoPassword),
+            (None, [b"default", _]) => {}
+            (Some(token), [password] | [b"default", password]) if token.is(password) => {}
+            _ => return Err(CommandError::WrongPassword),
         }
         self.authentication.complete();
         Ok(())

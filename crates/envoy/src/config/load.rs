@@ -16,7 +16,8 @@ const MAX_LEVELS: usize = 64;
 const MAX_METADATA_LEVELS: usize = 30;
 const MAX_PATH_BYTES: usize = 256;
 
-const FILE_FIELDS: &[&str] = &["domain", "descriptors"];
+/// As in ratelimit, the `name` of a file or a rule is ignored.
+const FILE_FIELDS: &[&str] = &["domain", "descriptors", "name"];
 const RULE_FIELDS: &[&str] = &[
     "key",
     "value",
@@ -28,6 +29,7 @@ const RULE_FIELDS: &[&str] = &[
     "share_threshold",
     "detailed_metric",
     "value_to_metric",
+    "name",
 ];
 const LIMIT_FIELDS: &[&str] = &["unit", "requests_per_unit", "unlimited", "name", "replaces"];
 
@@ -126,7 +128,7 @@ fn rule(fields: &Fields<'_>, path: &str, value: &str) -> Result<Rule, LoadError>
 fn rate_limit(node: &Node<'_>, rule: &Fields<'_>) -> Result<RateLimit, LoadError> {
     let fields = Fields::new(node, "rate_limit", LIMIT_FIELDS)?;
     let unit = match (fields.flag("unlimited")?, fields.text("unit")?) {
-        (true, "") => None,
+        (true, unit) if Unit::from_name(unit).is_none() => None,
         (true, unit) => {
             return Err(fields.error(
                 "unit",

@@ -100,6 +100,19 @@ fn the_hash_depends_on_meaning_only() {
 }
 
 #[test]
+fn fields_that_ratelimit_ignores_change_nothing() {
+    let plain = hash(&load("- {key: k, rate_limit: {unlimited: true}}"));
+    for rules in [
+        "- {key: k, rate_limit: {unlimited: true}}\nname: front",
+        "- {key: k, name: staff, rate_limit: {unlimited: true}}",
+        "- {key: k, rate_limit: {unlimited: true, unit: unknown}}",
+        "- {key: k, rate_limit: {unlimited: true, unit: none}}",
+    ] {
+        assert_eq!(hash(&load(rules)), plain, "{rules}");
+    }
+}
+
+#[test]
 fn errors_name_the_line_field_and_text() {
     let cases = "\
         - {key: k, unit: day} => descriptors: unknown field `unit`

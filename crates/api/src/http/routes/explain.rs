@@ -14,6 +14,7 @@ use crate::{
     fault::Fault,
     http::{
         Shared,
+        auth::reject_rebinding,
         request::{IncomingBody, check::CheckRequest, json_body, not_json},
         response::{
             JSON,
@@ -32,6 +33,9 @@ pub(super) async fn explain<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
+    if let Err(problem) = reject_rebinding(&shared, &request) {
+        return boxed(problem.into_response());
+    }
     let body = json_body(shared.body_limits(), IncomingBody::new(request), EXAMPLE).await;
     body.and_then(|body| respond_to(&*shared.checker, &body))
         .unwrap_or_else(|problem| boxed(problem.into_response()))

@@ -221,6 +221,7 @@ async fn a_loopback_listener_refuses_a_browser_that_names_another_host() {
     for (path, body, accepted) in [
         ("/v1/check", "{}", 200),
         ("/v1/checks", r#"{"checks": [{}]}"#, 200),
+        ("/v1/explain", r#"{"policy": "unknown"}"#, 404),
         // Envoy's service is off.
         ("/json", "{}", 404),
     ] {

@@ -66,6 +66,8 @@ async fn an_error_names_its_cause_and_keeps_the_connection() {
         ("HELLO 4", "-NOPROTO"),
         ("HELLO 3 AUTH default", "'AUTH'"),
         ("AUTH secret", "no password is set"),
+        ("AUTH admin secret", "-WRONGPASS"),
+        ("EVAL script 1 k", "use CL.THROTTLE"),
         ("CLIENT MAINT_NOTIFICATIONS on", "'MAINT_NOTIFICATIONS'"),
         ("EXEC", "EXEC without MULTI"),
     ] {
@@ -77,6 +79,22 @@ async fn an_error_names_its_cause_and_keeps_the_connection() {
         assert_eq!(rest, "$-1|");
     }
     assert_eq!(server.limiter_calls(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_token_the_default_user_has_any_password_and_gains_nothing() {
+    let server = Server::new();
+    for (login, start) in [("AUTH", "+OK|"), ("HELLO 3 AUTH", "%7|")] {
+        let reply = server
+            .exchange(&format!(
+                "{login} default leftover\nCL.THROTTLE k 1 1 1 -1\n"
+            ))
+            .await;
+        assert!(
+            reply.starts_with(start) && reply.contains("-NOPERM"),
+            "{reply}"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
