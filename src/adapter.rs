@@ -39,6 +39,9 @@ use crate::{
     telemetry::LogQueue,
 };
 
+/// A reload that restarts the counters of a shorter window is not worth a warning.
+const LONG_WINDOW: Nanos = Nanos::from_millis(3_600_000);
+
 /// A running node, with the state that the front ends need beside it.
 #[derive(Debug)]
 pub(crate) struct NodeAdapter {
@@ -103,6 +106,7 @@ impl NodeAdapter {
                 "policies are gone: checks that name them are errors now"
             );
         }
+        warn_of_discarded_counts(&discarded_limits(&active, &file.policies));
         let old = active.fingerprint();
         let new = file.policies.fingerprint();
         // Replace the settings first, so that a new policy never responds with stale ones.
@@ -247,12 +251,40 @@ fn checked_of(checked: tollgate_node::Checked) -> Checked {
     }
 }
 
+/// Logs the limits whose counters a reload has left behind, if there are any.
+pub(crate) fn warn_of_discarded_counts(limits: &[String]) {
+    if !limits.is_empty() {
+        warn!(
+            ?limits,
+            "the reload discards the counts of limits with a long window"
+        );
+    }
+}
+
+/// The limits with a window of at least [`LONG_WINDOW`] whose counters no new limit continues, as `POLICY/LIMIT`.
+fn discarded_limits(old: &Policies, new: &Policies) -> Vec<String> {
+    let is_discarded = |limit: &&Arc<Limit>| {
+        let policy = new.policy(limit.policy());
+        let successor = policy.and_then(|policy| policy.limit(limit.name()));
+        limit
+            .usual_rule()
+            .is_some_and(|rule| rule.window().span() >= LONG_WINDOW)
+            && !successor.is_some_and(|it| it.shares_counters_with(limit))
+    };
+    let limits = old.iter().flat_map(|(_, policy)| policy.limits());
+    let names = limits
+        .filter(is_discarded)
+        .map(|it| format!("{}/{}", it.policy(), it.name()));
+    names.collect()
+}
+
 async fn read_counter(
     node: &Arc<Node>,
     limit: Arc<Limit>,
     key: KeyHash,
     rule: Rule,
 ) -> Result<CounterView, CounterError> {
+    let was_restoring = node.persistence().is_some_and(|it| it.incomplete);
     let reading = node.counter(key, rule).await;
     let reading = reading.map_err(|_unreachable| CounterError::Unreachable)?;
     Ok(CounterView {
@@ -266,7 +298,7 @@ async fn read_counter(
             // The boot id is only needed to adjust a charge, and a read charges nothing.
             boot: 0,
             node: reading.owner.clone(),
-            degraded: false,
+            degraded: was_restoring,
         },
         owner: Some(reading.owner),
         standby: reading.standby,

@@ -57,9 +57,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(9_700);
 /// Clients that have not read their responses by then are abandoned, to leave time for sending the last counts
 /// to peers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
-/// The longest that startup waits for the owners of keys and for saved counters. It usually takes a tenth of
-/// this.
+/// The longest that startup waits for the owners of keys. It usually takes a tenth of this.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest that startup waits for saved counters. A larger restore continues while the node serves checks.
+const RESTORE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node without its membership task would keep running on a stale view, so it exits and can be restarted.
 const MEMBERSHIP_STOPPED: &str =
     "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
@@ -131,6 +132,9 @@ impl Startup {
         {
             data.keep_secret(file.current())
                 .map_err(|error| data_dir_failure(&error))?;
+        }
+        if file.policies.policies.is_empty() {
+            warn!(file = %file.policies_path.display(), "the policy file has no limits, so checks that name a policy fail");
         }
         let config = NodeConfig {
             cluster: file.cluster.name.clone(),
@@ -246,7 +250,7 @@ fn bind_quic(startup: &Startup, workers: &Handle) -> Result<Surroundings, Failur
 
 /// Waits briefly for owners and saved counters, without which responses would be degraded.
 async fn warm_up(node: &Node) {
-    let restored = timeout(WARM_UP_TIMEOUT, node.restored());
+    let restored = timeout(RESTORE_TIMEOUT, node.restored());
     let config = node.config();
     if !config.seeds.is_empty()
         && timeout(WARM_UP_TIMEOUT, node.owners_reached())

@@ -1,6 +1,6 @@
 //! Loads and reloads the files of the gRPC front end: its certificates and the Envoy rate limit configuration.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc};
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
@@ -8,12 +8,12 @@ use tollgate_api::{
     envoy::{Options, RateLimitService},
     grpc::GrpcConfig,
 };
-use tollgate_envoy::Config;
+use tollgate_envoy::{Config, Unit};
 use tracing::{error, info, warn};
 
 use super::{Source, Watch};
 use crate::{
-    adapter::NodeAdapter,
+    adapter::{NodeAdapter, warn_of_discarded_counts},
     config::{
         ChargeRefused, ConfigError, Digest, Environment, EnvoySettings, EnvoyTexts, GrpcTlsFiles,
         GrpcTlsTexts, NodeFile, SkippedFile,
@@ -133,6 +133,7 @@ struct EnvoySource {
     domains: usize,
     /// The files of the active configuration.
     loaded: Vec<PathBuf>,
+    long_rules: BTreeSet<String>,
 }
 
 impl EnvoySource {
@@ -153,6 +154,7 @@ impl EnvoySource {
             fingerprint: 0,
             domains: 0,
             loaded: Vec::new(),
+            long_rules: BTreeSet::new(),
         };
         source.activate(folder);
         source
@@ -183,10 +185,25 @@ impl EnvoySource {
         let config = folder.config;
         let old = std::mem::replace(&mut self.fingerprint, config.fingerprint());
         self.domains = config.domains().len();
+        let before = std::mem::replace(&mut self.long_rules, long_rules(&config));
+        let discarded: Vec<_> = before.difference(&self.long_rules).cloned().collect();
+        warn_of_discarded_counts(&discarded);
         self.service.replace_config(config);
         self.adapter
             .replace_envoy_fingerprint(old, self.fingerprint);
     }
+}
+
+/// The rules with a window of an hour or more, as `DOMAIN/PATH per UNIT`. Changing any of these restarts the counters.
+fn long_rules(config: &Config) -> BTreeSet<String> {
+    let rules = config.domains().flat_map(|domain| {
+        domain.rules().iter().filter_map(move |rule| {
+            let unit = rule.rate_limit.as_ref()?.unit?;
+            let is_long = !matches!(unit, Unit::Second | Unit::Minute);
+            is_long.then(|| format!("{}/{} per {}", domain.name(), rule.path, unit.name()))
+        })
+    });
+    rules.collect()
 }
 
 impl Source for EnvoySource {

@@ -207,8 +207,79 @@ fn without_the_table_the_files_are_neither_read_nor_written() {
     let before = files(&dev);
     restart_all(&mut dev);
     charge(&dev, 90);
+    dev.until_logged(0, "ignoring saved counters", 1);
     dev.stop(0);
     assert!(files(&dev) == before, "the files changed");
+}
+
+/// 27,000 counters of 544 bytes take about 90% of the smallest budget.
+const LARGE_COUNTERS: &str =
+    "[[limit]]\nname = 'quota'\nkey = ['user']\nlimit = 100\nwindow = '30d'\nslices = 60\n";
+
+fn start_with_large_counters(memory_mb: &str, keys: u64) -> Dev {
+    let dev = Dev::start(&DevOptions {
+        nodes: 1,
+        policies: LARGE_COUNTERS,
+        more: &[&["--max-memory-mb", memory_mb], &PATIENT[..]].concat(),
+    });
+    let mut node = dev.node(0);
+    for first in (0..keys).step_by(1000) {
+        let checks =
+            (first..first + 1000).map(|it| json!({"attributes": {"user": it.to_string()}}));
+        let body = json!({"checks": checks.collect::<Vec<_>>()}).to_string();
+        assert_eq!(node.post("/v1/checks", body).unwrap().status, 200);
+    }
+    dev
+}
+
+fn keys(dev: &Dev) -> u64 {
+    dev.node(0).metric("tollgate_store_keys ")
+}
+
+fn replace_setting(dev: &Dev, old: &str, new: &str) {
+    let config = fs::read_to_string(&dev.nodes[0].config).unwrap();
+    fs::write(&dev.nodes[0].config, config.replace(old, new)).unwrap();
+}
+
+#[test]
+fn a_nearly_full_node_warns_and_restores_every_counter() {
+    let mut dev = start_with_large_counters("16", 27_000);
+    dev.until_logged(0, "counter memory is nearly full", 1);
+    assert!(status(&dev).contains("warning: counter memory is"));
+    dev.stop(0);
+    restart_all(&mut dev);
+    assert_eq!(keys(&dev), 27_000);
+    assert!(!status(&dev).contains("evicted,"));
+}
+
+#[test]
+fn a_lowered_budget_reports_what_it_drops_and_keeps_the_old_file() {
+    let mut dev = start_with_large_counters("32", 40_000);
+    dev.stop(0);
+    replace_setting(&dev, "max_memory_mb = 32", "max_memory_mb = 16");
+    restart_all(&mut dev);
+    dev.until_logged(0, "evicted live counters", 1);
+    let log = dev.until_logged(0, "saved counters do not fit in max_memory_mb", 1);
+    let live = "tollgate_store_evictions_total{kind=\"live\"} ";
+    let dropped = dev.node(0).metric(live);
+    assert_eq!(keys(&dev) + dropped, 40_000);
+    assert!(status(&dev).contains(&format!("warning: {dropped} saved counters did not fit")));
+    dev.stop(0);
+
+    let state = dev.folder.join("n1/state");
+    let paths = |directory: &Path| {
+        fs::read_dir(directory)
+            .unwrap()
+            .map(|it| it.unwrap().path())
+    };
+    let kept = paths(&state).find(|it| it.is_dir()).unwrap();
+    assert!(log.contains(kept.file_name().unwrap().to_str().unwrap()));
+    for path in paths(&kept) {
+        fs::rename(&path, state.join(path.file_name().unwrap())).unwrap();
+    }
+    replace_setting(&dev, "max_memory_mb = 16", "max_memory_mb = 32");
+    restart_all(&mut dev);
+    assert_eq!(keys(&dev), 40_000);
 }
 
 #[test]

@@ -257,3 +257,25 @@ fn until_told(node: &mut Node, is_so: impl Fn(&Value, &Value) -> bool) {
         (!told.is_null() && is_so(&seen["policies"], told)).then_some(())
     });
 }
+
+#[test]
+fn a_reload_warns_only_if_it_discards_the_counts_of_a_long_window() {
+    let cluster = start(1);
+    let words = "the reload discards the counts of limits with a long window";
+    let files = [
+        (per_ip(7), 0),
+        (per_ip(7).replace("1h", "2h"), 1),
+        (
+            per_ip(7).replace("1h", "2h").replace("per-ip", "renamed"),
+            2,
+        ),
+        (per_ip(7).replace("1h", "1m"), 3),
+        (per_ip(7).replace("1h", "2m"), 3),
+    ];
+    for (reloads, (file, warnings)) in (1..).zip(files) {
+        fs::write(policies(&cluster), file).unwrap();
+        let log = cluster.until_logged(0, "new policies are in force", reloads);
+        assert_eq!(log.matches(words).count(), warnings, "{log}");
+    }
+    assert!(cluster.log(0).contains("default/renamed"));
+}

@@ -23,6 +23,7 @@ mod unreported;
 
 use std::sync::{Arc, atomic::Ordering};
 
+use parking_lot::Mutex;
 use tokio::time::timeout_at;
 use tollgate_cluster::{Adjustment, Handoff, Hold, PauseWatch, ProvisionalCharges, SlotStates};
 use tollgate_limit::{
@@ -41,7 +42,7 @@ use crate::{
     degradation::Degradation,
     link::Group,
     routes::{Routes, Target},
-    telemetry::metrics::NodeCounters,
+    telemetry::{memory::MemoryWatch, metrics::NodeCounters},
     view::View,
 };
 
@@ -60,6 +61,7 @@ pub(crate) struct Owner {
     pub(crate) activity: Arc<Activity>,
     pub(crate) degradation: Degradation,
     pub(crate) counters: NodeCounters,
+    pub(crate) memory: Mutex<MemoryWatch>,
     provisional: ProvisionalCharges,
 }
 
@@ -89,6 +91,7 @@ impl Owner {
             activity,
             degradation: Degradation::default(),
             counters: NodeCounters::default(),
+            memory: Mutex::default(),
             provisional: ProvisionalCharges::new(),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! - `writer` appends the *journal*, a buffer of changes, to a log. It compacts the log with snapshots.
 //! - `membership` saves the *manifest*, the list of processes that hold the counters.
-//! - `replay` reads the log at the next start.
+//! - `replay` reads the log at the next start, on the writer's thread, while the node already serves checks.
 //! - `survivors` uses the manifest to find the members that kept running, and so have newer counters.
 //! - `recovery` discards the saved counters that those members held, and reports the rest to their owners.
 //!
@@ -16,12 +16,15 @@ mod replay;
 mod survivors;
 mod writer;
 
-use std::{io, pin::Pin, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tollgate_limit::{Nanos, SlotSet};
-use tollgate_wire::replica::saved::{Progress, Status};
+use tollgate_limit::{Nanos, SlotSet, StoreStats};
+use tollgate_wire::{
+    identity::Phase,
+    replica::saved::{Progress, Status},
+};
 
 pub use self::replay::Replay;
 pub(crate) use self::writer::JOURNAL_LAG;
@@ -41,6 +44,15 @@ use crate::{
 
 /// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
 pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
+    /// Applies the stored blocks to `replay`, oldest first. Called only for [`Persistence::deferred`], before any other
+    /// method, and again after a failure.
+    fn read<'a>(
+        &'a mut self,
+        _replay: &'a mut Replay,
+    ) -> Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Appends blocks durably. A failure may lose all blocks since the last `rotate`, unless `trim` has run since.
     fn append(
         &mut self,
@@ -49,6 +61,15 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
 
     /// Marks the start of a snapshot.
     fn rotate(&mut self);
+
+    /// Keeps a copy of the blocks from before the last rotation, because some of their counters did not fit in memory.
+    /// Returns where, or `None` if this storage cannot.
+    ///
+    /// # Errors
+    /// The disk failed.
+    fn keep(&mut self) -> io::Result<Option<PathBuf>> {
+        Ok(None)
+    }
 
     /// Deletes the blocks from before the last rotation.
     ///
@@ -72,6 +93,8 @@ pub struct Persistence {
     pub interval: Duration,
     /// Counters with shorter windows are not saved; at least 2 s.
     pub min_window: Duration,
+    /// Whether `replay` has yet to be read from the storage.
+    is_deferred: bool,
 }
 
 impl Persistence {
@@ -88,6 +111,17 @@ impl Persistence {
             replay,
             interval: Self::INTERVAL,
             min_window: Self::MIN_WINDOW,
+            is_deferred: false,
+        }
+    }
+
+    /// Like [`new`](Self::new), but the node starts first and then calls [`Storage::read`]. Its responses for saved
+    /// limits are degraded meanwhile. `max_bytes` is the node's memory budget.
+    #[must_use]
+    pub fn deferred(storage: Box<dyn Storage>, max_bytes: u64) -> Self {
+        Self {
+            is_deferred: true,
+            ..Self::new(storage, Replay::new(max_bytes))
         }
     }
 }
@@ -119,12 +153,11 @@ pub(crate) struct Persister {
     writer: Arc<Mutex<WriterState>>,
     /// Closed when the writer has stopped.
     running: watch::Receiver<()>,
-    /// `None` once recovery is complete and this process has saved its first manifest.
+    /// `None` until the log has been read, and once recovery is complete and this process has saved its first manifest.
     recovery: Mutex<Option<Recovery>>,
     history: Mutex<History>,
     /// Whether this node started without saved state, and does not know yet whether its peers are restoring theirs.
     is_new_node: Mutex<bool>,
-    is_damaged: bool,
 }
 
 impl Persister {
@@ -135,43 +168,44 @@ impl Persister {
     ) -> io::Result<Self> {
         let Persistence {
             storage,
-            mut replay,
+            replay,
             interval,
             min_window,
+            is_deferred,
         } = persistence;
-        let now = owner.clock.now();
-        let offset = replay.resume(now, owner.clock.unix_origin());
         let receipts = owner.degradation.receipt_rules.get().into_iter().flatten();
         let selection = Selection {
             min_window: min_window.into(),
             receipts: receipts.map(|rule| rule.algorithm).collect(),
         };
-        let recovery = Recovery::new(now, &replay, interval.into());
         let shared = Arc::new(PersistenceState {
-            journal: Journal::new(selection, owner.clock.clone(), offset),
-            staging: Staging::new(replay.store, offset),
+            journal: Journal::new(selection, owner.clock.clone()),
+            staging: Staging::default(),
             exchange: Exchange::new(Status {
                 boot: owner.boot,
                 progress: Progress::Restoring,
                 is_incomplete: false,
-                departures: replay.departures,
+                departures: Vec::new(),
             }),
         });
         for cell in [&owner.replicator.persistence, &owner.degradation.saved] {
             cell.get_or_init(|| Arc::clone(&shared));
         }
         let writer = Writer::new(storage, owner, Arc::clone(&shared), interval.into());
-        let is_new_node = Mutex::new(replay.roster.latest.is_none());
-        writer.state.lock().roster = replay.roster.latest;
+        let unread = if is_deferred {
+            Some(replay)
+        } else {
+            writer.resume(replay);
+            None
+        };
         Ok(Self {
             owner: Arc::clone(owner),
             shared,
             writer: Arc::clone(&writer.state),
-            running: writer.spawn(host)?,
-            recovery: Mutex::new(Some(recovery)),
+            running: writer.spawn(host, unread)?,
+            recovery: Mutex::default(),
             history: Mutex::default(),
-            is_new_node,
-            is_damaged: replay.is_damaged,
+            is_new_node: Mutex::default(),
         })
     }
 
@@ -183,8 +217,15 @@ impl Persister {
         writer.detect_stall(now);
         let mut history = self.history.lock();
         history.record_departures(now, view, owner, shared);
-        let (mut is_busy, mut is_incomplete) = (false, false);
+        let (mut is_busy, mut is_incomplete) = (false, writer.replayed.is_none());
         let mut recovery = self.recovery.lock();
+        if let Some(started) = writer.recovery.take() {
+            *recovery = Some(started);
+            *self.is_new_node.lock() = writer.roster.is_none();
+        } else if writer.replayed.is_none() {
+            let is_active = view.phase() == Phase::Active;
+            shared.exchange.announce(Progress::Restoring, is_active);
+        }
         if let Some(recovery) = &mut *recovery {
             is_busy = recovery.advance(now, view, owner, shared);
             is_incomplete = !recovery.is_complete();
@@ -263,6 +304,22 @@ impl Persister {
         self.shared.save_departures(now);
     }
 
+    /// The statistics of the store into which the log was read.
+    pub(crate) fn replay_stats(&self) -> StoreStats {
+        self.writer.lock().replayed.unwrap_or_default().stats
+    }
+
+    /// A warning for the node's status, if the saved counters did not fit.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let dropped = self.writer.lock().dropped;
+        (dropped > 0).then(|| {
+            format!(
+                "{dropped} saved counters did not fit in max_memory_mb at startup; the log names \
+                 the directory that still has them"
+            )
+        })
+    }
+
     pub(crate) fn report(&self) -> PersistenceReport {
         let (now, writer) = (self.owner.clock.now(), self.writer.lock());
         PersistenceReport {
@@ -270,7 +327,7 @@ impl Persister {
             error: writer.error.clone(),
             failures: writer.failures,
             bytes: writer.bytes,
-            damaged: self.is_damaged,
+            damaged: writer.replayed.is_some_and(|it| it.is_damaged),
             incomplete: self.owner.degradation.is_restoring(),
         }
     }

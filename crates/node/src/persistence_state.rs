@@ -37,31 +37,37 @@ impl PersistenceState {
 
 /// Counters that were read from disk and have not reached their owners. They stay apart from the live
 /// store because they may turn out to be stale.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Staging {
-    /// Uses *log time*, a monotonic clock that continues across restarts. `None` once recovery has reported everything.
-    store: Mutex<Option<Store>>,
-    /// Log time minus this boot's time.
-    offset: Nanos,
+    /// A store that uses *log time*, a monotonic clock that continues across restarts, and log time minus this boot's
+    /// time. `None` until the log has been read, and once recovery has reported everything.
+    store: Mutex<Option<(Store, Nanos)>>,
     /// The slots that reports to owners include.
     released: Mutex<SlotSet>,
+    /// The slots that this boot has recorded as dropped, which cancels their counters in the old log.
+    forgotten: Mutex<SlotSet>,
 }
 
 impl Staging {
-    pub(crate) fn new(store: Store, offset: Nanos) -> Self {
-        Self {
-            store: Mutex::new(Some(store)),
-            offset,
-            released: Mutex::default(),
-        }
+    pub(crate) fn fill(&self, store: Store, offset: Nanos) {
+        *self.store.lock() = Some((store, offset));
     }
 
     /// Exports the released slots among `slots`.
     pub(crate) fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         let slots = slots.common(&self.released.lock());
-        if let Some(store) = &*self.store.lock() {
-            store.export(now.saturating_add(self.offset), &slots, out);
+        if let Some((store, offset)) = &*self.store.lock() {
+            store.export(now.saturating_add(*offset), &slots, out);
         }
+    }
+
+    pub(crate) fn handle_forgotten(&self, slots: &SlotSet) {
+        self.forgotten.lock().extend(slots);
+    }
+
+    /// Whether the next replay of the log would discard the old counters of any of these slots.
+    pub(crate) fn is_forgotten_in_log(&self, slots: &SlotSet) -> bool {
+        !slots.common(&self.forgotten.lock()).is_empty()
     }
 
     /// Allows these slots to be reported.
@@ -72,7 +78,7 @@ impl Staging {
     /// Drops the released slots that their owners have acknowledged. Returns how many remain.
     pub(crate) fn drop_acknowledged(&self, unacknowledged: &SlotSet) -> usize {
         let mut released = self.released.lock();
-        if let Some(store) = &*self.store.lock() {
+        if let Some((store, _)) = &*self.store.lock() {
             store.forget(&released.without(unacknowledged));
         }
         released.intersect(unacknowledged);

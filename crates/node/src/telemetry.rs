@@ -1,6 +1,7 @@
-//! Observability: metrics, hot keys, trace spans and a throttle for repeated log lines.
+//! Observability: metrics, hot keys, memory warnings, trace spans and a throttle for repeated log lines.
 
 pub(crate) mod hot_keys;
+pub(crate) mod memory;
 pub(crate) mod metrics;
 pub(crate) mod spans;
 

@@ -5,6 +5,7 @@
 
 mod block;
 mod capped_file;
+mod read_only_file;
 mod segment;
 #[cfg(test)]
 mod tests;
@@ -18,13 +19,16 @@ use std::{
 
 use thiserror::Error;
 
-use self::segment::Segment;
+use self::{read_only_file::ReadOnlyFile, segment::Segment};
 
 /// The version of the segments and of the records in their blocks.
 pub const FORMAT_VERSION: u32 = 1;
 
 const LIVE: &str = "redb";
 const DAMAGED: &str = "damaged";
+/// The prefix of the directories that [`Log::keep`] creates.
+const KEPT: &str = "kept-";
+const MAX_KEPT: usize = 3;
 
 /// The log of one node. The caller keeps other processes out of its directory.
 #[derive(Debug)]
@@ -64,7 +68,7 @@ pub enum OpenError {
     Io(PathBuf, io::Error),
 }
 
-/// A segment that could not be read completely.
+/// A segment that is corrupted, or has unreadable sectors.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Damage {
@@ -104,6 +108,7 @@ impl Log {
                 if owner != cluster {
                     return Err(OpenError::OtherCluster(path));
                 }
+                File::open(&path).map_err(|error| OpenError::Io(path.clone(), error))?;
                 closed.push(path);
             }
         }
@@ -118,8 +123,17 @@ impl Log {
         })
     }
 
+    /// Whether a directory has segments, of any version or cluster.
+    #[must_use]
+    pub fn exists(directory: &Path) -> bool {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).any(|path| {
+            split_version(&path).is_some() && path.extension().is_some_and(|it| it == LIVE)
+        })
+    }
+
     /// Visits every intact block, oldest first. `visit` returns whether it understood the block.
-    /// The blocks of a damaged segment may be visited twice.
+    /// The blocks of a damaged segment may be visited twice. No segment is locked or written to.
     ///
     /// # Errors
     /// [`OpenError::Io`] if a segment cannot be accessed, or cannot be set aside.
@@ -127,17 +141,15 @@ impl Log {
         let mut damaged = Vec::new();
         for path in &self.closed {
             let failed = |error| OpenError::Io(path.clone(), error);
-            let file = File::options().read(true).write(true).open(path);
-            let file = file.map_err(failed)?;
-            let Err(cause) = segment::read(path, visit) else {
+            let file = File::open(path).map_err(failed)?;
+            let backend = file.try_clone().and_then(ReadOnlyFile::new);
+            let Err(cause) = segment::read(backend.map_err(failed)?, visit) else {
                 continue;
             };
             // The segment also stays in the log until a snapshot holds what was salvaged.
             let kept_at = path.with_extension(DAMAGED);
             if !kept_at.exists() {
-                fs::hard_link(path, &kept_at)
-                    .or_else(|_unsupported| fs::rename(path, &kept_at))
-                    .map_err(failed)?;
+                link_or_copy(path, &kept_at).map_err(failed)?;
             }
             let salvaged = block::salvage(&file, visit).map_err(failed)?;
             damaged.push(Damage {
@@ -171,6 +183,36 @@ impl Log {
     /// Makes the next append start a new segment.
     pub fn rotate(&mut self) {
         self.closed.extend(self.current.take().map(|it| it.path));
+    }
+
+    /// Keeps a copy of the segments from before the last rotation in a new subdirectory, and returns its path. Only the
+    /// three newest such directories remain.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn keep(&self) -> io::Result<PathBuf> {
+        let name = format!("{KEPT}{:012}", self.last_number);
+        let directory = self.directory.join(name);
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(&directory)?;
+        for path in &self.closed {
+            let copy = directory.join(path.file_name().unwrap_or_default());
+            if path.exists() && !copy.exists() {
+                link_or_copy(path, &copy)?;
+            }
+        }
+        File::open(&directory)?.sync_all()?;
+        let mut older = Vec::new();
+        for entry in fs::read_dir(&self.directory)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(KEPT) && entry.path() != directory {
+                older.push(entry.path());
+            }
+        }
+        older.sort();
+        let mut oldest = older.iter().rev().skip(MAX_KEPT - 1);
+        oldest.try_for_each(fs::remove_dir_all)?;
+        Ok(directory)
     }
 
     /// Deletes everything from before the last rotation.
@@ -214,6 +256,16 @@ impl Log {
         self.last_number = number;
         Ok(segment)
     }
+}
+
+/// Copies only if the file system has no hard links. An incomplete copy never gets the name `to`.
+fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::hard_link(from, to).or_else(|_unsupported| {
+        let temporary = to.with_file_name("copy.new");
+        fs::copy(from, &temporary)?;
+        File::open(&temporary)?.sync_all()?;
+        fs::rename(temporary, to)
+    })
 }
 
 fn split_version(path: &Path) -> Option<(u32, &str)> {

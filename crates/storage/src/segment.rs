@@ -5,12 +5,12 @@ use std::{
     io,
     os::unix::fs::OpenOptionsExt as _,
     panic::{AssertUnwindSafe, catch_unwind},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 
-use crate::{block, capped_file::CappedFile};
+use crate::{block, capped_file::CappedFile, read_only_file::ReadOnlyFile};
 
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
 /// Appending touches only the right edge of the tree.
@@ -73,12 +73,12 @@ impl Segment {
 }
 
 /// Visits the committed blocks in order.
-pub(crate) fn read(path: &Path, visit: &mut dyn FnMut(&[u8]) -> bool) -> io::Result<()> {
+pub(crate) fn read(file: ReadOnlyFile, visit: &mut dyn FnMut(&[u8]) -> bool) -> io::Result<()> {
     guarded(|| {
         let database = Builder::new()
             .set_cache_size(CACHE_BYTES)
             .set_check_integrity_on_open(true)
-            .open(path)?;
+            .create_with_backend(file)?;
         let table = database.begin_read()?.open_table(BLOCKS)?;
         for entry in table.iter()? {
             let (number, sealed) = entry?;

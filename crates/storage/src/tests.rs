@@ -99,6 +99,37 @@ fn a_damaged_segment_yields_its_intact_blocks_and_is_kept() {
 }
 
 #[test]
+fn a_segment_is_read_despite_a_lock_and_without_a_write() {
+    let directory = tempdir().unwrap();
+    let mut log = open(directory.path());
+    log.append(&[payload(1)]).unwrap();
+    // Still open, so it needs the same repair as after a crash.
+    let path = log.current.as_ref().unwrap().path.clone();
+    let (before, reader) = (fs::read(&path).unwrap(), File::open(&path).unwrap());
+    reader.lock().unwrap();
+    let (numbers, damage) = replay(&open(directory.path()));
+    assert!(damage.is_empty(), "{damage:?}");
+    assert_eq!(numbers, [1].into());
+    assert!(fs::read(&path).unwrap() == before, "the file changed");
+}
+
+#[test]
+fn the_last_three_kept_logs_survive_trimming() {
+    let directory = tempdir().unwrap();
+    let (mut log, mut kept) = (open(directory.path()), Vec::new());
+    for number in 0..4 {
+        log.append(&[payload(number)]).unwrap();
+        log.rotate();
+        kept.push(log.keep().unwrap());
+        log.trim().unwrap();
+    }
+    assert!(!Log::exists(directory.path()) && !kept[0].exists());
+    for (number, path) in (0..).zip(kept).skip(1) {
+        assert_eq!(replay(&open(&path)).0, [number].into());
+    }
+}
+
+#[test]
 fn the_cap_holds_through_retries_and_writing_resumes() {
     let directory = tempdir().unwrap();
     let mut log = open(directory.path());

@@ -1,37 +1,31 @@
-//! Reads the saved counters in `data_dir`, and gives the node their log as its storage.
+//! Opens the log of saved counters in `data_dir`, and gives it to the node as its storage.
 
-use std::{io, pin::Pin};
+use std::{io, path::PathBuf, pin::Pin};
 
 use tollgate_cluster::cluster_fingerprint;
 use tollgate_node::{NodeConfig, Persistence, Replay, Storage};
 use tollgate_storage::{Log, OpenError};
-use tracing::error;
+use tracing::{error, warn};
 
 use crate::{command::Failure, config::NodeFile};
 
 const DIRECTORY: &str = "state";
 
 pub(super) fn load(file: &NodeFile, config: &NodeConfig) -> Result<Option<Persistence>, Failure> {
+    let directory = file.data_dir.join(DIRECTORY);
     let Some(settings) = file.persistence else {
+        if Log::exists(&directory) {
+            warn!(directory = %directory.display(), "ignoring saved counters, because [persistence] is not set");
+        }
         return Ok(None);
     };
     let cluster = cluster_fingerprint(&config.cluster, &config.hash_key);
-    let log = Log::open(
-        &file.data_dir.join(DIRECTORY),
-        cluster,
-        settings.max_disk_bytes,
-    )
-    .map_err(refusal)?;
-    let mut replay = Replay::new(config.max_memory_bytes);
-    for damage in log
-        .replay(&mut |block| replay.apply(block))
-        .map_err(refusal)?
-    {
-        error!(file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
-            "set aside a damaged state file");
-        replay.mark_damaged();
-    }
-    let mut persistence = Persistence::new(Box::new(Disk(log)), replay);
+    let log = Log::open(&directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
+    let (disk, max_bytes) = (Box::new(Disk(log)), config.max_memory_bytes);
+    let mut persistence = match Log::exists(&directory) {
+        true => Persistence::deferred(disk, max_bytes),
+        false => Persistence::new(disk, Replay::new(max_bytes)),
+    };
     (persistence.interval, persistence.min_window) = (settings.interval, settings.min_window);
     Ok(Some(persistence))
 }
@@ -50,6 +44,21 @@ fn refusal(error: OpenError) -> Failure {
 struct Disk(Log);
 
 impl Storage for Disk {
+    fn read<'a>(
+        &'a mut self,
+        replay: &'a mut Replay,
+    ) -> Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>> {
+        Box::pin(async move {
+            let damaged = self.0.replay(&mut |block| replay.apply(block));
+            for damage in damaged.map_err(io::Error::other)? {
+                error!(file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
+                    "set aside a damaged state file");
+                replay.mark_damaged();
+            }
+            Ok(())
+        })
+    }
+
     fn append(
         &mut self,
         blocks: Vec<Vec<u8>>,
@@ -59,6 +68,10 @@ impl Storage for Disk {
 
     fn rotate(&mut self) {
         self.0.rotate();
+    }
+
+    fn keep(&mut self) -> io::Result<Option<PathBuf>> {
+        self.0.keep().map(Some)
     }
 
     fn trim(&mut self) -> io::Result<()> {

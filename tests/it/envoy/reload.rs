@@ -95,6 +95,10 @@ fn changes_keep_counts_and_errors_keep_the_last_good_configuration() {
     let metric =
         r#"tollgate_envoy_descriptors_total{domain="site",rule="user",outcome="within_limit"}"#;
     assert_eq!(load.nodes[0].metric(metric), load.sent / 2);
+
+    assert!(!cluster.log(0).contains("the reload discards"));
+    fs::write(&file, yaml(5).replace("year", "day")).unwrap();
+    cluster.until_logged(0, "site/user per YEAR", 1);
 }
 
 #[test]

@@ -14,7 +14,10 @@ use tollgate_limit::{Nanos, Series};
 use tracing::{debug, warn};
 
 use super::{Node, monitor::Monitor};
-use crate::{clock::Clock as _, telemetry::OnceAMinute};
+use crate::{
+    clock::Clock as _,
+    telemetry::{OnceAMinute, memory::CLEAR_BELOW_PERCENT},
+};
 
 const MIN_TICK: Nanos = Nanos::from_millis(5);
 const BUSY_TICK: Nanos = Nanos::from_millis(50);
@@ -109,8 +112,8 @@ impl Maintenance {
             .persister
             .as_ref()
             .is_some_and(|it| it.turn(now, &node.view()));
-        let has_more = node.pump.send(&mut self.series);
-        if has_changed || is_restoring || !node.owner.unreported.reports().is_settled() {
+        let has_more = node.pump.send(&mut self.series) || is_restoring;
+        if has_changed || !node.owner.unreported.reports().is_settled() {
             self.busy_until = now.saturating_add(BUSY_FOR);
         }
         let tick = (now < self.busy_until).then(|| now.saturating_add(BUSY_TICK));
@@ -135,6 +138,12 @@ impl Maintenance {
         }
         node.owner.store.sweep(now, shards);
         node.checker.pipeline.shares.sweep(now, shards);
+        // The statistics lock every shard, so they are read rarely while memory is plentiful.
+        let (store, budget) = (&node.owner.store, node.config.max_memory_bytes);
+        if now >= self.next_caches || store.used_bytes() >= budget / 100 * CLEAR_BELOW_PERCENT {
+            let stats = store.stats();
+            node.owner.memory.lock().observe(now, &stats);
+        }
         if now >= self.next_caches {
             self.next_caches = now.saturating_add(CACHES_INTERVAL);
             node.server.callers.sweep(now);

@@ -11,6 +11,7 @@ use crate::{
     gossip::list,
     link::Fingerprints,
     owner::{FollowerReport, ReplicaReport},
+    persistence::Persister,
     telemetry::metrics::LatencyReading,
     view::View,
 };
@@ -26,7 +27,8 @@ pub struct NodeReport {
     pub members: Vec<MemberReport>,
     /// The links to its peers.
     pub peers: Vec<PeerReport>,
-    /// The statistics of its counter store.
+    /// The statistics of its counter store. Here `keys` counts the keys that it decides, however it got their counts, and
+    /// the evictions include saved counters that did not fit.
     pub store: StoreStats,
     /// The number of keys with a fallback counter.
     pub local_shares: u64,
@@ -96,7 +98,7 @@ pub struct Connectivity {
     pub missing: Vec<NodeId>,
     /// Whether the node is not a member because its seeds refuse it or its id is in use.
     pub is_refused: bool,
-    /// Problems with seeds, credentials and lost slots. Each sentence names the cause and the cure.
+    /// Problems with seeds, credentials, lost slots and memory. Each sentence names the cause and the cure.
     pub warnings: Vec<String>,
     /// The release and zone of each member, this node included.
     pub members: BTreeMap<NodeId, MemberDetails>,
@@ -209,6 +211,8 @@ impl Node {
                 list(nodes.iter())
             ));
         }
+        warnings.extend(self.owner.memory.lock().warnings(self.now()));
+        warnings.extend(self.persister.as_ref().and_then(Persister::warning));
         warnings
     }
 
@@ -249,7 +253,7 @@ impl Node {
             peers: routes.links().map(|link| self.peer_report(link)).collect(),
             replicas: self.owner.replica_report(),
             known_denials: self.checker.pipeline.cache.denials.len(),
-            store: self.owner.store.stats(),
+            store: self.store_stats(),
             local_shares: self.checker.pipeline.shares.keys(),
             decided_for_peers: counters.decided_for_peers.value(),
             repeated: counters.repeated.value(),
@@ -259,6 +263,17 @@ impl Node {
             given_back: counters.given_back.value(),
             degraded_admissions: counters.degraded_admissions.value(),
         }
+    }
+
+    fn store_stats(&self) -> StoreStats {
+        let mut stats = self.owner.store.stats();
+        stats.keys = self.owner.store.owned_keys();
+        if let Some(persister) = &self.persister {
+            let replayed = persister.replay_stats();
+            stats.evicted += replayed.evicted;
+            stats.evicted_at_limit += replayed.evicted_at_limit;
+        }
+        stats
     }
 
     fn peer_report(&self, link: &crate::link::Link) -> PeerReport {

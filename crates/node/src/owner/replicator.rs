@@ -89,6 +89,33 @@ impl Replicator {
     /// Merges another node's series into the store, publishes those that changed it, and returns their number.
     pub(crate) fn merge(&self, store: &Store, now: Nanos, mut series: Vec<Series>) -> usize {
         let followers = self.followers.lock();
+        self.retain_new(store, now, &mut series);
+        self.publish(&followers, now, &series);
+        series.len()
+    }
+
+    /// Merges this node's saved counters of `slots` into the store. They bypass the journal, because the old log keeps
+    /// them until a snapshot replaces it.
+    pub(crate) fn restore(&self, store: &Store, now: Nanos, slots: &SlotSet) {
+        let Some(persistence) = self.persistence.get() else {
+            return;
+        };
+        let mut series = Vec::new();
+        persistence.staging.export(now, slots, &mut series);
+        if series.is_empty() {
+            return;
+        }
+        let followers = self.followers.lock();
+        self.retain_new(store, now, &mut series);
+        if persistence.staging.is_forgotten_in_log(slots) {
+            persistence.journal.push_changes(now, &series);
+        }
+        followers.publish(now, &series);
+        store.finish_restore(slots);
+    }
+
+    /// Merges series into the store, and removes those from the list that did not change it.
+    fn retain_new(&self, store: &Store, now: Nanos, series: &mut Vec<Series>) {
         series.retain(|one| {
             let TakenIn { taken, refused, .. } = take_in(store, now, std::slice::from_ref(one));
             if refused > 0 {
@@ -98,8 +125,6 @@ impl Replicator {
         });
         let merged = series.len() as u64;
         self.counters.merged.fetch_add(merged, Ordering::Relaxed);
-        self.publish(&followers, now, &series);
-        series.len()
     }
 
     /// Queues changed series for the journal and for the followers of their slots.
@@ -110,13 +135,7 @@ impl Replicator {
         if let Some(persistence) = self.persistence.get() {
             persistence.journal.push_changes(now, series);
         }
-        for follower in followers.of_slots(series.iter().map(|series| series.key.slot())) {
-            let mut queue = follower.queue.lock();
-            queue.handle_changed(now, series);
-            if queue.behind() != (0, 0) {
-                follower.ready.notify_one();
-            }
-        }
+        followers.publish(now, series);
     }
 
     /// Closes slots in the store and queues their final delta for the new owner.
@@ -138,6 +157,7 @@ impl Replicator {
         if let Some(persistence) = self.persistence.get() {
             let record = Record::Forget(Cow::Borrowed(slots));
             persistence.journal.push(now, &record);
+            persistence.staging.handle_forgotten(slots);
         }
         forgotten
     }
@@ -258,6 +278,17 @@ impl Followers {
             self.0[at].subscribed = ShardSet::new(slots.shards());
         }
         follower.queue.lock().handle_subscribe(slots);
+    }
+
+    /// Queues changed series for the followers of their slots.
+    fn publish(&self, now: Nanos, series: &[Series]) {
+        for follower in self.of_slots(series.iter().map(|series| series.key.slot())) {
+            let mut queue = follower.queue.lock();
+            queue.handle_changed(now, series);
+            if queue.behind() != (0, 0) {
+                follower.ready.notify_one();
+            }
+        }
     }
 
     /// The latest stream of a peer.

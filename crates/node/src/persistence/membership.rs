@@ -13,7 +13,7 @@ use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
     identity::{BootId, Phase, ZoneId},
-    replica::saved::{Departure, Manifest, Record, SavedMember},
+    replica::saved::{Departure, Manifest, Record, SavedMember, Timestamp},
 };
 
 use crate::{
@@ -144,6 +144,11 @@ pub(super) struct Roster {
 pub(super) struct RosterReader {
     pub(super) latest: Option<Roster>,
     zones: Option<Manifest>,
+    /// The boot of the last manifest that was new when it was recorded, and not repeated by a snapshot.
+    author: Option<BootId>,
+    /// Whether there are two such boots. A boot deletes the older log before it makes a manifest, so that log has been
+    /// put back since.
+    pub(super) has_older_log: bool,
 }
 
 impl Roster {
@@ -193,7 +198,11 @@ impl Roster {
 }
 
 impl RosterReader {
-    pub(super) fn read(&mut self, manifest: Manifest) {
+    pub(super) fn read(&mut self, at: Timestamp, manifest: Manifest) {
+        if at.unix.ceil_millis().abs_diff(manifest.saved_at_ms) <= 2 {
+            let previous = self.author.replace(manifest.boot);
+            self.has_older_log |= previous.is_some_and(|boot| boot != manifest.boot);
+        }
         if manifest.saved_at_ms == 0 {
             self.zones = Some(manifest);
         } else {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use tollgate_cluster::{MINORITY_TIMEOUT, Placement};
-use tollgate_limit::{Nanos, NodeId, SLOT_COUNT, SlotSet};
+use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, SlotSet};
 use tollgate_wire::{
     identity::{BootId, Phase},
     replica::saved::{Departure, Progress},
@@ -131,7 +131,11 @@ impl Recovery {
             }
         }
         if self.stage == Stage::Reporting && self.report_next_slots(owner, shared) {
-            let time_to_save = self.save_interval.saturating_add(WRITE_TIME);
+            // A node that is alone saves the counters with the snapshot that precedes the trim.
+            let time_to_save = match view.members.is_empty() {
+                true => Nanos::ZERO,
+                false => self.save_interval.saturating_add(WRITE_TIME),
+            };
             self.end_reporting(now.saturating_add(time_to_save), owner, shared);
         }
         if self.stage == Stage::AwaitingPeers && self.is_done_waiting(now, &statuses) {
@@ -175,7 +179,13 @@ impl Recovery {
         let unacknowledged = owner.unreported.reports().owed_slots();
         let in_flight = shared.staging.drop_acknowledged(&unacknowledged);
         let room = self.max_slots_in_flight.saturating_sub(in_flight);
-        let next: SlotSet = self.unsent.iter().take(room).collect();
+        let mut next: SlotSet = self.unsent.iter().take(room).collect();
+        // Exporting or dropping any slots of a shard scans all of it, so release whole shards unless they are large.
+        if self.max_slots_in_flight >= SLOT_COUNT / SHARD_COUNT / 4 {
+            for shard in next.clone().shards() {
+                next.set_shard(shard, self.unsent.of_shard(shard));
+            }
+        }
         self.unsent.subtract(&next);
         shared.staging.release(&next);
         owner.unreported.mark_due(&next);

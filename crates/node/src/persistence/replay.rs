@@ -8,6 +8,13 @@ use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
 
 use super::membership::RosterReader;
 
+/// The log also has counters that later expired, so the replay may exceed the budget by a quarter, up to this.
+const MAX_SLACK_BYTES: u64 = 64 << 20;
+/// Near the budget, expired counters are swept before a slack of series of this size could fill up.
+const BYTES_PER_SERIES: u64 = 512;
+/// The least log time between two sweeps, as on a running node.
+const SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
+
 /// The state in a log, built from its blocks in order.
 #[derive(Debug)]
 pub struct Replay {
@@ -18,14 +25,18 @@ pub struct Replay {
     pub(super) departures: Vec<Departure>,
     pub(super) is_damaged: bool,
     pub(super) last: Option<Timestamp>,
+    max_bytes: u64,
+    swept_at: Nanos,
+    series_since_sweep: u64,
 }
 
 impl Replay {
-    /// The state of an empty log. Counters beyond `max_bytes` are evicted as in the live store.
+    /// The state of an empty log. Counters well beyond `max_bytes` are evicted as in the live store.
     #[must_use]
     pub fn new(max_bytes: u64) -> Self {
+        let max_bytes = max_bytes.clamp(StoreConfig::MIN_BYTES, StoreConfig::MAX_BYTES);
         let store = Store::new(&StoreConfig {
-            max_bytes,
+            max_bytes: max_bytes + slack(max_bytes),
             ..StoreConfig::default()
         });
         // Only owners may compact the counts of several writers into one, and closed slots never do.
@@ -37,6 +48,9 @@ impl Replay {
             departures: Vec::new(),
             is_damaged: false,
             last: None,
+            max_bytes,
+            swept_at: Nanos::ZERO,
+            series_since_sweep: 0,
         }
     }
 
@@ -51,6 +65,7 @@ impl Replay {
             }
             match record {
                 Record::Series(batch) => {
+                    self.sweep_if_full(at.log, batch.len());
                     for series in &*batch {
                         self.slots.insert(series.key.slot());
                         self.store.merge(at.log, series);
@@ -60,7 +75,7 @@ impl Replay {
                     self.store.forget(&slots);
                     self.slots.subtract(&slots);
                 }
-                Record::Manifest(manifest) => self.roster.read(manifest.into_owned()),
+                Record::Manifest(manifest) => self.roster.read(at, manifest.into_owned()),
                 Record::Departures(departures) => self.departures = departures.into_owned(),
             }
         }
@@ -89,6 +104,18 @@ impl Replay {
         log.saturating_sub(now)
     }
 
+    /// Keeps expired counters from crowding out live ones, before `series` more are merged.
+    fn sweep_if_full(&mut self, now: Nanos, series: usize) {
+        self.series_since_sweep += series as u64;
+        if self.store.used_bytes() > self.max_bytes - self.max_bytes / 32
+            && self.series_since_sweep > slack(self.max_bytes) / BYTES_PER_SERIES
+            && now >= self.swept_at.saturating_add(SWEEP_INTERVAL)
+        {
+            self.store.sweep(now, SHARD_COUNT);
+            (self.swept_at, self.series_since_sweep) = (now, 0);
+        }
+    }
+
     fn advance(&mut self, to: Timestamp) {
         let origin = to.unix.saturating_sub(to.log);
         if origin != self.store.unix_origin() {
@@ -98,4 +125,8 @@ impl Replay {
         }
         self.last = Some(to);
     }
+}
+
+fn slack(max_bytes: u64) -> u64 {
+    (max_bytes / 4).min(MAX_SLACK_BYTES)
 }

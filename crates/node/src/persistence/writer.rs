@@ -1,4 +1,4 @@
-//! The task that appends the journal (the buffer of changed counters) to the log on disk, and compacts the log.
+//! The task that reads the log on disk, then appends the journal (the buffer of changed counters) to it and compacts it.
 //!
 //! The log grows with every change. To compact it, the writer saves a snapshot of the store and then *trims* (deletes)
 //! the older log. Recovery may still need that log, so the writer waits for its permission. It then takes a snapshot:
@@ -13,11 +13,14 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::timeout_at};
-use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store};
-use tracing::{error, info};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout_at},
+};
+use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store, StoreStats};
+use tracing::{error, field::display, info, warn};
 
-use super::{Storage, membership::Roster};
+use super::{Replay, Storage, membership::Roster, recovery::Recovery};
 use crate::{
     clock::{Clock as _, TokioClock},
     config::ControlHost,
@@ -32,6 +35,9 @@ const IDLE_CHECK: Nanos = Nanos::from_millis(60_000);
 const STALLED_AFTER: Nanos = Nanos::from_millis(5_000);
 const FIRST_RETRY: Nanos = Nanos::from_millis(500);
 const LONGEST_RETRY: Nanos = Nanos::from_millis(16_000);
+/// How often the last write is repeated, and after what pause. A shutdown has a few seconds to spare.
+const LAST_WRITE_RETRIES: usize = 4;
+const LAST_WRITE_PAUSE: Nanos = Nanos::from_millis(500);
 /// A smaller log is not compacted.
 const MIN_LOG_BYTES: usize = 2 << 20;
 /// The log may be this many times the size of the live state.
@@ -46,6 +52,8 @@ pub(super) struct Writer {
     owner: Weak<Owner>,
     shared: Arc<PersistenceState>,
     clock: TokioClock,
+    started: Nanos,
+    interval: Nanos,
     /// How long a record may wait in the journal: the save interval minus [`JOURNAL_LAG`].
     delay: Nanos,
     has_gap: bool,
@@ -61,6 +69,12 @@ pub(super) struct Writer {
 /// What the writer shares with the node. Never locked during I/O.
 #[derive(Debug, Default)]
 pub(super) struct WriterState {
+    /// `None` until the log of the previous boot has been read.
+    pub(super) replayed: Option<Replayed>,
+    /// The recovery of that log, until the node takes it.
+    pub(super) recovery: Option<Recovery>,
+    /// How many live counters were evicted during the restore.
+    pub(super) dropped: u64,
     pub(super) roster: Option<Roster>,
     /// Whether the log of the previous boot is no longer needed.
     pub(super) may_trim: bool,
@@ -73,6 +87,14 @@ pub(super) struct WriterState {
     pub(super) bytes: u64,
     /// When the writer last made progress, unless it is idle.
     busy_since: Option<Nanos>,
+}
+
+/// The outcome of reading a log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Replayed {
+    /// The statistics of the store into which it was read.
+    pub(super) stats: StoreStats,
+    pub(super) is_damaged: bool,
 }
 
 impl WriterState {
@@ -110,6 +132,8 @@ impl Writer {
             owner: Arc::downgrade(owner),
             shared,
             clock: owner.clock.clone(),
+            started: owner.clock.now(),
+            interval,
             delay: interval.saturating_sub(JOURNAL_LAG),
             has_gap: false,
             backoff: FIRST_RETRY,
@@ -121,11 +145,20 @@ impl Writer {
         }
     }
 
-    /// The returned channel closes once the writer has stopped and dropped its storage.
-    pub(super) fn spawn(self, host: ControlHost) -> io::Result<watch::Receiver<()>> {
+    /// The returned channel closes once the writer has stopped and dropped its storage. It first reads the log into
+    /// `unread`, if that is given.
+    pub(super) fn spawn(
+        mut self,
+        host: ControlHost,
+        unread: Option<Replay>,
+    ) -> io::Result<watch::Receiver<()>> {
         let (running, receiver) = watch::channel(());
         let run = async move {
-            self.run().await;
+            if self.read(unread).await {
+                self.run().await;
+            } else {
+                drop(self);
+            }
             drop(running);
         };
         match host {
@@ -141,6 +174,52 @@ impl Writer {
         Ok(receiver)
     }
 
+    /// Reads the log, and retries until that succeeds. Returns false if the node has stopped first.
+    async fn read(&mut self, unread: Option<Replay>) -> bool {
+        let Some(mut replay) = unread else {
+            return true;
+        };
+        while let Err(error) = self.storage.read(&mut replay).await {
+            self.state.lock().fail(error.to_string());
+            if self.state.lock().last_changes.is_some() || self.owner.strong_count() == 0 {
+                error!("stopping before the last counters were saved");
+                return false;
+            }
+            sleep(FIRST_RETRY.into()).await;
+        }
+        self.state.lock().error = None;
+        self.resume(replay);
+        if let Some(owner) = self.owner.upgrade() {
+            owner.activity.wake();
+        }
+        true
+    }
+
+    /// Continues from the state in the log, and passes its counters to recovery.
+    pub(super) fn resume(&self, mut replay: Replay) {
+        let (shared, now) = (&*self.shared, self.clock.now());
+        let offset = replay.resume(self.started, self.clock.unix_origin());
+        shared.journal.resume(offset);
+        let recovery = Recovery::new(now, &replay, self.interval);
+        let has_heard_departures = !shared.exchange.own.borrow().departures.is_empty();
+        shared.exchange.announce_departures(replay.departures);
+        if has_heard_departures {
+            // Their record has replaced the saved list.
+            shared.save_departures(now);
+        }
+        if replay.roster.has_older_log {
+            warn!("found older state files beside newer ones; the newer counts apply");
+        }
+        let replayed = Replayed {
+            stats: replay.store.stats(),
+            is_damaged: replay.is_damaged,
+        };
+        shared.staging.fill(replay.store, offset);
+        let mut state = self.state.lock();
+        (state.replayed, state.recovery) = (Some(replayed), Some(recovery));
+        state.roster = replay.roster.latest;
+    }
+
     async fn run(mut self) {
         loop {
             self.wait().await;
@@ -152,18 +231,36 @@ impl Writer {
                 self.shared.journal.take();
             }
             let last_changes = self.state.lock().last_changes.take();
-            if let Some((now, series)) = &last_changes {
-                self.shared.journal.push_series(*now, series);
-                // This record's timestamp gives recovery the time of the shutdown, even if nothing has changed.
-                self.shared.save_departures(*now);
+            if let Some((now, series)) = last_changes {
+                return self.write_last(&owner.store, now, &series).await;
             }
             self.state.lock().busy_since = Some(self.clock.now());
-            let result = self.write(&owner.store, last_changes.is_some()).await;
+            let result = self.write(&owner.store).await;
             self.handle_result(result);
-            if last_changes.is_some() {
+        }
+    }
+
+    /// Saves the changes from before the shutdown at `now`. No later write would fill a gap, so this one is retried.
+    async fn write_last(&mut self, store: &Store, now: Nanos, series: &[Series]) {
+        for retries_left in (0..=LAST_WRITE_RETRIES).rev() {
+            self.shared.journal.push_series(now, series);
+            // This record's timestamp gives recovery the time of the shutdown, even if nothing has changed.
+            self.shared.save_departures(now);
+            self.state.lock().busy_since = Some(self.clock.now());
+            let result = match self.has_gap || self.needs_snapshot() {
+                true => self.snapshot(store).await,
+                false => self.flush().await,
+            };
+            let has_failed = result.is_err();
+            self.handle_result(result);
+            if !self.has_gap {
                 return;
             }
+            if has_failed && retries_left > 0 {
+                sleep(LAST_WRITE_PAUSE.into()).await;
+            }
         }
+        error!("stopping before the last counters were saved");
     }
 
     /// Waits until a write is due or the node is stopping.
@@ -187,16 +284,12 @@ impl Writer {
         state.may_trim && (self.has_gap || !state.has_trimmed)
     }
 
-    async fn write(&mut self, store: &Store, is_last: bool) -> io::Result<()> {
-        if self.needs_snapshot() || (!is_last && self.needs_compaction(store)) {
-            return self.snapshot(store).await;
+    async fn write(&mut self, store: &Store) -> io::Result<()> {
+        if self.needs_snapshot() || self.needs_compaction(store) {
+            self.snapshot(store).await
+        } else {
+            self.flush().await
         }
-        self.flush().await?;
-        // The flush may have found a gap, and no later write would repair it.
-        if is_last && self.needs_snapshot() {
-            self.snapshot(store).await?;
-        }
-        Ok(())
     }
 
     /// Whether the log is [`GROWTH`] times the estimated size of a snapshot, or the store has shrunk by that factor.
@@ -211,9 +304,14 @@ impl Writer {
         self.log_bytes / GROWTH > live_bytes || self.peak_cells / GROWTH > cells
     }
 
-    /// Writes the whole store and trims the older log. It goes through the journal, so changes are saved meanwhile.
+    /// Writes the whole store and trims the older log if it may. It uses the journal, so changes are saved meanwhile.
     async fn snapshot(&mut self, store: &Store) -> io::Result<()> {
         self.storage.rotate();
+        // Read first: counters that are restored during the snapshot may be missing from it.
+        let may_trim = self.state.lock().may_trim;
+        if may_trim {
+            self.keep_log_if_dropped(store)?;
+        }
         let (shared, now) = (Arc::clone(&self.shared), self.clock.now());
         (self.has_gap, self.log_bytes) = (false, 0);
         if let Some(roster) = &self.state.lock().roster {
@@ -232,10 +330,34 @@ impl Writer {
             }
         }
         self.flush().await?;
-        self.storage.trim()?;
-        self.state.lock().has_trimmed = true;
+        if may_trim {
+            self.storage.trim()?;
+            self.state.lock().has_trimmed = true;
+        }
         (self.snapshot_bytes, self.peak_cells) = (self.log_bytes, cells(store));
         self.snapshot_cells = self.peak_cells;
+        Ok(())
+    }
+
+    /// Before the log of the previous boot is trimmed, keeps a copy of it if live counters were evicted since the start.
+    fn keep_log_if_dropped(&mut self, store: &Store) -> io::Result<()> {
+        let state = self.state.lock();
+        let replayed = state.replayed.unwrap_or_default().stats;
+        if state.has_trimmed || state.dropped > 0 || replayed.foreign == 0 {
+            return Ok(());
+        }
+        drop(state);
+        let evictions = |stats: StoreStats| stats.evicted + stats.evicted_at_limit;
+        let dropped = evictions(replayed) + evictions(store.stats());
+        if dropped > 0 {
+            let kept_in = self.storage.keep()?;
+            let kept_in = kept_in.as_ref().map(|path| display(path.display()));
+            error!(
+                dropped,
+                kept_in, "saved counters do not fit in max_memory_mb"
+            );
+            self.state.lock().dropped = dropped;
+        }
         Ok(())
     }
 

@@ -4,7 +4,10 @@
 //! The journal is fed by replication, which already exports every changed counter, so a check does
 //! no extra work. Its lock is never held during I/O.
 
-use std::borrow::Cow;
+use std::{
+    borrow::Cow,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -29,8 +32,8 @@ pub(crate) struct Journal {
     /// Wakes the writer.
     pub(crate) wake: Notify,
     clock: TokioClock,
-    /// Log time, which continues across restarts, minus this boot's time.
-    offset: Nanos,
+    /// Log time, which continues across restarts, minus this boot's time. Zero until [`Self::resume`].
+    offset: AtomicU64,
     pending: Mutex<Pending>,
 }
 
@@ -59,14 +62,32 @@ impl Selection {
 }
 
 impl Journal {
-    pub(crate) fn new(selection: Selection, clock: TokioClock, offset: Nanos) -> Self {
+    pub(crate) fn new(selection: Selection, clock: TokioClock) -> Self {
         Self {
             selection,
             wake: Notify::new(),
             clock,
-            offset,
+            offset: AtomicU64::new(0),
             pending: Mutex::default(),
         }
+    }
+
+    /// Sets the offset of log time, which is known once the old log has been read, and corrects the earlier records.
+    pub(crate) fn resume(&self, offset: Nanos) {
+        let mut pending = self.pending.lock();
+        self.offset.store(offset.as_nanos(), Ordering::Relaxed);
+        let early = std::mem::take(&mut pending.blocks);
+        drop(pending);
+        let mut blocks = Vec::new();
+        for block in early {
+            let (mut rest, mut corrected) = (block.as_slice(), Vec::new());
+            while let Ok((mut at, record)) = Record::take(&mut rest) {
+                at.log = at.log.saturating_add(offset);
+                encode(&record, at, &mut corrected);
+            }
+            blocks.push(corrected);
+        }
+        self.pending.lock().blocks.splice(..0, blocks);
     }
 
     /// Records changed series (each is one writer's part of a counter). Drops them if [`MAX_BYTES`] are pending.
@@ -99,20 +120,17 @@ impl Journal {
     }
 
     pub(crate) fn push(&self, now: Nanos, record: &Record<'_>) {
+        let mut pending = self.pending.lock();
         let at = Timestamp {
-            log: now.saturating_add(self.offset),
+            log: now.saturating_add(Nanos::new(self.offset.load(Ordering::Relaxed))),
             unix: now.saturating_add(self.clock.unix_origin()),
         };
-        let mut pending = self.pending.lock();
         let mut block = pending
             .blocks
             .pop_if(|it| it.len() < BLOCK_BYTES)
             .unwrap_or_default();
         let start = block.len();
-        if let Err(error) = record.put(&mut block, at) {
-            error!(%error, "cannot encode a record");
-            block.truncate(start);
-        }
+        encode(record, at, &mut block);
         pending.bytes += block.len() - start;
         pending.blocks.push(block);
         if pending.since.is_none() || pending.bytes >= BATCH_BYTES {
@@ -134,5 +152,13 @@ impl Journal {
 
     pub(crate) fn take(&self) -> Pending {
         std::mem::take(&mut *self.pending.lock())
+    }
+}
+
+fn encode(record: &Record<'_>, at: Timestamp, block: &mut Vec<u8>) {
+    let start = block.len();
+    if let Err(error) = record.put(block, at) {
+        error!(%error, "cannot encode a record");
+        block.truncate(start);
     }
 }

@@ -44,11 +44,9 @@ fn send(
     let skipped = shares.withdraw(now, &slots, report.room, &mut withdrawn);
     unreported.mark_due(&skipped);
     let mut series = withdrawn.clone();
-    if let Some(persistence) = replicator.persistence.get() {
-        persistence.staging.export(now, &report.slots, &mut series);
-    }
     let Some(to) = report.to.clone() else {
         // This node has become the owner.
+        replicator.restore(&owner.store, now, &report.slots);
         replicator.merge(&owner.store, now, series);
         reports.handle_sent(now, report, (0, Vec::new()));
         return;
@@ -57,6 +55,9 @@ fn send(
         reports.handle_unsent(now, &report, withdrawn);
         return;
     };
+    if let Some(persistence) = replicator.persistence.get() {
+        persistence.staging.export(now, &report.slots, &mut series);
+    }
     owner.store.export_own(now, &report.slots, &mut series);
     let frames = split_into_frames(series);
     let count = u64::try_from(frames.len()).unwrap_or(u64::MAX);

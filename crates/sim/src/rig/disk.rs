@@ -26,6 +26,7 @@ struct State {
     /// Only the latest mount can write.
     mounts: u64,
     fault: Option<DiskFault>,
+    read_time: Duration,
 }
 
 impl Disk {
@@ -35,6 +36,11 @@ impl Disk {
     /// Starts or ends a fault.
     pub fn set_fault(&self, fault: Option<DiskFault>) {
         self.0.lock().fault = fault;
+    }
+
+    /// Sets how long a starting node takes to read the disk. Default: no time.
+    pub fn set_read_time(&self, time: Duration) {
+        self.0.lock().read_time = time;
     }
 
     /// The durable blocks.
@@ -50,16 +56,16 @@ impl Disk {
 
     pub(super) fn mount(&self, memory_bytes: u64) -> Persistence {
         self.unmount();
-        let (state, mut replay) = (self.0.lock(), Replay::new(memory_bytes));
-        if !state.blocks.iter().all(|block| replay.apply(block)) {
-            replay.mark_damaged();
-        }
+        let state = self.0.lock();
         let mount = Mount {
             disk: self.clone(),
             number: state.mounts,
             rotated_at: state.blocks.len(),
         };
-        Persistence::new(Box::new(mount), replay)
+        match state.blocks.is_empty() {
+            true => Persistence::new(Box::new(mount), Replay::new(memory_bytes)),
+            false => Persistence::deferred(Box::new(mount), memory_bytes),
+        }
     }
 
     pub(super) fn unmount(&self) {
@@ -75,6 +81,20 @@ struct Mount {
 }
 
 impl Storage for Mount {
+    fn read<'a>(
+        &'a mut self,
+        replay: &'a mut Replay,
+    ) -> Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>> {
+        Box::pin(async move {
+            let read_time = self.disk.0.lock().read_time;
+            sleep(read_time).await;
+            if !self.disk.contents().iter().all(|block| replay.apply(block)) {
+                replay.mark_damaged();
+            }
+            Ok(())
+        })
+    }
+
     fn append(
         &mut self,
         blocks: Vec<Vec<u8>>,

@@ -463,6 +463,53 @@ fn a_failing_disk_delays_no_check_is_reported_and_catches_up() {
 }
 
 #[test]
+fn checks_are_degraded_while_the_disk_is_read_and_count_afterwards() {
+    run(1, async |cluster| {
+        // Log time is then far ahead of the next boot's clock.
+        seconds(2 * 3600).await;
+        cluster.count_to(1).await;
+        cluster.0.leave(Seat(1)).await;
+        let disk = cluster.0.disk(Seat(1));
+        disk.set_read_time(Duration::from_secs(20));
+        cluster.0.start(Seat(1)).unwrap();
+        seconds(1).await;
+        assert!(!cluster.entry().is_restored());
+        assert!(!cluster.ask("short", 0, 1).await.is_degraded());
+        for (limit, key) in counters().chain([("hour".to_owned(), 0)]) {
+            let decision = cluster.ask(&limit, key, 1).await;
+            assert!(decision.is_degraded(), "{limit}/{key}");
+        }
+        // It stops while it is still reading, so these checks are saved without a snapshot.
+        cluster.entry().save().await;
+        cluster.kill([1]).await;
+        disk.set_read_time(Duration::ZERO);
+        cluster.start([1]).await;
+        let keys = cluster.entry().report().store.keys;
+        assert_eq!(keys, counters().count() as u64 + 1);
+        cluster.count_to(3).await;
+        assert_eq!(cluster.used("hour", 0).await, 1);
+    });
+}
+
+#[test]
+fn a_failed_last_write_is_retried() {
+    run(1, async |cluster| {
+        let disk = cluster.0.disk(Seat(1));
+        disk.set_fault(Some(DiskFault::Fail(ErrorKind::StorageFull)));
+        cluster.count_to(1).await;
+        let node = cluster.entry();
+        tokio::join!(node.save(), async {
+            seconds(1).await;
+            disk.set_fault(None);
+        });
+        drop(node);
+        cluster.kill([1]).await;
+        cluster.start([1]).await;
+        cluster.count_to(2).await;
+    });
+}
+
+#[test]
 fn writes_follow_changes_and_disk_use_follows_live_state() {
     run(1, async |cluster| {
         let report = || cluster.entry().persistence().unwrap();
