@@ -109,7 +109,6 @@ impl TokioClock {
         }
     }
 
-    /// The Unix time of the clock's origin.
     pub(crate) fn unix_origin(&self) -> Nanos {
         Nanos::from_millis(self.unix_millis_at_origin())
     }

@@ -48,13 +48,13 @@ impl LocalShares {
         self.last_answers.record(now, key, used, rule.window());
     }
 
-    /// Removes a key's share and its last response.
     pub(crate) fn reset(&self, key: KeyHash) {
         self.last_answers.forget(key);
         self.counters.remove(key);
     }
 
-    /// Applies a refund, rollback or other adjustment. Returns `false` if no share has the charge, as after a report.
+    /// Applies a refund, rollback or other adjustment. Returns `false` if no share has the charge,
+    /// for example because it has been reported to the owner.
     pub(crate) fn adjust(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
         // A rollback names the time slice that was charged. A charge forced over the limit has none, so refund it.
         let is_rollback = matches!(change, Change::GiveBack { .. });
@@ -101,7 +101,6 @@ impl LocalShares {
         }
     }
 
-    /// Follows a corrected wall clock.
     pub(crate) fn set_unix_origin(&self, now: Nanos, origin: Nanos) {
         self.counters.set_unix_origin(now, origin);
     }
@@ -164,8 +163,8 @@ impl LocalShares {
 
     /// Decides `limits` by their fallbacks, in a cluster of `members` active nodes, and charges all or none.
     ///
-    /// Any refusal turns the rest into a peek, so the three kinds of [`Substitute`] (a fallback's rule) go in order:
-    /// `Say` has a fixed verdict, `Decide` enforces a limit on a share, and `Count` admits and counts in a share.
+    /// After a refusal, the remaining limits are only read. So those that can refuse go first:
+    /// `Say` (a fixed refusal), then `Decide` (a limit on a share), then `Count` (always admits).
     pub(crate) fn fall_back(
         &self,
         now: Nanos,

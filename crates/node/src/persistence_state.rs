@@ -1,9 +1,9 @@
 //! The state that persistence shares with replication and checks. It is a module of its own to avoid an import cycle.
 //!
 //! - [`Journal`]: changed counters that wait for the disk.
-//! - [`Staging`]: counters read from disk. Recovery *releases* a slot to report it to its owner, and then drops it.
-//! - [`Exchange`]: each member's progress in restoring, and the *departures*: records that the cluster continued
-//!   without a *boot* (one run of a process), which makes that boot's log stale.
+//! - [`Staging`]: counters that were read from the *log* on disk at startup.
+//! - [`Exchange`]: each member's progress in restoring, and the *departures*: records that the
+//!   cluster continued without a *boot* (one run of a process), which makes that boot's log stale.
 
 mod journal;
 
@@ -35,16 +35,16 @@ impl PersistenceState {
     }
 }
 
-/// Counters that were read from disk and have not reached their owners. They stay apart from the live
-/// store because they may turn out to be stale.
+/// Saved counters that have not reached their owners. They stay apart from the live store because
+/// they may be stale. Recovery *releases* a few *slots* (partitions of the keys) at a time,
+/// replication reports those to their owners, and each is dropped here once it is acknowledged.
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
-    /// A store that uses *log time*, a monotonic clock that continues across restarts, and log time minus this boot's
-    /// time. `None` until the log has been read, and once recovery has reported everything.
+    /// The counters, and the offset from this boot's clock to theirs, which runs on across
+    /// restarts. `None` until the log has been read, and once recovery has reported everything.
     store: Mutex<Option<(Store, Nanos)>>,
-    /// The slots that reports to owners include.
     released: Mutex<SlotSet>,
-    /// The slots that this boot has recorded as dropped, which cancels their counters in the old log.
+    /// The slots that this boot has deleted from the live store, and logged as `Record::Forget`.
     forgotten: Mutex<SlotSet>,
 }
 
@@ -65,12 +65,12 @@ impl Staging {
         self.forgotten.lock().extend(slots);
     }
 
-    /// Whether the next replay of the log would discard the old counters of any of these slots.
+    /// Whether a `Record::Forget` cancels the saved counters of any of these slots. If so, a caller
+    /// that restores them must log them again, or the next restart would lose them.
     pub(crate) fn is_forgotten_in_log(&self, slots: &SlotSet) -> bool {
         !slots.common(&self.forgotten.lock()).is_empty()
     }
 
-    /// Allows these slots to be reported.
     pub(crate) fn release(&self, slots: &SlotSet) {
         self.released.lock().extend(slots);
     }
@@ -153,7 +153,7 @@ impl Exchange {
         own == Progress::Restoring || peers.values().any(|it| it.progress == Progress::Restoring)
     }
 
-    /// Whether this process of a member, or this node, has restored its saved counters.
+    /// Whether this boot of `member`, which may be this node, has restored its saved counters.
     pub(crate) fn has_restored(&self, member: &Identity) -> bool {
         let own = self.own.borrow();
         let (boot, progress) = (own.boot, own.progress);

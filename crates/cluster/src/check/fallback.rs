@@ -27,8 +27,9 @@ pub enum Substitute {
 }
 
 impl Substitute {
-    /// The verdict for the client. `decided` is the local counter's verdict, which `Decide` returns as it is. `Count`
-    /// takes only its `charged_slice`, which a rollback needs. A forced charge has no such slice.
+    /// The verdict for the client, given the local counter's (`decided`). `Count` copies only
+    /// `charged_slice`, which locates the charge for a rollback. A forced charge has no such
+    /// position.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -125,7 +126,7 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
 /// The most keys in [`LastAnswers`]. Further keys are not stored, and their fallback starts from zero.
 pub const MAX_LAST_ANSWERS: usize = 65_536;
 
-/// The usage that owners last reported for each key, from which `fallback = "local"` starts. Shared by all threads.
+/// The usage that owners last reported for each key, from which `LocalFull` starts. Thread-safe.
 #[derive(Debug)]
 pub struct LastAnswers {
     answers: KeyMap<LastAnswer>,

@@ -65,7 +65,8 @@ impl Assignment {
         let mut owned_or_replicated = replicated.all();
         owned_or_replicated.extend(&owned);
         let knows_future_slots = if view.placement.members().is_empty() {
-            // This node will own every slot, unless a leaving member is handing off to one that it has not met yet.
+            // No member is active, so this node will own every slot. But a leaving member may be
+            // handing off to an active node that this node has not met yet.
             view.members.iter().all(|member| member.2 != Phase::Leaving)
         } else {
             view.prospective.is_some()
@@ -106,7 +107,7 @@ impl Assignment {
         self.index.is_some()
     }
 
-    /// Groups slots of this node by the member that would own them without it.
+    /// Groups this node's slots by the member that would own them if this node left.
     pub(super) fn successors(&self, slots: &SlotSet) -> SlotsByMember {
         SlotsByMember::group(&self.placement, slots, |slot| {
             self.placement.successor(slot)

@@ -3,8 +3,8 @@
 //! It opens on a lost connection, on [`TIMEOUTS_IN_A_ROW`] consecutive timeouts, or on one timeout during which nothing
 //! arrived from the peer. Only a response to a ping closes it.
 //!
-//! It bounds the cost of a dead peer (P3): only the checks in flight and at most [`TIMEOUTS_IN_A_ROW`]
-//! more wait for it, each within its own deadline.
+//! It bounds the cost of a dead peer (guarantee P3): only the checks in flight and at most
+//! [`TIMEOUTS_IN_A_ROW`] more wait for it, each within its own deadline.
 
 use tollgate_limit::Nanos;
 
@@ -82,7 +82,7 @@ impl Breaker {
         None
     }
 
-    /// Ignores a timeout that this node noticed too late to blame on the peer.
+    /// Ignores a timeout that is not the peer's fault, such as one that this node noticed late.
     pub const fn handle_late_timeout(&mut self) {}
 
     /// A check got a response. This does not close the breaker, because a response that was already in

@@ -67,7 +67,8 @@ pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WO
 
 /// Merges another writer's ban into `words`. Adding `offset` converts that writer's times to the local clock.
 ///
-/// Merging is idempotent and order-independent, except that the level may decay by one step less.
+/// Merging is idempotent. Its order affects only the level: decay restarts at the later end, which
+/// discards a partly elapsed period, so some orders leave the level higher.
 pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
     let [other_until, other_level, other_longest] = *other else {
         return;

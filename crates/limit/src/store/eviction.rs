@@ -10,9 +10,10 @@
 //! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their limits too
 //! (guarantee P7).
 //!
-//! Ranking needs a scan of the shard, so one scan evicts a whole *batch*. The batch takes all of class 1. It then takes
-//! from class 2 until it holds 1/16 of the shard. If only class 3 remains, a [`VictimCache`] keeps the ranking for
-//! later evictions. A write may move a key out of class 3, so the cache lists written keys as *dirty*.
+//! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of class 1, then class 2
+//! until the batch is 1/16 of the shard. If only class 3 remains, a [`VictimCache`] keeps the
+//! ranking. Keys written after the scan are *dirty*: they may have left class 3, so the evictor
+//! checks them first.
 //!
 //! A counter is stored as *cells*: a *total*, on which checks are decided, and a *foreign series* with the counts of
 //! each other store. A total is evicted together with its foreign series.
@@ -84,7 +85,6 @@ impl Evictor<'_> {
         removed > 0
     }
 
-    /// Removes all empty cells, and returns their number.
     pub(super) fn remove_empty(&mut self) -> usize {
         let empty = self.table.cells().filter_map(|(handle, cell)| {
             (CellUsage::of(self.table, cell, self.at) == Some(CellUsage::Empty)).then_some(handle)
@@ -104,7 +104,7 @@ impl Evictor<'_> {
         if cache.is_dirty_list_full() {
             self.refresh(&mut cache);
         }
-        // If the list is still full, a batch of keys is below its limit. A scan is then worth it, so drop the cache.
+        // If the list is still full, a whole batch is evictable: drop the cache to force a scan.
         if !cache.is_dirty_list_full() {
             cache.mark_dirty(key);
             *self.victims = Some(cache);

@@ -19,7 +19,7 @@ use crate::{
     units::Nanos,
 };
 
-/// What a shard remembers of clock corrections, in Unix time.
+/// What a shard (one lock's part of the store) remembers of clock corrections, in Unix time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Corrections {
     /// The earliest time at which the shard may have counted.
@@ -61,7 +61,8 @@ impl Corrections {
         }
         let (_, end) = rule.window_at(self.rewound_to);
         let later = rule.window_at(self.rewound_from);
-        // The two windows must be adjacent, and the shard must have been counting before the earlier one ended.
+        // A longer step is left to `carry_counts`. And if the shard began counting after the
+        // earlier window ended, no key has used that window.
         (later.0 == end && self.counting_since < end).then_some(later)
     }
 

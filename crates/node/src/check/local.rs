@@ -1,7 +1,7 @@
 //! Decides limits on this node's own counters, as their owner or as their standby (the node with their replica).
 //!
-//! After a pause of this process, another node may have taken over, so this node decides nothing and the limit's
-//! fallback applies. A standby's decision is `degraded` (possibly inexact) unless its replica is complete.
+//! If this process has just been paused, another node may have taken over. The outcome is then
+//! `Undecided`, and the limit's fallback applies. A `degraded` decision is possibly inexact.
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
@@ -16,7 +16,7 @@ pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Op
     if owner.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(Outcome::Undecided);
     }
-    // Read first: counts that arrive after the decision do not make it exact.
+    // Read this before deciding: counts that arrive after the decision do not make it exact.
     let degraded: SmallVec<[bool; 16]> = group
         .asks
         .chunks(1)
@@ -36,7 +36,8 @@ pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Op
     })
 }
 
-/// Decides on this node's replica. `is_stale` says that another node is known to be counting the same keys.
+/// Decides on this node's replica. The decision is degraded if the replica is incomplete, or if
+/// another node is known to be counting the same keys (`is_stale`).
 pub(super) fn decide_as_standby(
     owner: &Owner,
     now: Nanos,

@@ -12,7 +12,7 @@ use tokio::{
 use tollgate_cluster::{NegativeCache, ProbeTicket};
 use tollgate_limit::{KeyHash, Nanos};
 
-/// Keys that share a wait list wake each other spuriously.
+/// Waiting checks are spread over this many lists by key, so a wake-up can be for another key.
 const WAIT_LISTS: usize = 64;
 
 #[derive(Debug)]

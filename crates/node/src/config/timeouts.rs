@@ -1,7 +1,7 @@
 //! A node's timeouts, and how a check's time is divided among the nodes that can decide it.
 //!
-//! A check is forwarded to its key's *owner*. If that times out, it goes to the *standby*, which has a replica. If that
-//! times out too, this node decides. By default the 50 ms deadline allows each peer 20 ms.
+//! A check is forwarded to its key's *owner*. If that times out, it goes to the *standby*, which
+//! has a replica. If that times out too, this node decides. All of it fits in one deadline.
 //!
 //! A fixed 20 ms would always give up on a peer that is 30 ms away. An *adaptive* timeout grows with the round trip
 //! instead. For fixed timeouts, [`advice`] tells the operator which setting to raise.
@@ -19,7 +19,7 @@ const MARGIN: Duration = Duration::from_millis(4);
 pub(crate) const LOCAL_FAILOVER: Duration = Duration::from_millis(2);
 /// The least adaptive timeout for the owner.
 const OWNER_FLOOR: Duration = Duration::from_millis(20);
-/// The least adaptive timeout for the standby. It is the last peer to be asked, so it gets what the owner leaves.
+/// The least adaptive timeout for the standby: the default wait of 48 ms less the owner's 20 ms.
 const STANDBY_FLOOR: Duration = Duration::from_millis(28);
 
 /// A node's timeouts.
@@ -117,7 +117,8 @@ fn shrink_to_budget(timeout: Duration, full_budget: Duration, budget: Duration) 
     }
 }
 
-/// The first setting that is too short for a peer: one that allows less than 1.25 round trips.
+/// The first setting that allows less than 1.25 round trips to a peer. The advised value covers two
+/// round trips, or four for the deadline, which must leave time for failover.
 pub(crate) fn advice(timeouts: &Timeouts, round_trip: Nanos) -> Option<TimeoutAdvice> {
     let round_trip = Duration::from(round_trip);
     let minimum = round_trip + round_trip / 4;

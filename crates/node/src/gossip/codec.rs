@@ -72,7 +72,6 @@ impl foca::Codec<Gossiped> for GossipCodec {
     }
 }
 
-/// Whether the recipient replies to this message.
 pub(super) const fn expects_reply(message: &Message<Gossiped>) -> bool {
     match message {
         Message::Ping(_)

@@ -66,7 +66,7 @@ pub(super) struct Joiner {
     dns_ttl: Option<Nanos>,
     /// `None` without `dns_ttl`, and once the wait is over.
     dns_wait: Option<DnsWait>,
-    /// Whether this process has ever restarted joining while it knew other members.
+    /// Whether this process has ever *rejoined* (as after a pause) while it knew other members.
     is_rejoining: bool,
     /// The members from before a rejoin that have not responded since. Once all have, the search is over.
     awaited: BTreeSet<SocketAddr>,
@@ -239,7 +239,6 @@ impl Joiner {
         }
     }
 
-    /// Ends the round and returns its findings.
     pub(super) fn finish_round(&mut self, now: Nanos, known: &KnownMembers) -> Discovery {
         let round = self.round.take();
         if let Some(round) = round.filter(|round| round.urgency == Urgency::Urgent) {
@@ -255,7 +254,8 @@ impl Joiner {
         self.report(now, known)
     }
 
-    /// Ends the search if every lookup and dial of the round succeeded: there is no active member left to find.
+    /// Ends the search if every lookup and dial of the round succeeded and the DNS wait is over. An
+    /// active member would have ended it already, so this is a cold start.
     fn detect_cold_start(&mut self, now: Nanos, round: &ActiveRound, known: &KnownMembers) {
         if !self.attempts.has_refusals() {
             self.joining.handle_refusals_over(now);

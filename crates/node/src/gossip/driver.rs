@@ -1,7 +1,8 @@
 //! The event loop of the task that tracks the cluster's members. It connects three state machines:
 //! - foca, the SWIM library, which reports members as up or down (see [`swim`]);
 //! - the [`Membership`], which applies those reports and assigns the keys to the active members;
-//! - the [`Joiner`], which finds the cluster and says when this node may become active.
+//! - the [`Joiner`], which searches for the cluster, then waits for the counters that this node
+//!   will own. After that, the node may become active.
 //!
 //! Each pass handles input ([`inbound`]), runs due timers, and publishes any change as a *view*: the snapshot of the
 //! membership that the *data plane* (the code that serves checks) reads. [`lifecycle`] changes this node's own state.
@@ -98,7 +99,6 @@ enum Wake {
 }
 
 impl Driver {
-    /// Creates the driver and the readers' side of its views.
     pub(super) fn new(
         start: ControlStart,
         dns_ttl: Option<Nanos>,
@@ -267,7 +267,8 @@ impl Driver {
         self.publish_changes(now);
         // Check after publishing, because the counters must match the latest view.
         if !self.joiner.is_done() && self.has_counters_for_latest_view() {
-            // If the only members with counters are leaving, they have just handed them over: stop the search too.
+            // The joiner searches for an active member. If there is none and a member is leaving,
+            // the counters came from that member, so the search can end.
             let has_no_active = self.membership.placement().members().is_empty();
             let is_leaving = |identity: &Identity| identity.phase == Phase::Leaving;
             if has_no_active && self.membership.peers().any(|it| is_leaving(it.identity)) {

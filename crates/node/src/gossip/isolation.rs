@@ -45,7 +45,6 @@ impl IsolationDetector {
         self.last_heard = self.last_heard.saturating_add(late);
     }
 
-    /// Records that foca has marked a member down.
     pub(super) fn handle_down(&mut self, now: Nanos, member: &Identity) {
         if !self.is_isolated(now) {
             return;

@@ -23,9 +23,10 @@ use crate::{
     view::View,
 };
 
-/// Members lost within this time of each other may not have passed their counters on.
+/// Members that crash within this time of each other count as lost together: neither is assumed to
+/// have taken over the other's counters.
 pub(super) const LOSS_WINDOW: Nanos = Nanos::from_millis(10_000);
-/// How long a view must last before its standbys are assumed to have subscribed.
+/// How long a *view* (membership snapshot) must last before replicas are assumed to be subscribed.
 const STABLE_AFTER: Nanos = Nanos::from_millis(1_000);
 
 /// Follows the view to determine when to save a manifest or a departure.
@@ -49,8 +50,9 @@ struct LostProcess {
 impl History {
     /// Announces and saves the departures that are due.
     ///
-    /// A departure's `lost_with` lists the boots that crashed within [`LOSS_WINDOW`] of it. A boot lost at 30 s gets
-    /// its departure at 40 s, which lists the crashes since 20 s. `losses` therefore keeps each loss for two windows.
+    /// `lost_with` lists the boots that crashed within [`LOSS_WINDOW`] of the departed one, so that
+    /// its recovery does not take them for survivors. A boot lost at 30 s gets its departure at
+    /// 40 s, which lists the crashes since 20 s. So `losses` keeps each loss for two windows.
     pub(super) fn record_departures(
         &mut self,
         now: Nanos,
@@ -144,15 +146,14 @@ pub(super) struct Roster {
 pub(super) struct RosterReader {
     pub(super) latest: Option<Roster>,
     zones: Option<Manifest>,
-    /// The boot of the last manifest that was new when it was recorded, and not repeated by a snapshot.
+    /// The last boot that created a manifest, as opposed to copying one into a snapshot.
     author: Option<BootId>,
-    /// Whether there are two such boots. A boot deletes the older log before it makes a manifest, so that log has been
-    /// put back since.
+    /// Whether two boots created manifests in this log. A boot deletes the older log before it
+    /// creates one, so someone must have put old files back, for example from a backup.
     pub(super) has_older_log: bool,
 }
 
 impl Roster {
-    /// Describes the placement of a view.
     pub(super) fn new(now: Nanos, view: &View, owner: &Owner) -> Self {
         let (mut members, mut zones) = (Vec::new(), Vec::new());
         for member in view.members.iter().chain([&view.identity]) {
@@ -199,6 +200,7 @@ impl Roster {
 
 impl RosterReader {
     pub(super) fn read(&mut self, at: Timestamp, manifest: Manifest) {
+        // A new manifest has its record's time, up to rounding. A copy has an earlier time.
         if at.unix.ceil_millis().abs_diff(manifest.saved_at_ms) <= 2 {
             let previous = self.author.replace(manifest.boot);
             self.has_older_log |= previous.is_some_and(|boot| boot != manifest.boot);

@@ -51,7 +51,6 @@ pub(crate) struct Spans {
     next: AtomicU64,
 }
 
-/// A span that has started and not ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenSpan {
     pub(crate) context: TraceContext,

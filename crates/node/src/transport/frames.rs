@@ -73,7 +73,6 @@ impl FrameReader {
         }
     }
 
-    /// The next complete frame in the buffer.
     pub(crate) fn next(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         let found = frame::split(&self.buffer[self.start..self.end], MAX_PEER_FRAME)?;
         Ok(found.map(|(frame, length)| {

@@ -20,7 +20,8 @@ use crate::{
     transport::{DialError, Transport, close::CloseCode, pacer::Pacer},
 };
 
-/// A round ends early after this many member lists, if they name an active member or every address.
+/// A round ends early after this many member lists, provided that one names an active member or
+/// that together they name every address to be dialled.
 const ENOUGH_LISTS: usize = 4;
 /// How long a process that may share its id with another one has to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -117,7 +118,8 @@ impl Round {
         Ok(fetched)
     }
 
-    /// Whether a process with this member's id runs at its address. `SameName` shows one that has this node's own id.
+    /// Whether a process with this member's id runs at its address. A dial to a process with this
+    /// node's own id fails with `SameName`, which therefore counts as a response.
     async fn responds(&self, member: &Identity) -> bool {
         let dial = self
             .transport

@@ -1,6 +1,12 @@
-//! Handles input from other nodes: gossip packets, which go to foca (the SWIM library), closed connections, and member
-//! lists. A list is fetched from a known peer, or in a discovery *round*, which contacts seeds and other addresses. An
-//! identity's *boot* is one run of a process, and its *generation* rises with every change, such as a rejoin.
+//! Handles input from other nodes: gossip packets, closed connections and member lists.
+//!
+//! Packets go to foca, the SWIM library. Lists come from a known peer or from a discovery *round*,
+//! which dials seeds and other addresses. An urgent round finds the cluster for this node
+//! (`merge_member_list`); a routine one finds groups that started separately (`merge_group`).
+//!
+//! An identity's *boot* is one run of a process, and its *generation* rises with every change.
+//! While a *duplicate* (another process with this node's id) runs, packets and rounds add no
+//! members.
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 
@@ -71,8 +77,9 @@ impl Driver {
         }
     }
 
-    /// Rejoins if this node was isolated and marked members down wrongly: the isolation detector says so, or no member
-    /// is left and the sender is marked down. A leaving sender proves nothing: it keeps sending after it is down.
+    /// Rejoins if hearing from `sender` shows that this node was cut off and marked members down
+    /// wrongly. Either the isolation detector says so, or this node has marked every peer down,
+    /// including `sender`. A leaving sender proves nothing: it keeps sending after it is down.
     fn rejoin_if_isolated(&mut self, now: Nanos, sender: &Identity) {
         let is_known = self.is_known(sender);
         let was_isolated = self.isolation.handle_heard(now, sender, is_known);
@@ -133,7 +140,6 @@ impl Driver {
         }
     }
 
-    /// Starts fetching a member's list, unless that is already in progress.
     pub(super) fn pull(&mut self, node: &NodeId) {
         let Some(member) = self.membership.member(node) else {
             return;
@@ -227,7 +233,7 @@ impl Driver {
                 Some(Urgency::Urgent)
             }
             Lifecycle::Member => Some(Urgency::Routine),
-            // The last node to leave looks for a newcomer.
+            // If every peer is leaving too, look for a new node that can take the counters.
             Lifecycle::Leaving if phases.all(|it| it == Phase::Leaving) => Some(Urgency::Routine),
             Lifecycle::Leaving | Lifecycle::Departing { .. } | Lifecycle::Gone => None,
         }
@@ -272,7 +278,8 @@ impl Driver {
                 address,
                 result: Err(error),
             } => {
-                // This node is a clone of a running one, and became active while its seeds were unreachable.
+                // This node is active and alone, and another process has its id, so this one
+                // yields.
                 if let FetchError::DuplicateId {
                     address,
                     is_own: true,
@@ -312,8 +319,8 @@ impl Driver {
         self.announce_to(fetched.responder);
     }
 
-    /// Applies an identity from a peer's status. A new boot of a known member is ignored: it must arrive by gossip,
-    /// which the new process joins only after checking that the old one has stopped.
+    /// Applies an identity that a peer sent directly, ahead of gossip. A new boot of a known member
+    /// is ignored: it must arrive by gossip, which it joins only once the old boot has stopped.
     pub(super) fn introduce(&mut self, identity: Identity) {
         let own = self.membership.own();
         let known = self.membership.member(&identity.node);

@@ -2,7 +2,7 @@
 //!
 //! A member that is wrongly declared down must rejoin, and its keys move twice. So plain SWIM is restrained here:
 //! - A suspect is declared down only if it is also silent on the *data plane*, the connections that carry checks.
-//! - While this node runs late, the timers are longer by its *slack*.
+//! - While this node is overloaded and runs late, its timers get extra time, the *slack*.
 //! - A node that hears no gossip at all is probably the one at fault, so it tells nobody that others are down.
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ pub(super) type Swim = Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>;
 impl Driver {
     pub(super) fn run_foca_timers(&mut self, now: Nanos) {
         while let Some(timer) = self.timers.pop_due(now) {
+            // With nothing to spread, hold the timer back. `flush_foca` sets it again.
             if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
                 self.idle_gossip = Some(timer);
                 continue;
@@ -95,7 +96,6 @@ impl Driver {
         self.timers.set(now.saturating_add(after), timer);
     }
 
-    /// What to send of a packet from foca, if anything.
     fn outgoing_packet(&self, now: Nanos, to: &Identity, mut bytes: Bytes) -> Option<Packet> {
         let (own, message) = (self.membership.own(), message_of(&bytes));
         // foca also contacts down members, which may include an earlier identity of this node.

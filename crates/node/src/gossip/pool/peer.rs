@@ -20,7 +20,6 @@ use crate::{
 
 /// The most connections to one peer. A further one evicts the least recently active.
 const MAX_CONNECTIONS: usize = 3;
-/// The most packets that are buffered during a dial.
 const MAX_WAITING: usize = 32;
 
 #[derive(Debug, Default)]
@@ -54,7 +53,6 @@ struct PendingRequest {
     at: Nanos,
     to: Identity,
     packet: Packet,
-    /// Whether it has been resent on a new connection.
     is_resent: bool,
 }
 
@@ -118,7 +116,6 @@ impl Peer {
         self.waiting.is_some()
     }
 
-    /// Whether all connections have reached `age` and no dial is in progress.
     pub(super) fn needs_replacement(&self, now: Nanos, age: Nanos) -> bool {
         !self.is_dialling() && self.connections.iter().all(|open| open.is_older(now, age))
     }
@@ -176,7 +173,7 @@ impl Peer {
         is_fresh.then_some((request.to, request.packet))
     }
 
-    /// Returns the request, once, if it has had no reply within [`PROBE_RTT`].
+    /// Returns the request for resending, once, if it has had no reply within [`PROBE_RTT`].
     pub(super) fn take_overdue_request(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
         if self.request_deadline()? > now {
             return None;

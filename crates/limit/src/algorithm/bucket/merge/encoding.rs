@@ -11,7 +11,7 @@ use crate::{
     units::{MAX_UNITS, Nanos, Window},
 };
 
-/// The most other writers that a series lists. A store that decides checks holds no more series than this.
+/// The most other writers that a series lists. An owner keeps at most this many series of a bucket.
 pub(crate) const MAX_OTHER_WRITERS: usize = 8;
 
 /// The fields of a bucket that merging needs.
@@ -78,8 +78,9 @@ pub(crate) fn clear_local_charges(words: &mut [u64]) {
     set_totals(words, 0, 0, 0);
 }
 
-/// Prepares a writer's last series, sent `elapsed` after its last charge. It reports only what is left of its charges:
-/// after charging 100 units, of which 90 have drained and 7 were refunded, it reports 3 charged and none refunded.
+/// Prepares the series that a writer sends when it hands a bucket over, `elapsed` after its last
+/// charge. Only what is left counts as charged: 3 units, if 90 of 100 have drained and 7 were
+/// refunded.
 pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
     // If the series lists other writers, the level includes their charges, so this writer's share is unknown.
     if words.len() == WORDS {
