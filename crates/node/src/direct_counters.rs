@@ -4,8 +4,9 @@
 //! could overtake each other. These rules keep a batch's operations on one key in order:
 //!
 //! - A refund waits for all earlier operations, and all later operations wait for the refund.
-//! - A local check may have to wait for a handoff. All later operations then wait for that check.
-//! - Forwarded checks do not wait for each other, because they share one ordered stream.
+//! - A local check may wait for its counter to arrive from the key's previous owner. All later
+//!   operations then wait for that check.
+//! - Checks that are forwarded to a remote owner share one ordered stream, and so need not wait.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -184,12 +185,10 @@ impl DirectCounters {
             this.checker.pipeline.cache.denials.forget_inexact(&ask);
             (index, this.state_of(this.now(), &ask, &decision))
         }));
-        // A pending local check waits for its counter to arrive from the previous owner, so it could be overtaken.
         queue.is_blocked = !is_remote;
         None
     }
 
-    /// Runs the rest of a key's operations in order.
     async fn finish(
         self: &Arc<Self>,
         deadline: Nanos,

@@ -1,17 +1,25 @@
-//! The counters on this node, and decisions on them as their owner or standby.
+//! The counters on this node, and decisions on them.
 //!
-//! Keys map to *slots*. This node decides as owner only in slots that it *holds* ([`Hold`]): in a handoff, the previous
-//! owner keeps a slot until it sends its last changes, the *final delta*. If that is overdue, or during failover, this
-//! node decides on its replica and records that the charges must be reported.
+//! Keys map to *slots*. Each slot has an *owner*, and a *standby* that keeps a replica. A *handoff*
+//! moves a slot to a new owner. A slot's [`Hold`] state says what this node does with its checks:
 //!
-//! [`HandoffDriver`] moves slots, [`Replicator`] passes changes on, and [`Unreported`] tracks counts that an owner
-//! lacks.
+//! - `Yes`: this node *holds* the slot, and decides.
+//! - `Awaiting`: it is the new owner, and checks wait for the old holder's last changes, the *final
+//!   delta*.
+//! - `Overdue`: a check has timed out in that wait, so this node decides on its replica.
+//! - `Given`, `No`: another node decides. If that one fails, the standby decides on its replica.
+//!
+//! The store also has a flag for each slot, *open* or *closed*, and refuses to decide as owner in a
+//! closed one. During a handoff, the flag and the `Hold` state can briefly disagree.
+//!
+//! [`HandoffDriver`] moves slots, [`Replicator`] passes changes on, and [`Unreported`] tracks the
+//! charges on replicas, which must be reported to the owner.
 //!
 //! # Lock order
 //!
 //! 1. `HandoffDriver::state` or `Unreported::reports`, never both.
 //! 2. `Replicator::followers` or `Replicator::sources`.
-//! 3. The queue of one stream: `Follower::queue` or an [`OrderQueue`].
+//! 3. The send queue of one replication stream: `Follower::queue` or an [`OrderQueue`].
 //! 4. A shard of the store, the journal, or `Unreported::slots`.
 //!
 //! A check locks only the last level, unless it times out waiting for a handoff.
@@ -127,7 +135,8 @@ impl Owner {
             }
             let wait = timeout_at(self.clock.instant(until), changed);
             if wait.await.is_err() {
-                // The charges must be reported if another node turns out to hold the slots.
+                // Mark the slots before their first charge: if another node turns out to hold them,
+                // it needs a report of what this node counts from now on.
                 self.handoff_event(|machine, _| {
                     let overdue = machine.handle_overdue(&slots);
                     self.unreported.record_replica_charges(overdue.iter());
@@ -137,7 +146,7 @@ impl Owner {
         }
     }
 
-    /// Whether a slot is awaited, or has been closed and does not name its new holder yet.
+    /// Whether any slot is awaited, or is closed in the store while its `Hold` state lags behind.
     fn is_in_handoff(&self, slots: &SlotSet) -> bool {
         let open = self.store.opened(slots);
         slots.iter().any(|slot| match self.states.hold(slot) {
@@ -203,7 +212,8 @@ impl Owner {
         })
     }
 
-    /// The node that holds the counters of a slot.
+    /// The node that decides a slot's checks now. `Nobody` if the slot is awaited, or if there is
+    /// no link to that node.
     pub(crate) fn target<'a>(&self, routes: &'a Routes, slot: SlotId) -> Target<'a> {
         let link = match self.states.hold(slot) {
             Hold::Yes | Hold::Overdue => return Target::Local,
@@ -238,8 +248,10 @@ impl Owner {
         self.activity.touch();
     }
 
-    /// Whether this node has a complete replica of these counters from the current boot of their owner. Short windows
-    /// are not replicated, and a replica is incomplete while the owner, or a majority elsewhere, may be deciding.
+    /// For a failover: whether this node's replica has all counts of these keys. That requires a
+    /// full copy from the owner's current boot (process run) and a window long enough to be
+    /// replicated. Nor may counts be missing for another reason: this node is degraded (as in a
+    /// minority), or the unresponsive owner probably still serves other nodes.
     pub(crate) fn has_copy(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {
@@ -256,7 +268,6 @@ impl Owner {
         })
     }
 
-    /// Attributes a decision to this node.
     pub(crate) fn decider(&self, by: DecidedBy, degraded: bool) -> Decider {
         Decider {
             node: self.node.as_str().to_owned(),

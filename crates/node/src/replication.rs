@@ -73,8 +73,10 @@ impl Pump {
         true
     }
 
-    /// Makes *shares* (local fallback counters) due for reporting: two calls after a charge, or when a lost
-    /// majority returns. Also tells the handoff state machine to keep the replicas that have unreported counts.
+    /// Called about once a second. Makes *shares* (local fallback counters) due for reporting to
+    /// their owners: at the second call after a charge or, if charged in a minority, once the
+    /// majority is back. Also tells the handoff state machine to keep replicas with unreported
+    /// counts.
     pub(crate) fn release_shares(&self) {
         let owner = &*self.owner;
         if !owner.degradation.is_minority() {
@@ -119,7 +121,7 @@ impl Pump {
     /// Lets a joining node become active once it has replicated the slots that it will own.
     fn activate_if_warm(&self) {
         let view = self.control.view();
-        // Once this node is active, a member without a connection to it would have to fail over.
+        // A member's status proves its connection. Without one, its checks would fail over.
         let is_known =
             || view.placement.members().is_empty() || self.statuses.has_heard_from_all(&view);
         if view.phase() == Phase::Joining && self.owner.handoff.is_warm_for(&view) && is_known() {

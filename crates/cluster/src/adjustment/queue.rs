@@ -3,9 +3,9 @@
 //! If the owner restarts, leaves or loses the key, the queue returns the adjustment, and the caller reroutes it. The
 //! next owner receives the original charge with the key's other counts, so it can refund that charge.
 //!
-//! An adjustment in flight to a failed owner may or may not have been applied. It is rerouted anyway, because a crash
-//! loses its effect. If the owner is in fact alive and only its responses are lost, the adjustment is applied twice.
-//! To make that rare, callers send only to owners that responded recently.
+//! An adjustment in flight to a failed owner is rerouted too: even if that owner applied it, the
+//! crash has lost the effect. If the owner is in fact alive and only its responses are lost, the
+//! adjustment is applied twice. To make that rare, callers send only to responsive owners.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +48,7 @@ impl<H> Entry<H> {
         let returned = Returned {
             amendment: self.adjustment,
             expires: self.expires,
+            // Some rollbacks name their charge by this owner's clock, which no other run can read.
             boot: (!self.adjustment.outlives_owner()).then_some(owner),
         };
         (returned, self.attached)

@@ -1,4 +1,4 @@
-//! A map from members to sets of slots.
+//! Slots by member: which slots a handoff awaits from, requests from or offers to each member.
 
 use std::collections::BTreeMap;
 

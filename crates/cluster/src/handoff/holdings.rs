@@ -1,8 +1,10 @@
-//! The *slots* (partitions of the keys) that this node *holds*, which means that it decides their checks, and the old
-//! holder's side of handing them to the *owner* that the *view* (member list and placement) names.
+//! The old holder's side of a handoff. A node *holds* the slots (partitions of the keys) whose
+//! checks it decides. It hands a slot off when its *view* (member list) names another *owner*.
 //!
-//! This node sends `Offer`, and the owner, which is a *follower* of this node's counters, replies `Take`. This node
-//! then *gives* the slots: it stops deciding, and sends its last changes and `Final`. The owner replies `Acked`.
+//! This node sends `Offer`. The owner, a *follower* of this node's counters, replies `Take`. This
+//! node then *gives* the slots: it stops deciding, sends its last changes and `Final`, and *relays*
+//! later checks to the owner, which replies `Acked`. A *transfer* records what one member was
+//! given.
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
@@ -17,19 +19,16 @@ use super::{
 };
 use crate::sabotage::{self, Sabotage};
 
-/// How long a `Take` waits if a third member may still hold the slot, so that this member can offer it first.
 pub(super) const ANSWER_DELAY: Nanos = Nanos::from_millis(1_000);
 
-/// A transfer that stays unacknowledged for this long is offered and sent again.
 const ACK_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
-/// How long this node keeps relaying checks after an acknowledged transfer of slots that it no longer owns.
 const RELAY_FOR: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
     pub(super) held: SlotSet,
-    /// Slots that this node does not hold, with counters that no other node has acknowledged.
+    /// Slots that this node does not hold, but whose counters it must keep until a recipient acks.
     pub(super) unacknowledged: SlotSet,
     /// Slots already offered, or to be offered once the stream to their owner is up.
     pub(super) offered: SlotSet,
@@ -41,7 +40,6 @@ pub(super) struct Holdings {
 }
 
 impl Holdings {
-    /// Makes this node the holder.
     pub(super) fn open(&mut self, slots: &SlotSet, output: &mut Output) {
         output.push(HandoffAction::Open(slots.clone()));
         output.publish(slots, NewState::Yes);
@@ -60,7 +58,8 @@ impl Holdings {
         output.push(HandoffAction::Close(held));
     }
 
-    /// Takes responsibility for counters that another node has sent. Those of slots not held here must be passed on.
+    /// Notes that counters have arrived from another node. Those of slots not held here must be
+    /// passed on, even if the slot was already given: that transfer is now *outdated*.
     pub(super) fn receive(&mut self, slots: &SlotSet) {
         let to_pass_on = slots.without(&self.held);
         for transfer in self.transfers.by_recipient.values_mut() {
@@ -145,11 +144,14 @@ impl Holdings {
         true
     }
 
-    /// Answers requests for slots that this node did not hold when they arrived.
+    /// Answers pending `Take`s by giving the slots. The follower then starts deciding, so the
+    /// answer waits while a third node may still decide. For each requested slot:
     ///
-    /// The answer makes the follower start deciding, so it waits while a third node may still decide. Say a slot moves
-    /// from A to B and at once to C, which asks B. If B awaits it from A, B answers when it arrives. If B only knows
-    /// that A held it recently, B waits for [`ANSWER_DELAY`], in which A can offer it to C directly.
+    /// - If this node holds it, it is given at once.
+    /// - If this node owns it and *awaits* its handoff from another node, it is given after that.
+    /// - If this node has requested it elsewhere, or another member recently held or was given it,
+    ///   it is given after [`ANSWER_DELAY`]. That member can offer it to the follower meanwhile.
+    /// - Any other slot is given at once. No slot is given if the view names a different owner.
     pub(super) fn answer_takes(
         &mut self,
         now: Nanos,
@@ -208,7 +210,8 @@ impl Holdings {
         true
     }
 
-    /// Removes a transfer, and returns its `owned` slots. The others will be offered to their owners.
+    /// Removes a transfer. Returns its `owned` slots and the recipient's boot (process run). The
+    /// other slots will be offered to their owners.
     pub(super) fn cancel_transfer(
         &mut self,
         recipient: &NodeId,
@@ -222,9 +225,11 @@ impl Holdings {
         Some((transfer.slots.common(owned), transfer.boot))
     }
 
-    /// - A transfer that is idle for [`ACK_TIMEOUT`] may be sent again.
+    /// Acts on how long each transfer has been idle, that is, neither sent nor acknowledged:
+    ///
+    /// - After [`ACK_TIMEOUT`] plus `backoff` (extra delay under load), it may be sent again.
     /// - After [`RELAY_FOR`], this node stops relaying the acknowledged slots that it does not own.
-    /// - After [`MAX_VIEW_LAG`], it awaits the return of the slots that it still owns.
+    /// - After [`MAX_VIEW_LAG`], it asks the recipient to return the slots that it still owns.
     pub(super) fn expire_transfers(
         &mut self,
         now: Nanos,

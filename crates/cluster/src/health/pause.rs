@@ -1,12 +1,13 @@
-//! Detects that this process was paused, for example by a signal, a suspend or CPU starvation. A *pause* is a gap of
-//! more than one check deadline between two heartbeats. A request is *late* if it may have waited through one.
+//! Detects that this process was paused, for example by a signal, a suspend or CPU starvation. A
+//! *pause* is a gap between two heartbeats of more than one *check deadline*, the time that a
+//! sender waits for a response. A request is *late* if it may have waited through a pause.
 //!
 //! A paused process wakes with old requests in its buffers. Their senders have since asked another node, so deciding
 //! them would count them twice. A request does not reveal its age, because its time budget starts when it is read.
 //!
-//! The node reads its buffers in many batches of requests, and the heartbeat may resume before the last one. Every
-//! batch within one *check deadline* (the time that a sender waits for a response) after a pause is therefore late. A
-//! request read after that was sent after the wake-up, or is discarded by its sender's own deadline.
+//! The node reads its buffers in many batches, and the heartbeat may resume before the last one.
+//! Every batch within one check deadline after a pause is therefore late. By the end of that time
+//! the old requests are assumed to have been read.
 //!
 //! Checks from this node's own clients went to no other node. After a pause shorter than [`REPLACED_AFTER`] the node
 //! still owns its keys, and keeps deciding those checks.

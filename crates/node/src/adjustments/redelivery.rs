@@ -1,8 +1,8 @@
 //! The task that delivers queued *adjustments* (rollbacks, refunds, releases), and the choice of their recipient.
 //!
-//! An adjustment normally goes to its key's owner. But while the owner is unreachable, the *standby* (the node with the
-//! replica) makes the charges, and only that node can adjust them. Each charge therefore records its *boot*: the run of
-//! the process that made it. If that standby has left, rejects the adjustment or stays unreachable, the owner gets it.
+//! An adjustment normally goes to its key's owner. But while the owner is unreachable, the
+//! *standby* (the node with the replica) makes the charges, and only it can adjust them until it
+//! has reported them to the owner. So a charge records the *boot* (process run) that made it.
 
 use std::sync::{Arc, Weak};
 
@@ -19,7 +19,8 @@ use crate::{
     routes::{Routes, Target},
 };
 
-/// A standby that is still a member after this long is reachable by other nodes, so the owner has its charges.
+/// How long an adjustment waits for an unresponsive standby. Gossip normally removes a crashed one
+/// sooner, so a standby that remains is assumed to have reported its charges to the owner.
 const STANDBY_TIMEOUT: Nanos = Nanos::from_millis(8_000);
 /// How often the idle task checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
@@ -80,7 +81,11 @@ impl Adjuster {
         }
     }
 
-    /// The node that should apply an adjustment now.
+    /// The node that should apply an adjustment now, or `Nobody` if it must wait.
+    ///
+    /// That is the standby that made the charge, if there is one, and otherwise the owner. The
+    /// owner also gets it if the standby has rejected it. If the standby is unresponsive, a remote
+    /// owner gets it after `STANDBY_TIMEOUT`, or at once if this node is leaving.
     fn recipient<'a>(
         &self,
         now: Nanos,
@@ -102,7 +107,7 @@ impl Adjuster {
                 let cannot_wait = routes.view.phase() == Phase::Leaving;
                 match owner {
                     Target::Peer(_) if has_waited || cannot_wait => owner,
-                    // If this node is the owner, the unreachable standby may not have reported the charge to it.
+                    // As owner, this node keeps waiting: the standby cannot report to it either.
                     Target::Local | Target::Peer(_) | Target::Nobody => Target::Nobody,
                 }
             }
@@ -110,7 +115,8 @@ impl Adjuster {
         }
     }
 
-    /// Where to reach `boot`, which charged a key in `slot`. `None` if it is the slot's owner or has left the cluster.
+    /// Where to reach `boot`, which charged a key in `slot`. `None` if it is the slot's owner, has
+    /// left the cluster, or is this node and its replica has no charges of its own.
     fn charging_standby<'a>(
         &self,
         routes: &'a Routes,

@@ -1,4 +1,5 @@
-//! The inputs of the driver: commands from [`Control`](super::Control), and events from the driver's own I/O tasks.
+//! The inputs of the *driver*, the task that runs gossip: commands from
+//! [`Control`](super::Control), and events from its own I/O tasks.
 
 use std::{
     collections::BTreeSet,

@@ -1,8 +1,8 @@
 //! Tracks replies that arrive after their check has timed out, so that their charges can be rolled back.
 //!
-//! By then a standby or a fallback has decided the check. An admission there is reported to the owner, and a refusal
-//! must leave no charge. Either way, the charge in the late reply is one too many. Records are bounded in number and
-//! age, and a dropped record causes an over-count.
+//! By then another node or a local fallback has decided the check. If that admitted it, the owner
+//! is told of that charge too. If it refused, nothing may stay charged. Either way, the late
+//! reply's charge is one too many. Records are bounded in number and age; dropping one over-counts.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -36,7 +36,7 @@ enum Record {
     Arrived(LateReply),
     /// The check has finished without the reply. If the reply arrives, the link rolls back its charge.
     Unused(RequestId, Arc<Charges>),
-    /// A relaying task is still waiting for the reply.
+    /// This node relays the check for a peer, and still waits to pass the reply on.
     Awaited(oneshot::Sender<LateReply>),
 }
 
@@ -57,7 +57,6 @@ pub(super) struct UnusedReply {
 }
 
 impl LateReplies {
-    /// Starts tracking a check that has timed out.
     pub(super) fn handle_timeout(&mut self, now: Nanos, number: u64, sent_at: Nanos) {
         while let Some((expires, oldest)) = self.order.front().copied() {
             if expires > now && self.order.len() < MAX_LATE {

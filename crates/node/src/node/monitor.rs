@@ -118,8 +118,8 @@ impl Monitor {
         has_link_work || has_pings_left
     }
 
-    /// Logs peers whose secret or CA differs. Marks responses as degraded while this node is *shut out*: it is alone
-    /// because the cluster refuses it, so both count the same keys.
+    /// Logs peers whose secret or CA differs. Marks responses as degraded while this node is *shut
+    /// out*: the cluster refuses it, so it counts alone the same keys that the cluster counts.
     fn check_credentials(&mut self, node: &Node, now: Nanos, view: &View) {
         let distrusted = node.server.statuses.distrusted(view);
         if !distrusted.is_empty() && distrusted != self.distrusted {
@@ -154,7 +154,8 @@ impl Monitor {
     }
 }
 
-/// The lower median. Zero with fewer than two samples: one slow peer says nothing about this node.
+/// The slowest of the faster half of the samples. Zero with fewer than two: one slow peer says
+/// nothing about this node.
 fn median_round_trip(now: Nanos, peers: &[Peer<'_>]) -> Nanos {
     let since = now.saturating_sub(SAMPLE_LIFETIME);
     let mut samples: Vec<_> = peers

@@ -94,8 +94,8 @@ impl Replicator {
         series.len()
     }
 
-    /// Merges this node's saved counters of `slots` into the store. They bypass the journal, because the old log keeps
-    /// them until a snapshot replaces it.
+    /// Merges this node's saved counters of `slots` into the store. The log on disk still has them,
+    /// so they are journaled again only if a later `Forget` record there would discard them.
     pub(crate) fn restore(&self, store: &Store, now: Nanos, slots: &SlotSet) {
         let Some(persistence) = self.persistence.get() else {
             return;
@@ -127,7 +127,6 @@ impl Replicator {
         self.counters.merged.fetch_add(merged, Ordering::Relaxed);
     }
 
-    /// Queues changed series for the journal and for the followers of their slots.
     fn publish(&self, followers: &Followers, now: Nanos, series: &[Series]) {
         if series.is_empty() {
             return;
@@ -219,7 +218,6 @@ impl Replicator {
         }
     }
 
-    /// The queue of the stream to a source, if there is one.
     pub(crate) fn orders_to(&self, source: &NodeId) -> Option<Arc<OrderQueue>> {
         self.sources.lock().get(source).cloned()
     }
@@ -249,7 +247,6 @@ struct Stream {
 }
 
 impl Followers {
-    /// Registers a new stream from this boot of a peer.
     fn insert(&mut self, peer: &NodeId, boot: BootId, follower: &Arc<Follower>) {
         let streams = self.0.iter().enumerate();
         let mut own = streams.filter(|(_, stream)| stream.peer == *peer);
@@ -272,7 +269,6 @@ impl Followers {
         (latest < at).then(|| self.0[latest].boot)
     }
 
-    /// Replaces the subscription of a stream.
     fn subscribe(&mut self, follower: &Follower, slots: &SlotSet) {
         if let Some(at) = self.position(follower) {
             self.0[at].subscribed = ShardSet::new(slots.shards());
@@ -280,7 +276,6 @@ impl Followers {
         follower.queue.lock().handle_subscribe(slots);
     }
 
-    /// Queues changed series for the followers of their slots.
     fn publish(&self, now: Nanos, series: &[Series]) {
         for follower in self.of_slots(series.iter().map(|series| series.key.slot())) {
             let mut queue = follower.queue.lock();
@@ -291,7 +286,6 @@ impl Followers {
         }
     }
 
-    /// The latest stream of a peer.
     fn latest(&self, peer: &NodeId) -> Option<Arc<Follower>> {
         let stream = self.0.iter().rfind(|stream| stream.peer == *peer)?;
         Some(Arc::clone(&stream.follower))

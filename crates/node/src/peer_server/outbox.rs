@@ -26,7 +26,6 @@ struct Unwritten {
     tickets: Option<Ticket>,
 }
 
-/// Capacity for one response.
 #[derive(Debug)]
 pub(super) struct Ticket(OwnedSemaphorePermit);
 
@@ -46,7 +45,6 @@ impl Outbox {
             .map(Ticket)
     }
 
-    /// Adds a response and wakes the stream's task.
     pub(super) fn put(
         &self,
         ticket: Ticket,

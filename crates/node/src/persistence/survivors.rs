@@ -5,8 +5,10 @@
 //! - A *restored* member stopped too, and has since given its own saved counters back to the cluster.
 //! - A *missing* member has done neither, so the cluster may still lack counters that it saved.
 //!
-//! A member has survived if it still has the *boot* (run of its process) that the manifest lists. If it has restarted
-//! since, the evidence is a [`Departure`]: the cluster's record that it went on without this node's previous boot.
+//! A member has survived if it still runs the *boot* (run of its process) that the manifest lists.
+//! The cluster may also have a [`Departure`]: a record that it went on without this node's previous
+//! boot. Then every member has survived, except those that the record lists as lost together with
+//! that boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +21,7 @@ use tollgate_wire::{
 
 use crate::persistence_state::{Exchange, PeerStatus};
 
-/// The wait for a single missing member. It is short because the cluster lacks only that node's unreplicated counts.
+/// The wait for a single missing member. It is short because only its unreplicated counts are lost.
 const LAST_NODE_TIMEOUT: Nanos = Nanos::from_millis(15_000);
 
 /// The cluster as this node last saved it.
@@ -95,7 +97,10 @@ impl FormerCluster {
         members.filter(|it| !self.survivors.contains(&it.node) && !self.restored.contains(&it.node))
     }
 
-    /// Whether to stop waiting for missing members. Two nodes save each counter, so the cluster can do without one.
+    /// Whether to stop waiting for missing members. Two nodes save each counter, so the cluster can
+    /// do without one member, but not without two. If that one has sent a status, this node waits
+    /// while it restores. If not, this node waits for `LAST_NODE_TIMEOUT`, unless a survivor
+    /// shows that the cluster kept running.
     pub(super) fn has_enough_state(
         &self,
         waited: Nanos,
@@ -107,7 +112,8 @@ impl FormerCluster {
             (Some(only), None) => match statuses.get(&only.node) {
                 Some(status) => status.progress != Progress::Restoring,
                 None if !self.survivors.is_empty() => true,
-                // The other node of a pair may have continued alone, and then has the only copy of its counts.
+                // A pair has no such timeout: the other node may have continued alone, and then has
+                // the only copy of its counts.
                 None => self.manifest.members.len() > 2 && waited >= LAST_NODE_TIMEOUT,
             },
             (Some(_), Some(_)) => false,

@@ -220,7 +220,6 @@ impl Acceptor {
     }
 }
 
-/// Queues `accepted`, or closes its connection if the queue is full.
 fn queue<T>(queue: &mpsc::Sender<T>, connection: &Connection, accepted: T) {
     if queue.try_send(accepted).is_err() {
         tracing::debug!(remote = %connection.remote_address(), "a queue of connections is full");

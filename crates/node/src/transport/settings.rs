@@ -26,8 +26,9 @@ const IDLE: Duration = Duration::from_secs(30);
 /// Keeps an unused data connection and its firewall state alive. It does not detect failures.
 const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 
-/// A dialler assumes this round trip plus a quarter of its slack, so that it soon repeats a lost first packet unless it
-/// is overloaded. The accepting side keeps QUIC's default, because spurious repeats prolong an overload.
+/// A dialler assumes this short round trip, so that it soon repeats a lost first packet. Spurious
+/// repeats prolong an overload, so an overloaded dialler adds a quarter of its *slack* (the extra
+/// time in its timeouts), and the accepting side keeps QUIC's default.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
 /// The most streams that the remote side may open. Their state is allocated in advance.
 const MAX_BIDI_STREAMS: VarInt = VarInt::from_u32(16);
@@ -73,7 +74,6 @@ pub(super) fn server(
     config
 }
 
-/// The dialling side of data connections. `slack` is the time that this node adds to timeouts while overloaded.
 pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
     let mut settings = transport();
     settings.keep_alive_interval(Some(DATA_KEEP_ALIVE));
@@ -127,13 +127,11 @@ fn reset_key(credentials: &Credentials) -> hmac::Key {
     )
 }
 
-/// The key of address validation tokens.
 pub(super) fn token_key(credentials: &Credentials) -> hkdf::Prk {
     let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"tollgate address validation");
     salt.extract(&credentials.secret(b"tollgate address validation"))
 }
 
-/// The key with which connection ids are generated and recognised.
 fn connection_id_key(credentials: &Credentials) -> u64 {
     let secret = credentials.secret(b"tollgate connection ids");
     secret

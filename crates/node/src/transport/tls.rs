@@ -34,7 +34,6 @@ use crate::{
     credentials::Credentials,
 };
 
-/// The ALPN id of HTTP/3.
 pub(super) const ALPN_HTTP3: &[u8] = b"h3";
 
 /// The server side of all protocols.
@@ -125,7 +124,6 @@ struct ServerSettings {
 }
 
 impl TlsConfigs {
-    /// Builds the configurations for the initial credentials.
     pub(super) fn new(
         credentials: &Credentials,
         clients: Clients,

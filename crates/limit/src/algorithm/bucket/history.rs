@@ -36,7 +36,7 @@ pub(super) const END: usize = FIRST_COUNT + COUNTS;
 const MAX_SPAN: Nanos = Nanos::from_millis(3_600_000);
 /// How far a refund may overstate a charge's age, because receipts record whole seconds.
 const MAX_AGE_ERROR: Nanos = Nanos::from_millis(2_500);
-/// The age, in spans, from which a charge's [`position`] no longer identifies its slice.
+/// From this age in spans, the slice number in a [`position`] may have wrapped around.
 const AMBIGUOUS_AFTER_SPANS: u64 = position::SLICE_PERIOD / 7 - 1;
 
 /// Records a local charge and returns its slice. Restarts the history if the bucket's parameters have changed.
@@ -65,8 +65,8 @@ pub(super) fn record(
     sliding_window::charge(&slicing(words), counts_mut(words), &mut latest, now, units)
 }
 
-/// Removes the charge at `position`, which is at most `age` old. Returns the floor of the level without it, or `None`
-/// if the history does not reach back to the charge.
+/// Removes a charge that is at most `age` old; its `position`, from the receipt, names its slice.
+/// Returns the floor in *parts* (fractions of a unit), or `None` if the history is too short.
 pub(super) fn remove_by_position(
     words: &mut [u64],
     usage: &BucketUsage,

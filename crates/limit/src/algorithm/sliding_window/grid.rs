@@ -154,7 +154,7 @@ fn scale(value: u64, numerator: u64, denominator: NonZeroU64, rounding: Rounding
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
-/// A counter's value, or zero if it is negative.
+/// A counter's value, or zero if it is negative because a refund was replicated before its charge.
 pub(super) const fn units_of(counter: u64) -> u64 {
     if counter.cast_signed() < 0 {
         0

@@ -34,7 +34,9 @@ impl DnsWait {
         }
     }
 
-    /// Whether the wait ends with this round of lookups and dials. `listed` has the seeds' current addresses.
+    /// Whether the wait ends with this round of lookups and dials. The node first needs a DNS
+    /// answer that it trusts, or gives up on one at `give_up_at`. It then waits for its turn.
+    /// `listed` has the seeds' current addresses.
     pub(super) fn is_over(
         &mut self,
         now: Nanos,

@@ -20,7 +20,7 @@ pub(crate) struct Discovery {
     pub(crate) delisted: BTreeSet<SocketAddr>,
     /// Whether this node cannot finish joining, because its seeds reject it or another process has its id.
     pub(crate) is_refused: bool,
-    /// Whether this node is alone while a seed that refuses it is running.
+    /// Whether a seed refuses this node and it is alone. Unlike `is_refused`, also after joining.
     pub(crate) is_shut_out: bool,
     pub(crate) warnings: Vec<String>,
 }
