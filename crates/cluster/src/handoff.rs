@@ -11,7 +11,7 @@
 //! Every message is idempotent, and is repeated until it is answered. If the holder has gone, the owner asks the
 //! next member that may have the counters, and finally opens the slot on its own replica.
 //!
-//! Each slot is in one [`Hold`] state, which says whether this node holds it. The actions are [`HandoffAction`]s:
+//! Each slot is in one [`Hold`] state. The actions are [`HandoffAction`]s, and `Give` is step 2:
 //!
 //! | State | Event | Next state | Action |
 //! | --- | --- | --- | --- |

@@ -63,7 +63,7 @@ impl Activity {
         }
     }
 
-    /// The recent delay of one network hop: a quarter of the slack, which covers the four hops of an indirect probe.
+    /// The recent delay of one network hop. The slack allows for four: those of an indirect probe.
     pub(crate) fn delay(&self) -> Nanos {
         Nanos::new(self.slack().as_nanos() / 4)
     }

@@ -316,7 +316,6 @@ fn ed25519_key(seed: &[u8; 32]) -> Result<KeyPair, rcgen::Error> {
     KeyPair::try_from([HEADER, seed].concat())
 }
 
-/// The parameters that all certificates share.
 fn parameters(
     cluster: &ClusterName,
     name: &str,

@@ -19,8 +19,9 @@ pub(crate) struct Degradation {
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
     pub(crate) lost: Arc<LostSlots>,
-    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. A degraded counter would
-    /// block refunds, which must keep working after a loss of nodes. So only a restore from disk degrades these rules.
+    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. A
+    /// refund is put off while its receipt's counter is degraded, but refunds must keep working
+    /// after a loss of nodes. So only a restore from disk degrades these rules.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
     /// Whether saved counters may still be missing.
     is_restoring: AtomicBool,
@@ -28,7 +29,6 @@ pub(crate) struct Degradation {
 }
 
 impl Degradation {
-    /// Whether this node's decision on the key is degraded.
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
         if self.is_restoring() && self.awaits_saved(&ask.rule) {
@@ -44,8 +44,9 @@ impl Degradation {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }
 
-    /// Whether counts of this rule may still arrive from disk. Only bans and the journal's `selection` are saved.
-    /// Receipts wait only while a running node restores: waiting for an absent one would delay refunds for minutes.
+    /// Whether counts of this rule may still arrive from disk. Only bans and the journal's
+    /// `selection` are saved. For receipts, only a restore on a running node counts: waiting for a
+    /// stopped node to return would delay refunds for minutes.
     fn awaits_saved(&self, rule: &Rule) -> bool {
         self.saved.get().is_some_and(|saved| {
             if self.marks_receipts(rule) {

@@ -6,7 +6,7 @@ use std::{future::Future, io, net::SocketAddr, pin::Pin, time::Duration};
 
 /// How long one look-up may take.
 pub const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most addresses of one name that the program uses to detect its own address.
+/// To find this host's own address, the program tests routes to at most this many per seed name.
 pub const MAX_ADDRESSES: usize = 16;
 
 /// A lookup in progress.

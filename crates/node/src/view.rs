@@ -64,10 +64,11 @@ impl View {
 /// slots are handed off" was established for the current view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ViewStamp {
-    /// The generation of this node's identity, which increases at each start and each renewal.
+    /// The version of this node's identity, which increases at each start, phase change and rejoin.
     generation: u64,
     placement: u64,
-    /// The number of other members; while the placement is empty, only of those that are leaving.
+    /// The number of other members. While none is active, only the leaving ones count, because only
+    /// they can have slots to hand off.
     members: usize,
 }
 

@@ -1,7 +1,7 @@
 //! Combines the verdicts of a check's limits into one result, and lists the charges to roll back.
 //!
-//! A *step* is a group of limits that one node decides atomically, so a step with a refusal charges nothing. A shadow
-//! limit is not enforced, so its refusal affects only that limit: it is not charged, and the others are.
+//! A *step* is a group of limits that one node decides atomically. If an enforced limit refuses,
+//! the step charges nothing. If a *shadow* (unenforced) limit refuses, only it goes uncharged.
 //!
 //! INV-REFUSAL-KEEPS-NOTHING (guarantee P4): if an enforced limit refuses, exactly the charges that the check's
 //! other steps made are listed for rollback.
@@ -29,7 +29,7 @@ pub struct Answer {
 /// Where a step decided, and so where its charges are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// In this node's counters, as owner.
+    /// In this node's store, as owner or as standby.
     Owner,
     /// In this node's local shares: the counters that it uses while owner and standby are unreachable.
     Fallback,

@@ -43,12 +43,12 @@ pub struct OwnerStatus {
 /// What to do with a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Disposition {
-    /// Decide as the owner, provided that the slots are still open in the store.
+    /// Decide as the owner, unless a handoff has meanwhile closed the slots in the store.
     Decide {
         /// Whether counts may be missing because the handoff is overdue.
         degraded: bool,
     },
-    /// Wait for the handoff as long as the deadline allows, then choose again.
+    /// Put the check on hold until the handoff ends or the deadline nears, then choose again.
     Hold,
     /// Relay to this node and wait until this instant. Without a response, do [`Disposition::after_relay`].
     Relay(NodeId, Nanos),
@@ -62,8 +62,8 @@ pub enum Disposition {
 }
 
 impl Disposition {
-    /// Chooses the action for a check whose deadline is `until`. `hold` covers all its slots: see [`Hold::of_all`].
-    /// `route` is `None` unless they have a single owner other than this node.
+    /// Chooses the action for a check that is due by `until`. `hold` says whether this node holds
+    /// all its slots: see [`Hold::of_all`]. `route` is their owner, if that is one other node.
     #[must_use]
     pub fn of(
         asked_as: AskedAs,
@@ -81,7 +81,8 @@ impl Disposition {
             (AskedAs::Standby, Hold::Given(to)) => {
                 Self::Relay(to.clone(), standby_relay_deadline(now, until))
             }
-            // The sender may have a newer placement, but this node's owner still decides until the handoff.
+            // The sender's placement may be newer, but until the handoff the slots are decided by
+            // the owner in this node's placement.
             (AskedAs::Owner, Hold::No) => match route {
                 Some(route) if route.is_usable => {
                     Self::Relay(route.owner.clone(), owner_relay_deadline(now, until))

@@ -182,9 +182,9 @@ impl NegativeCache {
         }
     }
 
-    /// Removes the key's entry if its count of remaining units may be wrong for `ask`. That is so under another rule,
-    /// or if, say, a cost of 5 was refused with 3 units left: smaller checks may have taken those since. (A rule with
-    /// an *overdraft* charges refused checks too, so none are left.)
+    /// For callers that report `remaining`: removes the key's entry unless that is exact for `ask`.
+    /// It is exact under the same rule if nothing is left: a cost of 1 was refused, or the rule has
+    /// an *overdraft* (charges refused checks too). Otherwise smaller checks may have taken units.
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| {
             entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())

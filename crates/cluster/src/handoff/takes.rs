@@ -1,7 +1,8 @@
-//! The requests for *slots* (partitions of the keys) that this node has received and not answered yet.
+//! The unanswered requests that this node hand off *slots* (partitions of the keys).
 //!
-//! A *follower*, a member to which this node streams counters, repeats its request (`Take`) for as long as it wants the
-//! slots. There is no cancel message, so a slot that it stops requesting expires.
+//! With `Take`, a *follower* (a member to which this node streams counters) asks to decide the
+//! slots' checks in its place, and repeats that for as long as it wants them. There is no cancel
+//! message, so a slot that it stops requesting expires.
 
 use std::collections::BTreeMap;
 

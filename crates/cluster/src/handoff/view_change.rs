@@ -1,7 +1,8 @@
 //! Compares two *views* (member list and placement), to find where the counters of each *slot* (key partition) are.
 //!
-//! A slot has an *owner*, a *standby* (the member with its replica) and a *successor* (the member that would own it
-//! without the owner). A member *survives* a change if it is in both views with the same *boot* (run of its process).
+//! The placement gives each slot three *active* (not joining or leaving) members: an *owner*, a
+//! *standby* (which has its replica) and a *successor* (which would own it without the owner). A
+//! member *survives* a change if it is in both views with the same *boot* (run of its process).
 
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
@@ -17,7 +18,7 @@ pub(super) struct ViewChange {
     pub(super) rejoining: Vec<NodeId>,
     /// The slots that peers must hand off: their owner survives, but no longer owns them.
     pub(super) moving_from_peers: SlotSet,
-    /// Slots that this node had offered to their owner, and that now have another.
+    /// Slots whose counters this node had offered to their owner, and that now have another owner.
     pub(super) to_offer_again: SlotSet,
 }
 
@@ -58,7 +59,8 @@ fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
 /// Picks the member to ask for each slot that this node has `gained`: the one with the [`newest_copy`].
 ///
 /// Say this node gains a slot whose owner A has crashed. It asks the standby B, or no one if it was the standby itself.
-/// If no copy survives, a node that has just become active asks the slot's current successor. Others ask no one.
+/// If `before` shows no surviving copy, it asks no one, unless it has only just become active. It
+/// then asks the slot's successor in `after`, which would own the slot without this node.
 pub(super) fn sources_of(
     gained: &SlotSet,
     before: Option<&Assignment>,
@@ -68,7 +70,7 @@ pub(super) fn sources_of(
     let Some(before) = before else {
         return after.successors(gained);
     };
-    // A view without active members does not say where counters are. The last in which this node was active does.
+    // A view without active members does not locate counters: use this node's last active view.
     let old = last_active.filter(|_| before.is_vacant()).unwrap_or(before);
     let survivors = survivors(old, after);
     let newest = |slot| newest_copy(old, slot, &survivors);

@@ -8,8 +8,8 @@ use tollgate_limit::{SLOT_COUNT, SlotId, SlotSet};
 /// A *shard* is a run of slots that fills one word of a bitmap.
 pub(super) const SLOTS_PER_SHARD: usize = 64;
 
-/// An atomic bitmap of slots with unreported counts. Shared by all threads. INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot
-/// after counting in it, so that the thread that takes the mark finds the count.
+/// An atomic bitmap of slots with unreported counts. INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot after
+/// counting in it, so that the reporting task finds the count when it takes the mark.
 #[derive(Debug)]
 pub struct OwedSlots {
     words: Box<[AtomicU64]>,

@@ -6,8 +6,9 @@
 //! `Copied` tells the follower that a copy is complete. Only the node that *holds* a slot (decides its checks) sends
 //! it. Any other node's copy may lack counts.
 //!
-//! A *handoff* gives slots to the follower. This node stops deciding their checks at once, and sends what is already
-//! queued. It then sends the *final delta*: the counts that the follower still lacks. `Final` ends the handoff.
+//! A *handoff* gives slots to the follower. This node *closes* them (stops deciding their checks)
+//! at once, and sends what is already queued. It then sends the *final delta* (the counts that the
+//! follower still lacks) and `Final`. A slot that is *reopened* before then stays with this node.
 //!
 //! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in those slots. The
 //! queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most [`MAX_QUEUED_BYTES`].
@@ -207,7 +208,7 @@ impl Source {
         }
     }
 
-    /// Batches consecutive changed series. Adds the wait to each `clock`, which must show the time of sending.
+    /// Batches consecutive changes. A series' `clock` is its time of sending, so the wait is added.
     fn send_changed(&mut self, now: Nanos, since: Nanos, series: Series) {
         let mut next = Some((since, series));
         while let Some((since, mut series)) = next.take() {

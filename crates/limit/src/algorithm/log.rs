@@ -69,7 +69,7 @@ pub(crate) struct LogUsage<'a> {
 }
 
 impl<'a> LogUsage<'a> {
-    /// Reads a log that was last charged at `latest`.
+    /// Reads a log that was last charged at `latest`. If `now` is earlier, expiry uses `latest`.
     pub(crate) fn at(words: &'a [u64], window: Window, latest: Nanos, now: Nanos) -> Self {
         let ring = Ring::of(words);
         let window = window.span();

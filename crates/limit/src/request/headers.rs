@@ -95,8 +95,8 @@ pub(super) fn value<'a>(
     repeated.choose(lines.map(|line| chain(line, |line| split_joined(attribute, line, repeated))))
 }
 
-/// Chooses one value from a line that a proxy may have joined from several. The line is split at its commas only if
-/// they cannot belong to a value: it is a credential token, or all of its parts are equal.
+/// Chooses one value from a line that a proxy may have joined from several. Commas may also be part
+/// of a value, so the line is split only if it has a credential token or only equal parts.
 fn split_joined<'a>(attribute: &str, line: &'a str, repeated: Repeated) -> Cow<'a, str> {
     let canonical = |value: &'a str| {
         if is_authorization(attribute) {

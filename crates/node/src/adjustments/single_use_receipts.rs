@@ -3,8 +3,8 @@
 //!
 //! An ordinary counter records the claim. Its window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
 //! The counter expires one to two windows after the use, so it outlives the receipt. For a receipt of one hour, the
-//! window is 61 minutes and the counter lasts at most 122. The store evicts counters at their limit last, so millions
-//! of used receipts can displace other counters.
+//! window is 61 minutes and the counter lasts at most 122. It is at its limit, and a full store
+//! evicts such counters last, so millions of used receipts can displace other counters.
 //!
 //! Only the key's *owner*, the node that decides its checks, decides a claim. A claim never fails over, because a slow
 //! owner and its replica would each accept one use. Without the owner it stays undecided.
@@ -77,7 +77,6 @@ impl Claims {
         })
     }
 
-    /// The limit for receipts with this lifetime.
     fn limit_for(&self, life: Nanos) -> &Arc<Limit> {
         let [short, middle, long] = &self.limits;
         let [short_life, middle_life, _] = LIFETIMES;
@@ -124,7 +123,6 @@ impl Claims {
         }
     }
 
-    /// Rolls back the charge of a claim.
     fn roll_back(&self, now: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, 0);
         for (item, limit) in receipt.items.iter().zip(&decision.limits) {

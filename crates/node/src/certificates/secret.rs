@@ -1,7 +1,8 @@
 //! Derives a cluster's CA, node keys and hash key from one secret, with HKDF-SHA256.
 //!
-//! The *hash key* hashes rate-limit keys into counter addresses, so it must survive a rotation. The first secret
-//! derives it, and each later one carries it as a suffix. The derivation is a stored format and must not change.
+//! The *hash key* maps rate-limit keys to counters, so changing it would reset them all. The first
+//! secret derives it, and each rotated secret carries it as a suffix. Nodes keep their secrets
+//! across upgrades, so the derivation must not change.
 
 use std::{fmt, str::FromStr, time::Duration};
 

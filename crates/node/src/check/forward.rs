@@ -4,8 +4,9 @@
 //! connection, ask the new owner, retry the limits separately, refresh the membership, ask the *standby* (the node with
 //! a replica of the counters), use the limit's local fallback.
 //!
-//! The first attempt is sent before anything is awaited, so checks of one key keep their order. A peer may charge an
-//! attempt and respond too late. Such charges are rolled back, except the one that the check was answered with.
+//! An *attempt* is one request on a *link* (this node's channel to one peer). The first is sent
+//! before anything is awaited, so checks of one key keep their order. A peer may charge an attempt
+//! and respond too late. Such charges are rolled back, except the one behind the check's result.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +30,6 @@ use crate::{
     routes::{RouteTable, Routes, Target},
 };
 
-/// Sends groups of limits to peers and caches their responses.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
     pub(crate) owner: Arc<Owner>,
@@ -55,7 +55,8 @@ impl Forward {
         self.request.group(&self.asks, self.is_partial)
     }
 
-    /// The id by which peers deduplicate this attempt. An attempt at the standby reuses the id sent to the owner.
+    /// The id by which peers deduplicate this attempt. An attempt at the standby reuses the id of
+    /// the owner's unanswered attempt; `number` is 0 if there was none.
     fn id(&self, attempt: u64) -> RequestId {
         match self.route {
             Route::Standby { link, number } if number != 0 => RequestId { link, number },
@@ -67,8 +68,8 @@ impl Forward {
 }
 
 impl Forwarder {
-    /// Sends one attempt; `repeats` is the number of the attempt that it resends. Returns `None` if the link does not
-    /// accept it, or if no time is left, because the peer would be blamed for the timeout.
+    /// Sends one attempt; `repeats` is the number of the attempt that it resends. Returns `None` if
+    /// the link rejects it, or after the deadline, when a healthy peer would seem to time out.
     pub(super) fn send(
         &self,
         now: Nanos,
@@ -117,7 +118,7 @@ impl Forwarder {
         retry.run(None).await
     }
 
-    /// Awaits one response, and records it in the negative cache and as the starting value of a fallback counter.
+    /// Awaits one response. Caches its refusals, and its usage as the start of a fallback counter.
     async fn receive(&self, forward: &Forward, sent: &mut SentRequest) -> Result<Outcome, Failure> {
         let Forward { request, asks, .. } = forward;
         let (now, decider, verdicts) = match (&mut sent.response).await {
@@ -243,6 +244,7 @@ impl<'a> Retry<'a> {
             NextStep::AskNewOwner | NextStep::AskApart => {
                 match target {
                     Target::Local => {
+                        // The one redirect is spent if this node cannot decide after all.
                         let outcome = self.decide_after_handoff().await;
                         self.attempts.redirected |= outcome.is_none();
                         return outcome;
@@ -257,10 +259,11 @@ impl<'a> Retry<'a> {
                 self.attempts.pulled = true;
                 let changed = table.changed();
                 self.forwarder.control.pull(self.forward.link.peer());
-                // A timeout means that the peer has no newer owner either.
+                // If the routes do not change in time, the next step is the standby.
                 drop(timeout(wait, changed).await);
                 None
             }
+            // A claim never fails over: a slow owner and its standby would each accept it.
             NextStep::AskStandby if self.forward.request.purpose == Purpose::Client => {
                 self.fail_over(now, &routes).await
             }
@@ -268,10 +271,12 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Decides the group here if this node has become its owner, once the previous owner has handed off the counters.
+    /// If this node has become the group's owner, decides it here, once the previous owner has
+    /// handed off the counters or the deadline has passed. Returns `None` if it cannot decide.
     async fn decide_after_handoff(&self) -> Option<Outcome> {
         let (owner, Forward { asks, request, .. }) = (&self.forwarder.owner, &*self.forward);
-        // A claim (the one use of a receipt) stays with the peer that may have accepted it, which can deduplicate it.
+        // A *claim* marks a refund token as used. If a peer may have accepted it, only that peer
+        // can tell a retry from a second use.
         if request.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
             return None;
         }
@@ -314,6 +319,7 @@ impl<'a> Retry<'a> {
         match common.unwrap_or(Target::Nobody) {
             Target::Local => {
                 let (owner, group) = (&self.forwarder.owner, self.forward.group());
+                // After `NotOwner`, another node is counting these keys, so the replica is stale.
                 let is_stale = self.failure == Failure::NotOwner;
                 Some(local::decide_as_standby(
                     owner, now, routes, group, is_stale,

@@ -44,7 +44,6 @@ impl MemberList {
         self.running().any(|it| it.peer == address)
     }
 
-    /// The members that are not down.
     pub(super) fn running(&self) -> impl Iterator<Item = &Identity> {
         let running = self.members.iter().filter(|it| it.state() != State::Down);
         running.map(|it| &it.id().0)
@@ -111,7 +110,7 @@ impl FetchError {
         (*self == Self::Dial(DialError::SameName)).then_some(seed)
     }
 
-    /// The cause and the cure of a refusal by `seed`.
+    /// The cause and the cure of a refusal by `seed`, an address that this node dialled to join.
     pub(super) fn advice(&self, seed: SocketAddr) -> String {
         const NEW_ID: &str = "stop one of the two, or give it another id: set node_id, or delete \
                               DATA_DIR/node_id if the data directory is a copy";

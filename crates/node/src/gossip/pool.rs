@@ -32,7 +32,8 @@ use crate::transport::{
 
 /// The most concurrent dials. A packet that would need another one is dropped.
 const MAX_DIALS: usize = 64;
-/// Once this many peers are connected, only a *request* (a packet that expects a reply) dials a further peer.
+/// A *request* is a packet that expects a reply, such as a probe; any other is an *update*. Once
+/// this many peers are connected, an update no longer dials a further peer.
 const ENOUGH_FOR_UPDATES: usize = 12;
 /// The pause after a dial that was refused or failed.
 const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
@@ -66,7 +67,6 @@ impl Pool {
         }
     }
 
-    /// Stops the warnings about peers that refuse this node.
     pub(super) const fn leave(&mut self) {
         self.leaving = true;
     }
@@ -88,7 +88,8 @@ impl Pool {
         ));
     }
 
-    /// Sends a packet, dialling if need be.
+    /// Sends a packet, and dials if the peer has no connection or only old ones. An update dials
+    /// only within the bounds of `may_dial` and `ENOUGH_FOR_UPDATES`.
     pub(super) fn send(&mut self, now: Nanos, to: &Identity, packet: Packet) {
         let peer = self.peers.entry(to.node.clone()).or_default();
         if packet.expects_reply {
@@ -153,7 +154,7 @@ impl Pool {
             }
             Some(CloseCode::Replaced) | None => {}
         }
-        // The process has stopped or restarted, so resend the last request on a new connection.
+        // The last request may have been lost with the connection, for example in a restart.
         if let Some((to, packet)) = peer.take_request(now) {
             self.send(now, &to, packet);
         }
@@ -185,7 +186,6 @@ impl Pool {
         first.map(|at| at.saturating_add(slack))
     }
 
-    /// When a node was last heard on a gossip connection.
     pub(super) fn last_heard(&self, node: &NodeId) -> Option<Nanos> {
         self.peers.get(node)?.last_heard
     }

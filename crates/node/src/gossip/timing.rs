@@ -24,13 +24,15 @@ const GOSSIP_MEMBERS: usize = 3;
 /// How often this node announces itself, which makes the recipient reply with its members.
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(10);
 const ANNOUNCE_MEMBERS: usize = 1;
-/// A node that has received no gossip for this long (two probes) may be isolated, and broadcasts no Down.
+/// After this long without gossip (two probes), a node may be isolated, so it tells no peer that a
+/// member is down.
 pub(super) const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_000);
 /// How often this node announces itself to down members, which may have recovered, and to how many.
 const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 const ANNOUNCE_DOWN_MEMBERS: usize = 2;
-/// How many times each member transmits an update. That takes 1.6 s, nearly the suspicion timeout, so that
-/// after a short outage a node still receives suspicions about itself and refutations of its own.
+/// How many times each member transmits an update. That takes 1.6 s, nearly the suspicion timeout,
+/// so that after a short outage a node still learns that it is suspected, and that the members that
+/// it suspects are up.
 const MAX_TRANSMISSIONS: u8 = 48;
 /// Above this many members, nodes gossip, ping peers after a membership change and repeat handoff requests less often.
 pub(crate) const SMALL_CLUSTER: usize = 16;
@@ -47,7 +49,6 @@ pub(super) const HEARTBEAT: Nanos = Nanos::from_millis(500);
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many times a departure is announced.
 pub(super) const DEPARTURE_ANNOUNCEMENTS: u32 = 4;
-/// The time between those announcements.
 pub(super) const DEPARTURE_INTERVAL: Nanos = Nanos::from_millis(100);
 
 /// foca's configuration for a cluster of `members`.

@@ -8,9 +8,10 @@ use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
 
 use super::membership::RosterReader;
 
-/// The log also has counters that later expired, so the replay may exceed the budget by a quarter, up to this.
+/// The log also has counters that later expired, so the replay may exceed the memory budget by a
+/// *slack*: a quarter of the budget, up to this.
 const MAX_SLACK_BYTES: u64 = 64 << 20;
-/// Near the budget, expired counters are swept before a slack of series of this size could fill up.
+/// The assumed size of a series (one node's part of a counter), to estimate when the slack is full.
 const BYTES_PER_SERIES: u64 = 512;
 /// The least log time between two sweeps, as on a running node.
 const SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
@@ -39,7 +40,7 @@ impl Replay {
             max_bytes: max_bytes + slack(max_bytes),
             ..StoreConfig::default()
         });
-        // Only owners may compact the counts of several writers into one, and closed slots never do.
+        // Only owners may compact several nodes' counts into one. Closing the slots prevents that.
         store.close(&SlotSet::all());
         Self {
             store,
@@ -104,7 +105,8 @@ impl Replay {
         log.saturating_sub(now)
     }
 
-    /// Keeps expired counters from crowding out live ones, before `series` more are merged.
+    /// Sweeps expired counters before `series` more are merged, so that they evict no live ones.
+    /// Runs only near the budget, after a slack's worth of series, and once per `SWEEP_INTERVAL`.
     fn sweep_if_full(&mut self, now: Nanos, series: usize) {
         self.series_since_sweep += series as u64;
         if self.store.used_bytes() > self.max_bytes - self.max_bytes / 32

@@ -29,7 +29,7 @@ const MAX_BYTES: usize = 32 << 20;
 #[derive(Debug)]
 pub(crate) struct Journal {
     pub(crate) selection: Selection,
-    /// Wakes the writer.
+    /// Wakes the writer, the task that saves the records to the log on disk.
     pub(crate) wake: Notify,
     clock: TokioClock,
     /// Log time, which continues across restarts, minus this boot's time. Zero until [`Self::resume`].
@@ -41,7 +41,7 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 pub(crate) struct Selection {
     pub(crate) min_window: Nanos,
-    /// The counters that mark receipts as used.
+    /// The counters that mark receipts (tokens for a refund or release) as used.
     pub(crate) receipts: Vec<Algorithm>,
 }
 
@@ -90,7 +90,7 @@ impl Journal {
         self.pending.lock().blocks.splice(..0, blocks);
     }
 
-    /// Records changed series (each is one writer's part of a counter). Drops them if [`MAX_BYTES`] are pending.
+    /// Records changed series (one node's part of a counter), unless [`MAX_BYTES`] are pending.
     pub(crate) fn push_changes(&self, now: Nanos, series: &[Series]) {
         let mut pending = self.pending.lock();
         if pending.bytes >= MAX_BYTES {

@@ -1,4 +1,4 @@
-//! Sends a slot's owner the counts that it has not seen. [`Reports`] chooses the slots and the time.
+//! Sends the owner of a *slot* (a partition of the keys) the counts that it has not seen.
 //!
 //! When an owner fails, this node counts on its replica or in *shares* (local fallback counters). It may also have
 //! restored counts from disk. A report carries all three as *series*: one writer's counts for one key.
@@ -15,7 +15,6 @@ use crate::{
     routes::{Routes, Target},
 };
 
-/// The most reports in one call of [`send_due`].
 const MAX_REPORTS: usize = 16;
 
 pub(super) fn send_due(owner: &Owner, shares: &LocalShares, routes: &Routes, now: Nanos) {
@@ -39,7 +38,7 @@ fn send(
 ) {
     let (replicator, unreported) = (&owner.replicator, &owner.unreported);
     let mut withdrawn = std::mem::take(&mut report.kept);
-    // Shares that enforce limits while this node is in a minority must keep their counts.
+    // Shares that enforce limits while this node is cut off from the majority keep their counts.
     let slots = unreported.without_minority_shares(report.slots.clone());
     let skipped = shares.withdraw(now, &slots, report.room, &mut withdrawn);
     unreported.mark_due(&skipped);
@@ -69,10 +68,11 @@ fn send(
 
 fn recipient(owner: &Owner, routes: &Routes, slot: SlotId) -> ReportTo {
     match owner.target(routes, slot) {
-        // The handoff to this node is late. Wait until it completes, or another node turns out to hold the slot.
+        // This node owns the slot, but its previous holder is late in handing it off. Wait until
+        // that completes, or until another node turns out to hold the slot.
         Target::Local if owner.states.hold(slot) == Hold::Overdue => ReportTo::Later,
         Target::Local => ReportTo::Here,
-        // Withdrawing a share for an unresponsive owner would reset the share while it is in use.
+        // While the owner is unresponsive, checks use the share, and withdrawing would reset it.
         Target::Peer(link) if link.is_usable() && owner.replicator.can_report_to(link.peer()) => {
             ReportTo::Peer(link.peer().clone())
         }

@@ -1,4 +1,4 @@
-//! A UDP socket that can also reach a peer through a third node. Such a path is a *detour*.
+//! A UDP socket that can also reach an unresponsive peer through a third node: a *detour*.
 //!
 //! While a peer has a detour, its packets are sent both directly and through a [`Tunnel`] (a QUIC stream to the third
 //! node), and QUIC discards the duplicates. Checks, replication, handoffs and gossip therefore need no relay logic of
@@ -35,7 +35,7 @@ const MAX_DETOURS: usize = 8;
 const MAX_INBOX: usize = 1_024;
 /// How long a detour lasts after it was started or last extended.
 const LIFETIME: Nanos = Nanos::from_millis(3_000);
-/// How long a direct packet counts as proof of a working link: longer than a detour's ping interval.
+/// How long a direct packet proves that the direct path works: longer than the time between pings.
 const DIRECT_FOR: Nanos = Nanos::from_millis(1_600);
 
 /// The socket under the QUIC endpoint.
@@ -98,8 +98,9 @@ impl DetourSocket {
         }
     }
 
-    /// Hands QUIC a relayed packet from the peer at `from`. Starts or extends a detour through `back` if the peer
-    /// receives no direct packets from this node (`!hears_directly`), or if its detour has seen none lately.
+    /// Hands QUIC a relayed packet from the peer at `from`; `back` leads to the relaying node.
+    /// Starts or extends a detour through `back` if the peer gets no direct packets from this node
+    /// (`!hears_directly`), or if it has a detour and no direct packet has come from it lately.
     pub(crate) fn deliver(&self, from: SocketAddr, relayed: Relayed<'_>, back: Option<Tunnel>) {
         let now = self.clock.now();
         let mut state = self.state.lock();
@@ -131,7 +132,6 @@ impl DetourSocket {
         )
     }
 
-    /// Drops the detours that are no longer needed.
     pub(crate) fn expire(&self, now: Nanos) {
         let mut state = self.state.lock();
         state.detours.retain(|_, detour| now < detour.expires);

@@ -32,7 +32,7 @@ pub(super) enum Refusal {
     UnknownProtocol,
     /// The remote side violated TLS or QUIC.
     Handshake(String),
-    /// The remote side has no certificate, or one without a role.
+    /// The remote side has no certificate, or one that names no role (node or client).
     NoRole(RoleError),
     /// The remote certificate belongs to another cluster.
     OtherCluster(ClusterName),

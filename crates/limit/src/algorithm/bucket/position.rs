@@ -2,10 +2,10 @@
 //!
 //! | Bits | Content | What it tells a refund |
 //! | --- | --- | --- |
-//! | High 8 | The time slice of the charge, modulo 256 | Where the bucket's history has counted the charge |
+//! | High 8 | The charge's time slice, modulo 256 | Which of the bucket's per-slice counts has it |
 //! | Low 56 | The sum of all charges up to and including this one | How much was charged later |
 
-/// Enough that the sum cannot wrap around in the hour during which a charge can be refunded.
+/// The sum wraps, which is harmless unless 2^56 units are charged between a charge and its refund.
 const CUMULATIVE_BITS: u32 = 56;
 const CUMULATIVE_MASK: u64 = (1 << CUMULATIVE_BITS) - 1;
 /// The number of slices after which the slice numbers in positions repeat.

@@ -50,14 +50,15 @@ pub(crate) fn replace(
     let before: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(old).collect();
     let after: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(new).collect();
     let mut local = local_entries(kind, (words, *latest), now, &before);
+    // `offset` is the local clock minus the sender's, as estimated at each delivery.
     if let (Some(old), Some(new)) = (old, new)
         && kind.matches_by_instant()
         && old.offset != new.offset
     {
         move_refunds(&mut local, now, (old, new));
     }
-    // The node that made a charge may have merged this node's refund of it, at a slightly different instant. Its next
-    // series can then show the charge shifted, so local refunds must be able to match nearby charges too.
+    // The node that made a charge may have merged this node's refund of it at a slightly different
+    // instant, and then send the charge shifted. So let local refunds cancel nearby charges too.
     if after.iter().any(|source| source.offset != 0) {
         for refund in local.iter_mut().filter(|entry| entry.cost < 0) {
             refund.is_approximate = true;

@@ -189,8 +189,8 @@ fn alignment_of(word: u64) -> Option<Alignment> {
 
 /// Reconstructs the rule that last charged a cell. Returns `None` for a ban.
 ///
-/// The header's capacity is normally the limit. A bucket keeps its rate and capacity in the words after the
-/// header, and its header holds [`Rule::ceiling`], the largest capacity of any rule that shares the bucket.
+/// The cell's header records one number, which is normally the limit. For a bucket it is
+/// [`Rule::ceiling`], the largest capacity of any rule that shares it; rate and capacity follow.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, _, _, _, ..] = cell else {
         return None;

@@ -10,7 +10,7 @@ use crate::gossip::member_list::FetchError;
 /// How many items [`list`] names; it counts the others.
 const NAMED: usize = 4;
 
-/// The results by address. The joiner keeps only the addresses that it may still dial.
+/// The results by address, only for addresses that discovery may still dial.
 #[derive(Debug, Default)]
 pub(super) struct Attempts(BTreeMap<SocketAddr, Attempt>);
 
@@ -53,8 +53,9 @@ impl Attempts {
         !last.is_some_and(|last| matches!(last.outcome, Outcome::Refused(_)))
     }
 
-    /// Records a transient failure. If `is_joining`, an earlier refusal stays, because the seed would refuse again once
-    /// it is back. The exception is a duplicate id, which ends with the other process.
+    /// Records a transient failure. If `is_joining`, an earlier refusal stays, because the node
+    /// would refuse again once it is back. A refusal because another process has this node's id
+    /// does not stay, since that process may have stopped.
     pub(super) fn handle_silence(
         &mut self,
         at: Nanos,
@@ -80,7 +81,6 @@ impl Attempts {
         Some(self.0.get(&address)?.at)
     }
 
-    /// The node that last responded at an address.
     pub(super) fn reached(&self, address: SocketAddr) -> Option<&NodeId> {
         match &self.0.get(&address)?.outcome {
             Outcome::Reached(node) => Some(node),

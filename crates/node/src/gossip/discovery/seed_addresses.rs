@@ -70,7 +70,7 @@ impl SeedAddresses {
         &self.failures
     }
 
-    /// Expects DNS to list a new member. Lookups before `by` do not count as misses, since their answers may be cached.
+    /// Expects DNS to list a new member. Lookups before `by` may be cached, and are not misses.
     pub(super) fn expect(&mut self, address: SocketAddr, by: Nanos) {
         if self
             .entries
@@ -81,7 +81,8 @@ impl SeedAddresses {
         }
     }
 
-    /// Records the lookups of all names, which began at `started`.
+    /// Records the lookups of all names, which began at `started`. An address is missed if its seed
+    /// was resolved without it, or, if no seed has listed it yet, if all seeds were.
     pub(super) fn handle_lookups(
         &mut self,
         started: Nanos,

@@ -66,7 +66,8 @@ impl Estimate {
 
 /// All estimates of one bucket.
 pub(super) struct Estimates<'a> {
-    /// A charge is attributed to the first estimate that reports it. This order picks the one that has drained least.
+    /// A missing charge is capped by the level of the first estimate that reports it. The highest
+    /// level comes first, so that the cap errs on the high side.
     highest_first: SmallVec<[Estimate; 2]>,
     /// The writers whose counts have been deleted, for example by a reset of the key.
     deleted: &'a [u64],
