@@ -113,7 +113,7 @@ impl Adjustment {
 /// An undelivered adjustment, as a queue returns it for rerouting to the next owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Returned {
-    /// The adjustment (formerly called an amendment).
+    /// The adjustment.
     pub amendment: Adjustment,
     /// When the adjustment becomes irrelevant.
     pub expires: Nanos,

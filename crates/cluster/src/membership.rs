@@ -172,7 +172,7 @@ impl Membership {
         }
     }
 
-    /// Gossip reports an identity down. Reports about this node or an older boot are ignored.
+    /// Gossip reports an identity down. Ignored for this node, and for an older generation or boot.
     pub fn handle_down(&mut self, now: Nanos, identity: &Identity) {
         let Some(peer) = self.peers.get_mut(&identity.node) else {
             return;

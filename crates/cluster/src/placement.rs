@@ -3,7 +3,7 @@
 //! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id). A member of weight
 //! k gets the best of k draws. Rank 0 is the owner, and rank 1 is the successor, which owns the slot if
 //! the owner leaves. A change therefore moves only the slots of the member that changed. The standby,
-//! which decides while the owner is unreachable, is the successor unless `zone` finds a member in another zone.
+//! which decides while the owner is unreachable, is the successor unless the two share a zone.
 //!
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.

@@ -64,7 +64,7 @@ impl Reason {
 pub enum Outcome {
     /// The limit admits the check.
     Allow,
-    /// The limit refuses it and charges nothing (guarantee P4), unless its rule has an overdraft.
+    /// The limit refuses it. Nothing is charged, unless the rule counts refusals (an overdraft).
     Refuse(Reason),
 }
 

@@ -1,11 +1,12 @@
 //! A *slot* (a group of keys) can lose every copy of its counters. Its responses must then say `degraded`.
 //!
-//! A slot is lost when its owner disappears and the node that should have a replica has none. That node announces
-//! the loss. Every member records it, because the slot may move. The loss marks a response for the limit's window,
-//! but for at most [`MARKED_FOR`].
+//! A slot is lost when its owner disappears and the node that should have a replica has none. That
+//! node announces a `Loss`: the owner's process and the slots. Every member records it, because the
+//! slots may move. It marks their responses for the limit's window, at most [`MARKED_FOR`].
 //!
-//! The owner may return with its counters, as after a partition. That cancels the loss. Some peers may miss the
-//! return, so a node that sees the process rejoin announces a *tombstone*: a loss without slots.
+//! The owner may return with its counters, as after a partition, which cancels the loss. Some peers
+//! may miss the return and keep announcing the loss. So a node that sees the process rejoin
+//! announces a *tombstone*: a loss without slots, which overrides the original.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,7 +22,7 @@ use crate::view::View;
 
 /// The longest that a loss marks its slots.
 const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
-/// How much later than a peer this node may declare a member down. If it has not by then, it cancels the loss.
+/// How long this node waits to see a process go down whose loss a peer has announced.
 const DETECTION_SKEW: Nanos = Nanos::from_millis(10_000);
 
 /// The losses that this node has detected or received from its peers.
@@ -30,7 +31,8 @@ pub(crate) struct LostSlots {
     /// No loss applies after this instant, so a healthy node takes no lock.
     end: AtomicU64,
     entries: RwLock<Vec<Entry>>,
-    /// Slots that this node had fully copied when their owner was lost. They are not lost if the next owner fails too.
+    /// Slots whose counters this node had when their owner disappeared. If the next owner fails
+    /// before it has sent its own copy, they are not lost. Kept while `is_still_replica` holds.
     inherited: Mutex<SlotSet>,
 }
 
@@ -142,8 +144,9 @@ impl LostSlots {
 
     /// Finds the slots that were lost with each member that is in `last` but not in `view`.
     ///
-    /// This node checks the slots that it should have replicated, and those that it `awaited_from` the member in a
-    /// handoff. Such a slot is lost unless this node holds it, has handed it on, or has fully `copied_from` the member.
+    /// The candidates are the member's slots for which this node `should_have_replica`, and those
+    /// that it `awaited_from` the member in a handoff. A candidate is lost unless this node holds
+    /// it, has handed it on, has fully `copied_from` the member, or has `inherited` it earlier.
     /// Call this before the handoff state machine applies `view` to `states`.
     pub(crate) fn detect(
         &self,
@@ -156,7 +159,7 @@ impl LostSlots {
         let mut inherited = self.inherited.lock();
         let mut losses = Vec::new();
         for member in last.members.iter().filter(|it| !is_running(view, it)) {
-            // `states` forgets a process as soon as its replacement connects, which can precede the view.
+            // `states` may have forgotten the copy already, if the member's next boot connected.
             let copied = copied_from(member);
             let has_copy = |slot: SlotId| {
                 copied.contains(slot) || matches!(states.hold(slot), Hold::Yes | Hold::Given(_))
@@ -192,7 +195,7 @@ impl LostSlots {
     }
 }
 
-/// In a full table, a loss of a new boot takes the place of a tombstone, or else joins the last entry.
+/// See `merge`. In a full table, a new boot's loss replaces a tombstone or joins the last entry.
 fn insert(entries: &mut Vec<Entry>, new: Entry) {
     if let Some(known) = entries.iter_mut().find(|it| it.loss.boot == new.loss.boot) {
         let (known_generation, generation) = (known.loss.generation, new.loss.generation);

@@ -43,7 +43,7 @@ struct Due {
 /// The in-flight checks of one peer.
 #[derive(Debug)]
 pub struct InFlight<T> {
-    /// The request number of the front entry, which is never `None`.
+    /// The request number of `entries[0]`. That entry is always occupied.
     first_number: u64,
     entries: VecDeque<Option<Pending<T>>>,
     len: usize,

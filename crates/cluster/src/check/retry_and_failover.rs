@@ -3,7 +3,9 @@
 //!
 //! - After a timeout, a `TooLate` response or an open circuit breaker, it fails over at once.
 //! - After a lost connection, it resends once and then fails over.
-//! - After `NotOwner`, it first tries the newest owner, then each limit separately, then the peer's member list.
+//! - After `NotOwner`, it asks the newest owner if that is another member. If not, or if that fails
+//!   alike, it sends each limit separately. If the peer still appears to be the owner and the check
+//!   was never redirected, it fetches the peer's member list. Last, it fails over.
 //! - If the failover fails too, or time runs out, each limit's fallback decides.
 //!
 //! The check must finish by its deadline (guarantee P3) without being counted twice. A retry is safe in three cases:

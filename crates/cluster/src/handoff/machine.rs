@@ -69,7 +69,7 @@ impl Handoff {
         Arc::clone(&self.states)
     }
 
-    /// Adds `backoff` to [`RETRY`] and to the timeouts that depend on it, because followers back off too.
+    /// Lengthens [`RETRY`], and the timeouts that wait for a peer's retry, by `backoff` under load.
     pub const fn set_backoff(&mut self, backoff: Nanos) {
         self.backoff = backoff;
     }
@@ -131,7 +131,8 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// A source has sent the final delta of `slots`.
+    /// A source has sent the final delta of `slots`. Opens those that this node still requests from
+    /// it. The counters of any others that it does not hold must be passed on to their owner.
     pub fn handle_final(&mut self, now: Nanos, source: &NodeId, slots: &SlotSet) {
         let requested = slots.common(&self.incoming.requested.of(source));
         self.incoming.requested.remove_slots_of(source, slots);
@@ -142,7 +143,8 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// Handles a `Take`: hands off the held `slots` at once, and keeps the others pending. Skips slots in flight.
+    /// Handles a `Take`. Hands off the held `slots` at once, and leaves the others to
+    /// `Holdings::answer_takes`. Skips slots whose final delta awaits this follower's `Acked`.
     pub fn handle_take(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
         let boot = self.holdings.boot_of_follower(follower, self.view.as_ref());
         self.lose_recipient_if(follower, |old| old != boot);
@@ -175,8 +177,9 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// Checks of `slots` have reached their deadline. Opens the slots that are still awaited, using this node's
-    /// replica, and returns them. The caller must report what it counts in them, in case another member keeps them.
+    /// Checks of `slots` have reached their deadline. Opens the slots still awaited on this node's
+    /// replica, and returns them. Another member may end up with them, so the caller must report
+    /// what it counts.
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
         let is_awaited = |slot: &SlotId| self.states.hold(*slot) == Hold::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
@@ -312,8 +315,9 @@ impl Handoff {
         view.map_or_else(SlotSet::new, |view| view.owned.clone())
     }
 
-    /// Recovers the slots of members that have gone, stops awaiting the slots that this node has lost, and acquires
-    /// those that it has gained.
+    /// Moves from the view `before` to the current one. First recovers slots from members that have
+    /// gone or are joining again, then stops awaiting the slots that this node no longer owns, and
+    /// last acquires the owned slots that it neither holds nor awaits.
     fn apply_view(&mut self, now: Nanos, before: Option<&Assignment>) {
         let Some(view) = &self.view else { return };
         let owned = view.owned.clone();
@@ -321,6 +325,7 @@ impl Handoff {
         let change = change.unwrap_or_default();
         self.holdings.offered.subtract(&change.to_offer_again);
         if view.phase == Phase::Joining && !sabotage::is(Sabotage::JoiningNodeOwns) {
+            // This node is joining again, as after a pause, so others may have taken its slots.
             self.holdings.close_all(&mut self.output);
         }
         for (node, boot) in &change.gone {
@@ -336,7 +341,7 @@ impl Handoff {
         self.holdings.note_held_elsewhere(now, &lost);
         // `handle_overdue` may have opened some of them without a handoff.
         self.output.push(HandoffAction::Close(lost));
-        // No peer holds a slot that is unacknowledged here: this node had it last.
+        // A peer may still decide its moving slots, except those that this node had last.
         let mut moving = change.moving_from_peers;
         moving.subtract(&self.holdings.unacknowledged);
         self.holdings.note_held_elsewhere(now, &moving);
@@ -344,7 +349,8 @@ impl Handoff {
         let mut gained = owned.without(&self.holdings.held);
         gained.subtract(&self.incoming.awaited.all());
         if let Some(before) = before {
-            // Skip slots that a follower with a newer view has taken. `expire_transfers` reclaims them later.
+            // A follower with a newer view may have taken slots that this node owns in both views.
+            // Do not request them back: `expire_transfers` does if the view never catches up.
             let given = self.holdings.transfers.union(|it| &it.slots);
             gained.subtract(&given.common(&before.owned));
         }
@@ -419,15 +425,16 @@ impl Handoff {
         }
     }
 
-    /// Requests the offered slots that this node owns, and keeps the rest for the next view. It requests even those
-    /// that it holds: after a partition, both nodes may have counted in a slot, and the member's counts must be added.
+    /// Requests the offered slots that this node owns, and keeps the rest for the next view. It
+    /// requests those that it holds too, to add the counts that the member made, as in a partition.
+    /// Checks of those that it does not hold wait for the member's final delta.
     fn accept_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
         let Some(view) = self.view.as_ref() else {
             return;
         };
         let owned = slots.common(&view.owned);
         let mut accepted = owned.common(&self.holdings.held);
-        // A joining member holds nothing, so its counters are requested only once this node holds the slot.
+        // A joining member decides no slot, so no check should wait for its counters.
         if !view.is_in(member, Phase::Joining) {
             let mut missing = owned.without(&self.holdings.held);
             // Skip slots just given to a third member that is staying: the offer may predate that transfer.
@@ -439,11 +446,11 @@ impl Handoff {
             self.make_checks_wait(&missing);
         }
         self.early_offers.add(member, &slots.without(&accepted));
-        // The offer may have been sent before this node's `Take` arrived. A second `Take` would delay the response.
+        // Skip slots already requested: a `Take` crossed the offer, and another would add delay.
         let requested = self.incoming.requested.of(member);
         accepted.subtract(&requested.common(&self.incoming.awaited.of(member)));
         self.incoming.request(member, &accepted, &mut self.output);
-        // For the slots that are already held, the response only adds counts.
+        // The `Final` of a held slot only adds counts, and must not open the slot again.
         self.incoming.requested.remove_slots(&self.holdings.held);
     }
 
@@ -485,7 +492,8 @@ impl Handoff {
         next
     }
 
-    /// Cancels the transfer to a recipient whose boot `has_ended`, and reopens this node's own slots on old counters.
+    /// If the recipient's boot `has_ended`, cancels its transfer, and reopens those of its slots
+    /// that this node owns, on the counters that it kept.
     fn lose_recipient_if(&mut self, recipient: &NodeId, has_ended: impl Fn(BootId) -> bool) {
         let boot = self.holdings.transfers.boot_of(recipient);
         if boot.is_some_and(has_ended)

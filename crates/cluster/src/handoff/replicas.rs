@@ -79,8 +79,8 @@ impl Subscriptions {
         (*from == boot).then_some(slots)
     }
 
-    /// Returns the subscriptions that must be sent. Each has a source's `assigned` slots, which this node replicates,
-    /// and its `awaited` slots, which it must hand off to this node. A removed slot is no longer a complete replica.
+    /// Returns the subscriptions that have changed. A source streams the slots `assigned` to this
+    /// node as replicas, and those awaited from it in a handoff. Other slots cease to be complete.
     pub(super) fn update(
         &mut self,
         states: &SlotStates,
@@ -88,7 +88,8 @@ impl Subscriptions {
         incoming: &Incoming,
     ) -> Vec<(NodeId, SlotSet)> {
         let awaited = &incoming.awaited;
-        // `awaited` changes without a call of `invalidate`, so its sources are recomputed now and in the next call.
+        // `awaited` changes without `invalidate`. Recompute its sources now, and again in the next
+        // call, when they may have left it.
         let sources = awaited.iter().map(|(source, _)| source.clone());
         let stale = std::mem::replace(&mut self.stale, sources.collect());
         let mut changed = Vec::new();

@@ -127,7 +127,8 @@ impl Joining {
         }
     }
 
-    /// If the deadline has passed, ends the join, unless this node is being refused. Returns what to log, if anything.
+    /// Past the deadline, ends the join at any stage, unless peers refuse this node. Returns what
+    /// to log: nothing if a member responded but the member list was never copied.
     pub fn handle_timeout(&mut self, now: Nanos) -> Option<JoinNews> {
         if now < self.deadline? {
             return None;

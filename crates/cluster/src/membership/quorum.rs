@@ -2,13 +2,16 @@
 //!
 //! A majority is more than half of the *voters*, or exactly half including the lowest node id. An active, reachable
 //! member becomes a voter. A minority adds no voters, so new nodes cannot turn it into a second majority.
-//! A voter is removed when it begins to leave, or some time after it is declared down.
+//! A voter is *present* while it is a reachable member, and otherwise *absent*. It is *down* once
+//! it is no member. It is removed when it begins to leave, or some time after it went down.
 //!
-//! A node is *delisted* once the DNS name used to find peers no longer returns it. A delisted voter that is down is
-//! removed at once. But if DNS delists `a` and `b` while they are cut off from `c`, then `c` alone becomes a majority.
-//! So `a` and `b` must yield. A side that has a reachable, delisted voter follows two stricter rules:
-//! - It does not remove delisted voters early.
-//! - If any listed node is absent, the side is a minority unless its reachable listed voters outnumber the absent ones.
+//! A node is *delisted* once the DNS name used to find peers no longer returns it. What a side does
+//! with that depends on whether its own present voters are all listed:
+//! - If they are, it removes the delisted voters that are down at once, since they were probably
+//!   stopped on purpose. If DNS lists only `c` of `a`, `b` and `c`, then `c` alone is a majority.
+//! - If not, it removes none early, and *yields* (is a minority) if some listed nodes are absent
+//!   and its listed present voters do not outnumber them. If `a` and `b` are merely cut off from
+//!   `c`, they count one listed node absent and none present, so they yield to `c`.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +29,8 @@ const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 #[derive(Debug, Default)]
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
-    /// Voters that `shrink` removed, and when each was last seen. They count as absent while DNS lists them.
+    /// Voters that `shrink` removed, and when each was last seen. They still count as absent while
+    /// DNS lists them: one may be alive across a partition, and become a majority by delisting.
     timed_out: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }
@@ -89,7 +93,7 @@ impl Quorum {
         self.count_listed(now, |_| false);
     }
 
-    /// As [`count`](Self::count), and also applies the rules for delisted nodes (those that DNS no longer returns).
+    /// As [`count`](Self::count), with the rules for nodes that DNS no longer lists.
     pub fn count_listed(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         let present = self.voters.iter().filter(|(_, it)| it.is_present(now));
         let present_count = present.clone().count();
@@ -98,6 +102,7 @@ impl Quorum {
         let has_delisted_voter = listed_count < present_count;
         let mut is_outvoted = false;
         if has_delisted_voter {
+            // The other side may remove this side's delisted voters, so compare only listed nodes.
             let listed_absent = self.absent(now).filter(|node| !is_delisted(node));
             is_outvoted = listed_absent.count() >= listed_count.max(1);
         } else {

@@ -63,7 +63,7 @@ pub struct Report {
     pub slots: SlotSet,
     /// Series withdrawn for an earlier report that failed. Send them too.
     pub kept: Vec<Series>,
-    /// How many more series may be withdrawn. Mark the slots of any that remain again.
+    /// How many more series may be withdrawn. If some do not fit, mark their slots as owed again.
     pub room: usize,
 }
 
@@ -129,7 +129,7 @@ impl Reports {
         Arc::clone(&self.marked)
     }
 
-    /// The set of urgent slots, which skip [`REPORT_INTERVAL`]. After a refund, mark the slot here as well, second.
+    /// The slots that skip [`REPORT_INTERVAL`]. After a refund, mark `marked` first, then this set.
     #[must_use]
     pub fn hurried(&self) -> Arc<OwedSlots> {
         Arc::clone(&self.urgent)

@@ -31,9 +31,9 @@ pub(super) struct Table {
     tombstone_count: usize,
     /// An upper bound on the versions of all removed totals, kept so that this store never reuses a version.
     retired_version: u64,
-    /// The slots that `counters` leaves out, one bit for each.
+    /// The shard's slots (key partitions) that the last `counters_in` did not ask for, as a mask.
     uncounted_slots: u64,
-    /// The number of counters that have a total or a foreign series.
+    /// The result of `counters_in`, kept current: counters with a total or a foreign series.
     counters: usize,
 }
 
@@ -93,7 +93,7 @@ impl Table {
         })
     }
 
-    /// Whether a cell that is not in the index accounts for one of `counters`, because its counter has no other series.
+    /// Whether adding or removing this cell changes `counters`. The cell must not be in the index.
     fn is_only_series(&self, handle: Handle) -> bool {
         self.cell(handle).is_some_and(|cell| {
             // A counter has one total, so a table without foreign series needs no lookup.

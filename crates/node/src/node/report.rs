@@ -27,8 +27,8 @@ pub struct NodeReport {
     pub members: Vec<MemberReport>,
     /// The links to its peers.
     pub peers: Vec<PeerReport>,
-    /// The statistics of its counter store. Here `keys` counts the keys that it decides, however it got their counts, and
-    /// the evictions include saved counters that did not fit.
+    /// The statistics of its counter store. `keys` covers only the slots that it decides, and the
+    /// evictions include counters from disk that did not fit.
     pub store: StoreStats,
     /// The number of keys with a fallback counter.
     pub local_shares: u64,

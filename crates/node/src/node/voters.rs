@@ -1,11 +1,11 @@
 //! Decides whether this node is in a minority. In a partition, each side declares the other down and decides the same
 //! keys. A node in a minority therefore marks its responses as degraded.
 //!
-//! The *voters* are the members of the last stable membership, including those lost since. This node is in a minority
-//! if [`Quorum`] finds that it reaches no majority of them. It is also in one if it joined members that report one.
+//! The *voters* are the active members, plus those lost recently. This node is in a minority if
+//! [`Quorum`] finds that it reaches no majority of them, or if it joined members that report one.
 //!
-//! A lost voter stops counting after a timeout, or when an operator calls [`Node::forget_member`]. It also stops
-//! counting when DNS no longer lists it (it is *delisted*), or when another member takes its address.
+//! A lost voter stops counting after a timeout, or when an operator calls [`Node::forget_member`].
+//! It may go sooner if it is *delisted*: DNS no longer lists it, or another member has its address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -82,7 +82,7 @@ impl Voters {
             self.addresses
                 .retain(|id, _| view.member_or_self(id).is_some() || absent.contains(id));
         }
-        // In a minority, the size of the whole cluster, by which the `LocalFair` fallback divides a limit.
+        // `Some` in a minority: the whole cluster's size, by which `LocalFair` divides a limit.
         let voters = match self.quorum.is_minority() {
             true => Some(self.quorum.voters()),
             false => self
@@ -120,6 +120,7 @@ impl Voters {
             .filter(|it| self.prior_members.contains(&it.boot));
         let missed = prior_members.filter_map(|member| {
             node.server.statuses.read(member, |status| {
+                // If this node sees one of those voters as a member, it ignores the report.
                 let are_unknown = status
                     .missing
                     .iter()

@@ -2,7 +2,7 @@
 //! the set of slots to replicate. `Take`, `Offer` and `Acked` request, propose and confirm a handoff of slots, and
 //! `Report` carries counts made during failover or fallback.
 //!
-//! After an overflow the stream is reopened, and the handoff state machine repeats the orders that it still needs.
+//! If the queue overflows, the stream is reopened and the orders still needed are repeated.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -17,9 +17,10 @@ const MAX_ORDERS: usize = 1_024;
 /// repeated, so they would otherwise pile up behind a slow owner.
 const MAX_SERIES: usize = 4_096;
 
-/// A `Subscribe` that adds no slot waits this long, plus up to [`LINGER_JITTER_MS`], for a later one to replace it.
-/// Otherwise each join would make every member message every other at once. The wait ends before this node drops its
-/// replicas of the removed slots, after [`FORGET_AFTER`](tollgate_cluster::FORGET_AFTER).
+/// A `Subscribe` that only removes slots waits this long, plus up to [`LINGER_JITTER_MS`], unless
+/// another order follows. A join shrinks all subscriptions, so every member would otherwise message
+/// every other at once. The wait is shorter than [`FORGET_AFTER`](tollgate_cluster::FORGET_AFTER),
+/// after which this node drops those replicas.
 const LINGER_MS: u64 = 2_000;
 const LINGER_JITTER_MS: u64 = 6_000;
 

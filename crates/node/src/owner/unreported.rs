@@ -3,9 +3,9 @@
 //! When an owner does not respond, this node charges its replica of the slot, or a *share* (a local fallback counter).
 //! The owner needs those counts later. [`Reports`] chooses when and to whom this node reports the `due` slots.
 //!
-//! A replica charge is `due` at once. A share charge waits one or two *periods*, which shows whether the owner is
-//! responding: a report resets the share, so it must not come while the share still enforces the limit. A period is the
-//! time between calls of [`Unreported::advance_period`], about a second. A slot can be in several states at once:
+//! A replica charge is `due` at once. A report resets a share, which must keep counting while the
+//! owner is unresponsive. So a share charge waits one or two *periods*, time enough to detect that.
+//! [`Unreported::advance_period`] ends a period, about once a second. A slot's states can overlap:
 //!
 //! | State | Entered when | Left when |
 //! | --- | --- | --- |
@@ -65,7 +65,7 @@ impl Unreported {
         }
     }
 
-    /// Records that this node has charged these slots without holding them.
+    /// Records that this node has charged these slots, or is about to, without holding them.
     pub(crate) fn record_replica_charges(&self, charged: impl IntoIterator<Item = SlotId>) {
         let mut slots = self.slots.lock();
         for slot in charged {
@@ -85,7 +85,6 @@ impl Unreported {
         self.slots.lock().replica_charged.contains(slot)
     }
 
-    /// Records that the replicas of these slots were dropped.
     pub(super) fn handle_forgotten(&self, forgotten: &SlotSet) {
         self.slots.lock().replica_charged.subtract(forgotten);
     }

@@ -54,7 +54,6 @@ pub(super) struct CallerHistory {
     adjustments: Arc<Mutex<AdjustmentWindow>>,
 }
 
-/// Whether [`CallerHistory::decide_once`] decided the check or found its earlier verdicts.
 enum Decided {
     Now { is_degraded: bool },
     Earlier { is_degraded: bool },
@@ -155,7 +154,8 @@ impl CallerHistory {
     }
 
     /// Applies an adjustment unless it is a duplicate. `Done` means that it has taken effect here,
-    /// now or earlier. After any other reply it never will, and the caller tries another node.
+    /// now or earlier. After any other reply it never will under this number. It applies to the
+    /// store if this node holds the slot, and to the replica if it rolls back a charge made there.
     pub(super) fn adjust_once(
         &self,
         server: &PeerServer,
@@ -165,11 +165,12 @@ impl CallerHistory {
         let Arrival { now, number, .. } = arrival;
         let (owner, Adjustment { ask, change }) = (&server.owner, adjustment);
         let hold = owner.hold(std::slice::from_ref(ask));
-        // If the previous owner's last changes are overdue, they may contain the charge, unless this node made it.
+        // An overdue slot lacks the previous owner's last changes, and perhaps the charge. There,
+        // apply only a rollback tied to this process's clock, whose charge was made here.
         let is_own_charge = !adjustment.outlives_owner();
         let is_for_owner = hold == Hold::Yes || (hold == Hold::Overdue && is_own_charge);
         let is_rollback = matches!(change, Change::GiveBack { .. });
-        // A slot in handoff to this node is no replica: the charge may still arrive with those last changes.
+        // An awaited or overdue slot does not count as a replica: the charge may yet arrive.
         let is_for_replica = matches!(hold, Hold::No | Hold::Given(_))
             && is_rollback
             && owner.unreported.has_replica_charges(ask.key.slot());

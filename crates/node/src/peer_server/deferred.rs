@@ -65,8 +65,8 @@ pub(super) enum Answer {
 }
 
 impl DeferredCheck {
-    /// Decides or relays the check. If a relay times out, `send_no_answer` may tell the sender that verdicts can come
-    /// late. Returns `None`, and nothing more is sent, if they never come or if the deadline passes before a decision.
+    /// Decides or relays the check. `None` means that nothing more is sent: the deadline passed, or
+    /// a relay timed out, `send_no_answer` told the sender so, and no late verdicts followed.
     pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         let answer = self.resolve(send_no_answer).await;
         if let (Some(span), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
@@ -86,7 +86,7 @@ impl DeferredCheck {
             match self.disposition(now) {
                 Disposition::Decide { .. } => match self.decide_as_owner(now) {
                     Some(answer) => return Some(answer),
-                    // A handoff has just closed a slot.
+                    // A handoff has just closed a slot. Wait until its new holder is known.
                     None if !self.await_handoff().await => return Some(self.not_owner()),
                     None => {}
                 },
@@ -190,8 +190,8 @@ impl DeferredCheck {
         match self.receive(link, sent).await {
             Ok(answer) => Some(answer),
             Err(Failure::Timeout) if self.mode == Mode::Consume => match self.asked_as() {
-                // Only the caller knows whether it used this charge through another route, so it must
-                // receive even a late response.
+                // The caller may have failed over, and only it knows whether to keep this charge or
+                // roll it back. So pass on even a late response.
                 AskedAs::Owner => {
                     // Keeps the caller from treating this node as unresponsive for its other keys.
                     send_no_answer();
@@ -211,7 +211,6 @@ impl DeferredCheck {
         }
     }
 
-    /// The earlier response, if this node has already decided the check.
     fn earlier_answer(&self) -> Option<Answer> {
         let by = match self.asked_as() {
             AskedAs::Standby => DecidedBy::Standby,

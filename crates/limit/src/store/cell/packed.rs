@@ -1,4 +1,5 @@
-//! Packs a cell's window and capacity into one word, which frees a header word for a foreign series' clock offset.
+//! Packs a rule's window and capacity into one word of a *cell* (a stored record). A cell with
+//! another node's counts then has room in its header for the offset of that node's clock.
 //!
 //! | Bits | Content |
 //! | --- | --- |
@@ -14,7 +15,8 @@ const SECONDS_FLAG: u64 = 1 << 25;
 const MAX_WINDOW: u64 = SECONDS_FLAG - 1;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// Returns `None` for a capacity above 137 billion, or a window that is not a whole number of seconds up to 388 days.
+/// `window` is nanoseconds or a code. `None` if the capacity exceeds 137 billion, or if the window
+/// needs over 25 bits and is not a whole number of seconds up to 388 days.
 pub(super) const fn pack(window: u64, capacity: u64) -> Option<u64> {
     let seconds = window / NANOS_PER_SECOND;
     let window = if window <= MAX_WINDOW {

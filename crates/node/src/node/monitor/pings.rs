@@ -64,7 +64,8 @@ impl Pinger {
     fn ping_responsive_peers(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
         let (mut stale, mut current) = (Vec::new(), Vec::new());
         for peer in peers {
-            // A silent peer is pinged by its own link.
+            // A silent peer is pinged by its own link. One that is reached through another member
+            // (a detour) is pinged out of turn.
             let is_silent = peer.health.silence(now) > PING_INTERVAL;
             if is_silent || now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL) {
                 continue;
@@ -115,7 +116,7 @@ impl Pinger {
     }
 }
 
-/// Pings the first peer, and one more whose round trip is unconfirmed or too long for the configured timeouts.
+/// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.
 fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
     let to_measure = peers.iter().skip(1).find(|peer| {
         peer.health.needs_sample()
