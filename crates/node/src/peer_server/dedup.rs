@@ -101,9 +101,14 @@ impl CallerHistory {
             owner.decide_on_replica(arrival.now, group.asks, group.mode, verdicts);
             Some(is_degraded)
         })?;
-        Ok(Decider {
-            repeated: matches!(decided, Decided::Earlier { .. }),
-            ..owner.decider(DecidedBy::Standby, is_degraded)
+        Ok(match decided {
+            Decided::Now { is_degraded } => owner.decider(DecidedBy::Standby, is_degraded),
+            Decided::Earlier {
+                is_degraded: was_degraded,
+            } => Decider {
+                repeated: true,
+                ..owner.decider(DecidedBy::Standby, was_degraded || is_degraded)
+            },
         })
     }
 
