@@ -29,6 +29,14 @@ pub(crate) struct Moment {
 }
 
 impl Moment {
+    /// The same instant on a monotonic clock that is ahead by `nanos`. Only for a sliding window, which ignores Unix time.
+    pub(crate) const fn ahead_by(self, nanos: u64) -> Self {
+        Self {
+            now: self.now.saturating_add(Nanos::new(nanos)),
+            ..self
+        }
+    }
+
     const fn unix(&self, at: Nanos) -> Nanos {
         self.unix_origin.saturating_add(at)
     }

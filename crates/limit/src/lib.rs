@@ -75,7 +75,8 @@ pub use self::{
     series::{Body, Counter, Merged, Series, SeriesWords, Writer},
     slot_set::SlotSet,
     store::{
-        Ask, Change, MIN_REPLICATED_WINDOW, SEND_AFTER, SHARD_COUNT, Store, StoreConfig, StoreStats,
+        Ask, Change, ClusterState, MIN_REPLICATED_WINDOW, SEND_AFTER, SHARD_COUNT, Store,
+        StoreConfig, StoreStats,
     },
     units::{Cost, MAX_UNITS, Nanos, OutOfRange, Window},
     verdict::{DecidedBy, Mode, Outcome, Reason, Verdict},

@@ -1,7 +1,8 @@
 //! Series: one writer's contribution to a counter, and the unit of replication, handoff and persistence.
 //!
-//! A *writer* is a node that charges the counter, and each has one series. Only that writer changes the series, and it
-//! increments the version each time. Every store keeps the highest version, so reordered and repeated deliveries give
+//! A *writer* is a node that charges the counter. A series has one writer at a time, which may have taken it over from
+//! an earlier one, and which increments the version with each change.
+//! Every store keeps the highest version, so reordered and repeated deliveries give
 //! the same state. `counter::merge` combines the series into the *total*, on which checks are decided.
 //!
 //! Nodes share no clock, so times in a series are on its writer's monotonic clock, and the sender attaches that clock's
@@ -12,8 +13,8 @@ use smallvec::SmallVec;
 
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// A writer's id. A node takes a new one whenever it has lost its counts, for example by a restart. Its new series then
-/// start from zero without overwriting the old ones, which other nodes still hold.
+/// The id of a series' first writer; a node that continues the series keeps it. A node takes a new id whenever it has
+/// lost or handed off its counts, so that its new series do not overwrite the old ones, which other nodes still hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Writer(u64);
 
@@ -114,6 +115,14 @@ impl<'a> SeriesRef<'a> {
             latest,
             offset: 0,
             words,
+        }
+    }
+
+    /// The series as seen from a local clock that is ahead by `nanos`.
+    pub(crate) const fn ahead_by(self, nanos: u64) -> Self {
+        Self {
+            offset: self.offset.wrapping_add(nanos),
+            ..self
         }
     }
 

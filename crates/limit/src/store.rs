@@ -19,7 +19,7 @@
 //! | `ban` | The length and escalation of bans |
 //! | `table` | Finding, adding and removing cells |
 //! | `cell`, `index`, `arena` | The layout of a counter; the hash index; memory for cells |
-//! | `replication::outbox` | When a changed counter is sent |
+//! | `replication::outbox`, `replication::tenure` | When a changed counter is sent; when a series may be continued |
 
 mod arena;
 mod ban;
@@ -41,7 +41,10 @@ use std::sync::{
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
-pub use self::replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER};
+pub use self::replication::{
+    outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
+    tenure::ClusterState,
+};
 use self::{
     budget::Budget,
     cell::{Identity, Part},
@@ -163,7 +166,7 @@ pub struct StoreStats {
     pub voids: u64,
     /// Counters queued for replication, possibly with duplicates.
     pub due: u64,
-    /// Compactions: how often two series were replaced by their sum because their counter had too many.
+    /// Compactions: how often two series were replaced by their sum.
     pub folded: u64,
     /// Received series that were rejected as malformed or because their counter had too many.
     pub refused: u64,
@@ -179,6 +182,10 @@ pub struct Store {
     next_permit: AtomicU64,
     /// The shard at which the next `sweep` starts.
     next_sweep: AtomicUsize,
+    /// The shard at which the next `compact` starts.
+    next_compact: AtomicUsize,
+    /// Received series that another store has continued while this one was writing them.
+    conflicts: AtomicU64,
     /// The shard at which the next `take_due` starts.
     next_due: AtomicUsize,
     signals: Arc<Signals>,
@@ -210,6 +217,8 @@ impl Store {
             unix_origin: AtomicU64::new(config.unix_origin.as_nanos()),
             next_permit: AtomicU64::new(config.first_permit),
             next_sweep: AtomicUsize::new(0),
+            next_compact: AtomicUsize::new(0),
+            conflicts: AtomicU64::new(0),
             next_due: AtomicUsize::new(0),
             signals,
         }
@@ -318,7 +327,10 @@ impl Store {
     pub fn set_unix_origin(&self, now: Nanos, origin: Nanos) {
         self.unix_origin.store(origin.as_nanos(), Ordering::Relaxed);
         for shard in &self.shards {
-            shard.0.lock().set_unix_origin(now, origin);
+            let mut shard = shard.0.lock();
+            // The correction may write to any total.
+            shard.retire_if_closed(now, u64::MAX);
+            shard.set_unix_origin(now, origin);
         }
     }
 
@@ -383,12 +395,17 @@ impl Store {
         self.lock(shard_of(key))
     }
 
-    /// Evicts counters if the budget is nearly used. The caller must not hold a shard's lock.
+    /// Compacts or evicts counters if the budget is nearly used. The caller must not hold a shard's lock.
     #[inline]
     fn reclaim(&self, now: Nanos) {
         if self.budget.needs_reclaim() {
-            let evict = |shard, victims| self.lock(shard).reclaim(now, victims);
-            self.budget.reclaim(evict);
+            self.budget.reclaim(|shard, victims| {
+                let mut shard = self.lock(shard);
+                if replication::continuation::compact_for_room(&mut shard, now) {
+                    return budget::Found::Nothing;
+                }
+                shard.reclaim(now, victims)
+            });
         }
     }
 

@@ -7,7 +7,10 @@
 //! At most [`MAX_WAITING`] wait. The queue always accepts an adjustment with a [`Reservation`], which it keeps until
 //! the owner acknowledges it. Without one, a full queue logs and drops it; a permit then lasts until its TTL.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, OnceLock},
+};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -30,6 +33,7 @@ pub(crate) struct AdjustmentBacklog {
     waiting: Mutex<VecDeque<QueuedAdjustment>>,
     capacity: Arc<Semaphore>,
     arrived: Notify,
+    pub(crate) late_rollbacks: RollbackObserver,
 }
 
 /// Capacity for one or more adjustments, released on drop.
@@ -65,6 +69,7 @@ impl Default for AdjustmentBacklog {
             waiting: Mutex::default(),
             capacity: Arc::new(Semaphore::new(MAX_WAITING)),
             arrived: Notify::new(),
+            late_rollbacks: RollbackObserver::default(),
         }
     }
 }
@@ -150,6 +155,30 @@ impl AdjustmentBacklog {
     fn add(&self, adjustments: impl IntoIterator<Item = QueuedAdjustment>) {
         self.waiting.lock().extend(adjustments);
         self.arrived.notify_one();
+    }
+}
+
+/// A callback for the rollbacks of charges whose reply came too late, which no response reveals.
+#[derive(Default)]
+pub(crate) struct RollbackObserver(OnceLock<Box<Callback>>);
+
+type Callback = dyn Fn(&Ask) + Send + Sync;
+
+impl RollbackObserver {
+    pub(crate) fn set(&self, callback: Box<Callback>) {
+        self.0.get_or_init(|| callback);
+    }
+
+    pub(crate) fn notify(&self, ask: &Ask) {
+        if let Some(callback) = self.0.get() {
+            callback(ask);
+        }
+    }
+}
+
+impl std::fmt::Debug for RollbackObserver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RollbackObserver").finish_non_exhaustive()
     }
 }
 

@@ -20,6 +20,7 @@
 //! 10. `lost_slots`, `persistence_state`, `telemetry`
 //! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback`, `seeds`, `view`
 
+mod absences;
 mod activity;
 mod adjustment_backlog;
 mod adjustments;

@@ -1,7 +1,7 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `packet_relay`), report its state (`report`) and stop it (`leave`).
+//! `settling`, `packet_relay`), report its state (`report`) and stop it (`leave`).
 
 mod leave;
 mod maintenance;
@@ -9,6 +9,7 @@ mod monitor;
 mod packet_relay;
 mod report;
 mod router;
+mod settling;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -77,6 +78,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Calls `callback` whenever this node rolls back a charge whose reply came too late to be used. The simulator
+    /// records these, since no response reveals them. Only the first callback is kept, and it must not block.
+    pub fn observe_late_rollbacks(&self, callback: impl Fn(&Ask) + Send + Sync + 'static) {
+        self.adjuster.backlog.late_rollbacks.set(Box::new(callback));
+    }
+
     /// Decides a check. `now` comes from [`Node::now`], and one reading may serve a whole batch.
     ///
     /// # Errors

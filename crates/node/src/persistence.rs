@@ -20,7 +20,7 @@ use std::{io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tollgate_limit::{Nanos, SlotSet, StoreStats};
+use tollgate_limit::{Nanos, NodeId, SlotSet, StoreStats};
 use tollgate_wire::{
     identity::Phase,
     replica::saved::{Progress, Status},
@@ -156,6 +156,7 @@ pub(crate) struct Persister {
     /// `None` until the log has been read, and once recovery is complete and this process has saved its first manifest.
     recovery: Mutex<Option<Recovery>>,
     history: Mutex<History>,
+    missing_members: Mutex<Vec<NodeId>>,
     /// Whether this node started without saved state, and does not know yet whether its peers are restoring theirs.
     is_new_node: Mutex<bool>,
 }
@@ -205,6 +206,7 @@ impl Persister {
             running: writer.spawn(host, unread)?,
             recovery: Mutex::default(),
             history: Mutex::default(),
+            missing_members: Mutex::default(),
             is_new_node: Mutex::default(),
         })
     }
@@ -227,8 +229,12 @@ impl Persister {
             shared.exchange.announce(Progress::Restoring, is_active);
         }
         if let Some(recovery) = &mut *recovery {
+            let was_complete = recovery.is_complete();
             is_busy = recovery.advance(now, view, owner, shared);
             is_incomplete = !recovery.is_complete();
+            if !is_incomplete && !was_complete {
+                *self.missing_members.lock() = recovery.missing_members();
+            }
             if recovery.may_trim(now) && !std::mem::replace(&mut writer.may_trim, true) {
                 shared.journal.wake.notify_one();
             }
@@ -260,6 +266,11 @@ impl Persister {
             || self.shared.exchange.may_be_restoring(&view.members);
         *is_new_node = assumes || is_recovering || is_inactive;
         assumes
+    }
+
+    /// Once recovery is complete, returns the former members whose saved counters it did without. Later calls return none.
+    pub(crate) fn take_missing_members(&self) -> Vec<NodeId> {
+        std::mem::take(&mut *self.missing_members.lock())
     }
 
     pub(crate) fn is_restored(&self) -> bool {

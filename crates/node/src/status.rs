@@ -3,6 +3,7 @@
 //! Gossip carries only a node's identity, so nodes send each other a status directly. A status includes:
 //! - the sender's release, its zone and the CAs that it trusts;
 //! - *losses*: slots whose counters have lost every copy;
+//! - *absences*: former members that may still be running;
 //! - if the sender is in a minority, the *voters* (members that count towards a majority) that it cannot reach.
 //!
 //! A status is valid only for the *boot* (one run of a node process) that sent it.
@@ -17,7 +18,7 @@ use tollgate_wire::{
     peer::MemberStatus,
 };
 
-use crate::{credentials::Credentials, lost_slots::LostSlots, view::View};
+use crate::{absences::Absences, credentials::Credentials, lost_slots::LostSlots, view::View};
 
 /// The most statuses that are kept of nodes outside the current view.
 const MAX_NON_MEMBERS: usize = 64;
@@ -29,6 +30,7 @@ pub(crate) struct StatusBoard {
     /// The voters that an operator has removed. They wait here until this node next checks whether it has a majority.
     forgotten: Mutex<Vec<NodeId>>,
     lost: Arc<LostSlots>,
+    pub(crate) absences: Absences,
 }
 
 impl StatusBoard {
@@ -41,18 +43,20 @@ impl StatusBoard {
             peers: Mutex::default(),
             forgotten: Mutex::default(),
             lost,
+            absences: Absences::default(),
         }
     }
 
-    /// This node's status, with `forgotten` and `losses` left empty.
+    /// This node's status, with `forgotten`, `losses` and `absences` left empty.
     pub(crate) fn own(&self) -> MemberStatus {
         self.own.lock().clone()
     }
 
-    /// This node's status with every known loss, for a peer that may have missed earlier statuses.
+    /// This node's status with every known loss and absence, for a peer that may have missed earlier statuses.
     pub(crate) fn with_all_losses(&self, now: Nanos) -> MemberStatus {
         let mut status = self.own();
         status.losses = self.lost.all(now);
+        status.absences = self.absences.all(now);
         status
     }
 
@@ -79,10 +83,12 @@ impl StatusBoard {
         is_new
     }
 
-    /// Stores a peer's status, and adopts the losses and the removed voters that it lists.
+    /// Stores a peer's status, and adopts the losses, the absences and the removed voters that it lists.
     pub(crate) fn record(&self, now: Nanos, mut status: MemberStatus, view: &View) {
         self.lost
             .merge(now, std::mem::take(&mut status.losses), view);
+        self.absences
+            .record(now, std::mem::take(&mut status.absences));
         self.forget(std::mem::take(&mut status.forgotten));
         status.joining = Vec::new();
         let mut peers = self.peers.lock();

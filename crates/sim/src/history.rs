@@ -20,6 +20,8 @@ pub struct History {
     pub answers: Vec<Answer>,
     /// Refunds, releases, resets and reported failures.
     pub amends: Vec<Amend>,
+    /// The rollbacks of charges whose reply came too late. Other rollbacks are the answers that say [`Said::Given`].
+    pub rollbacks: Vec<Rollback>,
     /// The injected faults.
     pub faults: Vec<Fault>,
     /// When a link was slowed. That is no fault, but a standby, which waits half as long for the owner
@@ -45,6 +47,7 @@ impl History {
             rules: BTreeMap::new(),
             answers: Vec::new(),
             amends: Vec::new(),
+            rollbacks: Vec::new(),
             faults: Vec::new(),
             slowdowns: Vec::new(),
             changes: Vec::new(),
@@ -166,6 +169,17 @@ pub enum Amended {
     Reset,
     /// Counts one failure towards a ban.
     Failure,
+}
+
+/// An entry node has begun to roll back a charge of which its client knows nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rollback {
+    /// The counter.
+    pub key: String,
+    /// The units to return.
+    pub units: u64,
+    /// When the late reply arrived.
+    pub at: Nanos,
 }
 
 /// A planned join or leave.

@@ -143,6 +143,9 @@ fn print_timeline(out: &mut impl Write, key: &str, history: &History) -> io::Res
             format!("{:?}, acknowledged {:?}", it.what, it.answered.map(millis)),
         ));
     }
+    for it in history.rollbacks.iter().filter(|it| it.key == key) {
+        lines.push((it.at, format!("late charge of {} rolled back", it.units)));
+    }
     for it in history.holds.iter().filter(|it| it.key == key) {
         let boot = it.boot.0 % 0x1000;
         lines.push((

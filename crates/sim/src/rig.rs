@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{sync::mpsc, task::JoinSet};
 use tollgate_cluster::ClusterName;
-use tollgate_limit::{Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, SpecError};
+use tollgate_limit::{Ask, Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, SpecError};
 use tollgate_node::{
     Node, Span, StartError, Timeouts,
     certificates::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Validity},
@@ -83,6 +83,7 @@ struct Shared {
     disks: Mutex<BTreeMap<Seat, Disk>>,
     is_persistent: AtomicBool,
     clock_shift_ms: AtomicI64,
+    late_rollbacks: Arc<Mutex<Vec<(Duration, Ask)>>>,
 }
 
 /// The state of one seat.
@@ -188,6 +189,7 @@ impl Rig {
                 disks: Mutex::default(),
                 is_persistent: AtomicBool::new(false),
                 clock_shift_ms: AtomicI64::new(0),
+                late_rollbacks: Arc::default(),
             }),
         })
     }
@@ -235,8 +237,19 @@ impl Rig {
         }
         state.boots += 1;
         let node = self.boot(seat, state, launch)?;
+        let (log, network) = (
+            Arc::clone(&self.shared.late_rollbacks),
+            self.network().clone(),
+        );
+        node.observe_late_rollbacks(move |ask| log.lock().push((network.now(), *ask)));
         state.node = Some(Arc::clone(&node));
         Ok(node)
+    }
+
+    /// The charges that nodes have rolled back because their reply came too late, and when.
+    #[must_use]
+    pub fn late_rollbacks(&self) -> Vec<(Duration, Ask)> {
+        self.shared.late_rollbacks.lock().clone()
     }
 
     /// Disconnects a seat's node silently, as if its machine had died, and returns it.

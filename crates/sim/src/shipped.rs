@@ -52,6 +52,8 @@ const CONVERGENCE_POLL: Duration = Duration::from_millis(50);
 const LIVENESS_LOAD: Duration = Duration::from_secs(2);
 /// The most virtual time that a run may take.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
+/// The same for [`Profile::Rollouts`]. It is less than the shortest window of the lasting limits.
+const ROLLOUTS_TIMEOUT: Duration = Duration::from_secs(3_000);
 /// How long replicas may be incomplete after a fault: failure detection, grace period and replication.
 const RECOVERY: Nanos = Nanos::from_millis(8_000);
 /// The longest delay on a link that the history does not record as cut.
@@ -85,8 +87,12 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
     if profile == Profile::Scheduler {
         return run_scenario(seed, command, scheduler::scenario);
     }
-    let run = Simulation::run_for(seed, RUN_TIMEOUT, async |simulation| {
-        scenario(simulation, &plan).await
+    let (patience, specs) = match profile == Profile::Rollouts {
+        true => (ROLLOUTS_TIMEOUT, load::lasting_specs()),
+        false => (RUN_TIMEOUT, load::specs()),
+    };
+    let run = Simulation::run_for(seed, patience, async |simulation| {
+        scenario(simulation, &plan, specs).await
     });
     let (finished, hash) = match run {
         Ok(finished) => (
@@ -140,7 +146,11 @@ fn run_scenario(
     }
 }
 
-async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Observations, RigError> {
+async fn scenario(
+    simulation: &Simulation,
+    plan: &Plan,
+    specs: Vec<LoadSpec>,
+) -> Result<Observations, RigError> {
     let settings = Settings {
         limits: load::limits(simulation.seed_of_part(0)),
         timeouts: Timeouts::adaptive(),
@@ -150,7 +160,6 @@ async fn scenario(simulation: &Simulation, plan: &Plan) -> Result<Observations, 
     rig.start_all(plan.nodes)?;
     rig.settle(FORM_TIMEOUT).await?;
 
-    let specs = load::specs();
     let counters = load::counters(&specs);
     let keys = counters.iter().filter_map(|(limit, value)| {
         let (key, _rule) = rig.counter(limit, value)?;

@@ -24,7 +24,7 @@ pub use self::{
         Amend, Hello, Request, is_unknown_request, put_check, put_request, read_ask, read_request,
         shape_number,
     },
-    status::{Loss, MemberStatus},
+    status::{Absence, Loss, MemberStatus},
     switches::{Register, Switches},
 };
 

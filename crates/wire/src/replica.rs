@@ -30,6 +30,11 @@ pub const MAX_BATCH: usize = 4_096;
 pub const BATCH_BYTES: usize = 256 << 10;
 const _: () = assert!(BATCH_BYTES + MAX_WORDS * 9 < MAX_PEER_FRAME - 4_096);
 
+/// The peer version from which a node stops writing its series when it hands a slot off. See [`put_exclusive`].
+pub const EXCLUSIVE_VERSION: u8 = 3;
+/// The number that follows the variants of [`Delivery`].
+const EXCLUSIVE_VARIANT: u8 = 4;
+
 /// A message from a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
@@ -162,4 +167,26 @@ pub fn read_delivery(mut body: &[u8]) -> Result<Delivery, CodecError> {
     };
     codec::end(body)?;
     Ok(delivery)
+}
+
+/// Appends the slots of the next [`Delivery::Final`] in which the follower may continue the source's series.
+/// Its frame has the version [`EXCLUSIVE_VERSION`].
+///
+/// # Errors
+/// [`CodecError`] if it cannot be encoded.
+pub fn put_exclusive(body: &mut Vec<u8>, slots: &SlotSet) -> Result<(), CodecError> {
+    body.push(EXCLUSIVE_VARIANT);
+    put_slots(body, slots)
+}
+
+/// Reads what [`put_exclusive`] wrote.
+///
+/// # Errors
+/// [`CodecError`]: the source's fault.
+pub fn read_exclusive(body: &[u8]) -> Result<SlotSet, CodecError> {
+    let body = body.strip_prefix(&[EXCLUSIVE_VARIANT]);
+    let body = &mut body.ok_or(CodecError::Malformed)?;
+    let slots = read_slots(body)?;
+    codec::end(body)?;
+    Ok(slots)
 }

@@ -118,6 +118,51 @@ fn owners_of_the_previous_release_keep_the_debt_of_envoy_counters() {
     }
 }
 
+/// Each start of the previous release adds a series to every key, and this release continues one of them.
+#[test]
+#[ignore = "long tier"]
+fn saved_counts_survive_ten_restarts_an_upgrade_and_a_rollback() {
+    let previous = std::env::var_os("TOLLGATE_PREVIOUS")
+        .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
+    let current = tollgate().get_program().to_owned();
+    let limit = |algorithm| {
+        format!("[[limit]]\nname = '{algorithm}'\nalgorithm = '{algorithm}'\n")
+            + "key = ['user']\nlimit = 100\nwindow = '3000d'\n"
+    };
+    let algorithms = [
+        "sliding-window",
+        "sliding-log",
+        "fixed-window",
+        "token-bucket",
+    ];
+    let options = DevOptions {
+        nodes: 1,
+        policies: &algorithms.map(limit).concat(),
+        more: &PATIENT,
+    };
+    let mut node = Dev::start_program(Path::new(&previous), &options);
+    let programs = std::iter::repeat_n(&previous, 10).chain([
+        &current, &current, &previous, &current, &previous, &previous,
+    ]);
+    for (round, next) in (1..).zip(programs) {
+        let mut client = node.node(0);
+        for user in 0..KEYS {
+            let body = json!({"attributes": {"user": user.to_string()}});
+            let response = client.post("/v1/check", body.to_string()).unwrap();
+            let limits = response.body["limits"].as_array().unwrap();
+            let remaining: Vec<_> = limits.iter().map(|it| it["remaining"].as_u64()).collect();
+            assert_eq!(remaining, [Some(100 - round); 4], "round {round}");
+        }
+        node.stop(0);
+        node.program = next.into();
+        node.restart(0);
+        until("the counters are restored", AGREE, || {
+            let response = node.node(0).get("/readyz").ok()?;
+            (response.status == 200).then_some(())
+        });
+    }
+}
+
 fn refund(cluster: &Dev, number: usize, receipt: &Value) -> u16 {
     let body = json!({ "id": receipt }).to_string();
     let response = cluster.node(number).post("/v1/refund", body).unwrap();

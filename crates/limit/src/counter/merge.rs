@@ -127,6 +127,42 @@ pub(crate) fn compact(
     (latest, local_series(rule, sum, at, &[], writers))
 }
 
+/// How far ahead of the local clock a total must run to have the slice boundaries of `series`. Zero without slices.
+pub(crate) fn phase(rule: &Rule, series: SeriesRef<'_>) -> u64 {
+    match family(&rule.algorithm) {
+        Family::Sliding(rule) => sliding_window::merge::phase(rule, series),
+        Family::Fixed(_) | Family::Log(_) | Family::Bucket(_) => 0,
+    }
+}
+
+/// The units that a series has charged, including any that have expired since.
+pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
+    let counts = match family(&rule.algorithm) {
+        Family::Sliding(_) => series.words,
+        // The count follows the window's start and end.
+        Family::Fixed(_) => series.words.get(2..).unwrap_or_default(),
+        // The sum of the entries follows the ring's position.
+        Family::Log(_) => series.words.get(1..2).unwrap_or_default(),
+        Family::Bucket(_) => return bucket::merge::charged_units(series),
+    };
+    let charges = counts.iter().filter(|count| count.cast_signed() > 0);
+    charges.fold(0, |sum, count| sum.saturating_add(*count))
+}
+
+/// Makes a new total the author of what the `inherited` series have charged. It continues `heir`, which is one of them.
+/// Only a bucket records who charged it.
+pub(crate) fn inherit_charges<'a>(
+    rule: &Rule,
+    words: &mut [u64],
+    now: Nanos,
+    heir: Option<SeriesRef<'a>>,
+    inherited: impl Iterator<Item = SeriesRef<'a>>,
+) {
+    if let Family::Bucket(_) = family(&rule.algorithm) {
+        bucket::merge::inherit_charges(words, now, heir, inherited);
+    }
+}
+
 /// Marks a series as its writer's last, when that node hands its counters over and forgets them.
 pub(crate) fn finalize(series: &mut Series) {
     let Body::Counts { latest, words, .. } = &mut series.body else {

@@ -85,6 +85,11 @@ impl Budget {
         self.used() > self.reclaim_above
     }
 
+    /// Whether less than twice the headroom is free.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.used().saturating_add(self.max / HEADROOM_DIVISOR) > self.reclaim_above
+    }
+
     /// Calls `evict` with the next shards until the headroom is free, for at most one rotation.
     #[cold]
     pub(super) fn reclaim(&self, mut evict: impl FnMut(usize, Victims) -> Found) {

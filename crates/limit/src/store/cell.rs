@@ -17,6 +17,8 @@
 //! A foreign series is normally *packed*: word 3 holds both the window and the capacity, and word 4 the clock offset.
 //! It is then as long as the total that it copies, so what fitted in memory before a restart or a handoff fits after.
 //!
+//! A total's own counts belong to the store's current writer id, unless the cell ends in a [`Trailer`] that names another.
+//!
 //! Invariants: a cell's [`CounterId`] and [`Role`] never change, while its capacity follows the last rule. A foreign
 //! series has exactly the version and words that its writer sent.
 
@@ -27,7 +29,7 @@ pub(super) use self::identity::{CounterId, Identity, Part, rule_of};
 use super::replication::outbox::{self, Urgency};
 use crate::{
     algorithm::log,
-    counter::{CounterMut, CounterRef},
+    counter::{CounterMut, CounterRef, Moment},
     key::KeyHash,
     rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice, Rule},
     series::{LAST_VERSION, SeriesRef, SeriesWords},
@@ -46,7 +48,13 @@ const UNSENT: usize = 6;
 const WRITER: usize = 6;
 
 // Fields of the `meta` word.
-const SLICES_MASK: u64 = 0xff;
+const SLICES_MASK: u64 = 0x7f;
+/// Only on a total: it ends in a [`Trailer`].
+const TRAILER_FLAG: u64 = 0x80;
+/// The same bit on a foreign series: this store wrote this version, before it closed the slot.
+const RETIRED_FLAG: u64 = 0x80;
+/// The same bit on a tombstone: see [`Tombstone::is_brief`].
+const BRIEF_FLAG: u64 = 0x80;
 /// A sliding window's oldest slice counts in full instead of being weighted.
 const FULL_SLICE_FLAG: u64 = 0x100;
 const KIND_SHIFT: u32 = 9;
@@ -135,10 +143,12 @@ pub(super) fn set_recorded_capacity(total: &mut [u64], recorded_capacity: u64) {
     set_word(total, RECORDED_CAPACITY, recorded_capacity);
 }
 
-/// The algorithm's words, including any padding. Empty for a tombstone.
+/// The algorithm's words. Empty for a tombstone.
 pub(super) fn counter_words(cell: &mut [u64]) -> &mut [u64] {
     let start = words_start(cell);
-    cell.get_mut(start..).unwrap_or_default()
+    let in_use = words_in_use(word(cell, META), cell.len().saturating_sub(start));
+    let words = cell.get_mut(start..).unwrap_or_default();
+    words.get_mut(..in_use).unwrap_or_default()
 }
 
 /// Where the algorithm's words start. In a foreign series that is not packed, the clock offset comes first.
@@ -162,6 +172,14 @@ pub(super) fn mark_sent(cell: &mut [u64]) {
     match role(cell) {
         Role::Total => set_word(cell, UNSENT, 0),
         Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) & !UNSENT_FLAG),
+    }
+}
+
+/// Flags a cell to be sent to the followers.
+pub(super) fn mark_unsent(cell: &mut [u64]) {
+    match role(cell) {
+        Role::Total => set_word(cell, UNSENT, word(cell, UNSENT).max(1)),
+        Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) | UNSENT_FLAG),
     }
 }
 
@@ -205,6 +223,71 @@ fn new_header(id: CounterId, version: u64, flags: u64, rest: [u64; 3]) -> [u64; 
     ]
 }
 
+/// The last words of a total that continues another store's series, or that counts during failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Trailer {
+    pub(super) writer: u64,
+    /// How far the total's clock is ahead of the store's, in nanoseconds. Only a sliding window stores this. It keeps
+    /// the slice boundaries of the series that it continues, or each change of writer would delay its counts by a slice.
+    pub(super) phase: u64,
+}
+
+#[inline]
+pub(super) fn trailer(total: &[u64]) -> Option<Trailer> {
+    let meta = word(total, META);
+    let [.., phase, writer] = *total else {
+        return None;
+    };
+    has_trailer(meta).then_some(Trailer {
+        writer,
+        phase: if is_sliding_window(meta) { phase } else { 0 },
+    })
+}
+
+/// Writes the trailer of a total of [`total_length`] words.
+pub(super) fn set_trailer(total: &mut [u64], trailer: Trailer) {
+    let meta = word(total, META);
+    set_word(total, META, meta | TRAILER_FLAG);
+    if let [.., phase, writer] = total {
+        *writer = trailer.writer;
+        if is_sliding_window(meta) {
+            *phase = trailer.phase;
+        }
+    }
+}
+
+/// See [`Trailer::phase`].
+#[inline]
+pub(super) fn phase(total: &[u64]) -> u64 {
+    trailer(total).map_or(0, |trailer| trailer.phase)
+}
+
+/// `at` on the clock of a total.
+#[inline]
+pub(super) fn clock(total: &[u64], at: Moment) -> Moment {
+    at.ahead_by(phase(total))
+}
+
+const fn has_trailer(meta: u64) -> bool {
+    meta & (ROLE_MASK | TRAILER_FLAG) == TRAILER_FLAG
+}
+
+const fn is_sliding_window(meta: u64) -> bool {
+    (meta >> KIND_SHIFT) & KIND_MASK == SLIDING_WINDOW_KIND
+}
+
+pub(super) fn set_version(total: &mut [u64], version: u64) {
+    let flags = word(total, META) % VERSION_INCREMENT;
+    set_word(total, META, version.unbounded_shl(VERSION_SHIFT) | flags);
+}
+
+/// Records how `rule` weighs a sliding window's oldest slice, as a charge does.
+pub(super) fn record_oldest_slice(total: &mut [u64], rule: &Rule) {
+    if has_full_oldest_slice(&rule.algorithm) {
+        set_word(total, META, word(total, META) | FULL_SLICE_FLAG);
+    }
+}
+
 /// The counter in a total, in the form that the algorithms read.
 #[inline]
 pub(super) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
@@ -222,8 +305,13 @@ pub(super) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
 /// `slices + 1`, because its position wraps at that length. The others tolerate padding.
 #[inline]
 fn words_in_use(meta: u64, available: usize) -> usize {
-    if (meta >> KIND_SHIFT) & KIND_MASK != SLIDING_WINDOW_KIND {
-        return available;
+    if !is_sliding_window(meta) {
+        // A ring that is long enough to be rounded fills its cell exactly, so its trailer adds a whole step.
+        return match (has_trailer(meta), available) {
+            (false, _) => available,
+            (true, ..=MAX_EXACT_BODY) => available.saturating_sub(1),
+            (true, _) => available.saturating_sub(LENGTH_STEP),
+        };
     }
     let slices = usize::try_from(meta & SLICES_MASK).unwrap_or(0);
     slices.saturating_add(1).min(available)
@@ -400,13 +488,17 @@ pub(super) struct Tombstone {
     pub(super) recorded_capacity: u64,
     /// When the tombstone may be dropped, on the local clock.
     pub(super) expiry: Nanos,
+    /// The series was added to one that is being continued. Such a tombstone only has to reach the series' copies: it
+    /// expires early, but stays for as long as a node that may have a copy is absent.
+    pub(super) is_brief: bool,
 }
 
 pub(super) fn init_tombstone(cell: &mut [u64], id: CounterId, tombstone: &Tombstone) {
     if let Some(header) = cell.first_chunk_mut() {
         let expiry = tombstone.expiry.as_nanos();
         let rest = [tombstone.recorded_capacity, expiry, tombstone.writer];
-        *header = new_header(id, tombstone.version, TOMBSTONE_FLAG, rest);
+        let brief = if tombstone.is_brief { BRIEF_FLAG } else { 0 };
+        *header = new_header(id, tombstone.version, TOMBSTONE_FLAG | brief, rest);
     }
 }
 
@@ -419,9 +511,18 @@ pub(super) fn writer(cell: &[u64]) -> u64 {
     word(cell, WRITER)
 }
 
-/// Flags a foreign series or a tombstone to be passed on to the followers.
-pub(super) fn mark_unsent(cell: &mut [u64]) {
-    set_word(cell, META, word(cell, META) | UNSENT_FLAG);
+/// Whether a cell is a foreign series that this store wrote, and that no other store has continued yet.
+pub(super) fn is_retired(cell: &[u64]) -> bool {
+    word(cell, META) & (ROLE_MASK | RETIRED_FLAG) == FOREIGN_FLAG | RETIRED_FLAG
+}
+
+pub(super) fn mark_retired(foreign: &mut [u64]) {
+    set_word(foreign, META, word(foreign, META) | RETIRED_FLAG);
+}
+
+/// Whether a cell is a brief tombstone.
+pub(super) fn is_brief(cell: &[u64]) -> bool {
+    word(cell, META) & (ROLE_MASK | BRIEF_FLAG) == TOMBSTONE_FLAG | BRIEF_FLAG
 }
 
 /// The foreign series in a cell, or `None` if the cell has another role.
@@ -443,9 +544,9 @@ pub(super) struct Snapshot {
     pub(super) role: Role,
     pub(super) writer: u64,
     pub(super) version: u64,
-    latest: Nanos,
-    offset: u64,
-    words: SeriesWords,
+    pub(super) latest: Nanos,
+    pub(super) offset: u64,
+    pub(super) words: SeriesWords,
 }
 
 impl Snapshot {
@@ -458,6 +559,18 @@ impl Snapshot {
             latest: series.map_or(Nanos::ZERO, |series| series.latest),
             offset: series.map_or(0, |series| series.offset),
             words: SeriesWords::from_slice(series.map_or(&[], |series| series.words)),
+        }
+    }
+
+    /// The header under which to store this series, which was computed from `total`.
+    pub(super) fn header(&self, total: &[u64]) -> SeriesHeader {
+        SeriesHeader {
+            writer: self.writer,
+            version: self.version,
+            recorded_capacity: recorded_capacity(total),
+            has_full_oldest_slice: word(total, META) & FULL_SLICE_FLAG != 0,
+            latest: self.latest,
+            offset: self.offset,
         }
     }
 
@@ -510,6 +623,29 @@ pub(super) fn foreign_length(id: CounterId, series: &SeriesHeader, words: usize)
         Some(_) => length(words),
         None => length(words.saturating_add(1)),
     }
+}
+
+/// Like [`foreign_length`], but rounds a ring up so that its cell can be reused. `rule` is `None` for a ban.
+pub(super) fn series_length(
+    id: CounterId,
+    series: &SeriesHeader,
+    rule: Option<&Rule>,
+    words: usize,
+) -> usize {
+    let words = match rule {
+        Some(rule) if uses_ring(rule) => round_up_ring(words),
+        Some(_) | None => words,
+    };
+    foreign_length(id, series, words)
+}
+
+/// The length of a cell for a total of `words`.
+pub(super) const fn total_length(id: CounterId, words: usize, trailer: Option<Trailer>) -> usize {
+    length(words.saturating_add(match trailer {
+        None => 0,
+        Some(_) if is_sliding_window(id.identity.meta) => 2,
+        Some(_) => 1,
+    }))
 }
 
 /// Whether the rule's counter is a *ring*: a growable circular buffer of entries.

@@ -13,20 +13,28 @@
 use super::{
     Ask, Change, ban,
     cell::{self, CounterId, Part, Written},
-    replication::{outbox::Urgency, seed, tombstone, total},
-    shard::Shard,
+    replication::{continuation, outbox::Urgency, seed, tombstone, total},
+    shard::{Shard, slot_bit},
     table::Lookup,
 };
 use crate::{
     algorithm::admission::Usage as _,
     counter::{self, CounterMut, CounterRef, CounterUsage, Moment},
     key::KeyHash,
-    rule::{Ban, Rule},
+    rule::{Algorithm, Ban, Rule},
     units::{Cost, Nanos},
     verdict::{Mode, Outcome, Reason, Verdict},
 };
 
 impl Shard {
+    /// Retires the series of closed slots, if `slots` has any. Must precede every write: see `replication::tenure`.
+    #[inline]
+    pub(super) fn retire_if_closed(&mut self, now: Nanos, slots: u64) {
+        if self.tenure.closing & slots != 0 {
+            continuation::retire(self, now);
+        }
+    }
+
     /// Decides one limit, and charges it if the check is admitted and consumes.
     #[inline]
     pub(super) fn decide(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
@@ -34,6 +42,7 @@ impl Shard {
         if let Some(refusal) = self.refusal_if_banned(at, ask, Cost::ZERO) {
             return refusal;
         }
+        self.retire_if_closed(now, slot_bit(ask.key));
         let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
         let found = self.table.look_up(id);
         // A former replica has only foreign counts. They must be summed into a total before it can be charged.
@@ -99,14 +108,14 @@ impl Shard {
     }
 
     fn outcome(&self, at: Moment, ask: &Ask, pending: Cost) -> Outcome {
-        total::with_total(&self.table, at, ask.key, &ask.rule, |state| {
+        total::with_total(&self.table, at, ask.key, &ask.rule, |state, at| {
             let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::outcome(&ask.rule, state, at, (ask.cost, pending))
         })
     }
 
     fn preview_unbanned(&self, at: Moment, ask: &Ask, pending: Cost) -> Verdict {
-        total::with_total(&self.table, at, ask.key, &ask.rule, |state| {
+        total::with_total(&self.table, at, ask.key, &ask.rule, |state, at| {
             let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::peek(&ask.rule, state, at, (ask.cost, pending))
         })
@@ -123,7 +132,7 @@ impl Shard {
         if let Some(refusal) = self.refusal_if_banned(at, &one, Cost::ZERO) {
             return Some(refusal);
         }
-        let verdict = total::with_total(&self.table, at, key, rule, |state| {
+        let verdict = total::with_total(&self.table, at, key, rule, |state, at| {
             state.map(|state| counter::peek(rule, state, at, (Cost::ONE, Cost::ZERO)))
         });
         verdict.filter(|verdict| verdict.used > 0)
@@ -136,19 +145,20 @@ impl Shard {
         let Ask { key, rule, cost } = ask;
         let at = self.moment(now);
         let id = CounterId::new(*key, rule, Part::Charges);
+        self.retire_if_closed(now, slot_bit(*key));
         match change {
-            Change::GiveBack { slice, age } => {
-                return self.refund(at, id, ask, |state| {
+            Change::GiveBack { slice, age } if !self.has_moved(now, ask, age) => {
+                return self.refund(at, id, ask, |state, at| {
                     counter::refund_at(rule, state, at, (slice, age, *cost))
                 });
             }
             Change::Refund => {
-                return self.refund(at, id, ask, |state| {
+                return self.refund(at, id, ask, |state, at| {
                     counter::refund(rule, state, at, (*cost, Nanos::ZERO))
                 });
             }
-            Change::RefundOf { age } => {
-                return self.refund(at, id, ask, |state| {
+            Change::RefundOf { age } | Change::GiveBack { age, .. } => {
+                return self.refund(at, id, ask, |state, at| {
                     counter::refund(rule, state, at, (*cost, age))
                 });
             }
@@ -157,6 +167,20 @@ impl Shard {
             Change::Reset => tombstone::delete_key(self, at, *key),
         }
         true
+    }
+
+    /// Whether a live charge, at most `age` old, may no longer be at the position in its receipt, because its counter has
+    /// since been rebuilt from series. It is then refunded like a charge of another store.
+    fn has_moved(&self, now: Nanos, ask: &Ask, age: Nanos) -> bool {
+        let is_live = match ask.rule.algorithm {
+            // These positions are Unix times and permit numbers, which mean the same everywhere.
+            Algorithm::FixedWindow(_) | Algorithm::Concurrency(_) => return false,
+            Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) => {
+                age < ask.rule.window().span()
+            }
+            Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => true,
+        };
+        is_live && (self.tenure).was_rebuilt_since(slot_bit(ask.key), now.saturating_sub(age))
     }
 
     /// Starts a missing counter at `used` units that another store has counted. They count here, but are never sent.
@@ -187,7 +211,7 @@ impl Shard {
         if is_new {
             self.insert_counter(at.now, id, rule);
         }
-        self.write_total(at.now, id, rule, |state| {
+        self.write_total(at.now, id, rule, |state, at| {
             // An adjustment normally leaves the counter's limit alone. But checks never write a
             // failure counter, so it can learn a changed limit only here.
             if is_new || id.identity.part() == Part::Failures {
@@ -205,12 +229,12 @@ impl Shard {
         at: Moment,
         id: CounterId,
         ask: &Ask,
-        subtract: impl FnOnce(CounterMut<'_>) -> bool,
+        subtract: impl FnOnce(CounterMut<'_>, Moment) -> bool,
     ) -> bool {
         let mut subtracted = false;
         total::materialize(self, at, id, &ask.rule);
-        self.write_total(at.now, id, &ask.rule, |state| {
-            subtracted = subtract(state);
+        self.write_total(at.now, id, &ask.rule, |state, at| {
+            subtracted = subtract(state, at);
             if subtracted {
                 Written::Adjustment(ask.cost.units())
             } else {
@@ -230,8 +254,9 @@ impl Shard {
         }
         let id = CounterId::new(key, rule, Part::Failures);
         self.force_charge(at, id, rule, (cost.units(), 0));
-        let state = self.table.total(id).and_then(cell::read);
-        let failures = state.map_or(0, |state| CounterUsage::at(rule, state, at).used());
+        let total = self.table.total(id).unwrap_or_default();
+        let used = |state| CounterUsage::at(rule, state, cell::clock(total, at)).used();
+        let failures = cell::read(total).map_or(0, used);
         if failures >= rule.capacity() {
             self.begin_ban(at, key, rule, &terms);
         }
@@ -247,7 +272,7 @@ impl Shard {
         if self.table.total(id).is_none() {
             self.insert_total(now, id, (rule.capacity(), now), ban::WORDS);
         }
-        self.write_total(now, id, rule, |state| {
+        self.write_total(now, id, rule, |state, _| {
             if let Some(words) = state.words.get_mut(..ban::WORDS) {
                 words.copy_from_slice(&earlier);
             }
@@ -290,16 +315,18 @@ impl Shard {
 
     // Writing totals.
 
-    /// Changes a total, if it exists, and notifies the evictor and the outbox.
+    /// Changes a total, if it exists, and notifies the evictor and the outbox. `change` gets the total's time.
     fn write_total(
         &mut self,
         now: Nanos,
         id: CounterId,
         rule: &Rule,
-        change: impl FnOnce(CounterMut<'_>) -> Written,
+        change: impl FnOnce(CounterMut<'_>, Moment) -> Written,
     ) {
+        let at = self.moment(now);
         if let Some(cell) = self.table.total_mut(id) {
-            let written = cell::write(cell, rule, |state| ((), change(state)));
+            let at = cell::clock(cell, at);
+            let written = cell::write(cell, rule, |state| ((), change(state, at)));
             let urgency = written.map_or(Urgency::None, |((), urgency)| urgency);
             self.note_write(now, id.key);
             self.schedule_send(now, id.key, urgency);
@@ -318,7 +345,7 @@ impl Shard {
     fn insert_counter(&mut self, now: Nanos, id: CounterId, rule: &Rule) -> &mut [u64] {
         let words = counter::word_count(&rule.algorithm);
         let window = self.corrections.window_after_rewind(self.moment(now), rule);
-        let cell = self.insert_total(now, id, (rule.recorded_capacity(), now), words);
+        let cell = continuation::insert_new_total(self, now, id, (rule.recorded_capacity(), words));
         if let Some(window) = window
             && let [start, end, _] = cell::counter_words(cell)
         {
@@ -337,6 +364,7 @@ fn decide_cell(
     (cost, mode): (Cost, Mode),
     permit: u64,
 ) -> (Verdict, Urgency) {
+    let at = cell::clock(cell, at);
     let decided = cell::write(cell, rule, |state| {
         let verdict = counter::decide(rule, state, at, (cost, mode), permit);
         let written = if counter::should_charge(verdict.outcome, cost, mode) {

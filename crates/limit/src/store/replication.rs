@@ -12,7 +12,8 @@
 //! | `merge` | Validates and stores a received series |
 //! | `total` | Combines series into the total on which checks are decided |
 //! | `seed` | Starts a counter from usage that another store has counted |
-//! | `compact` | Bounds the number of series in a counter |
+//! | `tenure`, `continuation` | When and how a store continues another's series, so that a counter has only one |
+//! | `compact` | Bounds the number of series in a counter that cannot be continued |
 //! | `tombstone` | Deletes series so that stale copies cannot return |
 //!
 //! A slot is *open* while this store decides its checks, and *closed* while it is only a replica or is handing it off.
@@ -21,19 +22,24 @@
 //! every charge that such a call has made. Calls on a set of slots lock one shard at a time.
 
 mod compact;
+pub(super) mod continuation;
 mod export;
 mod merge;
 pub(super) mod outbox;
 pub(super) mod seed;
 pub(super) mod signals;
+pub(super) mod tenure;
 pub(super) mod tombstone;
 pub(super) mod total;
 
 use std::sync::atomic::Ordering;
 
-use self::export::{Counters, Scope};
+use self::{
+    export::{Counters, Scope},
+    tenure::ClusterState,
+};
 use super::{
-    Ask, Change, LockedShards, Store,
+    Ask, Change, LockedShards, SHARD_COUNT, Store,
     cell::{self, Role},
     shard::slot_bit,
 };
@@ -89,7 +95,9 @@ impl Store {
     /// Opens slots for the `try_` calls. All slots of a new store are open.
     pub fn open(&self, slots: &SlotSet) {
         for shard in slots.shards() {
-            self.lock(shard).open_slots |= slots.of_shard(shard);
+            let (mask, mut shard) = (slots.of_shard(shard), self.lock(shard));
+            shard.open_slots |= mask;
+            shard.tenure.may_compact = true;
         }
     }
 
@@ -104,11 +112,73 @@ impl Store {
         opened
     }
 
-    /// Closes slots. When this returns, no `try_` call on them is still running.
+    /// Closes slots. When this returns, no `try_` call on them is still running, and the series that this store
+    /// wrote in them are final until another store continues them.
     pub fn close(&self, slots: &SlotSet) {
         for shard in slots.shards() {
-            self.lock(shard).open_slots &= !slots.of_shard(shard);
+            self.lock(shard).close(slots.of_shard(shard));
         }
+    }
+
+    /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. In an *exclusive* slot,
+    /// a store continues the series of earlier holders. Send the result after the final delta of a handoff.
+    pub fn surrender(&self, slots: &SlotSet) -> SlotSet {
+        let mut surrendered = SlotSet::new();
+        for number in slots.shards() {
+            let mut shard = self.lock(number);
+            let mask = slots.of_shard(number) & shard.tenure.exclusive & !shard.open_slots;
+            shard.tenure.exclusive &= !mask;
+            surrendered.set_shard(number, mask);
+        }
+        surrendered
+    }
+
+    /// Records that the final delta of `slots` has been merged, and that its sender [surrendered](Self::surrender)
+    /// `exclusive`. Call it before opening them: an open slot has had two holders or gets a repeated delta, and is skipped.
+    pub fn inherit(&self, slots: &SlotSet, exclusive: &SlotSet) {
+        for number in slots.shards() {
+            let (mask, mut shard) = (slots.of_shard(number), self.lock(number));
+            let mask = mask & !shard.open_slots;
+            shard.tenure.exclusive &= !mask;
+            if shard.tenure.is_enabled {
+                shard.tenure.exclusive |= mask & exclusive.of_shard(number);
+            }
+        }
+    }
+
+    /// Applies a new state of the cluster to all slots. A new store assumes [`ClusterState::Mixed`].
+    pub fn set_cluster_state(&self, now: Nanos, state: ClusterState) {
+        for number in 0..SHARD_COUNT {
+            let shard = &mut *self.lock(number);
+            shard.tenure.handle_cluster(now, state, shard.open_slots);
+        }
+    }
+
+    /// Reduces the counters of the next `shards` shards to one series each, as far as the current `state` allows.
+    pub fn compact(&self, now: Nanos, shards: usize, state: ClusterState) {
+        let shards = shards.min(SHARD_COUNT);
+        let first = self.next_compact.fetch_add(shards, Ordering::Relaxed);
+        for step in 0..shards {
+            let mut shard = self.lock(first.wrapping_add(step) % SHARD_COUNT);
+            continuation::sweep(&mut shard, now, state);
+        }
+    }
+
+    /// Makes the series that this store has written in closed slots final, and due to be sent. Their holders can then
+    /// compact them. Call it before stopping.
+    pub fn end_failovers(&self, now: Nanos) {
+        for number in 0..SHARD_COUNT {
+            let mut shard = self.lock(number);
+            if shard.tenure.is_enabled {
+                continuation::end_failovers(&mut shard, now, Nanos::MAX);
+            }
+        }
+    }
+
+    /// How often another store turned out to have continued a series that this one was writing, since the last call.
+    /// The larger version was kept, and what the other had added is lost.
+    pub fn take_conflicts(&self) -> u64 {
+        self.conflicts.swap(0, Ordering::Relaxed)
     }
 
     /// Exports the final delta of a handoff: the unsent counters of the closed slots in `slots`, or
@@ -137,7 +207,7 @@ impl Store {
         }
     }
 
-    /// Like [`export`](Self::export), but only the series that this store writes.
+    /// Like [`export`](Self::export), but only the series that this store writes, or wrote last.
     pub fn export_own(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         let selection = (Counters::All, Scope::LocalWriter);
         for number in slots.shards() {
@@ -183,7 +253,8 @@ impl Store {
 
     /// Stores a received series if it is newer than the stored one of the same writer.
     pub fn merge(&self, now: Nanos, series: &Series) -> Merged {
-        merge::merge(&mut self.lock_to_write(now, series.key), now, series)
+        let mut shard = self.lock_to_write(now, series.key);
+        merge::merge(&mut shard, now, series, &self.conflicts)
     }
 
     /// Ends the restore of `slots`: marks their foreign series as sent, because the caller has passed them on itself,
@@ -204,9 +275,11 @@ impl Store {
     /// Removes all counters in `slots`; later charges to them get a new writer id. Returns the
     /// number of counters, series and tombstones removed.
     pub fn forget(&self, slots: &SlotSet) -> usize {
-        let removed = slots
-            .shards()
-            .map(|shard| self.lock(shard).forget(slots.of_shard(shard)));
+        let removed = slots.shards().map(|number| {
+            let (mask, mut shard) = (slots.of_shard(number), self.lock(number));
+            shard.tenure.exclusive &= !mask;
+            shard.forget(mask)
+        });
         removed.fold(0, usize::saturating_add)
     }
 

@@ -11,7 +11,7 @@
 //! - `INV-BUDGET`: allocated memory stays within the budget, except while an index is resized, or by one cell
 //!   for each shard that inserts at the same moment.
 //! - A total that is created again starts above every version of a removed total, so that replicas accept it.
-//! - After a slot is *forgotten* (emptied), its counts get a new writer id. Restarting a series at zero would
+//! - After a slot is closed or *forgotten* (emptied), its counts get a new writer id. Restarting a series at zero would
 //!   overwrite the counts that other stores hold for it.
 
 use std::sync::Arc;
@@ -20,11 +20,12 @@ pub(super) use super::table::slot_bit;
 use super::{
     SLOTS_PER_SHARD,
     budget::{Budget, Found, Victims},
-    cell::{self, CounterId, ReplicationState, SeriesHeader},
+    cell::{self, CounterId, ReplicationState, SeriesHeader, Trailer},
     eviction::{DropCounts, Evictor, victims::VictimCache},
     replication::{
         outbox::{Outbox, QueueBounds, Urgency},
         signals::Signals,
+        tenure::{self, Tenure},
     },
     table::Table,
     wall_clock::Corrections,
@@ -48,6 +49,9 @@ pub(super) struct Shard {
     /// Present after an eviction scan that left only counters at their limit.
     victims: Option<Box<VictimCache>>,
     pub(super) table: Table,
+    pub(super) tenure: Tenure,
+    /// Whether cells have changed their length, which leaves unused capacity.
+    pub(super) needs_trim: bool,
     /// The changed keys that wait for replication.
     pub(super) outbox: Outbox,
     budget: Arc<Budget>,
@@ -57,7 +61,7 @@ pub(super) struct Shard {
     pub(super) corrections: Corrections,
     /// A slot's writer id is this plus the slot's epoch.
     base_writer: u64,
-    /// Each slot's *epoch*: how often it has been forgotten. Allocated on first use.
+    /// Each slot's *epoch*: how often it has been closed or forgotten. Allocated on first use.
     epochs: Option<Box<[u32; SLOTS_PER_SHARD]>>,
     /// When the first total was created. Versions count microseconds from here, so a clock with a
     /// distant origin does not use up their 48 bits.
@@ -80,6 +84,8 @@ impl Shard {
             unix_origin,
             victims: None,
             table: Table::default(),
+            tenure: Tenure::default(),
+            needs_trim: false,
             outbox: Outbox::default(),
             budget,
             recorded_bytes: size_of::<Self>(),
@@ -136,6 +142,27 @@ impl Shard {
         self.base_writer.wrapping_add(u64::from(epoch.unwrap_or(0)))
     }
 
+    /// The writer id of the series in a total.
+    pub(super) fn writer_of(&self, key: KeyHash, total: &[u64]) -> u64 {
+        cell::trailer(total).map_or_else(|| self.local_writer(key), |trailer| trailer.writer)
+    }
+
+    /// The trailer of a total that starts a new series. In a closed slot, that is a failover series.
+    pub(super) fn trailer_of_new_series(&self, key: KeyHash) -> Option<Trailer> {
+        (!self.is_open(key)).then(|| Trailer {
+            writer: tenure::failover_writer(self.local_writer(key)),
+            phase: 0,
+        })
+    }
+
+    /// Closes the slots in the mask `slots`.
+    pub(super) const fn close(&mut self, slots: u64) {
+        if self.first_total_at.is_some() {
+            self.tenure.closing |= slots & self.open_slots;
+        }
+        self.open_slots &= !slots;
+    }
+
     /// Removes all cells of the slots in the mask `slots`. Returns the number removed.
     pub(super) fn forget(&mut self, slots: u64) -> usize {
         let (mut handles, mut occupied_slots) = (Vec::new(), 0);
@@ -156,7 +183,7 @@ impl Shard {
         removed
     }
 
-    fn advance_epochs(&mut self, slots: u64) {
+    pub(super) fn advance_epochs(&mut self, slots: u64) {
         let epochs = self
             .epochs
             .get_or_insert_with(|| Box::new([0; SLOTS_PER_SHARD]));
@@ -190,7 +217,21 @@ impl Shard {
         (recorded_capacity, latest): (u64, Nanos),
         words: usize,
     ) -> &mut [u64] {
-        let length = cell::length(words);
+        let trailer = self.trailer_of_new_series(id.key);
+        self.insert_total_as(now, id, (recorded_capacity, latest), words, trailer)
+    }
+
+    /// Like [`insert_total`](Self::insert_total), for the writer in `trailer`, or else the local writer.
+    pub(super) fn insert_total_as(
+        &mut self,
+        now: Nanos,
+        id: CounterId,
+        (recorded_capacity, latest): (u64, Nanos),
+        words: usize,
+        trailer: Option<Trailer>,
+    ) -> &mut [u64] {
+        let trailer = trailer.filter(|it| it.phase > 0 || it.writer != self.local_writer(id.key));
+        let length = cell::total_length(id, words, trailer);
         // Evicting a total may raise `retired_version`, so eviction comes before the version is chosen.
         self.make_room(now, length);
         let age = now.saturating_sub(*self.first_total_at.get_or_insert(now));
@@ -201,6 +242,9 @@ impl Shard {
             .table
             .insert(id.key, length, self.table_budget(), |cell| {
                 cell::init_total(cell, id, recorded_capacity, latest, version);
+                if let Some(trailer) = trailer {
+                    cell::set_trailer(cell, trailer);
+                }
             });
         self.record_size();
         self.table.cell_mut(handle).unwrap_or_default()
@@ -244,7 +288,9 @@ impl Shard {
         let Some(ring) = cell::read(total) else {
             return;
         };
-        if words <= ring.words.len() || !self.could_ever_fit(cell::length(words)) {
+        let trailer = cell::trailer(total);
+        let length = cell::total_length(id, words, trailer);
+        if words <= ring.words.len() || !self.could_ever_fit(length) {
             return;
         }
         let mut copy = vec![0; words];
@@ -252,9 +298,9 @@ impl Shard {
         let (last_charge, old_words) = ((ring.recorded_capacity, ring.latest), ring.words.len());
         let replication_state = ReplicationState::of(total);
         self.table.remove_total(id);
-        let fits = self.try_make_room(now, cell::length(words));
+        let fits = self.try_make_room(now, length);
         let words = if fits { words } else { old_words };
-        let total = self.insert_total(now, id, last_charge, words);
+        let total = self.insert_total_as(now, id, last_charge, words, trailer);
         replication_state.restore(total);
         log::copy_to(&copy, cell::counter_words(total));
     }
@@ -350,6 +396,19 @@ impl Shard {
         self.bytes().saturating_add(more) <= self.max_bytes(victims)
     }
 
+    /// Whether the store will soon have to evict.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.budget.is_nearly_full()
+    }
+
+    /// Prepares to replace removed cells by one of `length` words, so that their memory is reused before any eviction.
+    pub(super) fn trim_unless_room(&mut self, length: usize) {
+        self.needs_trim = true;
+        if !self.has_room(length) {
+            self.trim();
+        }
+    }
+
     /// Whether a cell of `length` words would fit if all others were evicted.
     fn could_ever_fit(&self, length: usize) -> bool {
         let table = self.table.bytes_if_alone(length);
@@ -357,7 +416,7 @@ impl Shard {
     }
 
     /// Evicts until a cell of `length` words fits, including counters at their limit.
-    fn make_room(&mut self, now: Nanos, length: usize) {
+    pub(super) fn make_room(&mut self, now: Nanos, length: usize) {
         while !self.has_room(length) && self.table.len() > 0 {
             let before = self.table.len();
             self.evictor(now).evict();
@@ -419,6 +478,7 @@ impl Shard {
 
     /// Returns unused capacity to the budget.
     pub(super) fn trim(&mut self) {
+        self.needs_trim = false;
         self.table.trim();
         self.outbox.trim();
         self.record_size();

@@ -191,6 +191,7 @@ impl Link {
             .as_ref()
             .is_none_or(|decider| decider.node == self.peer.as_str());
         for amendment in rollbacks(&charges.asks, age, &verdicts) {
+            self.adjustments.late_rollbacks.notify(&amendment.ask);
             if is_from_peer {
                 self.roll_back(
                     now,

@@ -54,6 +54,7 @@ impl Node {
     /// Hands off this node's slots while it keeps serving, and again if more arrive meanwhile. Takes at most 6.3
     /// seconds (0.3 for the journal, 5 for the handoff, 1 of relaying), or 7.3 if more slots arrive near the end.
     pub async fn hand_over(&self) {
+        self.owner.store.end_failovers(self.clock.now());
         if self.persister.is_some() && !self.view().members.is_empty() {
             // If all nodes stop at once, this is the last chance for changes to reach a second disk.
             tokio::time::sleep(JOURNAL_LAG.into()).await;

@@ -13,7 +13,7 @@ use tollgate_cluster::{LocalHealth, PING_INTERVAL};
 use tollgate_limit::{Nanos, Series};
 use tracing::{debug, warn};
 
-use super::{Node, monitor::Monitor};
+use super::{Node, monitor::Monitor, settling::Settling};
 use crate::{
     clock::Clock as _,
     telemetry::{OnceAMinute, memory::CLEAR_BELOW_PERCENT},
@@ -37,6 +37,7 @@ const STARVED_FOR: Nanos = Nanos::from_millis(500);
 struct Maintenance {
     health: LocalHealth,
     pauses: PauseLog,
+    settling: Settling,
     resumed_at: Nanos,
     busy_until: Nanos,
     /// When the monitor and the sweep last ran. They run at most once in [`PING_INTERVAL`].
@@ -112,6 +113,7 @@ impl Maintenance {
             .persister
             .as_ref()
             .is_some_and(|it| it.turn(now, &node.view()));
+        self.settling.review_if_alone(node, now);
         let has_more = node.pump.send(&mut self.series) || is_restoring;
         if has_changed || !node.owner.unreported.reports().is_settled() {
             self.busy_until = now.saturating_add(BUSY_FOR);
@@ -137,6 +139,8 @@ impl Maintenance {
             routes.announce_status(&status);
         }
         node.owner.store.sweep(now, shards);
+        let cluster = self.settling.review(node, now);
+        node.owner.store.compact(now, shards, cluster);
         node.checker.pipeline.shares.sweep(now, shards);
         // The statistics lock every shard, so they are read rarely while memory is plentiful.
         let (store, budget) = (&node.owner.store, node.config.max_memory_bytes);

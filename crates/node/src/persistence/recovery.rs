@@ -99,6 +99,11 @@ impl Recovery {
         self.stage == Stage::Complete
     }
 
+    pub(super) fn missing_members(&self) -> Vec<NodeId> {
+        let missing = self.former.iter().flat_map(FormerCluster::missing);
+        missing.map(|it| it.node.clone()).collect()
+    }
+
     pub(super) fn may_trim(&self, now: Nanos) -> bool {
         now >= self.trim_at
     }

@@ -5,6 +5,7 @@
 //!
 //! - once, to replace the log of the previous run;
 //! - when the log is [`GROWTH`] times the size of the live state;
+//! - at a clean stop, if the log is small and a quarter larger than the live state;
 //! - when the log has a *gap*: changes lost to a full journal or a failed write. Retries back off exponentially.
 
 use std::{
@@ -42,6 +43,8 @@ const LAST_WRITE_PAUSE: Nanos = Nanos::from_millis(500);
 const MIN_LOG_BYTES: usize = 2 << 20;
 /// The log may be this many times the size of the live state.
 const GROWTH: usize = 4;
+/// A larger log is not compacted at a stop, which must not take long.
+const MAX_LOG_BYTES_AT_STOP: usize = 64 << 20;
 /// The assumed size in the log of a *cell* (an entry of the store) that is newer than the last snapshot.
 const BYTES_PER_CELL: usize = 80;
 
@@ -254,6 +257,10 @@ impl Writer {
             let has_failed = result.is_err();
             self.handle_result(result);
             if !self.has_gap {
+                if self.is_worth_compacting_at_stop() {
+                    // Everything is saved, and a failed snapshot leaves the log in place.
+                    drop(self.snapshot(store).await);
+                }
                 return;
             }
             if has_failed && retries_left > 0 {
@@ -290,6 +297,12 @@ impl Writer {
         } else {
             self.flush().await
         }
+    }
+
+    /// Whether to leave only a snapshot behind. The next start then reads, and has on disk, each counter once.
+    fn is_worth_compacting_at_stop(&self) -> bool {
+        let has_grown = self.log_bytes > self.snapshot_bytes + self.snapshot_bytes / 4;
+        has_grown && self.log_bytes <= MAX_LOG_BYTES_AT_STOP && self.state.lock().may_trim
     }
 
     /// Whether the log is [`GROWTH`] times the estimated size of a snapshot, or the store has shrunk by that factor.

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::watch;
-use tollgate_limit::NodeId;
+use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
     frame,
     identity::{BootId, Identity},
     peer::{Hello, Request, put_request},
     replica::{
-        Delivery, put_order, read_delivery,
+        Delivery, EXCLUSIVE_VERSION, put_order, read_delivery, read_exclusive,
         saved::{Progress, STATUS_VERSION, Status},
     },
 };
@@ -124,6 +124,8 @@ async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
 
 async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStream) {
     let mut has_status = false;
+    // The slots of the next final delta in which this node may continue the source's series.
+    let mut exclusive = SlotSet::new();
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {
         loop {
@@ -137,6 +139,8 @@ async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), recei
             };
             let handled = if frame.version == STATUS_VERSION {
                 Status::read(frame.body).map(|status| handle_status(owner, source, status))
+            } else if frame.version == EXCLUSIVE_VERSION {
+                read_exclusive(frame.body).map(|slots| exclusive = slots)
             } else {
                 if !has_status {
                     handle_status(owner, source, status_without_persistence(boot));
@@ -145,9 +149,12 @@ async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), recei
                 if matches!(delivery, Ok(Delivery::Copied(_) | Delivery::Final(_))) {
                     owner.handoff.throttle().await;
                 }
+                if let Ok(Delivery::Final(slots)) = &delivery {
+                    owner.store.inherit(slots, &std::mem::take(&mut exclusive));
+                }
                 delivery.map(|delivery| handle_delivery(owner, source, delivery))
             };
-            has_status = true;
+            has_status |= frame.version != EXCLUSIVE_VERSION;
             if let Err(error) = handled {
                 warn!(%source, %error, "closing peer connection: malformed delivery");
                 return;

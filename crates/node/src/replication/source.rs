@@ -18,7 +18,7 @@ use tollgate_wire::{
     frame,
     identity::BootId,
     replica::{
-        Delivery, Order, put_delivery, read_order,
+        Delivery, EXCLUSIVE_VERSION, Order, put_delivery, put_exclusive, read_order,
         saved::{STATUS_VERSION, Status},
     },
     version::Protocol,
@@ -60,7 +60,7 @@ pub(crate) async fn serve_follower(
     tokio::select! {
         biased;
         ended = read_orders(owner, frames, peer, &follower) => ended,
-        ended = write_deliveries(owner, send, &follower, status) => ended,
+        ended = write_deliveries(owner, send, &follower, status, protocol) => ended,
     }
 }
 
@@ -69,6 +69,7 @@ async fn write_deliveries(
     mut send: SendStream,
     follower: &Follower,
     mut status: Option<watch::Receiver<Status>>,
+    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
     let ended = |_closed| StreamError::Ended;
@@ -103,6 +104,13 @@ async fn write_deliveries(
             Delivery::Copied(_) | Delivery::Reported(_) => {}
         }
         bytes.clear();
+        if let Delivery::Final(slots) = &delivery {
+            let exclusive = owner.store.surrender(slots);
+            if protocol.newest() >= EXCLUSIVE_VERSION && !exclusive.is_empty() {
+                let put = |body: &mut Vec<u8>| put_exclusive(body, &exclusive);
+                frame::put_versioned(&mut bytes, EXCLUSIVE_VERSION, 0, put)?;
+            }
+        }
         frame::put(&mut bytes, 0, |body| put_delivery(body, &delivery))?;
         send.write_all(&bytes).await.map_err(ended)?;
     }

@@ -70,9 +70,10 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
     }
     let rollbacks = key.answers.iter().filter(|it| it.said == Said::Given);
     let rollbacks = rollbacks.filter(|it| may_be_applied_twice(key, it.asked));
-    let late = key.answers.iter().filter(|it| is_rollback_cut_off(key, it));
-    for answer in rollbacks.chain(late) {
-        most_refunded = most_refunded.saturating_add(answer.cost);
+    let late = key.history.rollbacks.iter();
+    let late = late.filter(|it| it.key == key.name && may_be_applied_twice(key, it.at));
+    for units in rollbacks.map(|it| it.cost).chain(late.map(|it| it.units)) {
+        most_refunded = most_refunded.saturating_add(units);
     }
     (least_refunded, most_refunded)
 }
@@ -105,26 +106,6 @@ fn may_be_applied_twice(key: &KeyHistory<'_>, asked: Nanos) -> bool {
     let loses =
         |fault: &Fault| fault.loses_messages() && fault.since() <= sent && asked <= fault.until();
     key.history.faults.iter().any(loses)
-}
-
-/// Whether the rollback of a late charge may be applied twice (docs/decisions/0010). The check timed
-/// out at its owner during one fault and is charged there when that ends. A second fault within one
-/// deadline can lose the rollback's acknowledgement, so that the next owner repeats it.
-fn is_rollback_cut_off(key: &KeyHistory<'_>, answer: &Answer) -> bool {
-    let deadline = key.history.terms.deadline;
-    let waited = answer.answered.unwrap_or_default();
-    let has_timed_out = answer.said == Said::Admitted
-        && matches!(answer.by, DecidedBy::Standby | DecidedBy::Fallback)
-        && waited.saturating_sub(answer.asked).as_nanos() >= deadline.as_nanos() / 4;
-    let faults = || key.history.faults.iter().filter(|it| it.loses_messages());
-    let is_followed = |first: &Fault| {
-        let soon = first.until()..=first.until().saturating_add(deadline);
-        faults().any(|second| second.since() > first.since() && soon.contains(&second.since()))
-    };
-    has_timed_out
-        && faults()
-            .filter(|first| (first.since()..=first.until()).contains(&answer.asked))
-            .any(is_followed)
 }
 
 /// Whether a later crash may lose a change made at this instant.

@@ -39,6 +39,8 @@ pub struct Launch {
     pub options: NodeOptions,
     /// The seat whose id and certificate it uses, if not its own.
     pub clone_of: Option<Seat>,
+    /// Its memory for counters. By default, 256 MiB.
+    pub max_memory_bytes: Option<u64>,
 }
 
 impl Launch {
@@ -79,6 +81,7 @@ impl Rig {
         launch: Launch,
     ) -> Result<Arc<Node>, RigError> {
         let shared = &*self.shared;
+        let max_memory_bytes = launch.max_memory_bytes.unwrap_or(MEMORY_BYTES);
         let config = NodeConfig {
             cluster: shared.cluster.clone(),
             hash_key: HASH_KEY,
@@ -88,7 +91,7 @@ impl Rig {
             api_address: SocketAddr::from(([127, 0, 0, 1], 1)),
             seeds: launch.seeds.unwrap_or_default(),
             last_generation: 0,
-            max_memory_bytes: MEMORY_BYTES,
+            max_memory_bytes,
             inline_limits: InlineLimits::Allow,
             clients: Clients::Off,
             timeouts: shared.settings.timeouts,
@@ -105,7 +108,7 @@ impl Rig {
         let policies = Arc::new(policies(&shared.settings.limits)?);
         let credentials = state.credentials.clone();
         let is_persistent = shared.is_persistent.load(Ordering::Relaxed);
-        let persistence = is_persistent.then(|| self.disk(seat).mount(MEMORY_BYTES));
+        let persistence = is_persistent.then(|| self.disk(seat).mount(max_memory_bytes));
         Ok(Node::start_with_options(
             &Handle::current(),
             (config, launch.options),

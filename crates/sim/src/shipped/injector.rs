@@ -11,13 +11,14 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
     task::JoinSet,
     time::{advance, sleep, timeout},
 };
 use tollgate_limit::{Nanos, NodeId};
 
-use super::plan::{FAULTS_UNTIL, Plan, SPARE_SEATS, Step, StepKind};
+use super::plan::{FAULTS_UNTIL, Plan, ROLLOUTS, SPARE_SEATS, Step, StepKind};
 use crate::{
     LinkConditions,
     history::{Fault, MemberChange},
@@ -148,6 +149,7 @@ impl Injector {
                 self.start(seat);
             }
             StepKind::RollingRestart => self.roll().await,
+            StepKind::Rollouts(seed) => self.rollouts(seed).await,
             StepKind::HostPause => self.host_pause(length).await,
         }
     }
@@ -161,7 +163,7 @@ impl Injector {
             | StepKind::Leave(seat)
             | StepKind::Suspend(seat) => running.contains(&seat) && running.len() > MIN_NODES,
             StepKind::Join(seat) => self.rig.node(seat).is_none(),
-            StepKind::RollingRestart => running.len() > MIN_NODES,
+            StepKind::RollingRestart | StepKind::Rollouts(_) => running.len() > MIN_NODES,
             StepKind::Reorder
             | StepKind::Duplicate
             | StepKind::Lose(_)
@@ -276,6 +278,28 @@ impl Injector {
             // A fault may keep the cluster from settling.
             let settled = timeout(ROLL_TIMEOUT, self.rig.settle(ROLL_TIMEOUT)).await;
             let _has_settled = settled.is_ok();
+        }
+    }
+
+    /// Rolls out again and again. A partition follows one rollout in eight, and the next begins once it has healed.
+    async fn rollouts(&self, seed: u64) {
+        let mut random = StdRng::seed_from_u64(seed);
+        for _ in 0..ROLLOUTS {
+            self.roll().await;
+            *self.log.lock().kinds.entry("rollout").or_default() += 1;
+            if random.random_ratio(1, 8) {
+                *self.log.lock().kinds.entry("partition").or_default() += 1;
+                let pairs = self.links_of(Seat(random.random_range(1..=3)));
+                let length = Duration::from_millis(random.random_range(200..20_000));
+                self.cut(pairs, length).await;
+                if super::settle(&self.rig).await.is_none() {
+                    let trouble = "not settled after a partition".to_owned();
+                    self.log.lock().trouble.push(trouble);
+                }
+            }
+            // Some pauses are long enough for compaction, and others are not.
+            let longest_pause = [1, 1_000, 15_000][random.random_range(0..3)];
+            sleep(Duration::from_millis(random.random_range(0..longest_pause))).await;
         }
     }
 

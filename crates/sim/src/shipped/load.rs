@@ -111,6 +111,26 @@ pub(super) fn specs() -> Vec<LoadSpec> {
     ]
 }
 
+/// The clients of a run of many minutes. They send less, and only for the limits whose final counts are checked.
+pub(super) fn lasting_specs() -> Vec<LoadSpec> {
+    let limits = ["lasting", "lasting-log", "lasting-fixed", "lasting-token"];
+    let mut rates = topics(&limits, 3);
+    rates.push(topic(&["lasting-fixed", "blocked"], 0));
+    let slow = |follow_up, topics| LoadSpec {
+        pause_ms: 1..1_000,
+        follow_ups: vec![follow_up],
+        ..clients(2, topics)
+    };
+    vec![
+        slow((FollowUp::Refund, 200), rates),
+        slow(
+            (FollowUp::Reset, 20),
+            limits.map(|it| topic(&[it], 3)).into(),
+        ),
+        slow((FollowUp::Release, 980), topics(&["lasting-permit"], 2)),
+    ]
+}
+
 /// The (limit, value) of every counter that these clients use.
 pub(super) fn counters(specs: &[LoadSpec]) -> Vec<(String, String)> {
     let mut counters: Vec<_> = specs.iter().flat_map(|spec| spec.topics.concat()).collect();

@@ -32,6 +32,9 @@ const HOST_PAUSES: usize = 8;
 /// Length of a host pause in milliseconds: around a check's deadline, and shorter than the suspicion timeout.
 const HOST_PAUSE_MS: std::ops::Range<u64> = 20..200;
 
+/// The rolling restarts in a run of [`Profile::Rollouts`].
+pub(super) const ROLLOUTS: usize = 60;
+
 /// A run's nodes and faults.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -88,6 +91,8 @@ pub(super) enum StepKind {
     Join(Seat),
     /// All nodes restart gracefully, one at a time.
     RollingRestart,
+    /// [`ROLLOUTS`] rolling restarts, some followed by a partition. They are drawn from this seed.
+    Rollouts(u64),
     /// The host of all nodes pauses.
     HostPause,
 }
@@ -112,6 +117,7 @@ impl StepKind {
             Self::Leave(_) => "leave",
             Self::Join(_) => "join",
             Self::RollingRestart => "rolling restart",
+            Self::Rollouts(_) => "series of rollouts",
             Self::HostPause => "host pause",
         }
     }
@@ -142,6 +148,8 @@ pub enum Profile {
     FullRestart,
     /// Rollouts, scaling and lost pods, with new ids and lagging DNS. No seed has it by default.
     Scheduler,
+    /// Sixty rolling restarts within one window, with partitions in between. No seed has it by default.
+    Rollouts,
 }
 
 impl Profile {
@@ -172,6 +180,7 @@ impl Plan {
         };
         let begins = match profile {
             Profile::Calm | Profile::FullRestart | Profile::Scheduler => Vec::new(),
+            Profile::Rollouts => return Self::rollouts(seed),
             Profile::Planned => vec![millis(FAULTS_FROM), millis(FAULTS_FROM) + PLANNED_GAP_MS],
             Profile::Crash => vec![at(FAULTS_FROM)],
             Profile::LongPartition => vec![millis(FAULTS_FROM)],
@@ -189,6 +198,18 @@ impl Plan {
             steps.extend((0..HOST_PAUSES).map(|_| host_pause(&mut random)));
         }
         Self { nodes, steps }
+    }
+
+    fn rollouts(seed: u64) -> Self {
+        let step = Step {
+            at: FAULTS_FROM,
+            until: FAULTS_FROM,
+            kind: StepKind::Rollouts(seed),
+        };
+        Self {
+            nodes: 3,
+            steps: vec![step],
+        }
     }
 }
 
@@ -225,9 +246,11 @@ fn draw_kind(random: &mut StdRng, profile: Profile, nodes: u8) -> StepKind {
     let other = (one + random.random_range(1..nodes) - 1) % nodes + 1;
     let (one, other) = (Seat(one), Seat(other));
     let kind = match profile {
-        Profile::Calm | Profile::FullRestart | Profile::Scheduler | Profile::Mixed => {
-            random.random_range(0..14)
-        }
+        Profile::Calm
+        | Profile::FullRestart
+        | Profile::Scheduler
+        | Profile::Rollouts
+        | Profile::Mixed => random.random_range(0..14),
         Profile::Network => random.random_range(0..9),
         Profile::LongPartition => random.random_range(4..8),
         Profile::Pauses => 8,

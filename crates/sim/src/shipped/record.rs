@@ -4,7 +4,7 @@ use tollgate_limit::{Ending, LimitDecision, Mode, Nanos, NodeId, Outcome};
 use tollgate_wire::identity::BootId;
 
 use crate::{
-    history::{Amend, Amended, Answer, History, Said},
+    history::{Amend, Amended, Answer, History, Rollback, Said},
     load::{Answered, FollowUp, LoadSpec},
     rig::Rig,
 };
@@ -91,11 +91,18 @@ fn outcome(response: &Answered, mode: Mode, decision: &LimitDecision) -> Said {
     }
 }
 
-/// Adds the rules of these counters.
+/// Adds the rules and the late rollbacks of these counters.
 pub(super) fn rules(history: &mut History, rig: &Rig, counters: &[(String, String)]) {
+    let rollbacks = rig.late_rollbacks();
     for (limit, value) in counters {
-        if let Some((_key, rule)) = rig.counter(limit, value) {
+        if let Some((key, rule)) = rig.counter(limit, value) {
             history.rules.insert(name(limit, value), rule);
+            let of_key = rollbacks.iter().filter(|(_, ask)| ask.key == key);
+            history.rollbacks.extend(of_key.map(|(at, ask)| Rollback {
+                key: name(limit, value),
+                units: ask.cost.units(),
+                at: (*at).into(),
+            }));
         }
     }
 }

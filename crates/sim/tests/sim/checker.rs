@@ -480,21 +480,25 @@ fn invented(violation: &Violation) -> bool {
 
 #[test]
 fn a_rollback_in_flight_at_a_second_fault_may_be_applied_twice() {
-    let history = |answered, second_fault| {
-        Builder::of(log(100, 600_000))
+    let history = |rolled_back: Option<u64>, second_fault| {
+        let mut builder = Builder::of(log(100, 600_000))
             .admit(1_000, 5)
             .cut(1, 9, 2_000, 3_000)
             .answer(2_500, 2, 2)
-            .but(|it| {
-                (it.by, it.degraded) = (DecidedBy::Fallback, true);
-                it.answered = Some(at(answered));
-            })
-            .cut(1, 9, second_fault, 9_000)
+            .but(|it| (it.by, it.degraded) = (DecidedBy::Fallback, true))
+            .cut(1, 9, second_fault, 9_000);
+        let rollback = rolled_back.map(|millis| tollgate_sim::history::Rollback {
+            key: "k".into(),
+            units: 2,
+            at: at(millis),
+        });
+        builder.0.rollbacks.extend(rollback);
+        builder
     };
-    history(2_520, 3_050).end(5).passes();
-    history(2_520, 3_050).end(4).violates(lost);
-    history(2_520, 3_051).end(6).violates(lost);
-    history(2_501, 3_050).end(6).violates(lost);
+    history(Some(3_001), 3_051).end(5).passes();
+    history(Some(3_001), 3_051).end(4).violates(lost);
+    history(Some(3_001), 3_052).end(6).violates(lost);
+    history(None, 3_050).end(6).violates(lost);
 }
 
 #[test]

@@ -31,6 +31,7 @@ mod next_owner;
 mod partitions;
 mod persistence;
 mod rejoin;
+mod restarts;
 mod runs;
 mod standby_refunds;
 mod survival;

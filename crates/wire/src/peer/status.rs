@@ -1,5 +1,7 @@
 //! The status that a node sends to each peer when it connects, and whenever the status changes.
 
+use std::net::SocketAddr;
+
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
 use crate::{
@@ -35,6 +37,20 @@ pub struct MemberStatus {
     pub forgotten: Vec<NodeId>,
     /// Slots that have lost every copy. The receiver adds them to those that it knows.
     pub losses: Vec<Loss>,
+    /// Former members that may still be running. The receiver adds them to those that it knows.
+    pub absences: Vec<Absence>,
+}
+
+/// A node that disappeared without leaving: it has crashed, or is behind a partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Absence {
+    /// The node.
+    pub node: NodeId,
+    /// Its last peer address, if that is known.
+    pub address: Option<SocketAddr>,
+    /// The time since it disappeared.
+    pub age: Nanos,
 }
 
 /// Slots whose counters were lost with a member.
@@ -58,7 +74,7 @@ impl MemberStatus {
     pub const VERSION: u8 = 3;
     /// The most entries in `trusted`, `joining` and `losses`.
     pub const MAX_ENTRIES: usize = 32;
-    /// The most entries in `missing` and `forgotten`.
+    /// The most entries in `missing`, `forgotten` and `absences`.
     pub const MAX_VOTERS: usize = 1_000;
 
     /// A status with only an identity.
@@ -74,6 +90,7 @@ impl MemberStatus {
             missing: Vec::new(),
             forgotten: Vec::new(),
             losses: Vec::new(),
+            absences: Vec::new(),
         }
     }
 
@@ -92,7 +109,8 @@ impl MemberStatus {
         codec::put_list(body, Self::MAX_ENTRIES, &self.joining, codec::put)?;
         codec::put_list(body, Self::MAX_VOTERS, &self.missing, put_node)?;
         codec::put_list(body, Self::MAX_VOTERS, &self.forgotten, put_node)?;
-        codec::put_list(body, Self::MAX_ENTRIES, &self.losses, put_loss)
+        codec::put_list(body, Self::MAX_ENTRIES, &self.losses, put_loss)?;
+        codec::put_list(body, Self::MAX_VOTERS, &self.absences, put_absence)
     }
 
     /// Reads a status. Returns `None` if the body is another kind of request.
@@ -118,6 +136,7 @@ impl MemberStatus {
             missing: codec::take_list(body, Self::MAX_VOTERS, take_node)?,
             forgotten: codec::take_list(body, Self::MAX_VOTERS, take_node)?,
             losses: codec::take_list(body, Self::MAX_ENTRIES, take_loss)?,
+            absences: codec::take_list(body, Self::MAX_VOTERS, take_absence)?,
         };
         codec::end(body)?;
         Ok(Some(status))
@@ -136,6 +155,25 @@ impl Loss {
             slots,
         }
     }
+}
+
+impl Absence {
+    /// The absence of a node that disappeared `age` ago.
+    #[must_use]
+    pub const fn new(node: NodeId, address: Option<SocketAddr>, age: Nanos) -> Self {
+        Self { node, address, age }
+    }
+}
+
+fn put_absence(body: &mut Vec<u8>, absence: &Absence) -> Result<(), CodecError> {
+    put_node(body, &absence.node)?;
+    codec::put(body, &(absence.address, absence.age.as_nanos()))
+}
+
+fn take_absence(body: &mut &[u8]) -> Result<Absence, CodecError> {
+    let node = take_node(body)?;
+    let (address, age) = codec::take(body)?;
+    Ok(Absence::new(node, address, Nanos::new(age)))
 }
 
 fn put_node(body: &mut Vec<u8>, node: &NodeId) -> Result<(), CodecError> {

@@ -4,7 +4,8 @@ use tollgate_limit::{Nanos, NodeId, SlotId};
 use tollgate_wire::{
     CodecError, decode_gossip, encode_gossip,
     identity::{Identity, ZoneId},
-    peer::{Loss, MemberStatus, is_pending, is_unknown_request, put_pending, read_reply},
+    peer::{Absence, Loss, MemberStatus, is_pending, is_unknown_request, put_pending, read_reply},
+    replica::{put_exclusive, read_delivery, read_exclusive},
 };
 
 use crate::samples::{hex, identity, unhex};
@@ -13,7 +14,8 @@ const STATUS: &str = "0b \
     026e31fbbbaafd0068e5cf8b010000000a000001fbb11d0100000000000000000000000000000001fbb01d0201010102feff \
     05302e332e30 010161 01 020102 01 \
     026e31fbbbaafd0068e5cf8b010000000a000001fbb11d0100000000000000000000000000000001fbb01d0201010102feff \
-    01026e32 01026e33 01 026e31 fbbbaa fd0068e5cf8b010000 09 010080";
+    01026e32 01026e33 01 026e31 fbbbaa fd0068e5cf8b010000 09 010080 \
+    01 026e34 01 000a000001fbb11d 05";
 
 fn status() -> MemberStatus {
     let node = |name| NodeId::new(name).unwrap();
@@ -24,6 +26,8 @@ fn status() -> MemberStatus {
     (status.issuer, status.trusted) = (1, vec![1, 2]);
     (status.missing, status.forgotten) = (vec![node("n2")], vec![node("n3")]);
     (status.joining, status.losses) = (vec![identity()], vec![loss]);
+    let address = Some(identity().peer);
+    status.absences = vec![Absence::new(node("n4"), address, Nanos::new(5))];
     status
 }
 
@@ -64,6 +68,16 @@ fn an_interim_response_is_no_final_one() {
     put_pending(&mut body);
     assert_eq!(hex(&body), "09");
     assert!(is_pending(&body) && read_reply(&mut &*body).is_err());
+}
+
+#[test]
+fn exclusive_slots_keep_their_layout() {
+    let (slots, mut body) = ([SlotId::new(7)].into_iter().collect(), Vec::new());
+    put_exclusive(&mut body, &slots).unwrap();
+    assert_eq!(hex(&body), "04010080");
+    assert_eq!(read_exclusive(&body), Ok(slots));
+    assert!(read_delivery(&body).is_err() && read_exclusive(&body[1..]).is_err());
+    assert!(read_exclusive(&[&body[..], &[0]].concat()).is_err());
 }
 
 #[test]

@@ -228,3 +228,29 @@ pub(crate) fn compact(
     words.extend(encode_others(others));
     (latest, words)
 }
+
+/// The units that the writer of a series has ever charged.
+pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
+    BucketState::decode(series.words).charged
+}
+
+/// Sets a new total's running totals to the sums of the `inherited` ones. They keep the start time of `heir`, the series
+/// that the total continues, so that other writers see them grow and not restart.
+pub(crate) fn inherit_charges<'a>(
+    words: &mut [u64],
+    now: Nanos,
+    heir: Option<SeriesRef<'a>>,
+    inherited: impl Iterator<Item = SeriesRef<'a>>,
+) {
+    let (mut charged, mut refunded) = (0_u64, 0_u64);
+    for bucket in inherited.map(|source| BucketState::decode(source.words)) {
+        charged = charged.wrapping_add(bucket.charged);
+        refunded = refunded.wrapping_add(bucket.refunded);
+    }
+    let started_at = heir.map_or(now.as_nanos(), |it| {
+        BucketState::decode(it.words).started_at
+    });
+    set_totals(words, charged, started_at, refunded);
+    // A refund accepts only positions from the start time on, which may be on another node's clock.
+    add_cumulative(words, now.max(Nanos::new(started_at)), 0);
+}

@@ -277,6 +277,14 @@ fn move_refunds(
     }
 }
 
+/// What to add to the local clock so that its slices begin where those of `source` do. Less than one slice.
+pub(crate) fn phase(rule: &SlidingWindow, source: SeriesRef<'_>) -> u64 {
+    let width = Cursor::new(rule, Nanos::ZERO, Nanos::ZERO).width();
+    let behind = source.offset.wrapping_neg().cast_signed();
+    let phase = behind.checked_rem_euclid(width.cast_signed());
+    phase.map_or(0, i64::unsigned_abs)
+}
+
 /// When the slice of the last charge leaves the window, on the local clock.
 pub(crate) fn expires_at(rule: &SlidingWindow, source: SeriesRef<'_>) -> Nanos {
     let latest = Nanos::new(shifted(source.latest.as_nanos(), source.offset));

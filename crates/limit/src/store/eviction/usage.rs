@@ -37,7 +37,15 @@ impl CellUsage {
     pub(in crate::store) fn of(table: &Table, cell: &[u64], at: Moment) -> Option<Self> {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, at)),
-            Role::Tombstone if cell::expiry(cell) <= at.now => Some(Self::Empty),
+            // Until it is sent, only this tombstone keeps the replicas from counting an absorbed series twice.
+            Role::Tombstone if cell::is_brief(cell) && cell::is_unsent(cell) => {
+                let recovers_after = cell::expiry(cell).saturating_sub(at.now);
+                Some(Self::AtLimit { recovers_after })
+            }
+            // Compaction decides when a brief tombstone is no longer needed.
+            Role::Tombstone if !cell::is_brief(cell) && cell::expiry(cell) <= at.now => {
+                Some(Self::Empty)
+            }
             Role::Tombstone => Some(Self::barely_used(Nanos::ZERO)),
             Role::Foreign => {
                 let usage = Self::of_foreign(cell, at);
@@ -54,6 +62,7 @@ impl CellUsage {
         let Some(rule) = cell::rule_of(cell) else {
             return Self::of_ban(state.words, at.now);
         };
+        let at = cell::clock(cell, at);
         let usage = CounterUsage::at(&rule, state, at);
         // A total of zero may be another store's +5 and this store's refund of -5, or a refund that replicas have not
         // seen yet. Dropping it would bring the charges back, so it stays until they expire.
@@ -65,7 +74,11 @@ impl CellUsage {
         if usage.used() == 0 && !may_hide_a_refund() {
             return Self::Empty;
         }
-        Self::against_limit(&usage, rule.capacity(), state.latest)
+        Self::against_limit(
+            &usage,
+            rule.capacity(),
+            state.latest.saturating_sub(Nanos::new(cell::phase(cell))),
+        )
     }
 
     /// The usage of a foreign series, ignoring the other series of its counter.

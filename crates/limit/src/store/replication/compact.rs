@@ -1,7 +1,8 @@
 //! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
 //!
-//! A *series* is the versioned counts of one *writer*: one run of one store. Every restart adds a writer, so series
-//! accumulate. The key's *owner* (the node that decides its checks) makes room when a counter has eight or more:
+//! A *series* is the versioned counts of one *writer*. Each change of writer adds a series while `continuation` is not
+//! allowed, as in a cluster with older releases or during a partition.
+//! The key's *owner* (the node that decides its checks) makes room when a counter has eight or more:
 //!
 //! 1. It drops the expired series. If there were any, it is done.
 //! 2. It picks two *foreign* series (those of other writers), and prefers the ones that have been idle longest.
@@ -150,6 +151,7 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
             version: input.version,
             recorded_capacity,
             expiry: tombstone::expiry(at, rule.as_ref(), input.series()),
+            is_brief: false,
         };
         tombstone::insert(shard, at.now, id, &tombstone);
     }

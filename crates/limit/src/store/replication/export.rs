@@ -10,14 +10,14 @@
 
 use smallvec::SmallVec;
 
-use super::outbox::Work;
+use super::{outbox::Work, tombstone};
 use crate::{
     counter::merge,
     key::KeyHash,
     series::{Body, Counter, SEED, Series, SeriesRef, SeriesWords, Writer, Writers},
     store::{
         arena::Handle,
-        cell::{self, CounterId, Identity, Part, Role},
+        cell::{self, CounterId, Identity, Part, Role, Snapshot},
         shard::{Shard, slot_bit},
         table::{INLINE_CELLS, Table},
     },
@@ -41,6 +41,7 @@ pub(super) enum Counters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     AllWriters,
+    /// The local series, and those that this store has retired.
     LocalWriter,
 }
 
@@ -55,9 +56,7 @@ pub(super) fn slots(
     for id in scan(&shard.table, mask, counters, usize::MAX) {
         let handles = shard.table.handles_of(id);
         out.extend(local_series(shard, now, id.key, &handles));
-        if scope == Scope::AllWriters {
-            export_foreign(shard, now, id.key, &handles, out);
-        }
+        export_foreign(shard, now, (id.key, &handles), scope, out);
     }
 }
 
@@ -77,7 +76,7 @@ pub(super) fn take_due(shard: &mut Shard, now: Nanos, most: usize, out: &mut Vec
         for id in &ids {
             let handles = shard.table.handles_of(*id);
             out.extend(local_series(shard, now, id.key, &handles));
-            export_foreign(shard, now, id.key, &handles, out);
+            export_foreign(shard, now, (id.key, &handles), Scope::AllWriters, out);
             for &handle in &handles {
                 if let Some(cell) = shard.table.cell_mut(handle) {
                     cell::mark_sent(cell);
@@ -137,52 +136,79 @@ fn is_selected(cell: &[u64], counters: Counters) -> bool {
 
 /// This store's series of the counter whose cells are `handles`, or `None` if it has no total.
 fn local_series(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) -> Option<Series> {
+    let (total, part) = split_total(shard, now, key, handles)?;
+    Some(Series {
+        key,
+        counter: counter_of(total)?,
+        writer: Writer::new(part.writer),
+        version: part.version,
+        clock: now.as_nanos().wrapping_sub(part.offset),
+        body: Body::Counts {
+            seen: cell::recorded_capacity(total),
+            latest: part.latest,
+            words: part.words,
+        },
+    })
+}
+
+/// This store's series of a counter, in the form of a foreign one, or `None` if the counter has no total.
+pub(super) fn local_part(shard: &Shard, now: Nanos, id: CounterId) -> Option<Snapshot> {
+    let (_, part) = split_total(shard, now, id.key, &shard.table.handles_of(id))?;
+    Some(part)
+}
+
+/// Finds the total among `handles`, and subtracts the foreign series from it.
+fn split_total<'a>(
+    shard: &'a Shard,
+    now: Nanos,
+    key: KeyHash,
+    handles: &[Handle],
+) -> Option<(&'a [u64], Snapshot)> {
     let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
     let total = cells().find(|cell| cell::role(cell) == Role::Total)?;
-    let (state, counter) = (cell::read(total)?, counter_of(total)?);
-    let local = shard.local_writer(key);
+    let state = cell::read(total)?;
+    let (writer, phase) = (shard.writer_of(key, total), cell::phase(total));
     let words = match cell::rule_of(total) {
         Some(rule) => {
+            let foreign = cells().filter_map(cell::foreign_series);
             let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
-                cells().filter_map(cell::foreign_series).collect();
+                foreign.map(|series| series.ahead_by(phase)).collect();
             let tombstones = cells().filter(|cell| cell::role(cell) == Role::Tombstone);
             let deleted: SmallVec<[u64; 2]> = tombstones.map(cell::writer).collect();
-            let writers = Writers::new(local, &deleted);
-            merge::local_series(&rule, state, shard.moment(now), &foreign, writers)
+            let at = shard.moment(now).ahead_by(phase);
+            merge::local_series(&rule, state, at, &foreign, Writers::new(writer, &deleted))
         }
         // Foreign series are never added to the total of a ban, so there is nothing to subtract.
         None => SeriesWords::from_slice(state.words),
     };
-    Some(Series {
-        key,
-        counter,
-        writer: Writer::new(local),
+    let part = Snapshot {
+        role: Role::Foreign,
+        writer,
         version: cell::version(total),
-        clock: now.as_nanos(),
-        body: Body::Counts {
-            seen: state.recorded_capacity,
-            latest: state.latest,
-            words,
-        },
-    })
+        latest: state.latest,
+        offset: phase.wrapping_neg(),
+        words,
+    };
+    Some((total, part))
 }
 
 /// Exports the foreign series and then the tombstones among `handles`.
 fn export_foreign(
     shard: &Shard,
     now: Nanos,
-    key: KeyHash,
-    handles: &[Handle],
+    (key, handles): (KeyHash, &[Handle]),
+    scope: Scope,
     out: &mut Vec<Series>,
 ) {
     let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
-    let has_total = cells().any(|cell| cell::role(cell) == Role::Total);
-    let local = shard.local_writer(key);
+    let total = cells().find(|cell| cell::role(cell) == Role::Total);
+    let local = total.map(|total| shard.writer_of(key, total));
+    let is_in_scope = |cell: &[u64]| scope == Scope::AllWriters || cell::is_retired(cell);
     for role in [Role::Foreign, Role::Tombstone] {
-        for cell in cells().filter(|cell| cell::role(cell) == role) {
+        for cell in cells().filter(|cell| cell::role(cell) == role && is_in_scope(cell)) {
             let writer = cell::writer(cell);
             // A seed is usage that its source already counts. The local total is newer than a local tombstone.
-            if writer == SEED || (writer == local && has_total) {
+            if writer == SEED || Some(writer) == local {
                 continue;
             }
             let Some(counter) = counter_of(cell) else {
@@ -198,7 +224,7 @@ fn export_foreign(
                         words: without_padding(cell, series.words),
                     },
                 ),
-                None => (now.as_nanos(), Body::Void),
+                None => (tombstone::clock_of(cell, now), Body::Void),
             };
             out.push(Series {
                 key,

@@ -9,9 +9,11 @@
 //! Invariants: merging is idempotent and commutative, so duplicated or reordered updates give the same state. A peer's
 //! data is validated and cannot cause a panic. `compact` and `tombstone` bound what one counter stores.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use smallvec::SmallVec;
 
-use super::{compact, outbox::Urgency, tombstone};
+use super::{compact, continuation, outbox::Urgency, tenure, tombstone};
 use crate::{
     counter::{Moment, merge},
     rule::{Algorithm, MAX_SLICES, Rule},
@@ -19,20 +21,44 @@ use crate::{
     store::{
         ban,
         cell::{self, CounterId, Identity, Part, Role, SeriesHeader, Snapshot, Tombstone},
-        shard::Shard,
+        shard::{Shard, slot_bit},
         table::Table,
     },
     units::Nanos,
 };
 
-/// Stores a received series if it is newer than the stored one of the same writer.
-pub(super) fn merge(shard: &mut Shard, now: Nanos, series: &Series) -> Merged {
+/// Stores a received series if it is newer than the stored one of the same writer. `conflicts` counts those that
+/// replace a series that this store is writing.
+pub(super) fn merge(
+    shard: &mut Shard,
+    now: Nanos,
+    series: &Series,
+    conflicts: &AtomicU64,
+) -> Merged {
     let Some(incoming) = Incoming::validate(now, series) else {
         return refuse(shard);
     };
     let (at, id, writer) = (shard.moment(now), incoming.id, incoming.header.writer);
-    if writer == shard.local_writer(id.key) {
-        return merge_local_writer(shard, at, &incoming);
+    let slot = slot_bit(id.key);
+    shard.retire_if_closed(now, slot);
+    let is_from_holder =
+        !incoming.is_tombstone() && tenure::is_holder_series(writer, incoming.header.version);
+    let local = shard.local_writer(id.key);
+    match shard.table.total(id) {
+        Some(total) if shard.writer_of(id.key, total) == writer => {
+            let version = incoming.header.version;
+            let is_later = is_from_holder && version > cell::version(total);
+            let Some(other) = incoming.series().filter(|_| is_later) else {
+                return merge_local_writer(shard, at, &incoming);
+            };
+            conflicts.fetch_add(1, Ordering::Relaxed);
+            if continuation::resolve_conflict(shard, now, id, other, version) {
+                return Merged::Own;
+            }
+        }
+        // A copy of a total that this store has dropped.
+        _ if writer == local || writer == tenure::failover_writer(local) => return Merged::Own,
+        Some(_) | None => {}
     }
     let stored = shard.table.writer_cell(id, writer).map(Snapshot::of);
     let stored = stored.as_ref();
@@ -44,6 +70,11 @@ pub(super) fn merge(shard: &mut Shard, now: Nanos, series: &Series) -> Merged {
     if adds_series && !compact::make_room_for_series(shard, at, id) {
         return refuse(shard);
     }
+    if is_from_holder {
+        let open_slots = shard.open_slots;
+        shard.tenure.handle_other_holder(now, slot, open_slots);
+    }
+    shard.tenure.may_compact |= adds_series && shard.is_open(id.key);
     update_total(shard, at, &incoming, old);
     if let Some(words) = incoming.words {
         store_series(shard, now, &incoming, words);
@@ -71,6 +102,11 @@ fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) ->
         return Merged::Own;
     };
     shard.table.remove_total(incoming.id);
+    if incoming.brief_lifetime.is_some() {
+        shard
+            .tenure
+            .handle_rebuilt(at.now, slot_bit(incoming.id.key));
+    }
     // Store the tombstone at the total's version: the peer's may be higher, and would delete future local writes too.
     let tombstone = incoming.tombstone(at, version, None);
     tombstone::insert(shard, at.now, incoming.id, &tombstone);
@@ -96,9 +132,15 @@ fn update_total(
     let Some(rule) = cell::rule_of(total) else {
         return;
     };
-    let new = incoming.series();
+    let (local, phase) = (shard.writer_of(id.key, total), cell::phase(total));
+    let on_total_clock = |series| SeriesRef::ahead_by(series, phase);
+    let (old, new) = (
+        old.map(on_total_clock),
+        incoming.series().map(on_total_clock),
+    );
     let others = series_except(&shard.table, id, writer);
-    let others: SmallVec<[SeriesRef<'_>; 2]> = others.iter().filter_map(Snapshot::series).collect();
+    let others = others.iter().filter_map(Snapshot::series);
+    let others: SmallVec<[SeriesRef<'_>; 2]> = others.map(on_total_clock).collect();
     if cell::uses_ring(&rule) {
         let words = ring_words_needed(total, &rule, at, &others, (old, new));
         shard.grow_ring(at.now, id, words);
@@ -106,7 +148,6 @@ fn update_total(
 
     // A bucket's series has an entry for each other writer, so its merge needs the deleted writers before and after
     // this update. The local writer is live despite any tombstone, because its total is newer.
-    let local = shard.local_writer(id.key);
     let mut deleted_before = shard.table.deleted_writers(id);
     deleted_before.retain(|deleted| *deleted != local);
     let mut deleted_after = deleted_before.clone();
@@ -125,7 +166,14 @@ fn update_total(
     };
     // A bucket adopts the rate and capacity of a series that was charged more recently.
     let adopted_parameters = cell::write_unversioned(total, |state| {
-        merge::replace(&rule, state, at, &others, (old, new), writers)
+        merge::replace(
+            &rule,
+            state,
+            at.ahead_by(phase),
+            &others,
+            (old, new),
+            writers,
+        )
     });
     if adopted_parameters {
         cell::set_recorded_capacity(total, incoming.header.recorded_capacity);
@@ -173,11 +221,7 @@ fn ring_words_needed(
 /// Stores a series in place of its writer's previous series or tombstone.
 fn store_series(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
     let (id, header) = (incoming.id, &incoming.header);
-    let body = match &incoming.rule {
-        Some(rule) if cell::uses_ring(rule) => cell::round_up_ring(words.len()),
-        _ => words.len(),
-    };
-    let length = cell::foreign_length(id, header, body);
+    let length = cell::series_length(id, header, incoming.rule.as_ref(), words.len());
     let is_owner = shard.is_open(id.key);
     let init = |cell: &mut [u64]| {
         cell::init_foreign(cell, id, header, words);
@@ -207,6 +251,8 @@ struct Incoming<'a> {
     header: SeriesHeader,
     /// `None` for a tombstone.
     words: Option<&'a [u64]>,
+    /// What is left of it, if this is a brief tombstone.
+    brief_lifetime: Option<Nanos>,
 }
 
 impl<'a> Incoming<'a> {
@@ -260,6 +306,7 @@ impl<'a> Incoming<'a> {
                 offset: clock_offset(now, series.clock, latest),
             },
             words,
+            brief_lifetime: tombstone::brief_lifetime(series.clock),
         })
     }
 
@@ -288,7 +335,11 @@ impl<'a> Incoming<'a> {
             writer: self.header.writer,
             version,
             recorded_capacity: self.header.recorded_capacity,
-            expiry: tombstone::expiry(at, self.rule.as_ref(), deleted),
+            expiry: match self.brief_lifetime {
+                Some(lifetime) => at.now.saturating_add(lifetime),
+                None => tombstone::expiry(at, self.rule.as_ref(), deleted),
+            },
+            is_brief: self.brief_lifetime.is_some(),
         }
     }
 }

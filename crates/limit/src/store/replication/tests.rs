@@ -1,6 +1,7 @@
 //! Replication and handoff between stores: every charge arrives, and counts once.
 
 mod compaction;
+mod continuation;
 mod convergence;
 mod malformed;
 mod refunds;

@@ -4,6 +4,8 @@
 //! series up to a version, so that a delayed copy cannot bring it back; a later version replaces the tombstone. A
 //! reset, the start of a ban and compaction (summing two old series) leave one for each series that they delete.
 //!
+//! A series that was added to a continued one gets a *brief* tombstone instead, which lasts for [`BRIEF_LIFETIME`].
+//!
 //! Invariant: a counter has at most [`MAX_TOMBSTONES`]; a new one replaces the one that expires first. A tombstone is
 //! also dropped if storing it would evict a counter at its limit. A delayed copy may then count again, which can only
 //! cause extra refusals.
@@ -29,6 +31,27 @@ pub(super) const MAX_TOMBSTONES: usize = 32;
 /// The minimum lifetime of the tombstone of a ban, which has no window to derive one from.
 const BAN_TOMBSTONE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
+/// Long enough for every connected replica to receive the tombstone, and for every former replica to drop its copy.
+pub(super) const BRIEF_LIFETIME: Nanos = Nanos::from_millis(30_000);
+/// A brief tombstone is sent with a clock that reaches this value when it expires. No real clock comes near it, and
+/// releases without brief tombstones ignore a tombstone's clock.
+const BRIEF_EXPIRY_CLOCK: u64 = 0xf0 << 56;
+const BRIEF_CLOCK_RANGE: u64 = 1 << 56;
+
+/// The clock with which a tombstone is sent.
+pub(super) fn clock_of(tombstone: &[u64], now: Nanos) -> u64 {
+    if !cell::is_brief(tombstone) {
+        return now.as_nanos();
+    }
+    BRIEF_EXPIRY_CLOCK.saturating_sub(cell::expiry(tombstone).saturating_sub(now).as_nanos())
+}
+
+/// The remaining lifetime of a tombstone that was sent with `clock`, if it is a brief one.
+pub(super) fn brief_lifetime(clock: u64) -> Option<Nanos> {
+    let remaining = Nanos::new(BRIEF_EXPIRY_CLOCK.saturating_sub(clock));
+    (clock.abs_diff(BRIEF_EXPIRY_CLOCK) < BRIEF_CLOCK_RANGE).then(|| remaining.min(BRIEF_LIFETIME))
+}
+
 pub(in crate::store) fn delete_key(shard: &mut Shard, at: Moment, key: KeyHash) {
     let mut ids: SmallVec<[CounterId; 4]> = SmallVec::new();
     shard.table.visit_key(key, |_, cell| {
@@ -41,13 +64,14 @@ pub(in crate::store) fn delete_key(shard: &mut Shard, at: Moment, key: KeyHash) 
 
 /// Replaces each series of a counter with a tombstone, and queues the counter to be sent at once.
 pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: CounterId) {
-    let local = shard.local_writer(id.key);
+    let total = shard.table.total(id);
+    let local = total.map(|total| shard.writer_of(id.key, total));
     let mut tombstones: SmallVec<[Tombstone; 4]> = SmallVec::new();
     shard.table.visit_counter(id, |_, cell| {
         let (writer, version, series) = match cell::role(cell) {
             // The total (the sum of all series) holds the local one. Deleting it is a write, so the version rises.
             Role::Total => (
-                local,
+                shard.writer_of(id.key, cell),
                 cell::version(cell).saturating_add(1),
                 cell::read(cell).map(|state| SeriesRef::from_total(state.latest, state.words)),
             ),
@@ -64,10 +88,11 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
             version: version.min(LAST_VERSION),
             recorded_capacity: rule.map_or(0, |rule| rule.recorded_capacity()),
             expiry: expiry(at, rule.as_ref(), series),
+            is_brief: false,
         });
     });
     for tombstone in &tombstones {
-        if tombstone.writer == local {
+        if Some(tombstone.writer) == local {
             shard.table.remove_total(id);
             // The next total must start above the tombstone.
             shard.table.retire_version(tombstone.version);

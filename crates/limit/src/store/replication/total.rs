@@ -10,74 +10,97 @@
 //! Invariant: a total marked `includes_foreign` contains exactly the stored foreign series, so the store can find its
 //! own counts by subtraction: 10 - 4 - 5 = 1.
 
-use super::compact::{self, COMPACT_THRESHOLD};
+use super::{
+    compact::{self, COMPACT_THRESHOLD},
+    continuation,
+};
 use crate::{
     algorithm::{bucket, log},
     counter::{self, CounterMut, CounterRef, Moment, merge},
     key::KeyHash,
     rule::Rule,
+    series::SeriesRef,
     store::{
-        cell::{self, CounterId, Part},
+        cell::{self, CounterId, Part, Trailer},
         shard::Shard,
         table::{Lookup, Table},
     },
     units::Nanos,
 };
 
-/// Calls `read` with the total of a key's charges, or with `None` if the store has no counts for it. Stores nothing.
+/// Calls `read` with the total of a key's charges and `at` on its clock, or with `None` if the store has no counts for
+/// it. Stores nothing.
 #[inline]
 pub(in crate::store) fn with_total<T>(
     table: &Table,
     at: Moment,
     key: KeyHash,
     rule: &Rule,
-    read: impl FnOnce(Option<CounterRef<'_>>) -> T,
+    read: impl FnOnce(Option<CounterRef<'_>>, Moment) -> T,
 ) -> T {
     let id = CounterId::new(key, rule, Part::Charges);
     match table.look_up(id) {
-        Lookup::Total(handle) => read(table.cell(handle).and_then(cell::read)),
-        Lookup::Missing => read(None),
-        Lookup::ForeignOnly => read(Some(ForeignSum::of(table, at, id, rule).as_counter())),
+        Lookup::Total(handle) => {
+            let total = table.cell(handle).unwrap_or_default();
+            read(cell::read(total), cell::clock(total, at))
+        }
+        Lookup::Missing => read(None, at),
+        Lookup::ForeignOnly => {
+            let sum = Sum::of(table, at, id, rule, &table.foreign_series(id));
+            read(Some(sum.as_counter()), at)
+        }
     }
 }
 
-/// Stores a total for a counter that has only foreign series. Does nothing for any other counter.
+/// Stores a total for a counter that has only foreign series, continuing one of them if that is allowed. Does nothing
+/// for any other counter.
 pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) {
-    if shard.table.look_up(id) != Lookup::ForeignOnly {
+    if shard.table.look_up(id) != Lookup::ForeignOnly
+        || continuation::try_take_over(shard, at, id, rule)
+    {
         return;
     }
-    let sum = ForeignSum::of(&shard.table, at, id, rule);
-    let header = (sum.recorded_capacity, sum.latest);
-    let total = shard.insert_total(at.now, id, header, sum.words.len());
-    // The store may allocate more words than requested. A log is a ring buffer, whose layout depends on its length.
-    let allocated = cell::counter_words(total);
-    if cell::uses_ring(rule) {
-        log::copy_to(&sum.words, allocated);
-    } else if let Some(words) = allocated.get_mut(..sum.words.len()) {
-        words.copy_from_slice(&sum.words);
-    }
-    cell::set_includes_foreign(total);
+    let trailer = shard.trailer_of_new_series(id.key);
+    let sum = loop {
+        let sum = Sum::of(&shard.table, at, id, rule, &shard.table.foreign_series(id));
+        let length = cell::total_length(id, sum.words.len(), trailer);
+        if shard.has_room(length) {
+            break sum;
+        }
+        // Eviction may take one of the series. If the total included it, it would pass for this store's own counts.
+        shard.make_room(at.now, length);
+        if shard.table.look_up(id) != Lookup::ForeignOnly {
+            return;
+        }
+    };
+    sum.store(shard, at.now, id, rule, trailer);
+    shard.tenure.may_compact = true;
     // The number of series in a counter is bounded, and this store's own counts are now one more.
     if shard.table.foreign_series(id).len() >= COMPACT_THRESHOLD {
         compact::make_room_for_series(shard, at, id);
     }
 }
 
-/// The sum of a counter's foreign series, held outside the store.
-struct ForeignSum {
+/// The sum of a counter's series, held outside the store.
+pub(super) struct Sum {
     /// The capacity under which the counts were charged. A check compares it with its own, to detect a lowered limit.
     recorded_capacity: u64,
     /// The time of the last charge.
     latest: Nanos,
     /// The counts, in the layout of the rule's algorithm.
-    words: Vec<u64>,
+    pub(super) words: Vec<u64>,
 }
 
-impl ForeignSum {
-    fn of(table: &Table, at: Moment, id: CounterId, rule: &Rule) -> Self {
-        let series = table.foreign_series(id);
+impl Sum {
+    pub(super) fn of(
+        table: &Table,
+        at: Moment,
+        id: CounterId,
+        rule: &Rule,
+        series: &[SeriesRef<'_>],
+    ) -> Self {
         let length = if cell::uses_ring(rule) {
-            cell::round_up_ring(merge::words_needed(rule, None, &series))
+            cell::round_up_ring(merge::words_needed(rule, None, series))
         } else {
             counter::word_count(&rule.algorithm)
         };
@@ -88,10 +111,10 @@ impl ForeignSum {
             latest: &mut latest,
             words: &mut words,
         };
-        merge::combine(rule, total, at, &series, &table.deleted_writers(id));
+        merge::combine(rule, total, at, series, &table.deleted_writers(id));
         // Only a bucket reacts to a lowered limit, by clamping its usage. It needs the capacity at the newest charge.
         if id.identity.is_bucket()
-            && let Some(newest) = bucket::merge::newest(&series, at.now)
+            && let Some(newest) = bucket::merge::newest(series, at.now)
             && let Some(newest) = table.writer_cell(id, newest.writer)
         {
             recorded_capacity = cell::recorded_capacity(newest);
@@ -101,6 +124,29 @@ impl ForeignSum {
             latest,
             words,
         }
+    }
+
+    /// Adds the sum as the counter's total.
+    pub(super) fn store<'a>(
+        &self,
+        shard: &'a mut Shard,
+        now: Nanos,
+        id: CounterId,
+        rule: &Rule,
+        trailer: Option<Trailer>,
+    ) -> &'a mut [u64] {
+        let header = (self.recorded_capacity, self.latest);
+        let total = shard.insert_total_as(now, id, header, self.words.len(), trailer);
+        // The store may allocate more words than requested. A log is a ring buffer, whose layout depends on its length.
+        let allocated = cell::counter_words(total);
+        if cell::uses_ring(rule) {
+            log::copy_to(&self.words, allocated);
+        } else if let Some(words) = allocated.get_mut(..self.words.len()) {
+            words.copy_from_slice(&self.words);
+        }
+        cell::set_includes_foreign(total);
+        cell::record_oldest_slice(total, rule);
+        total
     }
 
     fn as_counter(&self) -> CounterRef<'_> {

@@ -1,0 +1,97 @@
+//! Tracks when a store must stop writing its *series* (versioned counts of one key), and when it may write another's.
+//!
+//! A key keeps one series for life if each node that decides its checks continues the series of the previous one. That
+//! is safe only while a series has one writer at a time. Two rules ensure this for each *slot* (range of keys):
+//!
+//! 1. A store that closes a slot *retires* its series there: it keeps them as copies, and never writes them again.
+//!    What it counts in a closed slot, during failover, goes to a *failover series*, whose id says so. It gives
+//!    that series the last version once the failover is over.
+//! 2. A store continues a series only in an *exclusive* slot, in which every earlier holder is known to have closed.
+//!    A handoff passes exclusivity on. A takeover after a failure does not, since the old holder may still be running.
+//!
+//! [`ClusterState::Settled`] makes all open slots exclusive. A received change to any series but a failover series
+//! shows that another holder exists, and ends the slot's exclusivity.
+
+use crate::{series::LAST_VERSION, units::Nanos};
+
+/// How long a shard must receive no counts from another holder before its slots become exclusive again.
+const QUIET_PERIOD: Nanos = Nanos::from_millis(3_000);
+
+/// The top 16 bits of a failover series' writer id. Another id that has them by chance is only compacted later.
+const FAILOVER_TAG: u64 = 0xfa11 << 48;
+const TAG_MASK: u64 = 0xffff << 48;
+/// A series above this version is final, or has too few versions left to be continued.
+const MAX_CONTINUED_VERSION: u64 = LAST_VERSION - (1 << 40);
+
+/// What a node knows about the other nodes that may have decided its keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClusterState {
+    /// A member runs a release that keeps writing its series after a handoff. No series is continued.
+    #[default]
+    Mixed,
+    /// Another node may be deciding this node's keys, or may have counts that have not arrived.
+    Unsettled,
+    /// Every node that has decided this node's keys has stopped or is a member, and no slot is moving.
+    Settled,
+    /// Like `Settled`, and there is no other member.
+    Alone,
+}
+
+/// The state of one shard's slots. Each mask has one bit per slot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::store) struct Tenure {
+    /// Slots that were closed, and whose series have yet to be retired. That waits for the next write or sweep, so
+    /// that it does not delay the handoff.
+    pub(in crate::store) closing: u64,
+    pub(super) exclusive: u64,
+    /// Slots in which a counter was retired or compacted, and the last time that happened.
+    rebuilt: u64,
+    rebuilt_at: Nanos,
+    /// Until then, counts of another holder may still be arriving.
+    contested_until: Nanos,
+    /// False in a [`ClusterState::Mixed`] cluster.
+    pub(super) is_enabled: bool,
+    /// Whether an open slot may have a counter with several series.
+    pub(super) may_compact: bool,
+}
+
+impl Tenure {
+    pub(super) fn handle_cluster(&mut self, now: Nanos, state: ClusterState, open_slots: u64) {
+        self.is_enabled = state != ClusterState::Mixed;
+        self.exclusive = match state {
+            ClusterState::Mixed => 0,
+            ClusterState::Settled if now >= self.contested_until => open_slots,
+            ClusterState::Alone => open_slots,
+            ClusterState::Unsettled | ClusterState::Settled => self.exclusive,
+        };
+    }
+
+    /// Records that a series of another holder has changed in `slot`.
+    pub(super) const fn handle_other_holder(&mut self, now: Nanos, slot: u64, open_slots: u64) {
+        self.exclusive &= !slot;
+        if open_slots & slot != 0 {
+            self.contested_until = now.saturating_add(QUIET_PERIOD);
+        }
+    }
+
+    pub(super) const fn handle_rebuilt(&mut self, now: Nanos, slot: u64) {
+        self.rebuilt |= slot;
+        self.rebuilt_at = now;
+    }
+
+    /// Whether a counter in `slot` may have been rebuilt after a charge at `charged_at`, so that the charge has moved.
+    pub(in crate::store) fn was_rebuilt_since(&self, slot: u64, charged_at: Nanos) -> bool {
+        self.rebuilt & slot != 0 && charged_at < self.rebuilt_at
+    }
+}
+
+/// The id under which a store counts in a closed slot, given its id for the open slot.
+pub(in crate::store) const fn failover_writer(writer: u64) -> u64 {
+    FAILOVER_TAG | (writer & !TAG_MASK)
+}
+
+/// Whether a series was written by a slot's holder, and can be continued by the next one.
+pub(super) const fn is_holder_series(writer: u64, version: u64) -> bool {
+    writer & TAG_MASK != FAILOVER_TAG && version <= MAX_CONTINUED_VERSION
+}

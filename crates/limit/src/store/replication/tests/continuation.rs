@@ -1,0 +1,352 @@
+//! A counter keeps one series through handoffs and failures, and its counts stay exact.
+
+use super::*;
+use crate::{
+    series::Body,
+    store::{
+        ClusterState,
+        cell::{CounterId, Part},
+        replication::{export, merge},
+        shard::Shard,
+    },
+};
+
+const DAY: u64 = 86_400;
+const YEAR_MS: u64 = 365 * DAY * 1_000;
+
+/// A store that has just joined a cluster, with all slots closed.
+fn member(writer: u64) -> Store {
+    let store = store_of(writer);
+    store.close(&SlotSet::all());
+    store.set_cluster_state(NOW, ClusterState::Unsettled);
+    store
+}
+
+fn first_holder() -> Store {
+    let store = store_of(1);
+    store.set_cluster_state(NOW, ClusterState::Alone);
+    store
+}
+
+/// Each store comes with the time on its own clock.
+fn hand_off(from: (&Store, Nanos), to: (&Store, Nanos), slots: &SlotSet) {
+    from.0.close(slots);
+    merge_all(to.0, to.1, &exported(from.0, from.1, slots));
+    to.0.inherit(slots, &from.0.surrender(slots));
+    to.0.open(slots);
+}
+
+/// A new holder that has a replica of `from`, which did not hand off.
+fn fail_over(from: &Store, writer: u64, now: Nanos, slots: &SlotSet) -> Store {
+    let next = member(writer);
+    merge_all(&next, now, &exported(from, now, slots));
+    next.open(slots);
+    next
+}
+
+fn cells(store: &Store) -> (u64, u64, u64) {
+    let stats = store.stats();
+    (stats.keys, stats.foreign, stats.voids)
+}
+
+fn charge(store: &Store, now: Nanos, ask: &Ask) -> u64 {
+    store.decide(now, ask, Mode::Consume).used
+}
+
+fn settle(store: &Store, now: Nanos) {
+    store.compact(now, SHARD_COUNT, ClusterState::Settled);
+}
+
+fn yearly_asks() -> impl Iterator<Item = Ask> {
+    let algorithms = every_algorithm(100, YEAR_MS).into_iter();
+    algorithms.map(|algorithm| ask(key(1), algorithm.into(), 1))
+}
+
+#[test]
+fn handoffs_leave_one_series_that_replaces_every_old_copy() {
+    for ask in yearly_asks() {
+        let (slots, mut holder, mut copies) = (slot_of(&ask), first_holder(), Vec::new());
+        for round in 1..=30 {
+            assert_eq!(charge(&holder, later(round), &ask), round, "{ask:?}");
+            assert_eq!(cells(&holder), (1, 0, 0), "{ask:?}");
+            copies.extend(exported(&holder, later(round), &slots));
+            let next = member(round + 1);
+            hand_off((&holder, later(round)), (&next, later(round)), &slots);
+            holder = next;
+        }
+        assert_eq!(copies.len(), 30);
+        merge_all(&holder, later(31), &copies);
+        assert_eq!(cells(&holder), (0, 1, 0), "{ask:?}");
+        assert_eq!(used_at(&holder, later(31), &ask), 30, "{ask:?}");
+    }
+}
+
+#[test]
+fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover() {
+    for (ask, is_running) in yearly_asks().flat_map(|ask| [(ask, true), (ask, false)]) {
+        let (slots, old, new) = (slot_of(&ask), first_holder(), member(2));
+        charge(&old, NOW, &ask);
+        hand_off((&old, NOW), (&new, NOW), &slots);
+        // Both charge at once. Had the old holder kept its series, the two versions would collide.
+        assert_eq!([&old, &new].map(|it| charge(it, NOW, &ask)), [2, 2]);
+        let mut report = Vec::new();
+        old.export_own(NOW, &slots, &mut report);
+        merge_all(&new, NOW, &report);
+        settle(&new, later(10));
+        assert_eq!(cells(&new), (1, 1, 0), "the standby may still be charging");
+        merge_all(&old, later(10), &exported(&new, later(10), &slots));
+        let usage = |now| [&old, &new].map(|it| used_at(it, now, &ask));
+        assert_eq!(usage(later(10)), [3, 3], "{ask:?}");
+
+        // The standby ends its series, or else it is idle for an hour.
+        let end = if is_running { 20 } else { 3_700 };
+        if is_running {
+            settle(&old, later(end));
+            old.export_own(later(end), &slots, &mut report);
+            merge_all(&new, later(end), &report);
+        }
+        settle(&new, later(end));
+        merge_all(&old, later(end), &exported(&new, later(end), &slots));
+        for store in [&old, &new] {
+            settle(store, later(end + 60));
+        }
+        assert_eq!(
+            [cells(&old), cells(&new)],
+            [(0, 1, 0), (1, 0, 0)],
+            "{ask:?}"
+        );
+        assert_eq!(usage(later(end + 60)), [3, 3], "{ask:?}");
+    }
+}
+
+#[test]
+fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
+    for ask in yearly_asks() {
+        let (slots, cut_off) = (slot_of(&ask), first_holder());
+        charge(&cut_off, NOW, &ask);
+        let taker = fail_over(&cut_off, 2, NOW, &slots);
+        let next = member(3);
+        charge(&taker, NOW, &ask);
+        hand_off((&taker, NOW), (&next, NOW), &slots);
+        for store in [&cut_off, &cut_off, &next] {
+            charge(store, NOW, &ask);
+        }
+        let stale = exported(&next, NOW, &slots);
+        hand_off((&cut_off, NOW), (&next, NOW), &slots);
+        settle(&next, later(1));
+        assert_eq!(cells(&next), (1, 2, 0), "more counts may be on their way");
+        settle(&next, later(5));
+        assert_eq!(cells(&next), (1, 0, 2), "{ask:?}");
+
+        // The tombstones outlast an absence, whatever their age.
+        next.sweep(later(600), SHARD_COUNT);
+        next.compact(later(600), SHARD_COUNT, ClusterState::Unsettled);
+        merge_all(&next, later(600), &stale);
+        merge_all(&taker, later(600), &exported(&next, later(600), &slots));
+        for store in [&next, &taker] {
+            settle(store, later(601));
+            assert_eq!(used_at(store, later(601), &ask), 5, "{ask:?}");
+            assert_eq!(exported(store, later(601), &slots).len(), 1, "{ask:?}");
+        }
+    }
+}
+
+#[test]
+fn handoffs_add_no_series_beside_that_of_a_lost_standby() {
+    for ask in yearly_asks() {
+        let (slots, first, standby) = (slot_of(&ask), first_holder(), member(100));
+        charge(&first, NOW, &ask);
+        let mut holder = fail_over(&first, 2, NOW, &slots);
+        charge(&holder, NOW, &ask);
+        merge_all(&standby, NOW, &exported(&holder, NOW, &slots));
+        charge(&standby, NOW, &ask);
+        merge_all(&holder, NOW, &exported(&standby, NOW, &slots));
+        for round in 4..20 {
+            let (next, now) = (member(round), later(round * 60));
+            settle(&holder, now);
+            hand_off((&holder, now), (&next, now), &slots);
+            holder = next;
+            assert_eq!(charge(&holder, now, &ask), round, "{ask:?}");
+            assert!(cells(&holder).1 <= 2, "{ask:?}");
+        }
+    }
+}
+
+#[test]
+fn a_mixed_cluster_continues_nothing() {
+    let ask = yearly_asks().next().unwrap();
+    let (old, new) = (first_holder(), member(2));
+    new.set_cluster_state(NOW, ClusterState::Mixed);
+    charge(&old, NOW, &ask);
+    hand_off((&old, NOW), (&new, NOW), &slot_of(&ask));
+    assert_eq!(charge(&new, NOW, &ask), 2);
+    assert_eq!(cells(&new), (1, 1, 0));
+}
+
+/// Each node cuts time into slices by its own clock. Moving the counts to those slices would delay them at each handoff.
+#[test]
+fn daily_handoffs_do_not_delay_the_expiry_of_a_sliding_window() {
+    for oldest in [OldestSlice::Full, OldestSlice::Weighted] {
+        let ask = ask(key(1), rule(1_000, 10 * DAY, 5, oldest), 7);
+        let (slots, undisturbed) = (slot_of(&ask), store_of(1_000));
+        let (mut holder, mut ahead) = (first_holder(), 0);
+        for day in 1..=30 {
+            let (now, next_ahead) = (day * DAY, day * 1_234_567 % (9 * DAY));
+            let expected = undisturbed.decide(later(now), &ask, Mode::Consume);
+            let verdict = holder.decide(later(now + ahead), &ask, Mode::Consume);
+            assert_eq!(
+                (verdict.used, verdict.reset_after),
+                (expected.used, expected.reset_after)
+            );
+            let next = member(day + 1);
+            let clocks = [ahead, next_ahead].map(|ahead| later(now + ahead));
+            hand_off((&holder, clocks[0]), (&next, clocks[1]), &slots);
+            (holder, ahead) = (next, next_ahead);
+        }
+    }
+}
+
+#[test]
+fn a_receipt_is_refunded_after_its_slot_has_left_and_returned() {
+    for ask in yearly_asks() {
+        let (slots, first, second) = (slot_of(&ask), first_holder(), member(2));
+        let slice = first.decide(NOW, &ask, Mode::Consume).charged_slice;
+        hand_off((&first, later(1)), (&second, later(DAY)), &slots);
+        charge(&second, later(DAY), &ask);
+        // The delivery takes a second.
+        hand_off((&second, later(DAY)), (&first, later(2)), &slots);
+        let age = Nanos::from_millis(4_000);
+        assert!(
+            first.amend(later(3), &ask, Change::GiveBack { slice, age }),
+            "{ask:?}"
+        );
+        // A bucket keeps what may have drained in the meantime, which rounds up to a unit.
+        let expected = 1..=1 + u64::from(is_bucket(&ask.rule.algorithm));
+        assert!(
+            expected.contains(&used_at(&first, later(3), &ask)),
+            "{ask:?}"
+        );
+        assert_eq!(cells(&first), (1, 0, 0));
+    }
+}
+
+#[test]
+fn resets_between_handoffs_leave_one_cell_and_stay_in_force() {
+    for ask in yearly_asks() {
+        let (slots, mut holder, mut copies) = (slot_of(&ask), first_holder(), Vec::new());
+        for round in 1..=5 {
+            assert_eq!(charge(&holder, NOW, &ask), 1, "{ask:?}");
+            copies.extend(exported(&holder, NOW, &slots));
+            merge_all(&holder, NOW, &copies);
+            assert_eq!(charge(&holder, NOW, &ask), 2, "{ask:?}");
+            holder.amend(NOW, &ask, Change::Reset);
+            let next = member(round + 1);
+            hand_off((&holder, NOW), (&next, NOW), &slots);
+            holder = next;
+            merge_all(&holder, NOW, &copies);
+            assert_eq!(cells(&holder), (0, 0, 1), "{ask:?}");
+        }
+    }
+}
+
+#[test]
+fn a_continued_log_grows_to_its_limit() {
+    let mut logs = every_algorithm(200, YEAR_MS).into_iter();
+    let log = logs
+        .find(|it| matches!(it, Algorithm::SlidingLog(_)))
+        .unwrap();
+    let ask = ask(key(1), log.into(), 1);
+    let (slots, old, new) = (slot_of(&ask), first_holder(), member(2));
+    charge(&old, NOW, &ask);
+    let writer = exported(&old, NOW, &slots)[0].writer;
+    hand_off((&old, NOW), (&new, NOW), &slots);
+    for count in 2..=200 {
+        assert_eq!(charge(&new, later(count), &ask), count);
+    }
+    let [series] = &exported(&new, later(200), &slots)[..] else {
+        panic!("one series");
+    };
+    assert_eq!(series.writer, writer);
+    assert!(matches!(&series.body, Body::Counts { words, .. } if words.len() == 2 + 3 * 200));
+}
+
+#[test]
+fn two_holders_of_one_series_agree_on_the_larger_and_report_it() {
+    for charges in [[1, 2], [2, 1]] {
+        let ask = yearly_asks().next().unwrap();
+        let (slots, first) = (slot_of(&ask), first_holder());
+        charge(&first, NOW, &ask);
+        let second = fail_over(&first, 2, NOW, &slots);
+        second.set_cluster_state(NOW, ClusterState::Alone);
+        for (store, count) in [&first, &second].into_iter().zip(charges) {
+            (0..count).for_each(|_| _ = charge(store, NOW, &ask));
+        }
+        merge_all(&first, NOW, &exported(&second, NOW, &slots));
+        merge_all(&second, NOW, &exported(&first, NOW, &slots));
+        assert_eq!([&first, &second].map(|it| used(it, &ask)), [3, 3]);
+        assert_eq!(first.take_conflicts(), 1);
+    }
+}
+
+/// A crashed holder's last updates reached a replica, but not the node that took over.
+#[test]
+fn a_replica_that_was_ahead_at_a_crash_follows_the_next_holder() {
+    for (ask, charges) in yearly_asks().flat_map(|ask| [(ask, 1), (ask, 9)]) {
+        let (slots, crashed, replica) = (slot_of(&ask), first_holder(), member(3));
+        (0..4).for_each(|_| _ = charge(&crashed, NOW, &ask));
+        let next = fail_over(&crashed, 2, NOW, &slots);
+        (0..3).for_each(|_| _ = charge(&crashed, NOW, &ask));
+        merge_all(&replica, NOW, &exported(&crashed, NOW, &slots));
+        (0..charges).for_each(|_| _ = charge(&next, NOW, &ask));
+        settle(&next, later(5));
+        merge_all(&replica, later(5), &exported(&next, later(5), &slots));
+        assert_eq!(used_at(&replica, later(5), &ask), 4 + charges, "{ask:?}");
+    }
+}
+
+/// The keys fill a third of the budget, and no holder is known to have stopped.
+#[test]
+fn a_full_store_compacts_before_it_evicts() {
+    let limit = rule(100, 30 * DAY, 10, OldestSlice::Full);
+    let asks: Vec<_> = (0..36_000).map(|it| ask(key(it), limit, 1)).collect();
+    let (all, mut saved) = (SlotSet::all(), Vec::new());
+    for round in 1..=4 {
+        let store = Store::new(&StoreConfig {
+            writer: round << 32,
+            max_bytes: StoreConfig::MIN_BYTES,
+            ..StoreConfig::default()
+        });
+        store.set_cluster_state(NOW, ClusterState::Unsettled);
+        merge_all(&store, NOW, &saved);
+        assert!(asks.iter().all(|ask| charge(&store, NOW, ask) == round));
+        assert_eq!(store.stats().evicted + store.stats().evicted_at_limit, 0);
+        due(&store, later(1));
+        saved = exported(&store, NOW, &all);
+    }
+}
+
+/// The first charge of a received counter needs room for its total, which may evict the received series.
+#[test]
+fn an_evicted_series_is_not_sent_on_as_the_stores_own() {
+    let (old, limit) = (store_of(2), per_minute(100));
+    let mut shard = Shard::new(16 * 1024, Nanos::ZERO);
+    let own = Writer::new(shard.local_writer(key_in_shard(0, 0)));
+    for number in 0..400 {
+        // Received counters are the least used, so they are evicted first.
+        let received = ask(key_in_shard(0, number), limit, 1);
+        charge(&old, NOW, &received);
+        for series in exported(&old, NOW, &slot_of(&received)) {
+            if series.key == received.key {
+                merge::merge(&mut shard, NOW, &series, &AtomicU64::new(0));
+            }
+        }
+        shard.decide(NOW, &ask(received.key, limit, 10), Mode::Consume, 0);
+        let id = CounterId::new(received.key, &limit, Part::Charges);
+        let sent = export::local_part(&shard, NOW, id).unwrap();
+        assert_eq!(
+            (Writer::new(sent.writer), sent.words.iter().sum()),
+            (own, 10_u64)
+        );
+    }
+    assert!(shard.dropped.evicted > 0);
+}
