@@ -7,6 +7,7 @@ mod algorithm;
 mod attributes;
 mod limit;
 mod lint;
+mod raw_amount;
 mod raw_limit;
 mod settings;
 
@@ -164,7 +165,9 @@ fn with_advice(error: ConfigError) -> ConfigError {
 const SINGLE_TABLE_ERROR: &str = "invalid type: map, expected a sequence";
 
 /// The required fields, each with an example.
-const REQUIRED_FIELDS: [(&str, &str); 6] = [
+const REQUIRED_FIELDS: [(&str, &str); 8] = [
+    ("from", "write from = \"quota\", the name of an attribute"),
+    ("max", "write max = 100000, the most that a check may state"),
     ("name", "write name = \"per-ip\""),
     ("by", "write by = \"plan\", the name of an attribute"),
     ("values", "write values of that attribute"),

@@ -24,7 +24,7 @@ fn options(nodes: u16) -> DevOptions<'static> {
 }
 
 /// Issues a certificate with these flags and connects to one node.
-fn connect(runtime: &Runtime, cluster: &Dev, node: usize, flags: &[&str]) -> Client {
+pub(crate) fn connect(runtime: &Runtime, cluster: &Dev, node: usize, flags: &[&str]) -> Client {
     let out = tempfile::tempdir().unwrap();
     let mut issue = tollgate();
     issue

@@ -35,6 +35,7 @@ mod manifests;
 mod owner;
 mod persistence;
 mod policy_file;
+mod policy_forms;
 mod pressure;
 mod programs;
 mod readme;

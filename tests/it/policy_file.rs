@@ -1,5 +1,6 @@
 //! `policies.toml`, field by field: what is right is taken, what is wrong is told in one exact line.
 
+mod forms;
 mod meaning;
 mod random;
 mod warnings;
@@ -45,12 +46,12 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 0\nwindow = \"1ms\"",
         wrong: "limit = -1\nwindow = \"1m\"",
-        told: "p.toml:3:9: limit: invalid value: integer `-1`, expected a whole number from 0 to 2^53, or { by = \"plan\", values = { free = 60 }, default = 60 }",
+        told: "p.toml:3:9: limit: invalid value: integer `-1`, expected a whole number from 0 to 2^53, or { by = \"plan\", values = { free = 60 }, default = 60 }, or { from = \"quota\", default = 60, max = 1000 }",
     },
     Example {
         right: "limit = 9007199254740992\nwindow = \"3660d\"",
         wrong: "limit = 9007199254740993\nwindow = \"1m\"",
-        told: "p.toml:3:9: limit: invalid value: integer `9007199254740993`, expected a whole number from 0 to 2^53, or { by = \"plan\", values = { free = 60 }, default = 60 }",
+        told: "p.toml:3:9: limit: invalid value: integer `9007199254740993`, expected a whole number from 0 to 2^53, or { by = \"plan\", values = { free = 60 }, default = 60 }, or { from = \"quota\", default = 60, max = 1000 }",
     },
     Example {
         right: "limit = { by = \"plan\", values = { free = 60, pro = 6000, internal = \"unlimited\" }, default = 60 }\nwindow = \"1m\"",
@@ -204,8 +205,8 @@ const EXAMPLES: &[Example] = &[
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncost = \"bytes\"",
-        wrong: "limit = 5\nwindow = \"1m\"\ncost = 3",
-        told: "p.toml:5:8: cost: invalid type: integer `3`, expected a string",
+        wrong: "limit = 5\nwindow = \"1m\"\ncost = 1.5",
+        told: "p.toml:5:8: cost: invalid type: floating point `1.5`, expected a whole number from 0 to 2^53, an attribute, or a sum such as \"read+written\"",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\nshadow = true",
@@ -225,7 +226,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"1h\", escalate = 2.0, max = \"24h\" }",
         wrong: "limit = 5\nwindow = \"1m\"\nban = { for = \"1h\" }",
-        told: "p.toml:5:7: ban: requires a limit that counts failures; set count = \"failures\"",
+        told: "p.toml:5:7: ban: requires a limit that counts failures; set count = \"failures\", or add after = 10 to ban after that many refusals",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"1h\", escalate = 2 }",
@@ -325,7 +326,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\" # colour = 1",
         wrong: "limit = 5\nwindow = \"1m\"\ncolour = 1",
-        told: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `except`, `absent`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `minority`, `required`",
+        told: "p.toml:5:1: unknown field `colour`, expected one of `policy`, `name`, `match`, `except`, `absent`, `key`, `ipv6_prefix`, `algorithm`, `limit`, `unlimited`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `cost`, `count`, `ban`, `set_aside`, `shadow`, `fallback`, `share`, `minority`, `required`, `starts`, `ipv4_prefix`",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"",

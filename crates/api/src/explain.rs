@@ -2,7 +2,7 @@
 //!
 //! Nothing here changes a counter or a metric.
 
-use tollgate_limit::{Attributes, CostSource, Limit, Mismatch, MismatchCause, Policy};
+use tollgate_limit::{Attributes, Limit, Mismatch, MismatchCause, Policy};
 
 /// Why the policy does not select `limit` for a check with these attributes; `None` if it does.
 #[must_use]
@@ -19,6 +19,9 @@ pub fn exclusion(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) ->
         };
         return Some(match attributes.value(attribute) {
             Some(value) => format!("{attribute}={} {cause}", value.escape_debug()),
+            None if limit.has_attribute(attribute, attributes) => {
+                format!("the path's {attribute} {cause}")
+            }
             None => format!("{attribute} is absent, so it does not match"),
         });
     }
@@ -35,12 +38,11 @@ pub fn exclusion(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) ->
 /// Names an attribute that the limit needs for its key or cost and that the check lacks.
 #[must_use]
 pub fn missing_attribute(limit: &Limit, attributes: &Attributes<'_>) -> Option<String> {
-    let absent = |name: &&String| attributes.value(name).is_none();
-    match (limit.key().iter().find(absent), limit.cost_source()) {
-        (Some(name), _) => Some(format!("key attribute {name} is absent")),
-        (None, CostSource::Attribute(name)) if absent(&name) => {
-            Some(format!("{name}, its cost, is absent"))
-        }
-        (None, CostSource::Attribute(_) | CostSource::Request) => None,
+    let is_absent = |name: &&String| !limit.has_attribute(name, attributes);
+    if let Some(name) = limit.key().iter().find(is_absent) {
+        return Some(format!("key attribute {name} is absent"));
     }
+    let names: Vec<_> = limit.cost_attributes().collect();
+    let lacks_cost = !names.is_empty() && !limit.has_estimate(attributes);
+    lacks_cost.then(|| format!("{}, its cost, is absent", names.join("+")))
 }

@@ -88,6 +88,10 @@ impl Fault {
                 let field = format!("key.{attribute}");
                 (Cause::Field, Self::new(field, problem, VALUE))
             }
+            CheckError::Spec(error) if error.field.starts_with("attributes.") => (
+                Cause::Field,
+                Self::new(error.field, error.wrong, error.right),
+            ),
             CheckError::Spec(error) => {
                 let field = format!("limit.{}", error.field);
                 (Cause::Field, Self::new(field, error.wrong, error.right))

@@ -4,14 +4,17 @@
 //!
 //! Invariant (`INV-CALENDAR-PARTITION`): a unit's windows in one zone have no gaps or overlaps, even at clock changes.
 
+mod period_start;
+
 use std::{cell::RefCell, sync::LazyLock};
 
 use jiff::{
     Timestamp,
-    civil::{Date, DateTime, Time},
+    civil::Date,
     tz::{TimeZone, TimeZoneDatabase},
 };
 
+pub use self::period_start::PeriodStart;
 use crate::units::{Nanos, Window};
 
 /// A calendar period.
@@ -70,11 +73,14 @@ impl CalendarUnit {
     }
 }
 
-/// A time zone of the IANA database.
+/// A time zone of the IANA database, and the local time at which its calendar periods start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Zone(u16);
+pub struct Zone {
+    index: u16,
+    start: PeriodStart,
+}
 
-/// The sorted names of all zones. A [`Zone`] is an index into this list.
+/// The sorted names of all zones. A [`Zone`] has an index into this list.
 static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let database = TimeZoneDatabase::bundled();
     let mut names: Vec<_> = database.available().map(|name| name.to_string()).collect();
@@ -88,14 +94,14 @@ const UTC: &str = "UTC";
 
 thread_local! {
     /// The zone that this thread used last. Usually all limits share one zone.
-    static CACHED_ZONE: RefCell<Option<(Zone, TimeZone)>> = const { RefCell::new(None) };
+    static CACHED_ZONE: RefCell<Option<(u16, TimeZone)>> = const { RefCell::new(None) };
 }
 
 impl Zone {
     /// Coordinated universal time.
     #[must_use]
     pub fn utc() -> Self {
-        Self::named(UTC).unwrap_or(Self(0))
+        Self::named(UTC).unwrap_or_else(|| Self::at(0))
     }
 
     /// Looks up a zone, ignoring case; `None` if the bundled data does not have it.
@@ -104,30 +110,52 @@ impl Zone {
         let index = NAMES
             .iter()
             .position(|known| known.eq_ignore_ascii_case(name))?;
-        u16::try_from(index).ok().map(Self)
+        u16::try_from(index).ok().map(Self::at)
+    }
+
+    fn at(index: u16) -> Self {
+        let start = PeriodStart::default();
+        Self { index, start }
+    }
+
+    /// The same zone, with periods that start at `start`.
+    ///
+    /// The start decides only where a counter's next window lies. It is no part of the counter's identity, and
+    /// replicas and saved counters record the window itself.
+    #[must_use]
+    pub const fn with_period_start(self, start: PeriodStart) -> Self {
+        Self { start, ..self }
+    }
+
+    /// Where its periods start; `None` if they start where the calendar's do.
+    #[must_use]
+    pub fn period_start(self) -> Option<PeriodStart> {
+        (self.start != PeriodStart::default()).then_some(self.start)
     }
 
     /// Its name.
     #[must_use]
     pub fn name(self) -> &'static str {
-        NAMES.get(usize::from(self.0)).map_or(UTC, String::as_str)
+        NAMES
+            .get(usize::from(self.index))
+            .map_or(UTC, String::as_str)
     }
 
     /// The zone's index, which is stable only within this process.
     pub(crate) const fn number(self) -> u16 {
-        self.0
+        self.index
     }
 
     pub(crate) fn from_number(number: u64) -> Option<Self> {
         let number = u16::try_from(number).ok()?;
-        (usize::from(number) < NAMES.len()).then_some(Self(number))
+        (usize::from(number) < NAMES.len()).then(|| Self::at(number))
     }
 
     fn with_time_zone<T>(self, read: impl FnOnce(&TimeZone) -> T) -> T {
         CACHED_ZONE.with_borrow_mut(|last| {
-            if !matches!(last, Some((zone, _)) if *zone == self) {
+            if !matches!(last, Some((index, _)) if *index == self.index) {
                 let zone = TimeZoneDatabase::bundled().get(self.name());
-                *last = Some((self, zone.unwrap_or(TimeZone::UTC)));
+                *last = Some((self.index, zone.unwrap_or(TimeZone::UTC)));
             }
             match last {
                 Some((_, zone)) => read(zone),
@@ -139,10 +167,11 @@ impl Zone {
 
 /// The start and exclusive end of the calendar window that contains `unix`.
 pub(crate) fn window_at(unit: CalendarUnit, zone: Zone, unix: Nanos) -> (Nanos, Nanos) {
+    let start = zone.start;
     let found = zone.with_time_zone(|zone| match unit {
         CalendarUnit::Hour => hour_at(zone, unix),
         CalendarUnit::Day | CalendarUnit::Week | CalendarUnit::Month | CalendarUnit::Year => {
-            dates_at(unit, zone, unix)
+            dates_at(unit, zone, start, unix)
         }
     });
     // The lookup fails only outside the supported range of years.
@@ -182,12 +211,34 @@ fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
     Some((start, end))
 }
 
-fn dates_at(unit: CalendarUnit, zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
-    let today = zone.to_datetime(timestamp(unix)?).date();
-    let first = first_of(unit, today)?;
-    // The last representable window never ends.
-    let next = next_of(unit, first).and_then(|next| start_of(zone, next));
-    Some((start_of(zone, first)?, next.unwrap_or(Nanos::MAX)))
+fn dates_at(
+    unit: CalendarUnit,
+    zone: &TimeZone,
+    start: PeriodStart,
+    unix: Nanos,
+) -> Option<(Nanos, Nanos)> {
+    // A local time that occurs twice is the first one. One that a clock change skips is as much later as the change.
+    let start_in = |first: Date| {
+        let local = start.within(unit, first)?;
+        unix_nanos(zone.to_ambiguous_timestamp(local).compatible().ok()?)
+    };
+    let mut first = first_of(unit, zone.to_datetime(timestamp(unix)?).date())?;
+    let mut begins = start_in(first)?;
+    while begins > unix {
+        first = first_of(unit, first.yesterday().ok()?)?;
+        begins = start_in(first)?;
+    }
+    loop {
+        // The last representable window never ends.
+        let Some((next, ends)) = next_of(unit, first).and_then(|it| Some((it, start_in(it)?)))
+        else {
+            return Some((begins, Nanos::MAX));
+        };
+        if ends > unix {
+            return Some((begins, ends));
+        }
+        (first, begins) = (next, ends);
+    }
 }
 
 fn first_of(unit: CalendarUnit, date: Date) -> Option<Date> {
@@ -218,13 +269,6 @@ fn next_of(unit: CalendarUnit, first: Date) -> Option<Date> {
         CalendarUnit::Month => first.last_of_month().tomorrow().ok(),
         CalendarUnit::Year => first.last_of_year().tomorrow().ok(),
     }
-}
-
-/// The first instant of a date: the first midnight if there are two, or the end of the gap if there is none.
-fn start_of(zone: &TimeZone, date: Date) -> Option<Nanos> {
-    let midnight = DateTime::from_parts(date, Time::midnight());
-    let start = zone.to_ambiguous_timestamp(midnight).compatible().ok()?;
-    unix_nanos(start)
 }
 
 fn timestamp(unix: Nanos) -> Option<Timestamp> {

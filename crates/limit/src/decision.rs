@@ -71,7 +71,16 @@ impl LimitDecision {
     pub const fn refuses(&self) -> bool {
         !self.verdict.is_allowed() && self.rule.is_enforced()
     }
+
+    /// Whether the check cost nothing on this limit, but an actual cost can be settled later.
+    #[must_use]
+    pub fn awaits_cost(&self) -> bool {
+        self.charged == Cost::ZERO && self.verdict.charged_slice == AWAITS_COST
+    }
 }
+
+/// Marks a decision that [awaits its cost](LimitDecision::awaits_cost). Without a charge, the position is unused.
+const AWAITS_COST: u64 = u64::MAX;
 
 /// The id of a check: the boot of the node that received it (the *entry node*), and a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -102,6 +111,17 @@ impl Decision {
     #[must_use]
     pub fn is_allowed(&self) -> bool {
         !self.limits.iter().any(LimitDecision::refuses)
+    }
+
+    /// Lets the receipt of an admitted check list the limits on which it cost nothing. Not for a peek.
+    pub fn await_costs(&mut self) {
+        let is_allowed = self.is_allowed();
+        for limit in self.limits.iter_mut().filter(|_| is_allowed) {
+            let is_free = limit.charged == Cost::ZERO && limit.verdict.is_allowed();
+            if is_free && !limit.limit.is_concurrency() {
+                limit.verdict.charged_slice = AWAITS_COST;
+            }
+        }
     }
 
     /// How long the caller should delay the request: the longest delay of the enforced limits.

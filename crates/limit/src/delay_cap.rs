@@ -9,6 +9,7 @@ use crate::{
     decision::Decision,
     key::KeyHash,
     policy::Applied,
+    question::CheckOptions,
     rule::Algorithm,
     units::Nanos,
     verdict::{DecidedBy, Outcome, Reason},
@@ -19,9 +20,11 @@ use crate::{
 pub struct DelayCap(SmallVec<[(KeyHash, u64); 2]>);
 
 impl DelayCap {
-    /// Shortens the queue of each enforced leaky bucket to the units that drain within `max_delay`.
+    /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`, and by
+    /// one place if the check `yields`.
     #[must_use]
-    pub fn apply(limits: &mut [Applied], max_delay: Nanos) -> Self {
+    pub fn apply(limits: &mut [Applied], options: CheckOptions) -> Self {
+        let max_delay = options.max_delay.unwrap_or(Nanos::MAX);
         let mut shortened = SmallVec::new();
         for limit in limits.iter_mut().filter(|it| it.rule.is_enforced()) {
             let Algorithm::LeakyBucket(bucket) = limit.rule.algorithm else {
@@ -30,7 +33,12 @@ impl DelayCap {
             let drained = u128::from(bucket.limit).saturating_mul(max_delay.as_nanos().into());
             let ahead = drained.checked_div(bucket.window.span().as_nanos().into());
             let ahead = u64::try_from(ahead.unwrap_or(0)).unwrap_or(u64::MAX);
-            let usable = ahead.saturating_add(limit.cost.units());
+            let cost = limit.cost.units();
+            let ahead = match options.yields {
+                true => ahead.min(bucket.capacity().saturating_sub(cost.saturating_mul(2))),
+                false => ahead,
+            };
+            let usable = ahead.saturating_add(cost);
             let beyond = bucket.capacity().saturating_sub(usable);
             if beyond > limit.rule.set_aside {
                 shortened.push((limit.key, limit.rule.set_aside));

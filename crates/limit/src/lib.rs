@@ -44,7 +44,7 @@ mod units;
 mod verdict;
 
 pub use self::{
-    calendar::{CalendarUnit, Zone},
+    calendar::{CalendarUnit, PeriodStart, Zone},
     decision::{CheckId, Decision, LimitDecision, NodeId},
     delay_cap::DelayCap,
     envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
@@ -52,9 +52,11 @@ pub use self::{
     policy::{
         Application, Applied, AppliedLimits, Call, CheckError, Limit, MAX_LIMITS_PER_POLICY,
         Mismatch, MismatchCause, Pattern, Policies, Policy, PolicyError, Tally, parse_network,
+        route_parameters,
         spec::{
-            AlgorithmSpec, BanSpec, CostSource, Counted, DEFAULT_IPV6_PREFIX, DEFAULT_SLICES,
-            Fallback, LimitNumber, LimitOptions, LimitSpec, SetAsideSpec, SpecError, TierNumber,
+            AlgorithmSpec, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX,
+            DEFAULT_SLICES, Fallback, LimitNumber, LimitOptions, LimitSpec, NumberSource,
+            SetAsideSpec, SpecError, TierNumber,
         },
     },
     question::{CheckOptions, DEFAULT_POLICY, Question, Subject, TraceContext},

@@ -8,13 +8,16 @@
 
 mod attribute_comparison;
 mod compile;
+pub(crate) mod cost;
 mod limit;
 mod matching;
 mod networks;
 mod pattern;
+mod route;
 pub(crate) mod spec;
 mod tally;
 mod tiers;
+mod variable;
 
 use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
@@ -25,6 +28,7 @@ pub use self::{
     matching::{Mismatch, MismatchCause},
     networks::parse_network,
     pattern::Pattern,
+    route::route_parameters,
     tally::Tally,
 };
 use crate::{
@@ -130,6 +134,30 @@ impl Policy {
         cost: Cost,
         call: Call,
     ) -> Result<AppliedLimits, CheckError> {
+        self.select_by(attributes, call, |limit| limit.apply(attributes, cost))
+    }
+
+    /// As [`select`](Self::select), for a reservation. A limit whose cost attribute is missing applies with a cost of
+    /// zero, so that its actual cost can be settled.
+    ///
+    /// # Errors
+    /// Those of [`select`](Self::select).
+    pub fn select_for_reservation(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+    ) -> Result<AppliedLimits, CheckError> {
+        let apply = |limit: &Limit| limit.apply_or(attributes, cost, Some(Cost::ZERO));
+        self.select_by(attributes, Call::Check, apply)
+    }
+
+    #[inline]
+    fn select_by(
+        &self,
+        attributes: &Attributes<'_>,
+        call: Call,
+        apply: impl Fn(&Limit) -> Result<Option<Application>, CheckError>,
+    ) -> Result<AppliedLimits, CheckError> {
         let mut applied = AppliedLimits::new();
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {
@@ -141,7 +169,7 @@ impl Policy {
                 skipped_concurrency = true;
                 continue;
             }
-            if let Some(Application { key, rule, cost }) = limit.apply(attributes, cost)? {
+            if let Some(Application { key, rule, cost }) = apply(limit)? {
                 applied.push(Applied {
                     limit: Arc::clone(limit),
                     key,
@@ -307,9 +335,25 @@ pub enum CheckError {
         /// The attribute.
         attribute: String,
     },
-    /// The inline limit is invalid.
+    /// The inline limit is invalid, or a setting that a configured limit takes from the check.
     #[error(transparent)]
     Spec(#[from] SpecError),
+}
+
+impl CheckError {
+    /// The attribute that a configured limit needs, and that the check lacks or has a wrong value for.
+    #[must_use]
+    pub fn faulty_attribute(&self) -> Option<&str> {
+        match self {
+            Self::Required { attribute, .. } | Self::NoCost { attribute, .. } => Some(attribute),
+            Self::Spec(error) => error.field.strip_prefix("attributes."),
+            Self::UnknownPolicy { .. }
+            | Self::InlineOff
+            | Self::Attribute(_)
+            | Self::OnlyConcurrency
+            | Self::EmptyKey { .. } => None,
+        }
+    }
 }
 
 /// A limit that cannot be added to a policy. A configuration error; nothing was changed.

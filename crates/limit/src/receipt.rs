@@ -90,10 +90,11 @@ impl Receipt {
         let charged = decision
             .limits
             .iter()
-            .filter(|limit| limit.charged > Cost::ZERO);
+            .filter(|limit| limit.charged > Cost::ZERO || limit.awaits_cost());
         let items = charged.filter_map(|limit| {
             let at = match limit.decided_by {
                 DecidedBy::Owner => ChargedAt::Owner,
+                DecidedBy::Standby | DecidedBy::Fallback if limit.awaits_cost() => ChargedAt::Owner,
                 DecidedBy::Standby => ChargedAt::Standby,
                 DecidedBy::Fallback => ChargedAt::Local,
                 DecidedBy::Cached | DecidedBy::Switch => return None,
@@ -151,6 +152,19 @@ pub struct Settling {
     pub cost: Option<Cost>,
     /// For the limits that took the cost from an attribute of that name.
     pub attributes: Vec<(String, Cost)>,
+}
+
+impl Settling {
+    /// The actual cost of a limit; `None` if none is given for its source, or its cost is fixed.
+    ///
+    /// # Errors
+    /// [`ActionError::Nothing`] if only a part of a sum is given. A receipt does not record the other estimates.
+    pub fn cost_of(&self, source: &CostSource) -> Result<Option<Cost>, ActionError> {
+        let settled = source.settled(self.cost, &self.attributes);
+        settled.map_err(|_partial| ActionError::Nothing {
+            action: "settle unless every attribute of a summed cost is given",
+        })
+    }
 }
 
 /// The result of the request that a check admitted.

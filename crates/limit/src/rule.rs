@@ -95,6 +95,13 @@ impl Rule {
         }
     }
 
+    /// Whether the rule is a calendar window whose periods start on another day or at another time than usual.
+    #[must_use]
+    #[inline]
+    pub fn has_period_start(&self) -> bool {
+        matches!(self.algorithm, Algorithm::FixedWindow(FixedWindow { alignment: Alignment::Calendar(_, zone), .. }) if zone.period_start().is_some())
+    }
+
     /// The time from Unix time `unix` to the end of its fixed window; `None` for other algorithms.
     #[must_use]
     pub fn window_left(&self, unix: Nanos) -> Option<Nanos> {

@@ -4,11 +4,13 @@
 //! adds its expiry and the *boot* (run of a node process) that made the charge.
 //!
 //! - `actions` creates the adjustments that clients request.
+//! - `refusals` creates those that lead to a ban.
 //! - This file makes the first attempt, while the client waits.
 //! - `redelivery` retries those that could not be delivered, and sends a charge made in a failover back to its node.
 
 mod actions;
 mod redelivery;
+mod refusals;
 mod single_use_receipts;
 
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use thiserror::Error;
 use tollgate_cluster::{Hold, Returned};
 use tollgate_limit::{Ask, Cost, Nanos, NodeId, Rule, Verdict};
 
-pub(crate) use self::actions::Actions;
+pub(crate) use self::{actions::Actions, refusals::count_refusals};
 use crate::{
     adjustment_backlog::{AdjustmentBacklog, Reservation},
     check::empty_verdict,

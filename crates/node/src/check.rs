@@ -21,8 +21,8 @@ use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Settlement, Step, SwitchBoard, sabotage::NodeMutant};
 use tollgate_limit::{
     Application, Applied, AppliedLimits, Ask, Call, CheckError, CheckId, CheckOptions, Cost,
-    Decision, DelayCap, DirectCounter, Enforcement, Mode, Nanos, Policies, Question, Subject,
-    TraceContext,
+    Decision, DelayCap, DirectCounter, Enforcement, Mode, Nanos, Policies, Question, SpecError,
+    Subject, TraceContext,
 };
 use tollgate_wire::identity::BootId;
 
@@ -84,38 +84,97 @@ impl Checker {
         question: &Question<'_>,
         purpose: Purpose,
     ) -> Result<Checked, CheckError> {
-        let applied = self.applied(question, question.cost.max(Cost::ONE))?;
-        Ok(self.start(now, question, applied, purpose))
+        let options = CheckOptions::default();
+        let applied = self.select(question, options)?;
+        let (request, sample, span) = self.prepare(now, question, &applied, options, purpose);
+        Ok(self.run(request, applied, sample, span))
     }
 
-    /// As [`check`](Self::check), for a client's check with options.
-    pub(crate) fn check_with(
+    /// The limits that apply to a check. A cost of zero is a peek at one unit, except in a reservation.
+    #[inline]
+    pub(crate) fn select(
+        &self,
+        question: &Question<'_>,
+        options: CheckOptions,
+    ) -> Result<AppliedLimits, CheckError> {
+        let is_reservation = options.is_reservation && question.mode == Mode::Consume;
+        let cost = match is_reservation {
+            true => question.cost,
+            false => question.cost.max(Cost::ONE),
+        };
+        self.switched(self.enforced(question, cost, is_reservation)?)
+    }
+
+    /// Starts a client's check of the limits that [`select`](Self::select) returned.
+    #[inline]
+    pub(crate) fn start(
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
+        mut applied: AppliedLimits,
         options: CheckOptions,
-    ) -> Result<Checked, CheckError> {
-        let mut applied = self.applied(question, question.cost.max(Cost::ONE))?;
-        let Some(max_delay) = options.max_delay else {
-            return Ok(self.start(now, question, applied, Purpose::Client));
+    ) -> Checked {
+        let (request, sample, span) =
+            self.prepare(now, question, &applied, options, Purpose::Client);
+        let awaits_costs =
+            request.mode == Mode::Consume && applied.iter().any(|it| it.cost == Cost::ZERO);
+        if !awaits_costs && options.max_delay.is_none() {
+            return self.run(request, applied, sample, span);
+        }
+        let probes = match options.is_reservation && awaits_costs {
+            true => zero_estimates(question, &applied),
+            false => AppliedLimits::new(),
         };
-        let cap = DelayCap::apply(&mut applied, max_delay);
-        let checked = self.start(now, question, applied, Purpose::Client);
-        Ok(checked.amended(move |decision| cap.restore(decision)))
+        let cap = DelayCap::apply(&mut applied, options);
+        let checked = match probes.is_empty() {
+            true => self.run(request, applied, sample, span),
+            false => self.run_if_room(probes, request, applied, sample, span),
+        };
+        checked.amended(move |decision| {
+            cap.restore(decision);
+            if awaits_costs {
+                decision.await_costs();
+            }
+        })
+    }
+
+    /// Runs a check if a peek at `probes` admits. An owner admits any cost of zero, so a reservation of zero would
+    /// otherwise pass an exhausted limit.
+    fn run_if_room(
+        self: &Arc<Self>,
+        probes: AppliedLimits,
+        request: Request,
+        applied: AppliedLimits,
+        sample: Option<Sample>,
+        span: Option<OpenSpan>,
+    ) -> Checked {
+        let checker = Arc::clone(self);
+        let peek = Request {
+            mode: Mode::Peek,
+            ..request
+        };
+        let peeked = self.run(peek, probes, None, None);
+        Checked::Later(Box::pin(async move {
+            let peeked = peeked.decision().await;
+            if !peeked.is_allowed() {
+                checker.pipeline.tally(request.mode, &peeked.limits);
+                return checker.observe(peeked, sample, span);
+            }
+            let now = checker.clock.now();
+            let checked = checker.run(Request { now, ..request }, applied, sample, span);
+            checked.decision().await
+        }))
     }
 
     #[inline]
-    fn start(
-        self: &Arc<Self>,
+    fn prepare(
+        &self,
         now: Nanos,
         question: &Question<'_>,
-        applied: AppliedLimits,
+        applied: &AppliedLimits,
+        options: CheckOptions,
         purpose: Purpose,
-    ) -> Checked {
-        let mode = match question.cost {
-            Cost::ZERO => Mode::Peek,
-            _ => question.mode,
-        };
+    ) -> (Request, Option<Sample>, Option<OpenSpan>) {
         let span = question
             .trace
             .and_then(|trace| self.spans.begin(trace, now));
@@ -123,17 +182,17 @@ impl Checker {
             id: self.next_id(),
             now,
             deadline: now.saturating_add(self.longest_wait),
-            mode,
+            mode: mode_of(question, options),
             purpose,
             is_handoff_overdue: false,
             is_ordered: false,
             trace: span.map(|span| span.context),
         };
         let sample = match purpose {
-            Purpose::Client => self.hot.sample(request.id.number, question, &applied),
+            Purpose::Client => self.hot.sample(request.id.number, question, applied),
             Purpose::Claim => None,
         };
-        self.run(request, applied, sample, span)
+        (request, sample, span)
     }
 
     /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.
@@ -226,7 +285,24 @@ impl Checker {
         question: &Question<'_>,
         cost: Cost,
     ) -> Result<AppliedLimits, CheckError> {
-        let mut applied = self.enforced(question, cost)?;
+        self.switched(self.enforced(question, cost, false)?)
+    }
+
+    /// Applies the shadow switch, and rejects rules that some member could not decide.
+    #[inline]
+    fn switched(&self, mut applied: AppliedLimits) -> Result<AppliedLimits, CheckError> {
+        if let Some(applied) = applied.iter().find(|it| it.rule.has_period_start())
+            && self.pipeline.forwarder.routes.load().view.cluster_version() < PERIOD_START_VERSION
+        {
+            return Err(CheckError::Spec(SpecError {
+                field: "starts".to_owned(),
+                wrong: format!(
+                    "limit `{}` has `starts`, which a member older than 0.3.0 cannot decide",
+                    applied.limit.name()
+                ),
+                right: "a cluster whose nodes are all upgraded".to_owned(),
+            }));
+        }
         if self.switches.is_shadow() {
             for applied in &mut applied {
                 applied.rule.enforcement = Enforcement::Shadow;
@@ -236,17 +312,23 @@ impl Checker {
     }
 
     /// As [`applied`](Self::applied), ignoring the shadow switch.
-    fn enforced(&self, question: &Question<'_>, cost: Cost) -> Result<AppliedLimits, CheckError> {
+    fn enforced(
+        &self,
+        question: &Question<'_>,
+        cost: Cost,
+        is_reservation: bool,
+    ) -> Result<AppliedLimits, CheckError> {
         match &question.subject {
             Subject::Policy { name, attributes } => {
                 let policies = self.policies.load();
                 let unknown = || CheckError::UnknownPolicy {
                     name: (*name).to_owned(),
                 };
-                policies
-                    .policy(name)
-                    .ok_or_else(unknown)?
-                    .select(attributes, cost, question.call)
+                let policy = policies.policy(name).ok_or_else(unknown)?;
+                match is_reservation {
+                    true => policy.select_for_reservation(attributes, cost),
+                    false => policy.select(attributes, cost, question.call),
+                }
             }
             Subject::Inline { limit, key } => {
                 if question.call == Call::Check && limit.is_concurrency() {
@@ -263,6 +345,33 @@ impl Checker {
             }
         }
     }
+}
+
+/// The peer protocol version that carries the start of a calendar period.
+const PERIOD_START_VERSION: u8 = 3;
+
+/// Whether a check charges. A cost of zero makes it a peek, except in a reservation.
+pub(crate) fn mode_of(question: &Question<'_>, options: CheckOptions) -> Mode {
+    match question.cost == Cost::ZERO && !options.is_reservation {
+        true => Mode::Peek,
+        false => question.mode,
+    }
+}
+
+/// The limits for which a reservation states an estimate of zero, each with a cost of one.
+fn zero_estimates(question: &Question<'_>, applied: &[Applied]) -> AppliedLimits {
+    let (Subject::Policy { attributes, .. }
+    | Subject::Inline {
+        key: attributes, ..
+    }) = &question.subject;
+    let zero = applied
+        .iter()
+        .filter(|it| it.cost == Cost::ZERO && it.limit.has_estimate(attributes));
+    zero.map(|it| Applied {
+        cost: Cost::ONE,
+        ..it.clone()
+    })
+    .collect()
 }
 
 /// Limits in the form that an owner decides: key, rule and cost.

@@ -25,7 +25,8 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tollgate_cluster::Switch;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Cost, CounterOperation,
-    KeyHash, KeySpace, Limit, LimitSpec, Nanos, Policies, Question, Receipt, Rule, SlotId, Tally,
+    KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, Policies, Question, Receipt, Rule, SlotId,
+    Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Switches};
 
@@ -35,8 +36,8 @@ pub use self::{
     voters::ForgetError,
 };
 use crate::{
-    adjustments::{Actions, Adjuster, CounterReading, CounterUnreachable},
-    check::{Checked, Checker, Purpose},
+    adjustments::{Actions, Adjuster, CounterReading, CounterUnreachable, count_refusals},
+    check::{Checked, Checker, mode_of},
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
@@ -93,7 +94,7 @@ impl Node {
         now: Nanos,
         question: &Question<'_>,
     ) -> Result<Checked, CheckError> {
-        self.checker.check(now, question, Purpose::Client)
+        self.check_with(now, question, CheckOptions::default())
     }
 
     /// As [`check`](Self::check), with options.
@@ -106,7 +107,22 @@ impl Node {
         question: &Question<'_>,
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
-        self.checker.check_with(now, question, options)
+        let applied = self.checker.select(question, options)?;
+        // A caller that waits for its turn is refused on the way, which is no abuse.
+        let may_ban = applied.iter().any(|it| it.limit.bans_for_refusals())
+            && mode_of(question, options) == Mode::Consume
+            && options.max_delay.is_none();
+        let checked = self.checker.start(now, question, applied, options);
+        if !may_ban {
+            return Ok(checked);
+        }
+        let deadline = now.saturating_add(self.config.timeouts.longest_wait());
+        Ok(count_refusals(
+            checked,
+            &self.adjuster,
+            &self.checker,
+            deadline,
+        ))
     }
 
     /// Applies independent operations to counters that an Envoy or Redis client names directly, without a policy. Those

@@ -77,11 +77,13 @@ struct RawItem<'a> {
 impl<'a> RawItem<'a> {
     /// `None` if the limit has no charge to adjust.
     fn of(decision: &'a LimitDecision, entry_boot: u64) -> Option<Self> {
-        if decision.charged == Cost::ZERO {
+        if decision.charged == Cost::ZERO && !decision.awaits_cost() {
             return None;
         }
         let at = match decision.decided_by {
             DecidedBy::Owner => AT_OWNER,
+            // No counter holds a charge yet, so the actual cost goes to the owner.
+            DecidedBy::Standby | DecidedBy::Fallback if decision.awaits_cost() => AT_OWNER,
             DecidedBy::Standby => AT_STANDBY,
             DecidedBy::Fallback => AT_LOCAL,
             DecidedBy::Cached | DecidedBy::Switch => return None,

@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
     Algorithm, Alignment, Ban, CalendarUnit, Concurrency, Enforcement, FixedWindow, LeakyBucket,
-    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, OldestSlice, Rule, SlidingLog,
-    SlidingWindow, TokenBucket, Window, Zone,
+    MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, MAX_UNITS, Nanos, OldestSlice, PeriodStart, Rule,
+    SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
 };
 
 use crate::codec::CodecError;
@@ -72,10 +72,18 @@ pub(crate) enum RawAlgorithm<'a> {
         queue: u64,
         ceiling: u64,
     },
+    /// A calendar window with a [`PeriodStart`]. Since peer version 3; series never use it.
+    BillingPeriod {
+        limit: u64,
+        #[serde(with = "RawUnit")]
+        unit: CalendarUnit,
+        zone: &'a str,
+        start: [u8; 5],
+    },
 }
 
 /// The number of variants of [`RawAlgorithm`].
-pub(crate) const ALGORITHMS: u32 = 9;
+pub(crate) const ALGORITHMS: u32 = 10;
 
 /// The wire form of a [`CalendarUnit`]. Only append variants.
 #[derive(Serialize, Deserialize)]
@@ -184,6 +192,7 @@ impl RawAlgorithm<'_> {
             | Self::SlidingLog { .. }
             | Self::FixedWindow { .. }
             | Self::CalendarWindow { .. }
+            | Self::BillingPeriod { .. }
             | Self::TokenBucket { .. }
             | Self::LeakyBucket { .. }
             | Self::Concurrency { .. } => None,
@@ -192,6 +201,19 @@ impl RawAlgorithm<'_> {
 }
 
 impl RawAlgorithm<'static> {
+    fn calendar(limit: u64, unit: CalendarUnit, zone: Zone) -> Self {
+        let (start, zone) = (zone.period_start().map(PeriodStart::parts), zone.name());
+        match start {
+            Some(start) => Self::BillingPeriod {
+                limit,
+                unit,
+                zone,
+                start,
+            },
+            None => Self::CalendarWindow { limit, unit, zone },
+        }
+    }
+
     /// Encodes an algorithm. Only buckets carry `tier_ceiling`.
     pub(crate) fn of(algorithm: &Algorithm, tier_ceiling: Option<u64>) -> Self {
         let window_nanos = algorithm.window().span().as_nanos();
@@ -211,11 +233,7 @@ impl RawAlgorithm<'static> {
                     limit: rule.limit,
                     window_nanos,
                 },
-                Alignment::Calendar(unit, zone) => Self::CalendarWindow {
-                    limit: rule.limit,
-                    unit,
-                    zone: zone.name(),
-                },
+                Alignment::Calendar(unit, zone) => Self::calendar(rule.limit, unit, zone),
             },
             Algorithm::TokenBucket(rule) => match tier_ceiling {
                 Some(ceiling) => Self::TieredTokenBucket {
@@ -277,12 +295,14 @@ impl TryFrom<RawAlgorithm<'_>> for Algorithm {
                 alignment: Alignment::Epoch(window(window_nanos)?),
             }),
             RawAlgorithm::CalendarWindow { limit, unit, zone } => {
-                let zone = Zone::named(zone).ok_or(CodecError::Malformed)?;
-                Self::FixedWindow(FixedWindow {
-                    limit: at_most(limit, MAX_UNITS)?,
-                    alignment: Alignment::Calendar(unit, zone),
-                })
+                calendar(limit, unit, zone, None)?
             }
+            RawAlgorithm::BillingPeriod {
+                limit,
+                unit,
+                zone,
+                start,
+            } => calendar(limit, unit, zone, Some(start))?,
             RawAlgorithm::TokenBucket {
                 limit,
                 window_nanos,
@@ -350,6 +370,25 @@ fn sliding_window(
         } else {
             OldestSlice::Weighted
         },
+    }))
+}
+
+fn calendar(
+    limit: u64,
+    unit: CalendarUnit,
+    zone: &str,
+    start: Option<[u8; 5]>,
+) -> Result<Algorithm, CodecError> {
+    let mut zone = Zone::named(zone).ok_or(CodecError::Malformed)?;
+    if let Some(parts) = start {
+        let start = PeriodStart::from_parts(unit, parts).ok_or(CodecError::Malformed)?;
+        zone = zone.with_period_start(start);
+        // The usual start has its own variant.
+        zone.period_start().ok_or(CodecError::Malformed)?;
+    }
+    Ok(Algorithm::FixedWindow(FixedWindow {
+        limit: at_most(limit, MAX_UNITS)?,
+        alignment: Alignment::Calendar(unit, zone),
     }))
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tollgate_limit::{Attributes, Call, Cost, CostSource, DEFAULT_POLICY, Limit, Policies, Policy};
+use tollgate_limit::{Attributes, Call, Cost, DEFAULT_POLICY, Limit, Policies, Policy};
 
 /// The placeholder for `ip`, from a range that RFC 5737 reserves for documentation.
 const ADDRESS: &str = "203.0.113.7";
@@ -48,7 +48,7 @@ pub(super) fn first_check(policies: &Policies) -> String {
 
 fn body<'a>(policy: &'a str, limit: &'a Limit) -> Body<'a> {
     let mut body = body_of(policy, limit.attributes());
-    if let CostSource::Attribute(name) = limit.cost_source() {
+    for name in limit.numeric_attributes() {
         body.attributes.insert(name, "1");
     }
     body

@@ -62,6 +62,9 @@ fn describe_terms(limit: &Limit, rule: &Rule) -> String {
     if limit.counted() == Counted::Failures {
         text.push_str(", counts failures");
     }
+    if limit.bans_for_refusals() {
+        text.push_str(", refusals lead to a ban");
+    }
     if limit.is_concurrency() {
         text.push_str(", only for acquire");
     }
@@ -78,6 +81,9 @@ fn describe_cost(limit: &Limit, cost: Cost) -> String {
     match limit.cost_source() {
         CostSource::Request => "from the check (default 1)".to_owned(),
         CostSource::Attribute(_) if cost == Cost::ZERO => "0: admitted, not counted".to_owned(),
+        CostSource::Attribute(_) if limit.cost_attributes().next().is_none() => {
+            format!("{}, fixed", cost.units())
+        }
         CostSource::Attribute(name) => format!("{} from {name}", cost.units()),
     }
 }
@@ -147,8 +153,11 @@ fn describe_algorithm(algorithm: &Algorithm) -> String {
         Algorithm::FixedWindow(rule) => match rule.alignment {
             Alignment::Epoch(window) => format!("{}, {name}", per(rule.limit, window)),
             Alignment::Calendar(unit, zone) => {
+                let start = zone.period_start();
+                let start =
+                    start.map_or_else(String::new, |it| format!(" from {}", it.describe(unit)));
                 format!(
-                    "{} per {} in {}, {name}",
+                    "{} per {}{start} in {}, {name}",
                     rule.limit,
                     unit.name(),
                     zone.name()

@@ -3,10 +3,15 @@
 //! [`AlgorithmKind`] defines which fields each algorithm accepts, and `tollgate-limit` validates their
 //! bounds.
 
-use tollgate_limit::{AlgorithmKind, AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos};
+use tollgate_limit::{
+    AlgorithmKind, AlgorithmSpec, CalendarUnit, DEFAULT_SLICES, Nanos, TierNumber,
+};
 use toml::Spanned;
 
-use super::raw_limit::{Places, RawLimit};
+use super::{
+    raw_amount::RawNumber,
+    raw_limit::{Places, RawLimit},
+};
 use crate::config::{error::ConfigError, raw::Span, source::Source};
 
 /// The default window of an `unlimited` limit, whose counter is never used.
@@ -71,7 +76,7 @@ pub(super) fn algorithm_of(
         },
         AlgorithmKind::TokenBucket => AlgorithmSpec::TokenBucket {
             window: window(WINDOW)?,
-            burst: raw.burst.as_ref().map(|burst| burst.get_ref().0),
+            burst: default_burst(source, places, raw)?,
         },
         AlgorithmKind::LeakyBucket => AlgorithmSpec::LeakyBucket {
             window: window(WINDOW)?,
@@ -89,6 +94,26 @@ pub(super) fn algorithm_of(
                 "choose another",
             ));
         }
+    })
+}
+
+/// The burst of a check that selects no other.
+fn default_burst(
+    source: &Source,
+    places: &Places,
+    raw: &RawLimit,
+) -> Result<Option<u64>, ConfigError> {
+    Ok(match raw.burst.as_ref().map(Spanned::get_ref) {
+        None => None,
+        Some(RawNumber::One(burst)) => Some(*burst),
+        Some(RawNumber::From(from)) => Some(from.default),
+        Some(RawNumber::By(tiers)) => match tiers.default.get_ref().0 {
+            TierNumber::Units(burst) => Some(burst),
+            TierNumber::Unlimited => {
+                let (field, right) = ("burst.default", "a whole number from 1 to 2^53");
+                return Err(source.mistake(places.place(field), field, "is not a burst", right));
+            }
+        },
     })
 }
 

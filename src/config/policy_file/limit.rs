@@ -3,16 +3,18 @@
 use std::{ops::Range, sync::Arc};
 
 use tollgate_limit::{
-    AttributeRules, BanSpec, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback, HashKey, Limit,
-    LimitNumber, LimitOptions, LimitSpec, Policies, PolicyError, SetAsideSpec,
+    AttributeRules, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback,
+    HashKey, Limit, LimitNumber, LimitOptions, LimitSpec, NumberSource, Policies, PolicyError,
+    SetAsideSpec,
 };
 use toml::Spanned;
 
 use super::{
     algorithm,
-    raw_limit::{Conditions, Places, RawBan, RawLimit, RawNumber, RawSetAside},
+    raw_amount::{RawNumber, RawSource},
+    raw_limit::{Conditions, Places, RawBan, RawLimit, RawSetAside},
 };
-use crate::config::{error::ConfigError, source::Source};
+use crate::config::{error::ConfigError, raw::Whole, source::Source};
 
 /// The attribute whose values are grouped by network.
 const ADDRESS: &str = "ip";
@@ -39,6 +41,12 @@ pub(super) fn add_limit(
         .collect();
     options.falls_back_in_minority = falls_back_in_minority(source, raw.minority.as_ref())?;
     options.rules = Arc::clone(rules);
+    options.ipv4_prefix = prefix_of(source, raw, ("ipv4_prefix", 32), raw.ipv4_prefix.as_ref())?;
+    if let Some(ban) = raw.ban.as_ref().map(Spanned::get_ref) {
+        options.ban_after = ban.after.as_ref().map(|it| it.get_ref().0);
+        options.ban_within = ban.within.as_ref().map(|it| it.get_ref().0);
+    }
+    add_variables(raw, &mut options);
     let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
         .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
     policies.add(raw.policy(), limit).map_err(|error| {
@@ -56,14 +64,39 @@ pub(super) fn add_limit(
     })
 }
 
+/// Adds the settings that depend on a check's attributes, other than the tiers of `limit`.
+fn add_variables(raw: &RawLimit, options: &mut LimitOptions) {
+    let source_of =
+        |it: &RawSource| NumberSource::new(it.from.get_ref().clone(), *it.max.get_ref());
+    if let Some(RawNumber::From(from)) = raw.limit.as_ref().map(Spanned::get_ref) {
+        options.limit_from = Some(source_of(from));
+    }
+    match raw.burst.as_ref().map(Spanned::get_ref) {
+        Some(RawNumber::From(from)) => options.burst_from = Some(source_of(from)),
+        Some(RawNumber::By(tiers)) => {
+            options.burst_tiers =
+                Some(BurstTiers::new(tiers.by.get_ref().clone(), tiers.numbers()));
+        }
+        Some(RawNumber::One(_)) | None => {}
+    }
+    if let Some(starts) = raw.starts.as_ref().map(Spanned::get_ref) {
+        options.starts.clone_from(&starts.default);
+        options.starts_from = starts.from.clone().map(Spanned::into_inner);
+    }
+}
+
 fn spec_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitSpec, ConfigError> {
     let limit = number_of(source, places, raw)?;
     let unlimited = limit == LimitNumber::Unlimited;
     Ok(LimitSpec {
         algorithm: algorithm::algorithm_of(source, places, raw, unlimited)?,
-        ipv6_prefix: ipv6_prefix_of(source, raw)?,
+        ipv6_prefix: prefix_of(source, raw, ("ipv6_prefix", 128), raw.ipv6_prefix.as_ref())?
+            .unwrap_or(DEFAULT_IPV6_PREFIX),
         fallback: fallback_of(source, raw.fallback.as_ref(), raw.share.as_ref())?,
-        cost: cost_of(raw.cost.as_ref()),
+        cost: raw
+            .cost
+            .as_ref()
+            .map_or(CostSource::Request, |it| it.get_ref().source.clone()),
         count: counted_of(source, raw.count.as_ref())?,
         ban: raw.ban.as_ref().map(|ban| ban_of(ban.get_ref())),
         set_aside: raw
@@ -103,44 +136,39 @@ fn number_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitNu
             Err(source.mistake(places.place("limit"), "limit", "is missing", right))
         }
         Some(RawNumber::One(limit)) => Ok(LimitNumber::One(*limit)),
-        Some(RawNumber::By(tiers)) => {
-            let values = tiers.values.iter();
-            Ok(LimitNumber::By {
-                attribute: tiers.by.get_ref().clone(),
-                values: values
-                    .map(|(value, number)| (value.clone(), number.get_ref().0))
-                    .collect(),
-                default: tiers.default.get_ref().0,
-            })
-        }
+        Some(RawNumber::From(from)) => Ok(LimitNumber::One(from.default)),
+        Some(RawNumber::By(tiers)) => Ok(LimitNumber::By {
+            attribute: tiers.by.get_ref().clone(),
+            values: tiers.numbers(),
+            default: tiers.default.get_ref().0,
+        }),
     }
 }
 
-/// The prefix length that groups IPv6 addresses. Only a limit keyed by `ip` may set it.
-fn ipv6_prefix_of(source: &Source, raw: &RawLimit) -> Result<u8, ConfigError> {
-    let Some(prefix) = &raw.ipv6_prefix else {
-        return Ok(DEFAULT_IPV6_PREFIX);
+/// A prefix length of at most `longest` bits that groups addresses. Only a limit keyed by `ip` may set it.
+fn prefix_of(
+    source: &Source,
+    raw: &RawLimit,
+    (field, longest): (&str, u8),
+    prefix: Option<&Spanned<Whole>>,
+) -> Result<Option<u8>, ConfigError> {
+    let Some(prefix) = prefix else {
+        return Ok(None);
     };
     let mistake =
-        |wrong: String, right| Err(source.mistake(&prefix.span(), "ipv6_prefix", wrong, right));
+        |wrong: String, right: &str| Err(source.mistake(&prefix.span(), field, wrong, right));
     let key = raw.key.as_ref().map(|key| key.get_ref().as_slice());
     if !key.unwrap_or_default().iter().any(|name| name == ADDRESS) {
         let wrong = format!("requires the key attribute {ADDRESS:?}");
         return mistake(wrong, "set key = [\"ip\"], or remove it");
     }
     match u8::try_from(prefix.get_ref().0) {
-        Ok(bits @ 1..=128) => Ok(bits),
+        Ok(bits) if (1..=longest).contains(&bits) => Ok(Some(bits)),
         Ok(_) | Err(_) => mistake(
             format!("{} is out of range", prefix.get_ref().0),
-            "a whole number from 1 to 128",
+            &format!("a whole number from 1 to {longest}"),
         ),
     }
-}
-
-fn cost_of(raw: Option<&Spanned<String>>) -> CostSource {
-    raw.map_or(CostSource::Request, |attribute| {
-        CostSource::Attribute(attribute.get_ref().clone())
-    })
 }
 
 fn counted_of(source: &Source, raw: Option<&Spanned<String>>) -> Result<Counted, ConfigError> {

@@ -2,6 +2,9 @@
 //!
 //! These are not errors, because a caller of `/v1/check` may pass any name and any value.
 
+mod amounts;
+mod routes;
+
 use std::{collections::BTreeSet, ops::Range};
 
 use http::HeaderName;
@@ -10,7 +13,8 @@ use toml::Spanned;
 
 use super::{
     attributes::RawAttributes,
-    raw_limit::{Conditions, RawLimit, RawNumber, RawPolicy},
+    raw_amount::RawNumber,
+    raw_limit::{Conditions, RawLimit, RawPolicy},
 };
 use crate::config::{error::ConfigError, raw::Texts, source::Source};
 
@@ -76,6 +80,15 @@ impl<'a> Linter<'a> {
                 self.warn(&span, field, unavailable_attribute(name));
             }
         }
+        for limit in limits {
+            let amounts = amounts::warnings(limit, limits, from_caller);
+            for (span, field, text) in amounts
+                .into_iter()
+                .chain(routes::warnings(limit, from_caller))
+            {
+                self.warn(&span, field, Some(text));
+            }
+        }
     }
 
     fn check_spelling(&mut self, limit: &RawLimit, rules: &AttributeRules) {
@@ -87,8 +100,10 @@ impl<'a> Linter<'a> {
                 self.warn(&values.span(), field, impossible_value(name, value, rules));
             }
         }
-        if let Some(RawNumber::By(tiers)) = limit.limit.as_ref().map(Spanned::get_ref) {
-            self.check_literals("limit", &tiers.by, tiers.values.keys(), rules);
+        for (field, number) in limit.numbers() {
+            if let RawNumber::By(tiers) = number {
+                self.check_literals(field, &tiers.by, tiers.values.keys(), rules);
+            }
         }
         if let Some(share) = limit.set_aside.as_ref().map(Spanned::get_ref) {
             self.check_literals("set_aside", &share.by, &share.values.get_ref().0, rules);
@@ -122,6 +137,9 @@ impl<'a> Linter<'a> {
     }
 }
 
+/// A warning's position, field and text.
+type Warning = (Range<usize>, &'static str, String);
+
 /// The field, attribute and values of each condition in `match` and `except`.
 fn conditions(limit: &RawLimit) -> impl Iterator<Item = (&'static str, &String, &Spanned<Texts>)> {
     let exceptions = limit.except.0.iter().map(|table| ("except", table));
@@ -143,11 +161,19 @@ fn named_attributes(limit: &RawLimit) -> Vec<(&'static str, Range<usize>, &Strin
         named.extend(names.iter().map(|name| (field, span.clone(), name)));
     }
     if let Some(cost) = &limit.cost {
-        named.push(("cost", cost.span(), cost.get_ref()));
+        let names = cost.get_ref().attributes.iter();
+        named.extend(names.map(|name| ("cost", cost.span(), name)));
     }
-    if let Some(RawNumber::By(tiers)) = limit.limit.as_ref().map(Spanned::get_ref) {
-        named.push(("limit", tiers.by.span(), tiers.by.get_ref()));
+    for (field, number) in limit.numbers() {
+        if let RawNumber::By(tiers) = number {
+            named.push((field, tiers.by.span(), tiers.by.get_ref()));
+        }
     }
+    named.extend(
+        limit
+            .sources()
+            .map(|(field, from)| (field, from.span(), from.get_ref())),
+    );
     if let Some(share) = limit.set_aside.as_ref().map(Spanned::get_ref) {
         named.push(("set_aside", share.by.span(), share.by.get_ref()));
     }
@@ -242,6 +268,11 @@ fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<S
             "the ! in {value:?} does not negate it; write {right}"
         ));
     }
+    if let Some(route) = routes::as_template(value).filter(|_| name == "path") {
+        return Some(format!(
+            "{value:?} is not read as a route template in path; write route = {route:?}, or use *"
+        ));
+    }
     let has_any = |parts: &[&str]| parts.iter().any(|part| value.contains(part));
     let is_network = parse_network(value).is_some();
     let problem = match name {
@@ -291,14 +322,13 @@ fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<S
     Some(format!("{value:?} {problem}"))
 }
 
-const NO_REGEX: &str =
-    "is not read as a regular expression or a route template; use * or a list of patterns";
+const NO_REGEX: &str = "is not read as a regular expression or a route template; use * or a list of patterns, or route = \"/users/{id}\"";
 
 /// Detects a limit that contradicts itself, or that an exemption always overrides.
 fn unreachable_limit(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
     let is_absent = |name: &&String| limit.absent.iter().any(|it| it.get_ref().0.contains(name));
     let key = limit.key.iter().flat_map(Spanned::get_ref);
-    let cost = limit.cost.iter().map(Spanned::get_ref);
+    let cost = limit.cost.iter().flat_map(|it| &it.get_ref().attributes);
     let cause = if let Some(name) = limit
         .matches
         .0
@@ -361,6 +391,7 @@ fn ineffective_raise(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
 fn highest_number(limit: &RawLimit) -> Option<u64> {
     match limit.limit.as_ref()?.get_ref() {
         RawNumber::One(number) => Some(*number),
+        RawNumber::From(source) => Some(*source.max.get_ref()),
         RawNumber::By(tiers) => {
             let mut tiers = tiers.values.values().chain([&tiers.default]);
             tiers.try_fold(0, |highest, tier| match tier.get_ref().0 {
@@ -376,12 +407,14 @@ fn has_same_measure(one: &RawLimit, other: &RawLimit) -> bool {
     let numbers = |limit: &RawLimit| {
         (
             [&limit.window, &limit.ttl].map(|it| it.as_ref().map(|span| span.get_ref().0)),
-            [&limit.burst, &limit.queue].map(|it| it.as_ref().map(|size| size.get_ref().0)),
+            limit.queue.as_ref().map(|size| size.get_ref().0),
         )
     };
     numbers(one) == numbers(other)
         && one.algorithm == other.algorithm
         && one.calendar == other.calendar
+        && one.burst == other.burst
+        && one.starts == other.starts
         && one.cost == other.cost
         && one.count == other.count
 }

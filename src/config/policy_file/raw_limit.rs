@@ -9,10 +9,13 @@ use serde::{
         value::{MapAccessDeserializer, SeqAccessDeserializer},
     },
 };
-use tollgate_limit::{DEFAULT_POLICY, TierNumber};
+use tollgate_limit::DEFAULT_POLICY;
 use toml::Spanned;
 
-use super::attributes::{Names, RawAttributes};
+use super::{
+    attributes::{Names, RawAttributes},
+    raw_amount::{RawCost, RawNumber, RawStarts},
+};
 use crate::config::raw::{Factor, Span, Texts, Whole};
 
 #[derive(Debug, Deserialize)]
@@ -67,10 +70,10 @@ pub(super) struct RawLimit {
     pub(super) time_zone: Option<Spanned<String>>,
     pub(super) slices: Option<Spanned<Whole>>,
     pub(super) hard: Option<Spanned<bool>>,
-    pub(super) burst: Option<Spanned<Whole>>,
+    pub(super) burst: Option<Spanned<RawNumber>>,
     pub(super) queue: Option<Spanned<Whole>>,
     pub(super) ttl: Option<Spanned<Span>>,
-    pub(super) cost: Option<Spanned<String>>,
+    pub(super) cost: Option<Spanned<RawCost>>,
     pub(super) count: Option<Spanned<String>>,
     pub(super) ban: Option<Spanned<RawBan>>,
     pub(super) set_aside: Option<Spanned<RawSetAside>>,
@@ -81,6 +84,8 @@ pub(super) struct RawLimit {
     pub(super) minority: Option<Spanned<String>>,
     #[serde(default)]
     pub(super) required: bool,
+    pub(super) starts: Option<Spanned<RawStarts>>,
+    pub(super) ipv4_prefix: Option<Spanned<Whole>>,
 }
 
 impl RawLimit {
@@ -88,6 +93,25 @@ impl RawLimit {
         self.policy
             .as_ref()
             .map_or(DEFAULT_POLICY, |name| name.get_ref())
+    }
+
+    /// `limit` and `burst`, each with its name, if present.
+    pub(super) fn numbers(&self) -> impl Iterator<Item = (&'static str, &RawNumber)> {
+        let numbers = [("limit", &self.limit), ("burst", &self.burst)].into_iter();
+        numbers.filter_map(|(field, number)| Some((field, number.as_ref()?.get_ref())))
+    }
+
+    /// The attributes that `limit`, `burst` and `starts` are taken from, each with the field's name.
+    pub(super) fn sources(&self) -> impl Iterator<Item = (&'static str, &Spanned<String>)> {
+        let numbers = self.numbers().filter_map(|(field, number)| match number {
+            RawNumber::From(source) => Some((field, &source.from)),
+            RawNumber::One(_) | RawNumber::By(_) => None,
+        });
+        let starts = self
+            .starts
+            .iter()
+            .filter_map(|it| it.get_ref().from.as_ref());
+        numbers.chain(starts.map(|from| ("starts", from)))
     }
 
     pub(super) fn is_unlimited(&self) -> bool {
@@ -102,6 +126,8 @@ pub(super) struct RawBan {
     pub(super) length: Spanned<Span>,
     pub(super) escalate: Option<Spanned<Factor>>,
     pub(super) max: Option<Spanned<Span>>,
+    pub(super) after: Option<Spanned<Whole>>,
+    pub(super) within: Option<Spanned<Span>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -110,79 +136,6 @@ pub(super) struct RawSetAside {
     pub(super) by: Spanned<String>,
     pub(super) values: Spanned<Texts>,
     pub(super) share: Spanned<Factor>,
-}
-
-/// `limit`: one number, or a number for each tier.
-#[derive(Debug)]
-pub(super) enum RawNumber {
-    One(u64),
-    By(RawTiers),
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RawTiers {
-    pub(super) by: Spanned<String>,
-    pub(super) values: BTreeMap<String, Spanned<RawTier>>,
-    pub(super) default: Spanned<RawTier>,
-}
-
-/// The number of one tier.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RawTier(pub(super) TierNumber);
-
-impl<'de> Deserialize<'de> for RawNumber {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(NumberVisitor)
-    }
-}
-
-struct NumberVisitor;
-
-impl<'de> Visitor<'de> for NumberVisitor {
-    type Value = RawNumber;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(
-            "a whole number from 0 to 2^53, or { by = \"plan\", values = { free = 60 }, default = 60 }",
-        )
-    }
-
-    fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<RawNumber, E> {
-        Whole::from_signed(value, &self).map(|Whole(number)| RawNumber::One(number))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<RawNumber, A::Error> {
-        RawTiers::deserialize(MapAccessDeserializer::new(map)).map(RawNumber::By)
-    }
-}
-
-impl<'de> Deserialize<'de> for RawTier {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(TierVisitor)
-    }
-}
-
-struct TierVisitor;
-
-impl Visitor<'_> for TierVisitor {
-    type Value = RawTier;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a whole number from 0 to 2^53, or \"unlimited\"")
-    }
-
-    fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<RawTier, E> {
-        let number = Whole::from_signed(value, &self);
-        number.map(|Whole(number)| RawTier(TierNumber::Units(number)))
-    }
-
-    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<RawTier, E> {
-        match text {
-            "unlimited" => Ok(RawTier(TierNumber::Unlimited)),
-            other => Err(E::invalid_value(serde::de::Unexpected::Str(other), &self)),
-        }
-    }
 }
 
 /// The byte ranges of a limit's fields in the file, for error messages.
@@ -218,22 +171,35 @@ impl Places {
         places.add("count", raw.count.as_ref());
         places.add("ban", raw.ban.as_ref());
         places.add("set_aside", raw.set_aside.as_ref());
+        places.add("starts", raw.starts.as_ref());
+        places.add("ipv4_prefix", raw.ipv4_prefix.as_ref());
         places.add_nested(raw);
         places
     }
 
     fn add_nested(&mut self, raw: &RawLimit) {
-        if let Some(RawNumber::By(tiers)) = raw.limit.as_ref().map(Spanned::get_ref) {
-            self.add("limit.by", Some(&tiers.by));
-            self.add("limit.default", Some(&tiers.default));
-            for (value, number) in &tiers.values {
-                self.add(&format!("limit.values.{value}"), Some(number));
+        for (field, number) in raw.numbers() {
+            match number {
+                RawNumber::One(_) => {}
+                RawNumber::By(tiers) => {
+                    self.add(&format!("{field}.by"), Some(&tiers.by));
+                    self.add(&format!("{field}.default"), Some(&tiers.default));
+                    for (value, number) in &tiers.values {
+                        self.add(&format!("{field}.values.{value}"), Some(number));
+                    }
+                }
+                RawNumber::From(source) => {
+                    self.add(&format!("{field}.from"), Some(&source.from));
+                    self.add(&format!("{field}.max"), Some(&source.max));
+                }
             }
         }
         if let Some(ban) = raw.ban.as_ref().map(Spanned::get_ref) {
             self.add("ban.for", Some(&ban.length));
             self.add("ban.escalate", ban.escalate.as_ref());
             self.add("ban.max", ban.max.as_ref());
+            self.add("ban.after", ban.after.as_ref());
+            self.add("ban.within", ban.within.as_ref());
         }
         if let Some(share) = raw.set_aside.as_ref().map(Spanned::get_ref) {
             self.add("set_aside.by", Some(&share.by));

@@ -99,8 +99,9 @@ fn script(user: &str, call: &mut dyn FnMut(&str, Value, u64) -> Value) {
         json!({ "attributes": attributes, "cost": 0 }),
         200,
     );
+    // A reservation would also apply `tokens`, which a refusal lists or not depending on its owner.
     call(
-        "reserve",
+        "check",
         json!({ "attributes": attributes, "cost": 78 }),
         429,
     );

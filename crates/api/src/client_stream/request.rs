@@ -2,8 +2,8 @@
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Attributes, Call, CheckError, Cost, Decision, Ending, LimitNumber, LimitSpec, Mode,
-    Nanos, Question, Subject,
+    Action, Attributes, Call, CheckError, CheckOptions, Cost, Decision, Ending, LimitNumber,
+    LimitSpec, Mode, Nanos, Question, Subject,
 };
 use tollgate_wire::{
     client::{self, Check, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Rejection, Request},
@@ -40,7 +40,10 @@ pub(super) fn start<L: Limiter>(
     if request.needs_adjust_right() && access != ClientAccess::Adjust {
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
+    let mut options = CheckOptions::default();
+    options.is_reservation = matches!(request, Request::Reserve(_));
     let handler = Handler {
+        options,
         limiter,
         now,
         id: frame.id,
@@ -99,6 +102,7 @@ fn unsupported_request() -> client::Fault {
 
 struct Handler<'a, L> {
     limiter: &'a L,
+    options: CheckOptions,
     now: Nanos,
     id: u64,
 }
@@ -111,10 +115,10 @@ impl<L: Limiter> Handler<'_, L> {
         respond: fn(Decision) -> Response,
     ) -> Result<Started, client::Fault> {
         let checked = self.with_question(check, call, |mut question| {
-            if question.cost == Cost::ZERO {
+            if question.cost == Cost::ZERO && !self.options.is_reservation {
                 (question.cost, question.mode) = (Cost::ONE, Mode::Peek);
             }
-            self.limiter.check(self.now, &question)
+            self.limiter.check_with(self.now, &question, self.options)
         })?;
         let id = self.id;
         Ok(match checked {

@@ -11,13 +11,19 @@ mod tests;
 #[cfg(test)]
 mod turn_tests;
 
-use std::{pin::pin, time::Duration};
+use std::{
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    pin::pin,
+    time::Duration,
+};
 
 use tokio::{
     sync::{Notify, Semaphore},
     time::{sleep, timeout},
 };
-use tollgate_limit::{Action, Algorithm, Cost, Decision, KeyHash, Nanos, Outcome, Reason, Receipt};
+use tollgate_limit::{
+    Action, Algorithm, CheckOptions, Cost, Decision, KeyHash, Nanos, Outcome, Reason, Receipt,
+};
 
 use self::lines::{Head, Lines};
 use super::response::problem::Problem;
@@ -81,12 +87,14 @@ impl Waiters {
     }
 
     /// Repeats a check until it is admitted and its delay has passed, or returns a refusal that has charged nothing.
-    /// `attempt` submits the check with the longest delay that it may get.
+    /// `attempt` submits the check, whose body is `request`.
     pub(super) async fn until_turn<C: Checker>(
         &self,
         checker: &C,
+        request: &[u8],
+        mut options: CheckOptions,
         max_wait: Nanos,
-        attempt: impl Fn(Nanos) -> Result<Checked, Problem>,
+        attempt: impl Fn(CheckOptions) -> Result<Checked, Problem>,
     ) -> Result<Decision, Problem> {
         let mut ended = pin!(self.ended.notified());
         let permit = self.permits.try_acquire();
@@ -94,8 +102,21 @@ impl Waiters {
         let deadline = checker.now().saturating_add(max_wait);
         let until = |at: Nanos| at.saturating_sub(checker.now());
         let mut head: Option<Head<'_>> = None;
+        let request = BuildHasherDefault::<DefaultHasher>::default().hash_one(request);
+        if let Some(key) = self.lines.key_of(request) {
+            head = tokio::select! {
+                biased;
+                () = &mut ended => None,
+                head = timeout(max_wait.into(), self.lines.join(key, request)) => head.ok(),
+            };
+        }
         loop {
-            let checked = attempt(until(deadline))?;
+            let left = match self.permits.is_closed() {
+                true => Nanos::ZERO,
+                false => until(deadline),
+            };
+            (options.max_delay, options.yields) = (Some(left), head.is_none());
+            let checked = attempt(options)?;
             let mut decision = match checked {
                 Checked::Now(decision) => decision,
                 Checked::Later(decision) => decision.await,
@@ -118,7 +139,7 @@ impl Waiters {
             let waiting = async {
                 head.take_if(|head| head.key() != key);
                 if head.is_none() {
-                    head = Some(self.lines.join(key).await);
+                    head = Some(self.lines.join(key, request).await);
                 }
                 sleep(until(retry_at).into()).await;
             };

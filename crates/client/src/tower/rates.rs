@@ -6,7 +6,7 @@
 use std::fmt::{self, Write as _};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use tollgate_limit::Nanos;
+use tollgate_limit::{Nanos, Outcome, Reason};
 
 use super::{
     WallClock,
@@ -77,6 +77,22 @@ fn put_family<const N: usize>(
 fn x_rate_limit(headline: &LimitAnswer, clock: &WallClock) -> [HeaderValue; 3] {
     let reset = clock.since_epoch();
     let reset = reset.saturating_add(headline.verdict.reset_after);
+    // A fixed window that ends on a whole second must have one reset time, however late the answer arrives.
+    let ends_on_a_second = headline.algorithm == Algorithm::FixedWindow
+        && headline
+            .window
+            .span()
+            .as_nanos()
+            .is_multiple_of(1_000_000_000)
+        && headline.verdict.reset_after > Nanos::ZERO
+        && !matches!(
+            headline.verdict.outcome,
+            Outcome::Refuse(Reason::Banned | Reason::Undecided)
+        );
+    let reset = match ends_on_a_second {
+        true => reset.saturating_sub(Nanos::from_millis(500)),
+        false => reset,
+    };
     [
         headline.capacity.into(),
         headline.verdict.remaining.into(),

@@ -22,6 +22,8 @@
 //! Invariants:
 //! - The state records usage, not the remaining capacity. A changed limit applies from the last charge on. A lowered
 //!   ceiling clamps the level, but debt is preserved.
+//! - After a downgrade, the level above the smaller tier's capacity drains at the larger tier's rate. No tier sees a
+//!   lower level than the larger one does, so switching tiers regains nothing.
 //! - A refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //!   It never removes a later charge, so unrefunded admissions stay within the limit.
 
@@ -107,6 +109,8 @@ pub(crate) struct BucketUsage {
     latest: Nanos,
     /// How far the clock has gone back since `latest`. Nothing drains until it catches up, so every wait includes this.
     clock_regression: Nanos,
+    /// The limit of the larger tier that last charged the bucket, if the reader's tier is smaller.
+    former_limit: Option<u64>,
 }
 
 impl BucketUsage {
@@ -123,13 +127,40 @@ impl BucketUsage {
             let debt = stored.saturating_sub(params.units_to_parts(stored_ceiling));
             stored = stored.min(params.units_to_parts(params.ceiling).saturating_add(debt));
         }
-        let elapsed = now.saturating_sub(latest);
-        Self {
+        let is_downgrade = params.ceiling >= stored_ceiling
+            && limit_of(words) > params.limit
+            && capacity_of(words) > params.capacity;
+        let mut usage = Self {
             params,
-            level: stored.saturating_sub(params.drained(elapsed)),
+            level: stored,
             latest,
             clock_regression: latest.saturating_sub(now),
+            former_limit: is_downgrade.then(|| limit_of(words)),
+        };
+        usage.drain(now.saturating_sub(latest));
+        usage
+    }
+
+    /// After a downgrade: the parameters by which the level drains down to the capacity, and that capacity in parts.
+    fn excess_drain(&self) -> Option<(BucketParams, u128)> {
+        let limit = self.former_limit?;
+        let full = self.params.units_to_parts(self.params.capacity);
+        (self.level > full).then_some((
+            BucketParams {
+                limit,
+                ..self.params
+            },
+            full,
+        ))
+    }
+
+    fn drain(&mut self, mut time: Nanos) {
+        if let Some((former, full)) = self.excess_drain() {
+            let until_full = former.time_to_drain(self.level.saturating_sub(full));
+            self.level = self.level.saturating_sub(former.drained(time)).max(full);
+            time = time.saturating_sub(until_full);
         }
+        self.level = self.level.saturating_sub(self.params.drained(time));
     }
 
     /// The time for the level plus `pending` to drain.
@@ -146,7 +177,13 @@ impl BucketUsage {
         if surplus == 0 {
             return Nanos::ZERO;
         }
-        let wait = self.params.time_to_drain(surplus);
+        let wait = match self.excess_drain() {
+            Some((former, full)) => {
+                let excess = former.time_to_drain(self.level.saturating_sub(full.max(parts)));
+                excess.saturating_add(self.params.time_to_drain(full.saturating_sub(parts)))
+            }
+            None => self.params.time_to_drain(surplus),
+        };
         wait.saturating_add(self.clock_regression)
     }
 }

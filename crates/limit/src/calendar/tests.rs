@@ -205,7 +205,7 @@ proptest! {
         zone in any::<prop::sample::Index>(),
         at in prop_oneof![0_u64..4_102_444_800_000_000_000, any::<u64>()],
     ) {
-        let zone = Zone(u16::try_from(zone.index(NAMES.len())).unwrap());
+        let zone = Zone::at(u16::try_from(zone.index(NAMES.len())).unwrap());
         let at = Nanos::new(at.max(31_622_400_000_000_000));
         let (start, end) = window_at(unit, zone, at);
         prop_assert!(start <= at && (at < end || end == Nanos::MAX), "{start:?} {end:?}");

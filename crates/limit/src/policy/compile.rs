@@ -6,17 +6,16 @@
 
 use std::collections::HashSet;
 
-use super::tiers::{TierRules, Tiers};
+use super::tiers::{MILLION, TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
         attribute_comparison::Field,
         spec::{
-            AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitSpec, SetAsideSpec,
-            SpecError, TierNumber,
+            AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitOptions, LimitSpec,
+            SetAsideSpec, SpecError, TierNumber,
         },
     },
-    request::AttributeRules,
     rule::{
         Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
         MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog, SlidingWindow,
@@ -29,13 +28,11 @@ const MAX_KEY_ATTRIBUTES: usize = 16;
 /// The maximum number of values in `limit.values` or `set_aside.values`.
 const MAX_VALUES: usize = 1024;
 const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
-/// Shares are stored in millionths.
-const MILLION: u64 = 1_000_000;
 
-pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers, SpecError> {
+pub(super) fn tiers_of(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers, SpecError> {
     let compiler = TierCompiler {
         algorithm: &spec.algorithm,
-        ban: spec.ban.as_ref().map(|ban| ban_of(ban, spec)).transpose()?,
+        ban: spec.ban.as_ref().map(ban_of).transpose()?,
         share: spec.set_aside.as_ref().map(share_of).transpose()?,
         enforcement: if spec.shadow {
             Enforcement::Shadow
@@ -43,7 +40,7 @@ pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers
             Enforcement::Enforced
         },
     };
-    check_options(spec)?;
+    check_options(spec, options)?;
     match &spec.limit {
         LimitNumber::One(limit) => Ok(Tiers::One(compiler.rules(*limit, "limit")?)),
         LimitNumber::Unlimited => {
@@ -56,29 +53,81 @@ pub(super) fn tiers_of(spec: &LimitSpec, rules: &AttributeRules) -> Result<Tiers
             values,
             default,
         } => {
-            if attribute.is_empty() {
-                return Err(error("limit.by", "is empty", "the name of an attribute"));
-            }
-            if values.len() > MAX_VALUES {
-                return Err(error("limit.values", "too many values", "at most 1024"));
-            }
-            let mut known = HashSet::new();
-            if let Some((duplicate, _)) = values.iter().find(|(value, _)| !known.insert(value)) {
-                let wrong = format!("{duplicate:?} appears twice");
-                return Err(error("limit.values", wrong, "each value once"));
-            }
+            check_tiers("limit", attribute, values)?;
             let mut tiers = Vec::with_capacity(values.len());
             for (value, number) in values {
                 let rules = compiler.tier(*number, &format!("limit.values.{value}"))?;
                 tiers.push((value.clone(), rules));
             }
             Ok(Tiers::by(
-                Field::new(attribute, rules),
+                Field::new(attribute, &options.rules),
                 tiers,
                 compiler.tier(*default, "limit.default")?,
             ))
         }
     }
+}
+
+pub(super) fn check_tiers(
+    field: &str,
+    attribute: &str,
+    values: &[(String, TierNumber)],
+) -> Result<(), SpecError> {
+    if attribute.is_empty() {
+        return Err(error(
+            &format!("{field}.by"),
+            "is empty",
+            "the name of an attribute",
+        ));
+    }
+    let field = format!("{field}.values");
+    if values.len() > MAX_VALUES {
+        return Err(error(&field, "too many values", "at most 1024"));
+    }
+    let mut known = HashSet::new();
+    match values.iter().find(|(value, _)| !known.insert(value)) {
+        Some((duplicate, _)) => Err(error(
+            &field,
+            format!("{duplicate:?} appears twice"),
+            "each value once",
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The rule of the counter that bans a key for its refusals; `None` if the limit has no such ban.
+///
+/// The store counts the refusals as reported failures under this rule. A key has one ban whatever its rule, so the
+/// limit's own rule then finds it.
+pub(super) fn refusal_rule(
+    tiers: &Tiers,
+    options: &LimitOptions,
+) -> Result<Option<Rule>, SpecError> {
+    let rule = tiers.representative().map(|rules| rules.privileged);
+    let Some((after, rule)) = options.ban_after.zip(rule) else {
+        return Ok(None);
+    };
+    if !(1..=MAX_LOG_LIMIT).contains(&after) {
+        return Err(error(
+            "ban.after",
+            format!("{after} is out of range"),
+            "from 1 to 10000",
+        ));
+    }
+    let within = window_of(
+        "ban.within",
+        options.ban_within.unwrap_or(rule.window().span()),
+    )?;
+    // A ban deletes the charges that share its counter's algorithm and window. One nanosecond keeps them apart.
+    let window = Window::new(within.span().saturating_add(Nanos::new(1))).unwrap_or(within);
+    let log = SlidingLog {
+        limit: after,
+        window,
+    };
+    Ok(Some(Rule {
+        ban: rule.ban,
+        ..Rule::new(Algorithm::SlidingLog(log))
+    }))
 }
 
 /// Builds a tier's rules from the settings that all tiers of a limit share.
@@ -107,24 +156,15 @@ impl TierCompiler<'_> {
             // `Tiers::by` raises this to the largest capacity of all tiers.
             ceiling: algorithm.capacity(),
         };
-        let set_aside = self
-            .share
-            .map_or(0, |share| set_aside_units(rule.capacity(), share));
-        Ok(TierRules {
-            privileged: rule,
-            others: Rule { set_aside, ..rule },
-        })
+        Ok(TierRules::new(rule, self.share))
     }
 }
 
-/// A share of the capacity in whole units, rounded up.
-fn set_aside_units(capacity: u64, share: u64) -> u64 {
-    let product = u128::from(capacity).saturating_mul(u128::from(share));
-    let part = product.div_ceil(u128::from(MILLION));
-    u64::try_from(part).unwrap_or(u64::MAX).min(capacity)
-}
-
-fn algorithm_of(spec: &AlgorithmSpec, limit: u64, field: &str) -> Result<Algorithm, SpecError> {
+pub(super) fn algorithm_of(
+    spec: &AlgorithmSpec,
+    limit: u64,
+    field: &str,
+) -> Result<Algorithm, SpecError> {
     check_units(field, limit)?;
     Ok(match spec {
         AlgorithmSpec::SlidingWindow {
@@ -214,7 +254,7 @@ fn token_bucket(limit: u64, window: Nanos, burst: Option<u64>) -> Result<Algorit
     }))
 }
 
-fn zone_of(name: Option<&str>) -> Result<Zone, SpecError> {
+pub(super) fn zone_of(name: Option<&str>) -> Result<Zone, SpecError> {
     let Some(name) = name else {
         return Ok(Zone::utc());
     };
@@ -224,7 +264,7 @@ fn zone_of(name: Option<&str>) -> Result<Zone, SpecError> {
     })
 }
 
-fn check_units(field: &str, units: u64) -> Result<(), SpecError> {
+pub(super) fn check_units(field: &str, units: u64) -> Result<(), SpecError> {
     if units > MAX_UNITS {
         return Err(error(
             field,
@@ -251,7 +291,26 @@ fn window_of(field: &str, window: Nanos) -> Result<Window, SpecError> {
 }
 
 /// Validates the settings that do not depend on the tier, and their combinations.
-fn check_options(spec: &LimitSpec) -> Result<(), SpecError> {
+fn check_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
+    match (&spec.ban, options.ban_after) {
+        (Some(_), None) if spec.count == Counted::Requests => {
+            let right =
+                "set count = \"failures\", or add after = 10 to ban after that many refusals";
+            return Err(error("ban", "requires a limit that counts failures", right));
+        }
+        (_, None) if options.ban_within.is_some() => {
+            return Err(error("ban.within", "requires `after`", "add after = 10"));
+        }
+        (None, Some(_)) => return Err(error("ban.for", "is missing", "write for = \"1h\"")),
+        (Some(_), _) | (None, None) => {}
+    }
+    if let Some(prefix) = options.ipv4_prefix.filter(|it| !(1..=32).contains(it)) {
+        return Err(error(
+            "ipv4_prefix",
+            format!("{prefix} is out of range"),
+            "from 1 to 32",
+        ));
+    }
     let is_concurrency = matches!(spec.algorithm, AlgorithmSpec::Concurrency { .. });
     if is_concurrency && spec.count == Counted::Failures {
         let right = "another algorithm, or count = \"requests\"";
@@ -280,11 +339,7 @@ fn check_options(spec: &LimitSpec) -> Result<(), SpecError> {
     clippy::float_arithmetic,
     reason = "converts a factor between 1 and 1000 to thousandths"
 )]
-fn ban_of(spec: &BanSpec, limit: &LimitSpec) -> Result<Ban, SpecError> {
-    if limit.count == Counted::Requests {
-        let right = "set count = \"failures\"";
-        return Err(error("ban", "requires a limit that counts failures", right));
-    }
+fn ban_of(spec: &BanSpec) -> Result<Ban, SpecError> {
     window_of("ban.for", spec.length)?;
     let longest = spec
         .longest
@@ -317,7 +372,7 @@ fn ban_of(spec: &BanSpec, limit: &LimitSpec) -> Result<Ban, SpecError> {
     clippy::float_arithmetic,
     reason = "converts a share between 0 and 1 to millionths"
 )]
-fn share_of(spec: &SetAsideSpec) -> Result<u64, SpecError> {
+pub(super) fn share_of(spec: &SetAsideSpec) -> Result<u64, SpecError> {
     if spec.attribute.is_empty() {
         return Err(error(
             "set_aside.by",
@@ -374,7 +429,7 @@ pub(super) fn check_key(key: &[String]) -> Result<(), SpecError> {
     }
 }
 
-fn error(field: &str, wrong: impl Into<String>, right: &str) -> SpecError {
+pub(super) fn error(field: &str, wrong: impl Into<String>, right: &str) -> SpecError {
     SpecError {
         field: field.to_owned(),
         wrong: wrong.into(),

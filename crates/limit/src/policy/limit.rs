@@ -15,13 +15,17 @@ use crate::{
         CheckError, Tally,
         attribute_comparison::{Field, Syntax},
         compile,
+        cost::CostTerms,
         matching::{Condition, Mismatch, Selector},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
-        tiers::Tiers,
+        tiers::{TierRules, Tiers},
+        variable::Variable,
     },
     request::{AttributeRules, Attributes, address, chain, credentials, is_credential, same_name},
     rule::{Algorithm, Alignment, Rule},
+    store::Ask,
     units::Cost,
+    verdict::{Outcome, Reason, Verdict},
 };
 
 /// A compiled limit.
@@ -35,7 +39,13 @@ pub struct Limit {
     key: Vec<String>,
     key_fields: Vec<Field>,
     ipv6_prefix: u8,
+    ipv4_prefix: u8,
     tiers: Tiers,
+    variable: Option<Box<Variable>>,
+    /// The rule of the counter of refusals, if they lead to a ban.
+    refusals: Option<Rule>,
+    /// `None` for the check's cost.
+    cost_terms: Option<CostTerms>,
     /// Selects the checks that may use the share that is set aside.
     set_aside: Option<Condition>,
     cost: CostSource,
@@ -124,7 +134,9 @@ impl Limit {
     ) -> Result<Self, SpecError> {
         compile::check_name("name", &spec.name)?;
         compile::check_key(&spec.key)?;
-        let tiers = compile::tiers_of(&spec, &options.rules)?;
+        let tiers = compile::tiers_of(&spec, &options)?;
+        let variable = Variable::compile(&spec, &options)?;
+        let refusals = compile::refusal_rule(&tiers, &options)?;
         let mut prefix = key_prefix(policy, origin, &spec.name, &tiers, hash_key);
         if let Some(first) = spec.key.first() {
             prefix.part(first.as_bytes());
@@ -140,7 +152,14 @@ impl Limit {
             key_fields: spec.key.iter().map(|it| Field::new(it, &rules)).collect(),
             key: spec.key,
             ipv6_prefix: spec.ipv6_prefix,
+            ipv4_prefix: options.ipv4_prefix.unwrap_or(32),
             tiers,
+            variable,
+            refusals,
+            cost_terms: match &spec.cost {
+                CostSource::Request => None,
+                CostSource::Attribute(text) => Some(CostTerms::parse(text)),
+            },
             set_aside: spec
                 .set_aside
                 .map(|share| Condition::literal(&share.attribute, &share.values, &rules)),
@@ -188,16 +207,65 @@ impl Limit {
     /// The attributes that it uses, in arbitrary order and possibly repeated.
     pub fn attributes(&self) -> impl Iterator<Item = &str> {
         let matched = self.selector.attributes();
-        let cost = match &self.cost {
-            CostSource::Request => None,
-            CostSource::Attribute(attribute) => Some(attribute.as_str()),
-        };
         let set_aside = self.set_aside.iter().map(|it| it.field.name.as_str());
         matched
             .chain(self.tiers.attribute())
             .chain(set_aside)
-            .chain(cost)
+            .chain(self.variable.iter().flat_map(|it| it.attributes()))
+            .chain(self.cost_attributes())
             .chain(self.key.iter().map(String::as_str))
+    }
+
+    /// The attributes that its cost is made of.
+    pub fn cost_attributes(&self) -> impl Iterator<Item = &str> {
+        self.cost_terms
+            .iter()
+            .flat_map(|it| &it.attributes)
+            .map(String::as_str)
+    }
+
+    /// The attributes that must hold whole numbers: those of its cost, limit and burst.
+    pub fn numeric_attributes(&self) -> impl Iterator<Item = &str> {
+        let sizes = self.variable.iter().flat_map(|it| it.numeric_attributes());
+        self.cost_attributes().chain(sizes)
+    }
+
+    /// Whether a check has an attribute, or the limit can derive it from the path.
+    #[must_use]
+    pub fn has_attribute(&self, name: &str, attributes: &Attributes<'_>) -> bool {
+        attributes.value(name).is_some()
+            || self.selector.reads_path_for(name, attributes)
+            || self.selector.route_parameter(name, attributes).is_some()
+    }
+
+    /// Whether the check states a cost for this limit. A fixed cost is not stated.
+    #[must_use]
+    pub fn has_estimate(&self, attributes: &Attributes<'_>) -> bool {
+        self.cost_terms.is_none()
+            || self
+                .cost_attributes()
+                .any(|it| attributes.value(it).is_some())
+    }
+
+    /// Whether repeated refusals lead to a ban.
+    #[must_use]
+    pub const fn bans_for_refusals(&self) -> bool {
+        self.refusals.is_some()
+    }
+
+    /// What to apply as a [`Change::Failure`](crate::Change::Failure), if this verdict counts towards a ban.
+    #[must_use]
+    pub fn refusal_to_count(&self, key: KeyHash, verdict: &Verdict) -> Option<Ask> {
+        let counts = !matches!(
+            verdict.outcome,
+            Outcome::Allow | Outcome::Refuse(Reason::Banned | Reason::Undecided)
+        );
+        let rule = self.refusals.filter(|_| counts)?;
+        Some(Ask {
+            key,
+            rule,
+            cost: Cost::ONE,
+        })
     }
 
     /// The rule of the default tier, or of another tier if the default is unlimited. `None` if every tier is unlimited.
@@ -290,7 +358,7 @@ impl Limit {
     /// The names and values that identify the counter of these attributes.
     pub fn counted_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
         self.key_fields.iter().map(|field| {
-            let value = field.key(attributes).unwrap_or_default();
+            let value = self.key_value(field, attributes).unwrap_or_default();
             (
                 field.name.as_str(),
                 chain(value, |it| self.count_as(field, it)).into_owned(),
@@ -313,49 +381,98 @@ impl Limit {
     }
 
     #[inline]
+    fn key_value<'a>(&self, field: &Field, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+        let from_route = || self.selector.route_parameter(&field.name, attributes);
+        field
+            .key(attributes)
+            .or_else(|| from_route().map(Cow::Owned))
+    }
+
+    #[inline]
     fn count_as<'v>(&self, field: &Field, value: &'v str) -> Cow<'v, str> {
         match field.syntax {
-            Syntax::Address => address::key_text(value.trim_ascii(), self.ipv6_prefix),
+            Syntax::Address => {
+                address::key_text(value.trim_ascii(), self.ipv4_prefix, self.ipv6_prefix)
+            }
             Syntax::Path | Syntax::Text => field.fold(value),
         }
     }
 
-    /// The rule for these attributes; `None` if their tier is unlimited.
+    /// The rule for these attributes; `None` if their tier is unlimited. If an attribute that the rule is taken from
+    /// is invalid, this is the tier's rule, and [`apply`](Self::apply) fails.
     #[must_use]
     pub fn rule_of(&self, attributes: &Attributes<'_>) -> Option<Rule> {
-        let rules = self.tiers.rules(attributes)?;
-        let is_privileged = self
-            .set_aside
-            .as_ref()
-            .is_none_or(|it| it.certainly_holds(attributes));
-        Some(if is_privileged {
-            rules.privileged
-        } else {
-            rules.others
-        })
+        let tier = self.tiers.rules(attributes)?;
+        let rule = self.vary(tier, attributes);
+        Some(rule.unwrap_or_else(|_invalid| self.choose(tier, attributes)))
+    }
+
+    #[inline]
+    fn vary(&self, tier: &TierRules, attributes: &Attributes<'_>) -> Result<Rule, CheckError> {
+        let Some(variable) = &self.variable else {
+            return Ok(self.choose(tier, attributes));
+        };
+        match variable.rules(&tier.privileged, attributes) {
+            Ok(rules) => Ok(self.choose(&rules, attributes)),
+            Err(invalid) => Err(invalid.in_limit(&self.name).into()),
+        }
+    }
+
+    #[inline]
+    fn choose(&self, rules: &TierRules, attributes: &Attributes<'_>) -> Rule {
+        let share = self.set_aside.as_ref();
+        match share.is_none_or(|it| it.certainly_holds(attributes)) {
+            true => rules.privileged,
+            false => rules.others,
+        }
     }
 
     /// The key, rule and cost of a check. `None` if its tier is unlimited, or if a needed attribute is
     /// missing, which is tallied as skipped.
     ///
     /// # Errors
-    /// [`CheckError`] if a missing attribute or an invalid cost is the caller's fault.
+    /// [`CheckError`] if a required attribute is missing, or one that holds a cost or a setting is invalid.
     pub fn apply(
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
     ) -> Result<Option<Application>, CheckError> {
-        let Some(rule) = self.rule_of(attributes) else {
+        self.apply_or(attributes, cost, None)
+    }
+
+    /// As [`apply`](Self::apply), with the cost for a check that has none of the cost attributes.
+    #[inline]
+    pub(super) fn apply_or(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        unstated: Option<Cost>,
+    ) -> Result<Option<Application>, CheckError> {
+        let Some(tier) = self.tiers.rules(attributes) else {
             return Ok(None);
         };
         let Some(key) = self.key_of(attributes)? else {
             return Ok(None);
         };
-        let cost = match &self.cost {
-            CostSource::Request => Some(cost),
-            CostSource::Attribute(name) => self.cost_of(name, attributes)?,
-        };
-        Ok(cost.map(|cost| Application { key, rule, cost }))
+        let applied = self.vary(tier, attributes).and_then(|rule| {
+            let cost = match &self.cost_terms {
+                None => Some(cost),
+                Some(terms) => self.cost_of(terms, attributes, unstated)?,
+            };
+            Ok(cost.map(|cost| Application { key, rule, cost }))
+        });
+        match applied {
+            // A proxy refuses an invalid request, and a shadow limit must not cause that.
+            Err(_)
+                if attributes.are_proxied()
+                    && !tier.privileged.is_enforced()
+                    && self.origin == Origin::Configured =>
+            {
+                self.tally.skip();
+                Ok(None)
+            }
+            applied => applied,
+        }
     }
 
     /// The counter's key for these attributes. `None`, tallied as skipped, if an optional attribute is missing.
@@ -365,7 +482,7 @@ impl Limit {
     pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
         let mut hasher = self.prefix.clone();
         for (at, field) in self.key_fields.iter().enumerate() {
-            let Some(value) = field.key(attributes) else {
+            let Some(value) = self.key_value(field, attributes) else {
                 return self.on_missing(&field.name);
             };
             // The prefix already ends with the first attribute's name.
@@ -377,23 +494,23 @@ impl Limit {
         Ok(Some(hasher.finish()))
     }
 
+    /// An absent term of a sum counts as zero, unless the limit is `required`.
     fn cost_of(
         &self,
-        attribute: &str,
+        terms: &CostTerms,
         attributes: &Attributes<'_>,
+        unstated: Option<Cost>,
     ) -> Result<Option<Cost>, CheckError> {
-        let Some(value) = attributes.value(attribute) else {
-            return self.on_missing(attribute);
-        };
-        let cost = value.parse().ok().and_then(|units| Cost::new(units).ok());
-        match cost {
-            Some(cost) => Ok(Some(cost)),
-            // An invalid cost in a proxied request is treated as missing.
-            None if attributes.are_proxied() => self.on_missing(attribute),
-            None => Err(CheckError::NoCost {
-                limit: self.name.clone(),
-                attribute: attribute.to_owned(),
-            }),
+        let stated = terms.read(attributes).map_err(|name| CheckError::NoCost {
+            limit: self.name.clone(),
+            attribute: name.to_owned(),
+        })?;
+        let cost = stated.cost.or(unstated);
+        match stated.missing {
+            Some(name) if cost.is_none() || self.origin != Origin::Configured => {
+                self.on_missing(name)
+            }
+            Some(_) | None => Ok(cost),
         }
     }
 

@@ -9,6 +9,7 @@ use super::{
     Pattern,
     attribute_comparison::{Field, Syntax},
     networks::{Networks, parse_network},
+    route::{ROUTE, Routes},
 };
 use crate::{
     policy::spec::{LimitNumber, LimitOptions, LimitSpec},
@@ -69,8 +70,29 @@ impl Selector {
 
     pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
         let conditions = self.matches.iter().chain(self.except.iter().flatten());
-        let fields = conditions.map(|it| &it.field).chain(&self.absent);
-        fields.map(|field| field.name.as_str())
+        let fields = conditions.flat_map(|it| {
+            std::iter::once(&it.field).chain(it.routes.as_ref().map(|routes| &routes.path))
+        });
+        fields.chain(&self.absent).map(|field| field.name.as_str())
+    }
+
+    /// The value of `route.NAME`, taken from the path by the templates in `match`.
+    pub(super) fn route_parameter(
+        &self,
+        attribute: &str,
+        attributes: &Attributes<'_>,
+    ) -> Option<String> {
+        let name = attribute.strip_prefix("route.")?;
+        let routes = self.matches.iter().find_map(|it| it.routes.as_ref())?;
+        routes.parameter(name, attributes)
+    }
+
+    /// Whether `attribute` is `route`, and the path can take its place.
+    pub(super) fn reads_path_for(&self, attribute: &str, attributes: &Attributes<'_>) -> bool {
+        let mut conditions = self.matches.iter().chain(self.except.iter().flatten());
+        attribute == ROUTE
+            && attributes.value("path").is_some()
+            && conditions.any(|it| it.routes.is_some())
     }
 
     /// The first attribute that keeps the limit from applying.
@@ -85,7 +107,7 @@ impl Selector {
         };
         let excepts = |it: &Condition| {
             if self.is_exemption {
-                it.may_hold(attributes) || it.field.is_ambiguous(attributes)
+                it.may_hold(attributes) || it.compared(attributes).0.is_ambiguous(attributes)
             } else {
                 it.certainly_holds(attributes)
             }
@@ -93,7 +115,7 @@ impl Selector {
         let is_present = |it: &&Field| it.read(attributes).is_some_and(|it| !it.is_empty());
         let (field, cause) = if let Some(failed) = self.matches.iter().find(|it| !selects(it)) {
             if self.is_exemption
-                && failed.field.syntax == Syntax::Path
+                && failed.compared(attributes).0.syntax == Syntax::Path
                 && failed.may_hold(attributes)
             {
                 (&failed.field, MismatchCause::Ambiguous)
@@ -120,12 +142,14 @@ pub(super) struct Condition {
     exact: Vec<String>,
     patterns: Vec<Pattern>,
     networks: Option<Networks>,
+    routes: Option<Routes>,
 }
 
 impl Condition {
     /// A condition in which `*` is a wildcard.
     fn new(name: &str, values: &[String], rules: &AttributeRules) -> Self {
         let mut condition = Self::literal(name, values, rules);
+        condition.routes = Routes::new(name, values, rules);
         let strips_slash = condition.field.syntax == Syntax::Path && rules.ignore_trailing_slash;
         for text in condition.exact.extract_if(.., |text| text.contains('*')) {
             condition.patterns.push(Pattern::new(&text));
@@ -153,31 +177,43 @@ impl Condition {
             field,
             exact,
             patterns: Vec::new(),
+            routes: None,
+        }
+    }
+
+    /// The attribute to compare, and the templates to compare it with, if any. Route templates apply to the path,
+    /// unless the check names its `route` itself.
+    #[inline]
+    fn compared(&self, attributes: &Attributes<'_>) -> (&Field, Option<&Routes>) {
+        match &self.routes {
+            Some(routes) if attributes.value(ROUTE).is_none() => (&routes.path, Some(routes)),
+            Some(_) | None => (&self.field, None),
         }
     }
 
     /// Whether the value matches, or the second interpretation of an ambiguous path does.
     fn may_hold(&self, attributes: &Attributes<'_>) -> bool {
-        self.field
-            .read(attributes)
-            .is_some_and(|it| self.accepts(&it))
-            || self
-                .field
-                .alternative(attributes)
-                .is_some_and(|it| self.accepts(&it))
+        let (field, routes) = self.compared(attributes);
+        let accepts =
+            |it: &str| routes.map_or_else(|| self.accepts(it), |routes| routes.accepts(it));
+        field.read(attributes).is_some_and(|it| accepts(&it))
+            || field.alternative(attributes).is_some_and(|it| accepts(&it))
     }
 
     /// Whether the attribute matches however the server interprets it.
     pub(super) fn certainly_holds(&self, attributes: &Attributes<'_>) -> bool {
-        let Some(value) = self.field.read(attributes).filter(|it| self.accepts(it)) else {
+        let (field, routes) = self.compared(attributes);
+        let accepts =
+            |it: &str| routes.map_or_else(|| self.accepts(it), |routes| routes.accepts(it));
+        let Some(value) = field.read(attributes).filter(|it| accepts(it)) else {
             return false;
         };
-        if self.field.syntax != Syntax::Path {
+        if field.syntax != Syntax::Path {
             return true;
         }
         // `/login;.css` matches `*.css`, but a servlet container serves `/login`.
-        !self.field.is_ambiguous(attributes)
-            && (self.is_exact(&value) || self.accepts(&path::without_parameters(&value)))
+        !field.is_ambiguous(attributes)
+            && (self.is_exact(&value) || accepts(&path::without_parameters(&value)))
     }
 
     /// Compares an address with the networks and patterns, and any other value with the exact values and patterns.

@@ -2,7 +2,7 @@
 //!
 //! The TOML, JSON and binary parsers each build a [`LimitSpec`]. Compiling reports an invalid field as a [`SpecError`].
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use thiserror::Error;
 
@@ -32,7 +32,7 @@ pub struct LimitSpec {
     pub cost: CostSource,
     /// What the limit counts.
     pub count: Counted,
-    /// The ban for too many reported failures. Requires [`Counted::Failures`].
+    /// The ban for too many reported failures. Requires [`Counted::Failures`] or [`LimitOptions::ban_after`].
     pub ban: Option<BanSpec>,
     /// A share of the capacity that is reserved for certain checks.
     pub set_aside: Option<SetAsideSpec>,
@@ -67,7 +67,7 @@ impl LimitSpec {
 }
 
 /// Further settings of a configured limit, for [`Limit::with_options`](crate::Limit::with_options).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LimitOptions {
     /// Exceptions, each in the form of [`LimitSpec::matches`]. The limit does not apply if one matches.
@@ -78,6 +78,83 @@ pub struct LimitOptions {
     pub rules: Arc<AttributeRules>,
     /// Whether a node on the minority side of a partition applies the fallback instead of deciding.
     pub falls_back_in_minority: bool,
+    /// Takes the limit from an attribute. [`LimitNumber::One`] is then the default.
+    pub limit_from: Option<NumberSource>,
+    /// Takes a token bucket's burst from an attribute. The spec's burst is then the default.
+    pub burst_from: Option<NumberSource>,
+    /// Selects a token bucket's burst by an attribute. The spec's burst is then the default.
+    pub burst_tiers: Option<BurstTiers>,
+    /// Where calendar periods start, as [`PeriodStart::parse`](crate::PeriodStart::parse) reads it.
+    pub starts: Option<String>,
+    /// The attribute that holds the start of calendar periods. `starts` is then the default.
+    pub starts_from: Option<String>,
+    /// The number of refusals, 1 to 10,000, after which [`LimitSpec::ban`] applies.
+    pub ban_after: Option<u64>,
+    /// The time within which those refusals must occur. `None` is the limit's window.
+    pub ban_within: Option<Nanos>,
+    /// The length of the prefix that groups IPv4 addresses in the key, 1 to 32. `None` is 32.
+    pub ipv4_prefix: Option<u8>,
+}
+
+// Fingerprints hash this output, so the options that 0.2.0 lacks appear only if they are set.
+impl fmt::Debug for LimitOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fn set<T: fmt::Debug>(out: &mut fmt::DebugStruct<'_, '_>, name: &str, value: Option<T>) {
+            if let Some(value) = value {
+                out.field(name, &value);
+            }
+        }
+        let out = &mut f.debug_struct("LimitOptions");
+        out.field("except", &self.except);
+        out.field("absent", &self.absent);
+        out.field("rules", &self.rules);
+        out.field("falls_back_in_minority", &self.falls_back_in_minority);
+        set(out, "limit_from", self.limit_from.as_ref());
+        set(out, "burst_from", self.burst_from.as_ref());
+        set(out, "burst_tiers", self.burst_tiers.as_ref());
+        set(out, "starts", self.starts.as_ref());
+        set(out, "starts_from", self.starts_from.as_ref());
+        set(out, "ban_after", self.ban_after);
+        set(out, "ban_within", self.ban_within);
+        set(out, "ipv4_prefix", self.ipv4_prefix);
+        out.finish()
+    }
+}
+
+/// A number that each check states: `{ from = "quota", max = 100000 }`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NumberSource {
+    /// The attribute that holds it.
+    pub attribute: String,
+    /// A larger number counts as this one.
+    pub max: u64,
+}
+
+impl NumberSource {
+    /// The number in `attribute`, up to `max`.
+    #[must_use]
+    pub const fn new(attribute: String, max: u64) -> Self {
+        Self { attribute, max }
+    }
+}
+
+/// A burst for each value of an attribute: `{ by = "plan", values = { pro = 500 } }`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BurstTiers {
+    /// The attribute.
+    pub attribute: String,
+    /// Each value once. No burst may be unlimited.
+    pub values: Vec<(String, TierNumber)>,
+}
+
+impl BurstTiers {
+    /// The bursts that `attribute` selects.
+    #[must_use]
+    pub const fn new(attribute: String, values: Vec<(String, TierNumber)>) -> Self {
+        Self { attribute, values }
+    }
 }
 
 /// How much a limit admits.
@@ -164,6 +241,8 @@ pub enum CostSource {
     #[default]
     Request,
     /// The value of this attribute, a whole number. If it is absent, the limit does not apply.
+    ///
+    /// The text may also be a whole number, or a sum of attributes and numbers such as `read+written`.
     Attribute(String),
 }
 

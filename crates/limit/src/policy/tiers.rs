@@ -27,6 +27,25 @@ pub(super) struct TierRules {
     pub(super) others: Rule,
 }
 
+impl TierRules {
+    /// The rules if `share` millionths of the capacity are set aside, rounded up to whole units.
+    pub(super) fn new(rule: Rule, share: Option<u64>) -> Self {
+        let capacity = rule.capacity();
+        let product = u128::from(capacity).saturating_mul(share.unwrap_or(0).into());
+        let units = u64::try_from(product.div_ceil(MILLION.into())).unwrap_or(u64::MAX);
+        Self {
+            privileged: rule,
+            others: Rule {
+                set_aside: units.min(capacity),
+                ..rule
+            },
+        }
+    }
+}
+
+/// Shares are stored in millionths.
+pub(super) const MILLION: u64 = 1_000_000;
+
 #[derive(Debug)]
 pub(super) enum Tiers {
     /// One tier for all checks.

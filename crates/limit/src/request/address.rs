@@ -8,14 +8,19 @@ use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
+use ipnet::Ipv4Net;
+
 /// The form in which an address enters a key. A value that is not an address is returned unchanged.
-pub(crate) fn key_text(value: &str, ipv6_prefix: u8) -> Cow<'_, str> {
+pub(crate) fn key_text(value: &str, ipv4_prefix: u8, ipv6_prefix: u8) -> Cow<'_, str> {
     // IPv4 without a port is already canonical.
-    if !value.contains(':') {
+    if ipv4_prefix == 32 && !value.contains(':') {
         return Cow::Borrowed(value);
     }
     match parse_address(value) {
-        Some(IpAddr::V4(address)) => Cow::Owned(address.to_string()),
+        Some(IpAddr::V4(address)) => Cow::Owned(match Ipv4Net::new(address, ipv4_prefix) {
+            Ok(network) if ipv4_prefix < 32 => network.trunc().to_string(),
+            Ok(_) | Err(_) => address.to_string(),
+        }),
         Some(IpAddr::V6(address)) => {
             let network = network(address, ipv6_prefix);
             Cow::Owned(format!("{network}/{ipv6_prefix}"))
@@ -98,7 +103,7 @@ mod tests {
 
     fn check(prefix: u8, same: &[&str], expected: &str) {
         for value in same {
-            assert_eq!(key_text(value, prefix), expected, "{value}");
+            assert_eq!(key_text(value, 32, prefix), expected, "{value}");
         }
     }
 
@@ -142,7 +147,7 @@ mod tests {
             "1.2.3.4.5:1",
             "%:",
         ] {
-            assert_eq!(key_text(value, 64), value);
+            assert_eq!(key_text(value, 32, 64), value);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use thiserror::Error;
-use tollgate_limit::{Cost, CostSource, MAX_UNITS, Nanos, Policy};
+use tollgate_limit::{Cost, MAX_UNITS, Nanos, Policy};
 
 use super::{
     MAX_LINE,
@@ -106,7 +106,7 @@ impl Fields {
 }
 
 /// The digits of a whole number such as `12`, `12.0` or `12,00`. Rejects `12.000`, which may be 12000.
-fn whole_number(text: &str) -> Option<&str> {
+pub(super) fn whole_number(text: &str) -> Option<&str> {
     let text = text.trim().trim_start_matches('+');
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let may_be_grouped = fraction.len() == 3 && whole.len() <= 3 && whole != "0";
@@ -186,9 +186,8 @@ fn is_near_epoch(time: Nanos) -> bool {
 /// A logged value as `policy` should see it: exports write a cost of 12 as `12.0`.
 pub(crate) fn field_value<'a>(policy: Option<&Policy>, name: &str, value: &'a str) -> Cow<'a, str> {
     let mut limits = policy.into_iter().flat_map(Policy::limits);
-    let is_cost =
-        limits.any(|limit| matches!(limit.cost_source(), CostSource::Attribute(it) if it == name));
-    is_cost
+    let is_number = limits.any(|limit| limit.numeric_attributes().any(|it| it == name));
+    is_number
         .then(|| whole_number(value))
         .flatten()
         .unwrap_or(value)

@@ -283,8 +283,11 @@ impl ReadOptions {
         for name in &header.names {
             columns.push(name, "");
         }
-        let mut sources = self.renames.iter().map(|(_, field)| field.as_str());
-        let missing = sources.find(|field| !columns.has(field));
+        let sources = self.renames.iter().map(|(_, field)| field.as_str());
+        let mut terms = sources
+            .filter(|field| !columns.has(field))
+            .flat_map(|it| it.split('+'));
+        let missing = terms.find(|term| !columns.has(term.trim()));
         let columns = columns.with_renames(&self.renames);
         let has_time = self.fields.time.is_some() || TIME_NAMES.iter().any(|it| columns.has(it));
         let wanted = match missing.or_else(|| self.fields.named().find(|name| !columns.has(name))) {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use super::{
+    fields::whole_number,
     names::{ALIASES, TIME_NAMES, aliases, header_of, same_name},
     tokens::split_request,
 };
@@ -32,9 +33,27 @@ impl<'a> Record<'a> {
         }
     }
 
-    pub(super) const fn with_renames(mut self, renames: &'a [(String, String)]) -> Self {
+    /// Applies `--field`. A source such as `read+written` that is no field itself becomes the sum of its terms.
+    pub(super) fn with_renames(mut self, renames: &'a [(String, String)]) -> Self {
+        for (_, source) in renames.iter().filter(|(_, source)| source.contains('+')) {
+            if !self.has(source) && source.split('+').any(|term| self.has(term.trim())) {
+                self.push(source.as_str(), self.sum(source));
+            }
+        }
         self.renames = renames;
         self
+    }
+
+    /// The sum of the terms that have a value. If one is not a whole number, the result is that value.
+    fn sum(&self, terms: &str) -> String {
+        let mut sum: Option<u64> = None;
+        for value in terms.split('+').filter_map(|term| self.value(term.trim())) {
+            match whole_number(value).and_then(|digits| digits.parse().ok()) {
+                Some(units) => sum = Some(sum.unwrap_or(0).saturating_add(units)),
+                None => return value.to_owned(),
+            }
+        }
+        sum.map(|it| it.to_string()).unwrap_or_default()
     }
 
     /// The field names, as logged.

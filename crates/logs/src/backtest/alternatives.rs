@@ -4,7 +4,8 @@
 //! result equals that of a second backtest with the edited file. All alternatives share one store.
 
 use tollgate_limit::{
-    Algorithm, Ask, KeyHash, MAX_LOG_LIMIT, MAX_UNITS, Mode, Nanos, Rule, Store, Verdict,
+    Algorithm, Ask, Change, KeyHash, MAX_LOG_LIMIT, MAX_UNITS, Mode, Nanos, Policy, Rule, Store,
+    Verdict,
 };
 
 /// The factor by which an alternative changes a limit.
@@ -57,6 +58,7 @@ impl Scale {
         self,
         store: &Store,
         now: Nanos,
+        policy: &Policy,
         scaled: usize,
         asks: &[(usize, Ask)],
     ) -> bool {
@@ -75,6 +77,12 @@ impl Scale {
             .collect();
         let mut verdicts: Vec<Verdict> = Vec::with_capacity(own.len());
         store.decide_all(now, &own, Mode::Consume, &mut verdicts);
+        for (((limit, _), ask), verdict) in asks.iter().zip(&own).zip(&verdicts) {
+            let limit = policy.limits().get(*limit);
+            if let Some(refusal) = limit.and_then(|it| it.refusal_to_count(ask.key, verdict)) {
+                store.amend(now, &refusal, Change::Failure);
+            }
+        }
         let mut verdicts = asks.iter().zip(verdicts);
         verdicts.any(|((limit, _), verdict)| *limit == scaled && !verdict.is_allowed())
     }

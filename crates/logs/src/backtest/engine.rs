@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Applied, Ask, Attributes, Call, CheckError, Cost, CostSource, KeyHash, Limit, Mode, Nanos,
+    Applied, Ask, Attributes, Call, Change, CheckError, Cost, KeyHash, Limit, Mode, Nanos,
     Policies, Policy, Rule, Store, StoreConfig, StoreStats, Verdict,
 };
 
@@ -73,7 +73,6 @@ impl Engine {
         };
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
         let attributes = self.attributes(plan, values);
-        check_costs(policy, &attributes)?;
         let applied = match policy.select(&attributes, cost, Call::Check) {
             // A log does not record when a request ended, so concurrency limits are skipped.
             Err(CheckError::OnlyConcurrency) => return Ok(attributes),
@@ -85,6 +84,9 @@ impl Engine {
             .decide_all(now, &asks, Mode::Consume, &mut verdicts);
         let (first, mut numbered) = (outcomes.len(), Vec::with_capacity(asks.len()));
         for (applied, verdict) in applied.iter().zip(verdicts) {
+            if let Some(refusal) = applied.limit.refusal_to_count(applied.key, &verdict) {
+                self.store.amend(now, &refusal, Change::Failure);
+            }
             let same = |limit: &Arc<Limit>| Arc::ptr_eq(limit, &applied.limit);
             if let Some(limit) = policy.limits().iter().position(same) {
                 numbered.push((limit, applied.ask()));
@@ -114,7 +116,8 @@ impl Engine {
     ) {
         let limits = policy.limits().iter().enumerate();
         for (scaled, _) in limits.filter(|(_, limit)| counted_rule(limit).is_some()) {
-            let refused = Scale::ALL.map(|it| it.refuses(&self.alternatives, now, scaled, asks));
+            let refused =
+                Scale::ALL.map(|it| it.refuses(&self.alternatives, now, policy, scaled, asks));
             if let Some(outcome) = outcomes.iter_mut().find(|it| it.limit == scaled) {
                 outcome.refused_if_scaled = refused;
             }
@@ -152,24 +155,6 @@ impl Engine {
     pub(super) fn stats(&self) -> StoreStats {
         self.store.stats()
     }
-}
-
-/// Rejects an invalid cost attribute. Forward-auth would skip the limit, but in a log that would hide bad data.
-fn check_costs(policy: &Policy, attributes: &Attributes<'_>) -> Result<(), CheckError> {
-    for limit in policy.limits() {
-        if let CostSource::Attribute(name) = limit.cost_source()
-            && let Some(value) = attributes.value(name)
-            && !value.parse().is_ok_and(|units| Cost::new(units).is_ok())
-            && limit.matches(attributes)
-            && policy.exemption(attributes).is_none()
-        {
-            return Err(CheckError::NoCost {
-                limit: limit.name().to_owned(),
-                attribute: name.clone(),
-            });
-        }
-    }
-    Ok(())
 }
 
 /// The rule that the report shows for a limit. `None` for an unlimited one, and for a concurrency limit, which

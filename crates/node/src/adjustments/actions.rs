@@ -28,7 +28,7 @@ use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, Returned};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, Change, ChargedAt, CheckError, Cost, Counted, Ending,
-    KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, Settling, SpecError,
+    KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, SpecError,
 };
 use tollgate_wire::identity::BootId;
 use tracing::debug;
@@ -382,10 +382,11 @@ fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionErro
         let rollback = rollback_of(&item.charge, Nanos::MAX);
         let adjustment = match action {
             Action::Refund | Action::Settle(_) if item.is_permit() => continue,
+            Action::Refund | Action::Report(_) if item.charge.cost == Cost::ZERO => continue,
             Action::Release if !item.is_permit() => continue,
             Action::Report(_) if item.counted == Counted::Requests => continue,
             Action::Refund | Action::Release | Action::Report(Ending::Success) => Some(rollback),
-            Action::Settle(settling) => match actual_cost(item, settling) {
+            Action::Settle(settling) => match settling.cost_of(&item.cost_source)? {
                 None => continue,
                 Some(cost) => difference(item, cost),
             },
@@ -412,21 +413,12 @@ fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionErro
         Action::Release => "release",
     };
     // Nor is it an error to act on a check that matched no limit: the client cannot know that.
-    if updates.is_empty() && !receipt.items.is_empty() {
+    let is_settle = matches!(action, Action::Settle(_));
+    let mut items = receipt.items.iter();
+    if updates.is_empty() && items.any(|item| is_settle || item.charge.cost > Cost::ZERO) {
         return Err(ActionError::Nothing { action: name });
     }
     Ok(updates)
-}
-
-/// The actual cost of a charge; `None` if the client did not state it.
-fn actual_cost(item: &ReceiptItem, settling: &Settling) -> Option<Cost> {
-    match &item.cost_source {
-        tollgate_limit::CostSource::Request => settling.cost,
-        tollgate_limit::CostSource::Attribute(name) => {
-            let (_, cost) = settling.attributes.iter().find(|(it, _)| it == name)?;
-            Some(*cost)
-        }
-    }
 }
 
 /// The adjustment from the charged to the actual cost: a new charge, or a partial rollback.

@@ -518,7 +518,7 @@ impl Pipeline {
         Decision { id, limits }
     }
 
-    fn tally(&self, mode: Mode, limits: &[LimitDecision]) {
+    pub(super) fn tally(&self, mode: Mode, limits: &[LimitDecision]) {
         for limit in limits.iter().filter(|_| mode == Mode::Consume) {
             let tally = match limit.limit.is_inline() {
                 true => self.inline_tally,

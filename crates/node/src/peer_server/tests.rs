@@ -211,9 +211,9 @@ async fn requests_of_a_newer_peer_are_unsupported_and_the_stream_continues() {
         (request(&Request::Hello(hello(&cluster))), None),
         (raw(&[11]), Some("request")),
         (raw(&[0xee; 1000]), Some("request")),
-        // A known rule is replaced by one with algorithm 9, then by one in a newer frame.
+        // A known rule is replaced by one with algorithm 99, then by one in a newer frame.
         (request(&shape), None),
-        (raw(&[1, 0, 9, 1, 2, 3]), Some("request")),
+        (raw(&[1, 0, 99, 1, 2, 3]), Some("request")),
         (check(1, 0, 1), Some("rule")),
         (request(&shape), None),
         (newer_shape, Some("version")),

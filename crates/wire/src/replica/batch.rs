@@ -129,7 +129,7 @@ impl TryFrom<RawCounter<'_>> for Counter {
 
 /// Validates the algorithm like a rule's, but rejects a ceiling, which the series carries instead.
 fn algorithm(raw: RawAlgorithm<'_>) -> Result<Algorithm, CodecError> {
-    if raw.ceiling().is_some() {
+    if raw.ceiling().is_some() || matches!(raw, RawAlgorithm::BillingPeriod { .. }) {
         return Err(CodecError::Malformed);
     }
     raw.try_into()

@@ -9,7 +9,7 @@ use std::num::NonZeroU64;
 
 use tollgate_limit::{
     Algorithm, Alignment, CalendarUnit, DecidedBy, FixedWindow, MAX_UNITS, Mode, Nanos, Outcome,
-    Reason, Rule, TraceContext, Verdict, Window, Zone,
+    PeriodStart, Reason, Rule, TraceContext, Verdict, Window, Zone,
 };
 use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
@@ -170,6 +170,12 @@ fn rules() {
             &format!("03 01 {code:02x} 03 555443 00 00 00"),
         );
     }
+    let start = PeriodStart::parse("15 09:30", CalendarUnit::Month, Zone::utc()).unwrap();
+    let billing = Algorithm::FixedWindow(FixedWindow {
+        limit: 1,
+        alignment: Alignment::Calendar(CalendarUnit::Month, Zone::utc().with_period_start(start)),
+    });
+    shape(Rule::new(billing), "09 01 03 03 555443 000e091e00 00 00 00");
 }
 
 #[test]

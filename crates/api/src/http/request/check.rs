@@ -85,7 +85,7 @@ impl<'a> CheckRequest<'a> {
         }
     }
 
-    /// Submits the check. A cost of 0 peeks at a cost of 1.
+    /// Submits the check. A cost of 0 peeks at a cost of 1, except in a reservation.
     pub(crate) fn submit<C: Checker>(
         mut self,
         call: Call,
@@ -93,7 +93,7 @@ impl<'a> CheckRequest<'a> {
         (now, trace): (Nanos, Option<TraceContext>),
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
-        if self.cost == Cost::ZERO {
+        if self.cost == Cost::ZERO && !options.is_reservation {
             self.cost = Cost::ONE;
             self.mode = Mode::Peek;
         }

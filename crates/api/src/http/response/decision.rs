@@ -341,6 +341,10 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
             "The remaining quota is reserved for other requests",
             "waiting does not help",
         ),
+        Reason::Banned if refusal.headline.limit.bans_for_refusals() => (
+            "Banned after too many refused requests",
+            "waiting does not help",
+        ),
         Reason::Banned => ("Banned after too many failures", "waiting does not help"),
     };
     text(out, what);

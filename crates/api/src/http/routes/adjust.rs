@@ -84,6 +84,7 @@ async fn decide<C: Checker, O: Operator>(
             let mut incoming = IncomingBody::new(request);
             // The caller needs the receipt in the body.
             incoming.is_minimal = false;
+            incoming.options.is_reservation = call == limit::Call::Check;
             check::decide(call, &*shared.checker, shared.check_context(), incoming).await
         }
         Err(problem) => Err(problem),

@@ -93,6 +93,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let (wait, trace, is_minimal) = (incoming.wait?, incoming.trace, incoming.is_minimal);
+    let options = incoming.options;
     let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
     if let Wait::Turn(max_wait) = wait {
         if body.len() > MAX_WAITING_BODY {
@@ -102,18 +103,18 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         let check = body.to_vec();
         drop(body);
         let families = checker.headers(parse(&check)?.policy());
-        let attempt = |max_delay| {
-            let mut options = CheckOptions::default();
-            options.max_delay = Some(max_delay);
-            Ok(parse(&check)?.submit(call, checker, (checker.now(), trace), options)?)
-        };
+        let attempt =
+            |options| Ok(parse(&check)?.submit(call, checker, (checker.now(), trace), options)?);
+        let turn = context
+            .waiters
+            .until_turn(checker, &check, options, max_wait, attempt);
         // Boxed, so that the future of every other check stays small.
-        let decision = Box::pin(context.waiters.until_turn(checker, max_wait, attempt)).await?;
+        let decision = Box::pin(turn).await?;
         let now = checker.now();
         return Ok(respond(&decision, call, families, checker, now, is_minimal));
     }
     let waits = wait == Wait::Delay;
-    let started = start(call, checker, &body, (waits, trace), is_minimal)?;
+    let started = start(call, checker, &body, (waits, trace), is_minimal, options)?;
     drop(body);
     let (families, mut decision) = match started {
         Started::Now(response) => return Ok(response),
@@ -150,21 +151,20 @@ fn start<C: Checker>(
     body: &[u8],
     (waits, trace): (bool, Option<TraceContext>),
     is_minimal: bool,
+    options: CheckOptions,
 ) -> Result<Started, Problem> {
     let check = parse(body)?;
     let families = checker.headers(check.policy());
     let now = checker.now();
-    Ok(
-        match check.submit(call, checker, (now, trace), CheckOptions::default())? {
-            Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
-                Started::Later(families, Box::pin(ready(decision)))
-            }
-            Checked::Now(decision) => {
-                Started::Now(respond(&decision, call, families, checker, now, is_minimal))
-            }
-            Checked::Later(decision) => Started::Later(families, decision),
-        },
-    )
+    Ok(match check.submit(call, checker, (now, trace), options)? {
+        Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
+            Started::Later(families, Box::pin(ready(decision)))
+        }
+        Checked::Now(decision) => {
+            Started::Now(respond(&decision, call, families, checker, now, is_minimal))
+        }
+        Checked::Later(decision) => Started::Later(families, decision),
+    })
 }
 
 /// Handles a batch. The results are in request order.

@@ -13,8 +13,8 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::json;
 use tollgate_limit::{
-    Attributes, Call, CheckError, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Subject,
-    client_address, header_text, parse_address,
+    Attributes, Call, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Subject, client_address,
+    header_text, parse_address,
 };
 
 use crate::{
@@ -79,10 +79,12 @@ async fn decide<C: Checker, O>(
     let decision = match checked {
         Ok(Checked::Now(decision)) => decision,
         Ok(Checked::Later(decision)) => decision.await,
-        Err(CheckError::Required { attribute, .. } | CheckError::NoCost { attribute, .. }) => {
-            return Ok(refuse(&attribute, statuses.decided));
+        Err(error) => {
+            return match error.faulty_attribute() {
+                Some(attribute) => Ok(refuse(attribute, statuses.decided)),
+                None => Err(error.into()),
+            };
         }
-        Err(error) => return Err(error.into()),
     };
     let response = respond_to_middleware(&decision, checker.headers(name), checker, statuses);
     Ok(response.map(Body::new))

@@ -81,7 +81,7 @@ async fn decide<C: Checker>(
             ));
         }
         Ok(Checked::Later(decision)) => decision.await,
-        Err(error) if matches!(error, CheckError::Required { .. }) => {
+        Err(error) if error.faulty_attribute().is_some() => {
             return Ok(refuse(error, statuses.decided));
         }
         Err(error) => return Err(error.into()),
@@ -113,7 +113,7 @@ fn submit<C: Checker>(
     checker.check(now, &question)
 }
 
-/// Refuses a request that lacks a required attribute. A 400 would wrongly blame the proxy.
+/// Refuses a request for an attribute that is missing or malformed. A 400 would wrongly blame the proxy.
 fn refuse(error: CheckError, status: StatusCode) -> Response<ResponseBody> {
     let (_, fault) = Fault::of_check(error);
     let mut response = Problem::of(status, fault).into_response();

@@ -83,7 +83,7 @@ impl Checker for Entry {
             rule: it.rule,
             cost: it.cost,
         }];
-        let cap = DelayCap::apply(&mut applied, options.max_delay.unwrap_or(Nanos::MAX));
+        let cap = DelayCap::apply(&mut applied, options);
         let [applied] = applied;
         let (owner, latency, mode) = (Arc::clone(&self.owner), self.latency, question.mode);
         Ok(Checked::Later(Box::pin(async move {
@@ -199,12 +199,17 @@ impl Cluster {
     }
 
     /// The times at which each of 100 workers proceeds within 30 s.
-    async fn run_workers(&self) -> Vec<Vec<u128>> {
+    async fn run_workers(&self, server_of: fn(usize) -> usize) -> Vec<Vec<u128>> {
         let worker = async |number: usize| {
             let mut turns = Vec::new();
             while self.millis() < 30_000 {
-                let (status, body) = self.wait(number % 3, 30_000).await;
-                assert_eq!((status, &body["delay_ms"]), (200, &json!(0)), "{body}");
+                let (status, body) = self.wait(server_of(number), 30_000).await;
+                assert_eq!(
+                    (status, &body["delay_ms"]),
+                    (200, &json!(0)),
+                    "{}",
+                    self.check
+                );
                 turns.push(self.millis());
             }
             turns
@@ -219,11 +224,30 @@ fn leaky(queue: u64) -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn a_hundred_workers_keep_the_rate_and_none_starves() {
-    let turns = Cluster::new(leaky(1000)).run_workers().await;
-    assert!(turns.iter().all(|it| it.len() >= 3));
-    let mut all = turns.concat();
-    all.sort_unstable();
-    assert!(all.windows(12).all(|turns| turns[11] - turns[0] > 1000));
+    let token = json!({ "algorithm": "token-bucket", "limit": 10, "window": "1s", "burst": 1 });
+    let log = json!({ "algorithm": "sliding-log", "limit": 10, "window": "1s" });
+    let even: fn(usize) -> usize = |number| number % 3;
+    // The first nine could fill a short queue for ever, and never meet a line on their own server.
+    let uneven: fn(usize) -> usize = |number| if number < 9 { 0 } else { 1 + number % 2 };
+    for (limit, server_of, least) in [
+        (leaky(1000), even, 3),
+        (leaky(9), even, 2),
+        (leaky(9), uneven, 2),
+        (token, even, 2),
+        (log, |_| 0, 3),
+    ] {
+        let turns = Cluster::new(limit.clone()).run_workers(server_of).await;
+        let fewest = turns.iter().map(Vec::len).min().unwrap();
+        assert!(fewest >= least, "{limit}: a worker had {fewest} turns");
+        let mut all = turns.concat();
+        all.sort_unstable();
+        let crowded = all.windows(12).find(|turns| turns[11] - turns[0] < 1000);
+        assert_eq!(crowded, None, "{limit}");
+        assert!(
+            all.iter().filter(|at| **at < 30_000).count() >= 270,
+            "{limit}"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

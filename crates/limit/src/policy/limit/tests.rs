@@ -129,7 +129,7 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
         default: number(60),
     };
     let tiers =
-        super::compile::tiers_of(&spec, &crate::AttributeRules::default()).expect("a valid spec");
+        super::compile::tiers_of(&spec, &crate::LimitOptions::default()).expect("a valid spec");
     for (plan, capacity) in [("pro", 6000), ("none", 0), ("free", 60)] {
         let rules = tiers.rules(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");
@@ -137,4 +137,18 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
             assert_eq!((rule.capacity(), rule.ceiling), (capacity, 6000), "{plan}");
         }
     }
+}
+
+/// Fingerprints hash this text.
+#[test]
+fn options_of_earlier_releases_keep_their_debug_output() {
+    let options = crate::LimitOptions {
+        absent: vec!["a".to_owned()],
+        ..Default::default()
+    };
+    let rules = format!("{:?}", options.rules);
+    let expected = format!(
+        "LimitOptions {{ except: [], absent: [\"a\"], rules: {rules}, falls_back_in_minority: false }}"
+    );
+    assert_eq!(format!("{options:?}"), expected);
 }

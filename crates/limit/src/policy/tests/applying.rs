@@ -195,11 +195,8 @@ fn a_cost_comes_from_an_attribute() {
     let mut proxied = Attributes::new();
     proxied.insert_proxied("user", "7");
     proxied.insert_proxied("tokens", "many");
-    assert_eq!(
-        tokens.apply(&proxied, Cost::ONE),
-        Ok(None),
-        "nobody's fault"
-    );
+    let error = tokens.apply(&proxied, Cost::ONE).expect_err("uncounted");
+    assert_eq!(error.faulty_attribute(), Some("tokens"));
 }
 
 #[test]

@@ -211,6 +211,32 @@ fn a_smaller_tier_never_frees_what_a_larger_one_used() {
     }
 }
 
+#[test]
+fn after_a_downgrade_the_wait_is_one_window_and_exact() {
+    for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
+        let store = store(16 * MEBIBYTE);
+        store.decide(NOW, &ask(key(1), pro, 6000), Mode::Consume);
+        let check = |now, rule, mode| store.decide(now, &ask(key(1), rule, 1), mode);
+        let turn = NOW.saturating_add(Nanos::from_millis(60_400));
+        for second in [0, 1, 59, 60] {
+            let refused = check(later(second), free, Mode::Consume);
+            assert_eq!(
+                refused.retry_after,
+                Some(turn.saturating_sub(later(second)))
+            );
+            // Switching back regains nothing.
+            assert_eq!(
+                check(later(second), pro, Mode::Peek).used,
+                6000 - 100 * second
+            );
+        }
+        assert!(!check(turn.saturating_sub(Nanos::new(1)), free, Mode::Consume).is_allowed());
+        assert!(check(turn, free, Mode::Consume).is_allowed());
+        let next = check(turn, free, Mode::Consume);
+        assert_eq!(next.retry_after, Some(Nanos::new(SECOND)));
+    }
+}
+
 /// Neither a charge nor a refund under a smaller tier's rule clamps the bucket.
 #[test]
 fn a_smaller_tier_does_not_clamp_the_bucket() {

@@ -28,13 +28,14 @@ impl Coverage {
     }
 
     pub(crate) fn observe(&mut self, limit: &Limit, attributes: &Attributes<'_>) {
-        self.missing.retain(|name| attributes.value(name).is_none());
+        self.missing
+            .retain(|name| !limit.has_attribute(name, attributes));
         if !self.has_key && limit.matches(attributes) {
             self.has_match = true;
             self.has_key = limit
                 .key()
                 .iter()
-                .all(|name| attributes.value(name).is_some());
+                .all(|name| limit.has_attribute(name, attributes));
         }
     }
 

@@ -11,7 +11,7 @@ use std::{cell::RefCell, ptr, sync::LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use tollgate_limit::{Algorithm, LimitDecision, Nanos};
+use tollgate_limit::{Algorithm, LimitDecision, Nanos, Outcome, Reason};
 
 use super::Refusal;
 use crate::{
@@ -150,9 +150,32 @@ pub(super) fn write_x_rate_limit<C: Checker>(
     number(&mut segments.buffer, headline.verdict.remaining);
     segments.end_segment();
     let reset = now.saturating_add(headline.verdict.reset_after);
-    let reset = checker.wall_seconds(reset.saturating_add(ALMOST_A_SECOND));
+    let reset = checker.wall_seconds(reset.saturating_add(reset_rounding(headline)));
     number(&mut segments.buffer, reset);
     segments.end_segment();
+}
+
+/// What to add to a reset time before it is truncated to seconds.
+///
+/// The owner's time to the end of a fixed window arrives a little late, and the nodes' clocks differ. If the window ends
+/// on a whole second, the nearest second is therefore that end on every node. All other times are rounded up.
+fn reset_rounding(limit: &LimitDecision) -> Nanos {
+    let ends_on_a_second = matches!(limit.rule.algorithm, Algorithm::FixedWindow(_))
+        && limit
+            .rule
+            .window()
+            .span()
+            .as_nanos()
+            .is_multiple_of(1_000_000_000)
+        && limit.verdict.reset_after > Nanos::ZERO
+        && !matches!(
+            limit.verdict.outcome,
+            Outcome::Refuse(Reason::Banned | Reason::Undecided)
+        );
+    match ends_on_a_second {
+        true => Nanos::from_millis(500),
+        false => ALMOST_A_SECOND,
+    }
 }
 
 /// Revision 6: `RateLimit-Policy` for each limit, then `RateLimit-Limit`, `-Remaining` and `-Reset`

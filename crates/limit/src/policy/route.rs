@@ -1,0 +1,164 @@
+//! Route templates such as `/users/{id}/orders`, which `match` and `except` compare with a check's path.
+//!
+//! A parameter matches one segment, or the part of it between a fixed prefix and suffix, and is never empty. A final
+//! `/*` matches the rest of the path. Matching takes time linear in the length of the path.
+
+use std::borrow::Cow;
+
+use super::attribute_comparison::Field;
+use crate::request::{AttributeRules, Attributes};
+
+/// The attribute whose values are templates.
+pub(super) const ROUTE: &str = "route";
+
+/// The templates of one condition.
+#[derive(Debug)]
+pub(super) struct Routes {
+    pub(super) path: Field,
+    templates: Vec<Template>,
+}
+
+#[derive(Debug)]
+struct Template(Vec<Segment>);
+
+#[derive(Debug)]
+enum Segment {
+    Literal(String),
+    /// A parameter, or a `*` if it has no name.
+    Variable {
+        prefix: String,
+        name: Option<String>,
+        suffix: String,
+    },
+    /// This segment and all that follow.
+    Rest,
+}
+
+impl Routes {
+    /// `None` unless the attribute is `route` and one of its values is a template.
+    pub(super) fn new(attribute: &str, values: &[String], rules: &AttributeRules) -> Option<Self> {
+        if attribute != ROUTE {
+            return None;
+        }
+        let path = Field::new("path", rules);
+        let mut templates = Vec::new();
+        for (starred, names) in values.iter().filter_map(|it| split_variables(it).ok()) {
+            let mut spellings = Vec::from(path.spellings(&starred));
+            spellings.dedup();
+            templates.extend(spellings.iter().map(|it| Template::new(it, &names)));
+        }
+        (!templates.is_empty()).then_some(Self { path, templates })
+    }
+
+    pub(super) fn accepts(&self, path: &str) -> bool {
+        self.templates.iter().any(|it| it.matches(path))
+    }
+
+    /// The value of a parameter. An ambiguous path is first read as in a key, so that it gets no fresh counter.
+    pub(super) fn parameter(&self, name: &str, attributes: &Attributes<'_>) -> Option<String> {
+        let capture = |path: Cow<'_, str>| {
+            let mut matching = self.templates.iter().filter(|it| it.matches(&path));
+            matching.find_map(|it| it.capture(&path, name).map(str::to_owned))
+        };
+        let counted = self.path.key(attributes)?;
+        capture(self.path.fold(&counted))
+            .or_else(|| capture(self.path.read(attributes)?))
+            .or_else(|| capture(self.path.alternative(attributes)?))
+    }
+}
+
+impl Template {
+    /// `names` has an entry for each `*` in `starred`.
+    fn new(starred: &str, names: &[Option<&str>]) -> Self {
+        let mut names = names.iter();
+        let mut parts = starred.split('/').peekable();
+        let mut segments = Vec::new();
+        while let Some(part) = parts.next() {
+            let Some((prefix, suffix)) = part.split_once('*') else {
+                segments.push(Segment::Literal(part.to_owned()));
+                continue;
+            };
+            segments.push(match names.next().copied().flatten() {
+                None if part == "*" && parts.peek().is_none() => Segment::Rest,
+                name => Segment::Variable {
+                    prefix: prefix.to_owned(),
+                    name: name.map(str::to_owned),
+                    suffix: suffix.to_owned(),
+                },
+            });
+        }
+        Self(segments)
+    }
+
+    fn matches(&self, path: &str) -> bool {
+        let mut parts = path.split('/');
+        let all_match = self.0.iter().all(|segment| {
+            parts.next().is_some_and(|part| match segment {
+                Segment::Literal(text) => text == part,
+                Segment::Variable { .. } => segment.value_in(part).is_some(),
+                Segment::Rest => true,
+            })
+        });
+        all_match && (matches!(self.0.last(), Some(Segment::Rest)) || parts.next().is_none())
+    }
+
+    fn capture<'p>(&self, path: &'p str, wanted: &str) -> Option<&'p str> {
+        let (segment, part) = self.0.iter().zip(path.split('/')).find(
+            |(it, _)| matches!(it, Segment::Variable { name: Some(name), .. } if name == wanted),
+        )?;
+        segment.value_in(part)
+    }
+}
+
+impl Segment {
+    fn value_in<'p>(&self, part: &'p str) -> Option<&'p str> {
+        let Self::Variable { prefix, suffix, .. } = self else {
+            return None;
+        };
+        let value = part.strip_prefix(prefix.as_str())?;
+        value
+            .strip_suffix(suffix.as_str())
+            .filter(|it| !it.is_empty())
+    }
+}
+
+/// The names of a route template's parameters, in order.
+///
+/// # Errors
+/// What keeps the text from being a template, as the rest of a sentence about it.
+pub fn route_parameters(template: &str) -> Result<Vec<&str>, &'static str> {
+    let (_, names) = split_variables(template)?;
+    Ok(names.into_iter().flatten().collect())
+}
+
+/// The template with a `*` for each parameter, and the name of each `*` that has one.
+fn split_variables(template: &str) -> Result<(String, Vec<Option<&str>>), &'static str> {
+    let relative = template.strip_prefix('/').ok_or("does not start with /")?;
+    let (mut starred, mut names) = (String::new(), Vec::new());
+    for segment in relative.split('/') {
+        starred.push('/');
+        let Some(at) = segment.find(['{', '}', '*']) else {
+            starred.push_str(segment);
+            continue;
+        };
+        let (prefix, variable) = segment.split_at(at);
+        let parameter = variable.strip_prefix('{').and_then(|it| it.split_once('}'));
+        let is_legal = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | '-');
+        let (name, suffix) = match (parameter, variable.strip_prefix('*')) {
+            (Some((name, _)), _) if names.contains(&Some(name)) => {
+                return Err("names a parameter twice");
+            }
+            (Some((name, suffix)), _) if !name.is_empty() && name.chars().all(is_legal) => {
+                (Some(name), suffix)
+            }
+            (None, Some(suffix)) => (None, suffix),
+            _ => return Err("has a parameter that is not a plain name in braces"),
+        };
+        if suffix.contains(['{', '}', '*']) {
+            return Err("has more than one parameter or * in a segment");
+        }
+        starred.extend([prefix, "*", suffix]);
+        names.push(name);
+    }
+    Ok((starred, names))
+}

@@ -1,0 +1,290 @@
+//! The parts of a rule that a check can vary: its limit, its burst and the start of its calendar periods.
+//!
+//! None of them is part of the key, so usage is kept when they change.
+
+use super::{
+    attribute_comparison::Field,
+    compile::{self, error},
+    tiers::{TierRules, Tiers},
+};
+use crate::{
+    calendar::{CalendarUnit, PeriodStart},
+    policy::spec::{
+        AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, NumberSource, SpecError, TierNumber,
+    },
+    request::Attributes,
+    rule::{Algorithm, Alignment, Rule},
+};
+
+/// Derives a check's rules from those of its tier.
+#[derive(Debug)]
+pub(super) struct Variable {
+    limit: Option<NumberSource>,
+    burst: Option<NumberSource>,
+    /// Only the capacities of these rules are used.
+    burst_tiers: Option<Tiers>,
+    /// The configured `burst` or `queue`; `None` if it follows the limit.
+    size: Option<u64>,
+    start: PeriodStart,
+    start_from: Option<String>,
+    /// The share that is set aside, in millionths.
+    share: Option<u64>,
+    /// The largest capacity that a check can state.
+    ceiling: u64,
+}
+
+/// An attribute whose value cannot be used.
+#[derive(Debug)]
+pub(super) struct InvalidValue<'a> {
+    attribute: &'a str,
+    /// The field of the limit that reads it.
+    field: &'static str,
+    expected: &'static str,
+}
+
+impl InvalidValue<'_> {
+    /// The value is left out, because an end user may have written it.
+    pub(super) fn in_limit(&self, limit: &str) -> SpecError {
+        let Self {
+            attribute,
+            field,
+            expected,
+        } = self;
+        let wrong = format!(
+            "limit `{limit}` takes `{field}` from attribute `{attribute}`, whose value is invalid"
+        );
+        error(&format!("attributes.{attribute}"), wrong, expected)
+    }
+}
+
+impl Variable {
+    /// `None` if the limit's rules depend only on its tier.
+    pub(super) fn compile(
+        spec: &LimitSpec,
+        options: &LimitOptions,
+    ) -> Result<Option<Box<Self>>, SpecError> {
+        let has_start = options.starts.is_some() || options.starts_from.is_some();
+        let has_burst = options.burst_from.is_some() || options.burst_tiers.is_some();
+        if !has_start && !has_burst && options.limit_from.is_none() {
+            return Ok(None);
+        }
+        let mut variable = Self {
+            limit: options.limit_from.clone(),
+            burst: options.burst_from.clone(),
+            burst_tiers: None,
+            size: None,
+            start: PeriodStart::default(),
+            start_from: options.starts_from.clone(),
+            share: spec.set_aside.as_ref().map(compile::share_of).transpose()?,
+            ceiling: 0,
+        };
+        if let AlgorithmSpec::TokenBucket { burst: size, .. }
+        | AlgorithmSpec::LeakyBucket { queue: size, .. } = spec.algorithm
+        {
+            variable.size = size;
+        }
+        if let Some(source) = &options.limit_from {
+            let LimitNumber::One(default) = spec.limit else {
+                return Err(error(
+                    "limit.from",
+                    "cannot be combined with tiers",
+                    "remove one of the two",
+                ));
+            };
+            check_source("limit", source, default)?;
+            variable.ceiling =
+                compile::algorithm_of(&spec.algorithm, source.max, "limit.max")?.capacity();
+        }
+        if has_burst {
+            variable.compile_burst(spec, options)?;
+        }
+        if has_start {
+            variable.start = default_start(spec, options)?;
+        }
+        Ok(Some(Box::new(variable)))
+    }
+
+    fn compile_burst(&mut self, spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
+        let AlgorithmSpec::TokenBucket {
+            window,
+            burst: Some(default),
+        } = spec.algorithm
+        else {
+            return Err(error(
+                "burst",
+                "has no default",
+                "a token bucket with a default burst",
+            ));
+        };
+        if let Some(source) = &options.burst_from {
+            check_source("burst", source, default)?;
+            self.ceiling = self.ceiling.max(source.max);
+        }
+        let Some(tiers) = &options.burst_tiers else {
+            return Ok(());
+        };
+        compile::check_tiers("burst", &tiers.attribute, &tiers.values)?;
+        let rules = |burst: u64| {
+            let burst = Some(burst);
+            let algorithm =
+                compile::algorithm_of(&AlgorithmSpec::TokenBucket { window, burst }, 1, "limit")?;
+            Ok::<_, SpecError>(Some(TierRules::new(Rule::new(algorithm), None)))
+        };
+        let mut values = Vec::new();
+        for (value, number) in &tiers.values {
+            let TierNumber::Units(burst @ 1..) = *number else {
+                let field = format!("burst.values.{value}");
+                return Err(error(
+                    &field,
+                    "is not a burst",
+                    "a whole number from 1 to 2^53",
+                ));
+            };
+            self.ceiling = self.ceiling.max(burst);
+            values.push((value.clone(), rules(burst)?));
+        }
+        let field = Field::new(&tiers.attribute, &options.rules);
+        self.burst_tiers = Some(Tiers::by(field, values, rules(default)?));
+        Ok(())
+    }
+
+    /// The attributes that hold whole numbers.
+    pub(super) fn numeric_attributes(&self) -> impl Iterator<Item = &str> {
+        self.limit
+            .iter()
+            .chain(&self.burst)
+            .map(|it| it.attribute.as_str())
+    }
+
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
+        self.numeric_attributes()
+            .chain(self.burst_tiers.iter().filter_map(Tiers::attribute))
+            .chain(self.start_from.as_deref())
+    }
+
+    /// The rules for a check whose tier has the rule `tier`.
+    pub(super) fn rules(
+        &self,
+        tier: &Rule,
+        attributes: &Attributes<'_>,
+    ) -> Result<TierRules, InvalidValue<'_>> {
+        let stated = read_number(self.limit.as_ref(), attributes, "limit", 0)?;
+        let set = |limit: &mut u64| *limit = stated.unwrap_or(*limit);
+        let mut rule = *tier;
+        match &mut rule.algorithm {
+            Algorithm::SlidingWindow(it) => set(&mut it.limit),
+            Algorithm::SlidingLog(it) => set(&mut it.limit),
+            Algorithm::Concurrency(it) => set(&mut it.limit),
+            Algorithm::FixedWindow(it) => {
+                set(&mut it.limit);
+                if let Alignment::Calendar(unit, zone) = &mut it.alignment {
+                    let name = self.start_from.as_deref();
+                    let start =
+                        match name.and_then(|name| Some((name, attributes.value(name)?))) {
+                            Some((attribute, text)) => PeriodStart::parse(text, *unit, *zone)
+                                .map_err(|expected| InvalidValue {
+                                    attribute,
+                                    field: "starts",
+                                    expected,
+                                })?,
+                            None => self.start,
+                        };
+                    *zone = zone.with_period_start(start);
+                }
+            }
+            Algorithm::TokenBucket(it) => {
+                set(&mut it.limit);
+                let of_tier = self
+                    .burst_tiers
+                    .as_ref()
+                    .and_then(|it| it.rules(attributes));
+                let burst = read_number(self.burst.as_ref(), attributes, "burst", 1)?
+                    .or_else(|| of_tier.map(|it| it.privileged.capacity()))
+                    .or(self.size);
+                // A limit of 0 allows no burst.
+                it.burst = burst.filter(|_| it.limit > 0).unwrap_or(it.limit);
+            }
+            Algorithm::LeakyBucket(it) => {
+                set(&mut it.limit);
+                it.queue = self.size.unwrap_or(it.limit.saturating_sub(1));
+            }
+        }
+        rule.ceiling = rule.ceiling.max(self.ceiling).max(rule.capacity());
+        Ok(TierRules::new(rule, self.share))
+    }
+}
+
+/// The number that a check states, at least `least` and capped at the source's `max`; `None` if it states none.
+fn read_number<'a>(
+    source: Option<&'a NumberSource>,
+    attributes: &Attributes<'_>,
+    field: &'static str,
+    least: u64,
+) -> Result<Option<u64>, InvalidValue<'a>> {
+    let Some((source, text)) = source.and_then(|it| Some((it, attributes.value(&it.attribute)?)))
+    else {
+        return Ok(None);
+    };
+    // Digits fail to parse only if there are too many.
+    let number = text.parse().unwrap_or(u64::MAX);
+    if text.bytes().all(|it| it.is_ascii_digit()) && number >= least {
+        return Ok(Some(number.min(source.max)));
+    }
+    Err(InvalidValue {
+        attribute: &source.attribute,
+        field,
+        expected: if least == 0 {
+            "a whole number"
+        } else {
+            "a whole number above 0"
+        },
+    })
+}
+
+fn check_source(field: &str, source: &NumberSource, default: u64) -> Result<(), SpecError> {
+    if source.attribute.is_empty() {
+        return Err(error(
+            &format!("{field}.from"),
+            "is empty",
+            "the name of an attribute",
+        ));
+    }
+    let max = format!("{field}.max");
+    if source.max < default {
+        return Err(error(
+            &max,
+            "is below `default`",
+            "at least as much as `default`",
+        ));
+    }
+    compile::check_units(&max, source.max)
+}
+
+fn default_start(spec: &LimitSpec, options: &LimitOptions) -> Result<PeriodStart, SpecError> {
+    let not_a_calendar = || {
+        let right = "set calendar = \"day\", \"week\", \"month\" or \"year\"";
+        error("starts", "needs a calendar window of a day or more", right)
+    };
+    let AlgorithmSpec::CalendarWindow { unit, time_zone } = &spec.algorithm else {
+        return Err(not_a_calendar());
+    };
+    let (unit, zone) = (*unit, compile::zone_of(time_zone.as_deref())?);
+    if unit == CalendarUnit::Hour {
+        return Err(not_a_calendar());
+    }
+    if options.starts_from.as_ref().is_some_and(String::is_empty) {
+        return Err(error("starts.from", "is empty", "the name of an attribute"));
+    }
+    options
+        .starts
+        .as_ref()
+        .map_or(Ok(PeriodStart::default()), |text| {
+            PeriodStart::parse(text, unit, zone).map_err(|expected| {
+                error(
+                    "starts",
+                    format!("{text:?} is not a start of a {}", unit.name()),
+                    expected,
+                )
+            })
+        })
+}

@@ -1,0 +1,69 @@
+//! Warns of costs and limits that would charge or admit other amounts than their author expects.
+
+use super::Warning;
+use crate::config::policy_file::raw_limit::RawLimit;
+
+/// `policy` has all limits of the limit's policy. The attributes in `from_caller` are trusted.
+pub(super) fn warnings(
+    limit: &RawLimit,
+    policy: &[&RawLimit],
+    from_caller: &[String],
+) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for (field, from) in limit.sources() {
+        let name = from.get_ref();
+        if is_set_by_end_user(name) && !from_caller.contains(name) {
+            let text = format!(
+                "an end user can set {name:?}, and so choose their own {field}. If your gateway always overwrites \
+                 it, write from_caller = [{name:?}] in [attributes]"
+            );
+            warnings.push((from.span(), field, text));
+        }
+    }
+    if let Some(cost) = &limit.cost {
+        let names = cost.get_ref().attributes.iter();
+        for name in names.filter(|it| is_expression(it) && !from_caller.contains(it)) {
+            let text = format!(
+                "{name:?} is read as the name of an attribute; write a whole number, an attribute, or a sum \
+                 such as \"read+written\""
+            );
+            warnings.push((cost.span(), "cost", text));
+        }
+    } else if let Some(attribute) = settled_attribute(limit, policy) {
+        let text = format!(
+            "limit {:?} charges the check's cost, while another limit charges {attribute:?}. Settling with cost = 1372 \
+             would charge it 1372 times; write cost = 1 if it counts requests",
+            limit.name.get_ref()
+        );
+        warnings.push((limit.name.span(), "name", text));
+    }
+    warnings
+}
+
+fn is_set_by_end_user(name: &str) -> bool {
+    let kind = name.split('.').next().unwrap_or(name);
+    [
+        "header", "query", "cookie", "route", "path", "host", "method",
+    ]
+    .contains(&kind)
+}
+
+/// Whether a term looks like a number or arithmetic. A `*` gets the warning for any name.
+fn is_expression(term: &str) -> bool {
+    term.parse::<f64>().is_ok()
+        || (!term.contains('*') && term.contains(['+', '/', ',', '(', ' ', '{', '$']))
+}
+
+/// A cost attribute of the policy that callers may settle, if settling also affects `limit`.
+fn settled_attribute<'a>(limit: &RawLimit, policy: &[&'a RawLimit]) -> Option<&'a String> {
+    let is_settled = |it: &RawLimit| !it.is_unlimited() && it.ttl.is_none();
+    let costs = policy
+        .iter()
+        .filter(|it| is_settled(it))
+        .filter_map(|it| it.cost.as_ref());
+    let mut names = costs.flat_map(|it| &it.get_ref().attributes);
+    // A proxy never settles.
+    names
+        .find(|name| !is_set_by_end_user(name))
+        .filter(|_| is_settled(limit))
+}

@@ -1,0 +1,86 @@
+//! Warns of route templates that cannot match, and of route parameters that no template provides.
+
+use tollgate_limit::route_parameters;
+
+use super::{Warning, conditions, named_attributes};
+use crate::config::policy_file::raw_limit::RawLimit;
+
+/// An attribute in `from_caller` is passed by the caller, so it needs no template.
+pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    let routes =
+        conditions(limit).filter(|(_, name, _)| *name == "route" && !from_caller.contains(name));
+    for (field, _, values) in routes {
+        // Other values are names of routes.
+        for value in values.get_ref().0.iter().filter(|it| it.contains('/')) {
+            let problem = match (
+                as_template(value).filter(|it| it != value),
+                route_parameters(value),
+            ) {
+                (Some(right), _) => format!("is not a route template; write {right:?}"),
+                (None, Err(problem)) => format!("{problem}, so it matches no path"),
+                (None, Ok(_)) => continue,
+            };
+            warnings.push((values.span(), field, format!("{value:?} {problem}")));
+        }
+    }
+    let templates = limit.matches.0.get("route").map(|it| &it.get_ref().0);
+    for (field, span, name) in named_attributes(limit) {
+        let Some(parameter) = name
+            .strip_prefix("route.")
+            .filter(|_| !from_caller.contains(name))
+        else {
+            continue;
+        };
+        let has_it = |it: &String| route_parameters(it).is_ok_and(|all| all.contains(&parameter));
+        if field != "key" {
+            warnings.push((
+                span,
+                field,
+                format!("{name:?} is taken from the path only in key"),
+            ));
+        } else if !templates.is_some_and(|all| all.iter().all(has_it)) {
+            let text = format!(
+                "{name:?} needs {{{parameter}}} in every template of match = {{ route = ... }}"
+            );
+            warnings.push((span, field, text));
+        }
+    }
+    warnings
+}
+
+/// Rewrites a path with parameters in the spelling of any common framework; `None` if it has none.
+pub(super) fn as_template(path: &str) -> Option<String> {
+    let path = path.replace("[^/]", ".");
+    let mut parameters = 0;
+    let segments = path.strip_prefix('/')?.split('/').map(|segment| {
+        let Some(name) = parameter_name(segment) else {
+            return segment.to_owned();
+        };
+        parameters += 1;
+        match name {
+            "" if parameters == 1 => "{id}".to_owned(),
+            "" => format!("{{id{parameters}}}"),
+            // `{*rest}` and `[...rest]` stand for the rest of the path.
+            _ if segment.contains("{*") || segment.contains("...") => "*".to_owned(),
+            name => format!("{{{name}}}"),
+        }
+    });
+    let template = format!("/{}", segments.collect::<Vec<_>>().join("/"));
+    (parameters > 0).then_some(template)
+}
+
+/// The name of the parameter that is this whole segment. A regular expression may have an empty one.
+fn parameter_name(segment: &str) -> Option<&str> {
+    let is_legal = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | '-');
+    let mut words = segment
+        .split(|it| !is_legal(it))
+        .filter(|it| !it.is_empty());
+    match segment.as_bytes() {
+        [b'(', b'?', b'P', b'<', ..] => words.nth(1),
+        [b'<', .., b'>'] => words.next_back(),
+        [b'{', .., b'}'] | [b'$', b'{', .., b'}'] | [b'[', .., b']'] | [b':', ..] => words.next(),
+        [b'(', .., b')'] if segment.contains(['*', '+', '\\', '[']) => Some(""),
+        _ => None,
+    }
+}

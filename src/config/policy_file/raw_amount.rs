@@ -1,0 +1,235 @@
+//! The serde forms of the fields that are a constant or depend on the check: `limit`, `burst`, `cost` and `starts`.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{
+        Error, MapAccess, SeqAccess, Unexpected, Visitor,
+        value::{MapAccessDeserializer, SeqAccessDeserializer},
+    },
+};
+use tollgate_limit::{CostSource, TierNumber};
+use toml::Spanned;
+
+use crate::config::raw::{Texts, Whole};
+
+/// `limit` or `burst`: one number, a number for each tier, or the number in an attribute.
+#[derive(Debug, PartialEq)]
+pub(super) enum RawNumber {
+    One(u64),
+    By(RawTiers),
+    From(RawSource),
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct RawTiers {
+    pub(super) by: Spanned<String>,
+    pub(super) values: BTreeMap<String, Spanned<RawTier>>,
+    pub(super) default: Spanned<RawTier>,
+}
+
+impl RawTiers {
+    pub(super) fn numbers(&self) -> Vec<(String, TierNumber)> {
+        let values = self.values.iter();
+        values
+            .map(|(value, number)| (value.clone(), number.get_ref().0))
+            .collect()
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct RawSource {
+    pub(super) from: Spanned<String>,
+    pub(super) default: u64,
+    pub(super) max: Spanned<u64>,
+}
+
+/// The fields of both kinds of table.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NumberTable {
+    by: Option<Spanned<String>>,
+    values: Option<BTreeMap<String, Spanned<RawTier>>>,
+    default: Option<Spanned<RawTier>>,
+    from: Option<Spanned<String>>,
+    max: Option<Spanned<Whole>>,
+}
+
+impl NumberTable {
+    fn into_number<E: Error>(self) -> Result<RawNumber, E> {
+        let default = self.default.ok_or_else(|| E::missing_field("default"));
+        if self.from.is_none() && self.max.is_none() {
+            return Ok(RawNumber::By(RawTiers {
+                by: self.by.ok_or_else(|| E::missing_field("by"))?,
+                values: self.values.ok_or_else(|| E::missing_field("values"))?,
+                default: default?,
+            }));
+        }
+        if self.by.is_some() || self.values.is_some() {
+            return Err(E::custom(
+                "`from` and `max` cannot be combined with `by` and `values`",
+            ));
+        }
+        let from = self.from.ok_or_else(|| E::missing_field("from"))?;
+        let TierNumber::Units(default) = default?.get_ref().0 else {
+            return Err(E::custom("with `from`, `default` must be a whole number"));
+        };
+        let max = self.max.ok_or_else(|| E::missing_field("max"))?;
+        let max = Spanned::new(max.span(), max.get_ref().0);
+        Ok(RawNumber::From(RawSource { from, default, max }))
+    }
+}
+
+/// The number of one tier.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct RawTier(pub(super) TierNumber);
+
+impl<'de> Deserialize<'de> for RawNumber {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(NumberVisitor)
+    }
+}
+
+struct NumberVisitor;
+
+impl<'de> Visitor<'de> for NumberVisitor {
+    type Value = RawNumber;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "a whole number from 0 to 2^53, or { by = \"plan\", values = { free = 60 }, default = 60 }, \
+             or { from = \"quota\", default = 60, max = 1000 }",
+        )
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<RawNumber, E> {
+        Whole::from_signed(value, &self).map(|Whole(number)| RawNumber::One(number))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<RawNumber, A::Error> {
+        NumberTable::deserialize(MapAccessDeserializer::new(map))?.into_number()
+    }
+}
+
+impl<'de> Deserialize<'de> for RawTier {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(TierVisitor)
+    }
+}
+
+struct TierVisitor;
+
+impl Visitor<'_> for TierVisitor {
+    type Value = RawTier;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a whole number from 0 to 2^53, or \"unlimited\"")
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<RawTier, E> {
+        let number = Whole::from_signed(value, &self);
+        number.map(|Whole(number)| RawTier(TierNumber::Units(number)))
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<RawTier, E> {
+        match text {
+            "unlimited" => Ok(RawTier(TierNumber::Unlimited)),
+            other => Err(E::invalid_value(Unexpected::Str(other), &self)),
+        }
+    }
+}
+
+/// `cost`: a number, an attribute, or a sum written with `+` or as a list.
+#[derive(Debug, PartialEq)]
+pub(super) struct RawCost {
+    pub(super) source: CostSource,
+    pub(super) attributes: Vec<String>,
+}
+
+impl<'de> Deserialize<'de> for RawCost {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let source = CostSource::Attribute(deserializer.deserialize_any(CostVisitor)?);
+        let attributes = source.attributes();
+        Ok(Self { source, attributes })
+    }
+}
+
+struct CostVisitor;
+
+impl<'de> Visitor<'de> for CostVisitor {
+    type Value = String;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "a whole number from 0 to 2^53, an attribute, or a sum such as \"read+written\"",
+        )
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<String, E> {
+        Whole::from_signed(value, &self).map(|Whole(number)| number.to_string())
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<String, E> {
+        Ok(text.to_owned())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<String, A::Error> {
+        Texts::deserialize(SeqAccessDeserializer::new(list)).map(|terms| terms.0.join("+"))
+    }
+}
+
+/// `starts`: a start, or the attribute that holds one.
+#[derive(Debug, PartialEq)]
+pub(super) struct RawStarts {
+    pub(super) from: Option<Spanned<String>>,
+    pub(super) default: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StartsTable {
+    from: Spanned<String>,
+    default: Option<Texts>,
+}
+
+impl<'de> Deserialize<'de> for RawStarts {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(StartsVisitor)
+    }
+}
+
+struct StartsVisitor;
+
+impl<'de> Visitor<'de> for StartsVisitor {
+    type Value = RawStarts;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a start such as 15, \"sunday\" or \"09:00\", or { from = \"billing_day\" }")
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<RawStarts, E> {
+        self.visit_str(&value.to_string())
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<RawStarts, E> {
+        Ok(RawStarts {
+            from: None,
+            default: Some(text.to_owned()),
+        })
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<RawStarts, A::Error> {
+        let table = StartsTable::deserialize(MapAccessDeserializer::new(map)).map_err(|error| {
+            // TOML passes an unquoted date or time as a table with a private field.
+            match error.to_string().contains("$__toml") {
+                true => A::Error::custom("write the date or time in quotes"),
+                false => error,
+            }
+        })?;
+        Ok(RawStarts {
+            from: Some(table.from),
+            default: table.default.map(|it| it.0.join(" ")),
+        })
+    }
+}

@@ -1,0 +1,279 @@
+//! Costs, routes, numbers from the request, billing periods and bans: errors, warnings and what a check selects.
+
+use tollgate_limit::{Applied, Attributes, Call, Cost};
+
+use super::{HEAD, taken, told};
+
+const MINUTE: &str = "limit = 5\nwindow = '1m'";
+const BUCKET: &str = "algorithm = 'token-bucket'\nwindow = '1m'";
+const MONTH: &str = "limit = 5\nalgorithm = 'fixed-window'\ncalendar = 'month'";
+
+#[test]
+fn a_wrong_form_is_named() {
+    for (base, line, expected) in [
+        (MINUTE, "cost = -1", "cost: invalid value: integer `-1`"),
+        (MINUTE, "starts = 15", "starts: needs a calendar window"),
+        (MINUTE, "ipv4_prefix = 24", "ipv4_prefix: requires the key"),
+        (MINUTE, "key = ['ip']\nipv4_prefix = 33", "from 1 to 32"),
+        (
+            MINUTE,
+            "ban = { for = '1h', after = 0 }",
+            "ban.after: 0 is out of range",
+        ),
+        (
+            MINUTE,
+            "count = 'failures'\nban = { for = '1h', within = '1m' }",
+            "ban.within: requires",
+        ),
+        (
+            MONTH,
+            "starts = 32",
+            "starts: \"32\" is not a start of a month",
+        ),
+        (MONTH, "starts = 'monday'", "a day from 1 to 31"),
+        (MONTH, "starts = 2026-01-31", "in quotes"),
+        (
+            MONTH,
+            "starts = { from = 'day', default = 0 }",
+            "is not a start",
+        ),
+        (
+            BUCKET,
+            "limit = { from = 'q', default = 1 }",
+            "write max = ",
+        ),
+        (
+            BUCKET,
+            "limit = { from = 'q', max = 1 }",
+            "write default = ",
+        ),
+        (
+            BUCKET,
+            "limit = { from = 'q', default = 2, max = 1 }",
+            "limit.max: is below",
+        ),
+        (
+            BUCKET,
+            "limit = { from = '', default = 1, max = 1 }",
+            "limit.from: is empty",
+        ),
+        (
+            BUCKET,
+            "limit = { from = 'q', by = 'p', default = 1 }",
+            "cannot be combined",
+        ),
+        (
+            BUCKET,
+            "limit = 1\nburst = { from = 'b', default = 0, max = 1 }",
+            "burst: is 0",
+        ),
+        (
+            BUCKET,
+            "limit = 1\nburst = { by = 'p', values = { a = 0 }, default = 1 }",
+            "burst.values.a",
+        ),
+        (
+            "algorithm = 'sliding-log'\nwindow = '1m'",
+            "limit = { from = 'q', default = 1, max = 10001 }",
+            "limit.max: 10001 is too large",
+        ),
+    ] {
+        let error = told(&format!("{HEAD}{base}\n{line}\n"));
+        assert!(error.contains(expected), "{line}: {error}");
+    }
+}
+
+fn warnings(base: &str, lines: &str) -> Vec<String> {
+    let file = taken(&format!("{HEAD}{base}\n{lines}\n"));
+    file.settings
+        .warnings()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
+}
+
+#[test]
+fn a_form_that_misleads_gets_one_warning() {
+    let tokens = "[[limit]]\nname = 'b'\nlimit = 9\nwindow = '1m'\ncost = 'tokens'";
+    for (base, lines, expected) in [
+        (MINUTE, tokens, "write cost = 1"),
+        (MINUTE, "cost = '1.5'", "is read as the name"),
+        (MINUTE, "cost = 'read, written'", "is read as the name"),
+        (MINUTE, "cost = 'read - cached'", "is read as the name"),
+        (MINUTE, "cost = 'read+'", "is read as the name"),
+        (MINUTE, "cost = '2*read'", "not a wildcard"),
+        (MINUTE, "match.route = '/a/:id'", "write \"/a/{id}\""),
+        (MINUTE, "match.route = '/a/{id:int}'", "write \"/a/{id}\""),
+        (MINUTE, "match.route = '/a/{id'", "matches no path"),
+        (MINUTE, "match.route = 'a/{id}'", "does not start with /"),
+        (MINUTE, "match.route = '/{a}/{a}'", "twice"),
+        (
+            MINUTE,
+            "match.route = '/a/{id}'\nkey = ['route.user']",
+            "needs {user}",
+        ),
+        (
+            MINUTE,
+            "match = { route = '/a/{id}', 'route.id' = 1 }",
+            "only in key",
+        ),
+        (
+            BUCKET,
+            "limit = { from = 'header.x-quota', default = 1, max = 9 }",
+            "an end user",
+        ),
+        (
+            BUCKET,
+            "limit = 1\nburst = { from = 'query.b', default = 1, max = 9 }",
+            "an end user",
+        ),
+        (MONTH, "starts = { from = 'cookie.day' }", "an end user"),
+    ] {
+        let found = warnings(base, lines);
+        assert!(
+            matches!(&found[..], [only] if only.contains(expected)),
+            "{lines}: {found:?}"
+        );
+    }
+    for segment in [
+        "{id}",
+        ":id",
+        "<id>",
+        "<int:id>",
+        "[id]",
+        "(.*)",
+        r"(\d+)",
+        "([^/]+)",
+        r"(?P<id>\d+)",
+        "{id:[0-9]+}",
+        "${id}",
+    ] {
+        let found = warnings(MINUTE, &format!("match.path = '/books/{segment}/pages'"));
+        let expected = "write route = \"/books/{id}/pages\"";
+        assert!(
+            matches!(&found[..], [only] if only.contains(expected)),
+            "{segment}: {found:?}"
+        );
+    }
+    for (base, lines) in [
+        (MINUTE, &*format!("cost = 1\n{tokens}")),
+        (MINUTE, "cost = 'read + written'"),
+        (
+            MINUTE,
+            "match.route = ['/a/{id}.json', '/b/{id}/*']\nkey = ['route.id']",
+        ),
+        (
+            MINUTE,
+            "match = { route = 'search', path = '/wiki/(film)' }",
+        ),
+        (BUCKET, "limit = { from = 'quota', default = 1, max = 9 }"),
+        (
+            MONTH,
+            "starts.from = 'header.x-day'\n[attributes]\nfrom_caller = ['header.x-day']",
+        ),
+    ] {
+        assert_eq!(warnings(base, lines), [""; 0], "{lines}");
+    }
+}
+
+/// The only limit as it applies to a check such as `a=1 b=2`, whose own cost is 7.
+fn applied(lines: &str, check: &str) -> Option<Applied> {
+    let mut attributes = Attributes::new();
+    for (name, value) in check.split(' ').filter_map(|it| it.split_once('=')) {
+        attributes.insert(name, value).unwrap();
+    }
+    let file = taken(&format!("{HEAD}{lines}\n"));
+    let policy = file.policies.policy("default").unwrap();
+    policy
+        .select(&attributes, Cost::new(7).unwrap(), Call::Check)
+        .unwrap()
+        .pop()
+}
+
+#[test]
+fn a_cost_is_a_number_an_attribute_or_a_sum() {
+    for (cost, check, expected) in [
+        ("2", "", Some(2)),
+        ("'2'", "", Some(2)),
+        ("0", "", Some(0)),
+        ("'a+b'", "a=1 b=2", Some(3)),
+        ("' a + b + 10 '", "a=1 b=2", Some(13)),
+        ("['a', 'b']", "a=1 b=2", Some(3)),
+        ("'a+b'", "b=2", Some(2)),
+        ("'a+b'", "", None),
+        ("'a+b'", "a=1 a+b=5", Some(5)),
+        ("'a+b'", "a=9007199254740992 b=2", Some(1 << 53)),
+    ] {
+        let found = applied(&format!("{MINUTE}\ncost = {cost}"), check);
+        assert_eq!(
+            found.map(|it| it.cost.units()),
+            expected,
+            "{cost} with {check}"
+        );
+    }
+}
+
+#[test]
+fn a_route_matches_one_segment_for_each_parameter() {
+    let key = |route: &str, more: &str, check: &str| {
+        let lines = format!("{MINUTE}\nmatch.route = '{route}'\nkey = ['route.id']\n{more}");
+        applied(&lines, check).map(|it| it.key)
+    };
+    let seven = key("/u/{id}", "", "path=/u/7");
+    assert!(seven.is_some() && seven != key("/u/{id}", "", "path=/u/8"));
+    let normalized = "[attributes]\nnormalize_checks = true\nignore_trailing_slash = true\nignore_case = ['path']";
+    for (route, more, check) in [
+        ("/{org}/u/{id}.json", "", "path=/a/u/7.json"),
+        ("/u/{id}/*", "", "path=/u/7/a/b"),
+        ("/*/v{id}", "", "path=/a/v7"),
+        ("/Ü/{id}/", normalized, "path=//%C3%9C/./%37/?a=b"),
+        ("/u/{id}", normalized, "path=/u/x%2F..%2F7"),
+        ("/u/{id}", "", "route=/u/{id} route.id=7"),
+    ] {
+        assert_eq!(key(route, more, check), seven, "{route} with {check}");
+    }
+    for check in [
+        "path=/u",
+        "path=/u/",
+        "path=/u/7/x",
+        "path=/v/7",
+        "path=/u/7 route=other",
+        "",
+    ] {
+        assert_eq!(key("/u/{id}", "", check), None, "{check}");
+    }
+    let except = format!("{MINUTE}\nexcept.route = '/public/{{file}}'");
+    assert!(applied(&except, "path=/public/a").is_none());
+    assert!(applied(&except, "path=/public/..%2Fadmin").is_some());
+}
+
+#[test]
+fn a_stated_limit_sizes_the_queue_the_burst_and_the_reserved_share() {
+    let limit = "limit = { from = 'q', default = 10, max = 100 }\nwindow = '1m'";
+    let share = "set_aside = { by = 'p', values = ['high'], share = 0.5 }";
+    for algorithm in [
+        "sliding-window",
+        "sliding-log",
+        "fixed-window",
+        "token-bucket",
+        "leaky-bucket",
+    ] {
+        let lines = format!("{limit}\n{share}\nalgorithm = '{algorithm}'");
+        let usual = applied(&lines, "").unwrap();
+        for (check, capacity, open) in [
+            ("", 10, 5),
+            ("q=40", 40, 20),
+            ("q=40 p=high", 40, 40),
+            ("q=0", 0, 0),
+            ("q=99999999999999999999999", 100, 50),
+        ] {
+            let Applied { key, rule, .. } = applied(&lines, check).unwrap();
+            assert_eq!(
+                (rule.capacity(), rule.open_capacity()),
+                (capacity, open),
+                "{algorithm} {check}"
+            );
+            assert_eq!((key, rule.ceiling), (usual.key, 100));
+        }
+    }
+}
