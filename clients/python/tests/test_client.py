@@ -82,7 +82,7 @@ def test_only_failures_count(cluster, new_client, unique):
     assert client.check({"user": unique}, policy="failures").remaining == 1
 
 
-@pytest.mark.parametrize("algorithm", ["leaky-bucket"])
+@pytest.mark.parametrize("algorithm", ["leaky-bucket", "token-bucket", "sliding-log"])
 def test_waiting_for_a_turn(cluster, new_client, unique, algorithm):
     client, key = new_client(cluster.urls), {"user": unique}
     limit = {"name": "turns", "algorithm": algorithm, "limit": 1, "window": "100ms"}
