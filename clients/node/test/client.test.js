@@ -110,3 +110,24 @@ test('a unix socket and a token', async (t) => {
   await assert.rejects(permit({}), { name: 'RequestError', status: 401 });
   assert.equal(await permit({ token }), 1);
 });
+
+test('maxWaitMs admits only when the turn has come, and a refusal charges nothing', async (t) => {
+  const client = newClient(t, cluster.urls);
+  for (const fields of [{ algorithm: 'leaky-bucket', queue: 100 }, { algorithm: 'token-bucket', burst: 1 }]) {
+    const check = (window, options) =>
+      client.check({ user: 'w' }, { limit: { name: 'vendor', limit: 1, window, ...fields }, ...options });
+
+    assert.equal((await check('1h', { maxWaitMs: 50 })).allowed, true);
+    const late = await check('1h', { maxWaitMs: 50 });
+    assert.deepEqual([late.allowed, late.unavailable], [false, false]);
+    assert.equal((await check('1h', { peek: true })).limits[0].used, 1);
+
+    const start = performance.now();
+    for (let turn = 0; turn < 3; turn++) {
+      const { allowed, delayMs } = await check('200ms', { maxWaitMs: 4000 });
+      assert.deepEqual([allowed, delayMs], [true, 0]);
+    }
+    // Only a lower bound, which a busy machine cannot break.
+    assert.ok(performance.now() - start >= 390);
+  }
+});
