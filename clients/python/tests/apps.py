@@ -57,7 +57,7 @@ def fastapi_app(is_dependency=False):
 
 def asgi_dispatcher(apps):
     async def dispatch(scope, receive, send):
-        await apps[dict(scope["headers"])[b"x-options"].decode()](scope, receive, send)
+        await apps[dict(scope["headers"])[b"x-options"].decode()]({**scope, "root_path": "/root"}, receive, send)
 
     return dispatch
 

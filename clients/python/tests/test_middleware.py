@@ -107,6 +107,13 @@ def test_no_spelling_that_the_router_accepts_escapes(ports, unique):
     assert [target for target in targets if send(ports[0], target, headers)[0] == 201] == []
 
 
+def test_a_root_path_does_not_escape(ports, unique):
+    """The ASGI applications have this root path, and gunicorn takes one from the header."""
+    headers = [("X-Case", unique), ("X-Options", "routed")]
+    assert send(ports[0], "/root/routed/login", [*headers, ("SCRIPT_NAME", "/root")])[0] == 201
+    assert send(ports[0], "/routed/login", headers)[0] == 429
+
+
 def test_an_unknown_policy_is_a_server_error(ports):
     assert send(ports[0], "/", [("X-Options", "unknown")])[0] == 500
 
@@ -139,8 +146,8 @@ def test_huge_headers_are_counted_or_refused(cluster, unique):
 
 def test_a_server_without_the_raw_target(cluster, unique):
     client = Client(cluster.urls, timeout=PATIENCE)
-    decoded = {"SCRIPT_NAME": "/app", "PATH_INFO": "/caf\xc3\xa9?"}
-    environs = [{"RAW_URI": "/app/caf%C3%A9%3F", **decoded}, decoded]
+    decoded = {"PATH_INFO": "/a:b/caf\xc3\xa9?"}
+    environs = [{"RAW_URI": "/a:b/caf%C3%A9%3F", **decoded}, decoded]
     assert [call_wsgi({"HTTP_X_CASE": unique, **it}, client, policy="path")[0][:3] for it in environs] == ["200", "429"]
 
 

@@ -64,30 +64,49 @@ class RequestChecker:
 
 
 def describe_environ(environ: Mapping[str, Any], path: bytes | None = None) -> dict[str, Any]:
-    """Describes a WSGI request. `path` replaces the environ's decoded path."""
+    """Describes a WSGI request. `path` replaces `PATH_INFO`.
+
+    The path excludes `SCRIPT_NAME`, which an end user can choose with a header if gunicorn is behind a local proxy.
+    """
     headers: list[str] = []
     for name, value in environ.items():
         if name.startswith("HTTP_") or name in ("CONTENT_TYPE", "CONTENT_LENGTH"):
             headers += (name.removeprefix("HTTP_").replace("_", "-"), value)
     if path is None:
-        path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")).encode("latin-1")
+        path = environ.get("PATH_INFO", "").encode("latin-1")
     # Only the raw path tells `%2F` from `/`. But servers also drop fragments, tabs and odd schemes, so it is used
     # only if it is a spelling of the path that the router gets.
     raw = (environ.get("RAW_URI") or environ.get("REQUEST_URI") or "").partition("?")[0]
     if not raw.startswith("/") or unquote_to_bytes(raw.encode("latin-1")) != path:
-        raw = "/" + quote(path.removeprefix(b"/"))
+        raw = _spell(path)
     target = f"{raw}?{environ.get('QUERY_STRING', '')}"
     peer = environ.get("REMOTE_ADDR") or UNIX_PEER
     return {"peer": peer, "method": environ["REQUEST_METHOD"], "target": target, "headers": headers}
 
 
-def describe_scope(scope: Mapping[str, Any]) -> dict[str, Any]:
-    """Describes an ASGI request or WebSocket handshake."""
-    target = (scope.get("raw_path") or b"").decode("latin-1") or quote(scope["path"], errors="replace")
+def describe_scope(scope: Mapping[str, Any], path: str | None = None) -> dict[str, Any]:
+    """Describes an ASGI request or WebSocket handshake. `path` is what the router gets, if the framework says so.
+
+    The path excludes the application's root path, because routers accept a request both with and without it.
+    """
+    if path is None:
+        # Below a Starlette mount, `root_path` includes the mount's own path.
+        path, root = scope["path"], scope.get("app_root_path", scope.get("root_path"))
+        if root and f"{path}/".startswith(f"{root}/"):
+            path = path[len(root) :]
+    if path == scope["path"] and (raw := scope.get("raw_path")):
+        target = raw.decode("latin-1")
+    else:
+        target = _spell(path.encode("utf-8", "replace"))
     if (query := scope.get("query_string")) and "?" not in target:
         target += "?" + query.decode("latin-1")
     headers = [part.decode("latin-1") for header in scope["headers"] for part in header]
     return {"peer": _peer(scope), "method": scope.get("method", "GET"), "target": target, "headers": headers}
+
+
+def _spell(path: bytes) -> str:
+    """A request target for a decoded path."""
+    return "/" + quote(path.removeprefix(b"/"), safe="/:@!$&'()*+,;=")
 
 
 def _peer(scope: Mapping[str, Any]) -> str:

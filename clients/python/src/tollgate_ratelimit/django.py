@@ -37,6 +37,6 @@ class TollgateMiddleware:
 
 def _describe(request: HttpRequest) -> dict[str, Any]:
     if scope := getattr(request, "scope", None):
-        return describe_scope(scope)
+        return describe_scope(scope, request.path_info)
     # Django replaces the environ's path with decoded text.
-    return describe_environ(request.META, request.path.encode("utf-8", "replace"))
+    return describe_environ(request.META, request.path_info.encode("utf-8", "replace"))
