@@ -92,7 +92,7 @@ class Client {
     const response = await this.#ask(path, attributes, options);
     const decision = toDecision(response, this.#failClosed);
     if (!decision.allowed) throw new RateLimited(decision);
-    if (mustWait(decision, options)) await waitOutDelay(decision);
+    if (mustWait(decision, options) || decision.delayMs > 0) await waitOutDelay(decision);
     return { decision, block, permitId: response?.json.permit_id };
   }
 

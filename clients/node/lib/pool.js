@@ -65,7 +65,8 @@ class Pool {
     this.#probes.send(connection, request, { remainingMs: this.#timeoutMs }, Infinity, (error, response) => {
       connection.close();
       if (!this.down) return;
-      if (response?.status === 200) {
+      // If another program has the port, calls must reach it, so that the mistake is raised.
+      if (error ? !(error instanceof TransportError) : response.status < 500) {
         this.down = false;
         this.#logger.warn(`tollgate: ${this.url} is back`);
       } else {

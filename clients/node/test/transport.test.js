@@ -4,6 +4,7 @@
 const assert = require('node:assert/strict');
 const { execFile } = require('node:child_process');
 const { once } = require('node:events');
+const http = require('node:http');
 const { test } = require('node:test');
 const { setImmediate: nextTurn } = require('node:timers/promises');
 const { promisify } = require('node:util');
@@ -12,7 +13,7 @@ const { Client, RateLimited, RequestError } = require('tollgate-ratelimit');
 
 const cases = require('../../cases.json');
 const { until } = require('./support/cluster');
-const { deadUrl, jsonResponse, newClient, startMock } = require('./support/servers');
+const { deadUrl, jsonResponse, listen, newClient, startMock } = require('./support/servers');
 
 const ADMITTED = { id: 'a', allowed: true, limits: [] };
 const admit = (socket) => socket.write(jsonResponse(200, ADMITTED));
@@ -31,8 +32,8 @@ async function outcome(client) {
 
 test('the shared failure cases', { concurrency: true }, async (suite) => {
   const run = async (t, { nodes, fail_closed: failClosed, outcomes, received }) => {
-    const start = async ({ listen = true, send = '', close }) =>
-      listen
+    const start = async ({ listen: listens = true, send = '', close }) =>
+      listens
         ? startMock(t, (socket) => socket[close ? 'end' : 'write'](send, 'latin1'))
         : { url: await deadUrl(t), requests: [] };
     const mocks = await Promise.all(nodes.map((name) => start(cases.mocks[name])));
@@ -134,6 +135,25 @@ test('with maxWaitMs, the client waits out a delay that the node left, unless it
   setTimeout(() => order.push('40 ms'), 40);
   assert.equal((await waiting).delayMs, 0);
   assert.deepEqual(order, ['40 ms', 'admitted']);
+});
+
+test("a block runs only after a leaky bucket's delay", async (t) => {
+  const order = [];
+  const mock = await startMock(t, (socket) => {
+    setTimeout(() => order.push('40 ms'), 40);
+    socket.write(jsonResponse(200, { ...ADMITTED, delay_ms: 50 }));
+  });
+  const client = newClient(t, mock.url);
+  for (const call of ['reserve', 'permit']) await client[call]({}, () => order.push(call));
+  assert.deepEqual(order, ['40 ms', 'reserve', '40 ms', 'permit']);
+});
+
+test('another server on the port of a node that was down is an error', async (t) => {
+  const server = http.createServer((request, response) => response.writeHead(404, { 'content-length': 0 }).end());
+  server.once('connection', (socket) => socket.destroy());
+  const client = newClient(t, `http://127.0.0.1:${await listen(t, server)}`);
+  assert.equal(await outcome(client), 'failed_open');
+  await until(async () => (await outcome(client)) === 'error');
 });
 
 test('an adjustment that fails returns false and leaves the node up', async (t) => {

@@ -1,11 +1,15 @@
 """The calls of both clients against three real nodes, and their safety with threads, fork and cancellation."""
 
 import asyncio
+import contextvars
 import os
+import selectors
 import signal
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from unittest import mock
 
 import pytest
 from cluster import PATIENCE, free_port, single_node
@@ -94,6 +98,15 @@ def test_waiting_for_a_turn(cluster, new_client, unique, algorithm):
     assert [client.check(key, limit=hourly(1), max_wait=1).allowed for _ in range(2)] == [True, False]
 
 
+@pytest.mark.parametrize("call", ["reserve", "permit"])
+def test_a_leaky_bucket_paces_blocks(cluster, new_client, unique, call):
+    client, start = new_client(cluster.urls), time.monotonic()
+    for _ in range(2):
+        with getattr(client, call)({"header.x-case": unique}, policy="paced"):
+            entered = time.monotonic()
+    assert entered - start >= 0.19
+
+
 def test_mistakes_are_raised(cluster, new_client):
     client = new_client(cluster.urls)
     for arguments, status, cause in [
@@ -168,6 +181,22 @@ def test_a_burst_of_tasks_uses_few_connections_on_each_loop(cluster, unique):
     allowed, files = zip(*asyncio.run(burst()), *asyncio.run(burst()), strict=True)
     assert sum(allowed) == 700
     assert max(files) < before + 80
+
+
+def test_a_check_takes_one_turn_of_the_loop_and_keeps_its_context(cluster, unique):
+    client, variable = AsyncClient(cluster.urls, timeout=PATIENCE), contextvars.ContextVar("variable")
+    selector = mock.Mock(wraps=selectors.DefaultSelector())
+
+    async def turns():
+        variable.set(unique)
+        await client.check({"user": unique})
+        before = selector.select.call_count
+        for _ in range(10):
+            await client.check({"user": unique})
+        return selector.select.call_count - before, variable.get()
+
+    with closing(asyncio.SelectorEventLoop(selector)) as loop:
+        assert loop.run_until_complete(turns()) == (10, unique)
 
 
 def test_short_lived_loops_leave_no_files_open(cluster, unique):

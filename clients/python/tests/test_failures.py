@@ -6,6 +6,7 @@ import signal
 import socket
 import socketserver
 import threading
+import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -73,6 +74,23 @@ def test_a_node_that_ignores_max_wait(new_client):
         assert (client.check().delay, client.check(max_wait=1).delay) == (0.05, 0)
         with pytest.raises(RequestError, match="ignored max_wait"):
             client.check(max_wait=0.04)
+
+
+def test_a_loop_that_is_blocked_while_connecting_is_no_outage():
+    async def scenario(listener):
+        client = AsyncClient(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout=1)
+        check = asyncio.create_task(client.check())
+        await asyncio.sleep(0)
+        time.sleep(1)  # noqa: ASYNC251
+        with listener.accept()[0] as connection:
+            # The node responds only after the loop has run the client's timer.
+            for _ in range(20):
+                await asyncio.sleep(0)
+            connection.sendall(CASES["mocks"]["refuse"]["send"].encode())
+            return await check
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert asyncio.run(scenario(listener)).reason == "limit_exceeded"
 
 
 def test_blocks_during_an_outage(new_client):

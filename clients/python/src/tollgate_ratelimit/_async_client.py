@@ -53,7 +53,8 @@ class AsyncClient:
         With `max_wait`, waits up to that many seconds for a turn. With `peek`, charges nothing and never waits.
         """
         max_wait = None if peek else max_wait
-        return await self._decide(b"/v1/check", check_body(attributes, policy, limit, cost, peek), max_wait)
+        body = check_body(attributes, policy, limit, cost, peek)
+        return await self._run(self._calls.decide(b"/v1/check", body, max_wait), max_wait is None)
 
     @asynccontextmanager
     async def reserve(
@@ -66,7 +67,7 @@ class AsyncClient:
         max_wait: float | None = None,
     ) -> AsyncIterator[AsyncReservation]:
         """Charges an estimate, which stays unless the block settles or refunds it. Raises `RateLimited` if refused."""
-        decision = await self._decide(b"/v1/reserve", check_body(attributes, policy, limit, cost), max_wait)
+        decision = await self._admit(b"/v1/reserve", check_body(attributes, policy, limit, cost), max_wait)
         if not decision.allowed:
             raise RateLimited(decision)
         yield AsyncReservation(self, decision)
@@ -82,7 +83,7 @@ class AsyncClient:
         max_wait: float | None = None,
     ) -> AsyncIterator[Decision]:
         """Holds a concurrency permit until the block ends or the task is cancelled. Raises `RateLimited` if refused."""
-        acquiring = _spawn(self._decide(b"/v1/acquire", check_body(attributes, policy, limit, cost), max_wait))
+        acquiring = _spawn(self._admit(b"/v1/acquire", check_body(attributes, policy, limit, cost), max_wait))
         try:
             decision = await asyncio.shield(acquiring)
         except asyncio.CancelledError:
@@ -113,9 +114,9 @@ class AsyncClient:
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
-    def _decide(self, path: bytes, body: bytes, max_wait: float | None) -> Coroutine[Any, Any, Decision]:
+    def _admit(self, path: bytes, body: bytes, max_wait: float | None) -> Coroutine[Any, Any, Decision]:
         # Calls that wait for a turn must not occupy the slots of the calls that would end their wait.
-        return self._run(self._calls.decide(path, body, max_wait), max_wait is None)
+        return self._run(self._calls.admit(path, body, max_wait), max_wait is None)
 
     async def _adjust(self, operation: Operation[bool]) -> bool:
         """An adjustment that has begun completes even if its caller is cancelled."""

@@ -37,6 +37,10 @@ class Calls:
             raise ValueError(f"max_wait must be a number of seconds, not {max_wait!r}")
         return self._wait_for_turn(path, body, max_wait)
 
+    def admit(self, path: bytes, body: bytes, max_wait: float | None) -> Operation[Decision]:
+        """Decides whether a block of code may run, and waits out a leaky bucket's delay."""
+        return (yield from _after_delay((yield from self.decide(path, body, max_wait))))
+
     def decide_request(self, fields: dict[str, Any]) -> Operation[Decision]:
         body = _encode(fields)
         if len(body) > MAX_BODY_BYTES:

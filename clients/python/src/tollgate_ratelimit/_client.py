@@ -56,7 +56,7 @@ class Client:
         max_wait: float | None = None,
     ) -> Iterator[Reservation]:
         """Charges an estimate, which stays unless the block settles or refunds it. Raises `RateLimited` if refused."""
-        decision = run(self._calls.decide(b"/v1/reserve", check_body(attributes, policy, limit, cost), max_wait))
+        decision = run(self._calls.admit(b"/v1/reserve", check_body(attributes, policy, limit, cost), max_wait))
         if not decision.allowed:
             raise RateLimited(decision)
         yield Reservation(self._calls, decision)
@@ -72,7 +72,7 @@ class Client:
         max_wait: float | None = None,
     ) -> Iterator[Decision]:
         """Holds a concurrency permit until the block ends. Raises `RateLimited` if refused."""
-        decision = run(self._calls.decide(b"/v1/acquire", check_body(attributes, policy, limit, cost), max_wait))
+        decision = run(self._calls.admit(b"/v1/acquire", check_body(attributes, policy, limit, cost), max_wait))
         if not decision.allowed:
             raise RateLimited(decision)
         try:

@@ -148,6 +148,8 @@ class Transport:
                     self.mark_down(node, error)
                     now = monotonic()
                     continue
+                # A blocked event loop may have used up the deadline, which says nothing about the node.
+                deadline = max(deadline, monotonic() + self._timeout / 2)
             request = b"POST %b HTTP/1.1\r\n%bcontent-length: %d\r\n\r\n%b" % (path, node.headers, len(body), body)
             try:
                 response = yield from connection.exchange(request, deadline + extra_time)
