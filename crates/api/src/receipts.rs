@@ -3,7 +3,7 @@
 //! A receipt holds all that an adjustment needs, so nodes do not remember checks. Its text consists of
 //! `[A-Za-z0-9_-]` and needs no escaping.
 
-use tollgate_limit::{Action, Attributes, Cost, Decision, HashKey, Nanos, Settling};
+use tollgate_limit::{Action, Attributes, Cost, Decision, HashKey, Nanos, Receipt, Settling};
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
 use crate::{
@@ -51,15 +51,35 @@ impl<'a> ReceiptSealer<'a> {
     }
 }
 
-/// Verifies a receipt and applies an action to its charge.
+/// Verifies a receipt and applies an action to its charge. After a fault, the receipt is still valid.
 pub(crate) fn redeem<L: Limiter>(
     limiter: &L,
     now: Nanos,
     id: &str,
     action: Action,
-) -> Result<Acted, NotAReceipt> {
+) -> Result<Result<Acted, Fault>, NotAReceipt> {
     let receipt = receipt::open(id, limiter.receipt_key())?;
-    Ok(limiter.act(now, receipt, action))
+    if let Action::Settle(settling) = &action
+        && let Some(fault) = incomplete_sum(&receipt, settling)
+    {
+        return Ok(Err(fault));
+    }
+    Ok(Ok(limiter.act(now, receipt, action)))
+}
+
+/// Names the first term that a settle request leaves out of a sum.
+fn incomplete_sum(receipt: &Receipt, settling: &Settling) -> Option<Fault> {
+    receipt.items.iter().find_map(|item| {
+        let name = settling.missing_term(&item.cost_source)?;
+        let limit = item.limit.as_str();
+        let expected =
+            format!("every attribute of the sum that limit `{limit}` charges, even if it is 0");
+        Some(Fault::new(
+            format!("attributes.{name}"),
+            "missing",
+            expected,
+        ))
+    })
 }
 
 /// Validates the actual costs of a settle request.

@@ -165,6 +165,13 @@ impl Settling {
             action: "settle unless every attribute of a summed cost is given",
         })
     }
+
+    /// The attribute for whose absence [`cost_of`](Self::cost_of) fails.
+    #[must_use]
+    pub fn missing_term(&self, source: &CostSource) -> Option<String> {
+        let settled = source.settled(self.cost, &self.attributes);
+        settled.err().map(|missing| missing.0)
+    }
 }
 
 /// The result of the request that a check admitted.

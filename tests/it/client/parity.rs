@@ -119,7 +119,9 @@ fn script(user: &str, call: &mut dyn FnMut(&str, Value, u64) -> Value) {
         let id = call("check", login.clone(), 200)["id"].take();
         call("report", json!({ "id": id, "outcome": outcome }), 200);
     }
-    assert_eq!(call("check", login, 429)["reason"], "banned");
+    for name in ["check", "reserve"] {
+        assert_eq!(call(name, login.clone(), 429)["reason"], "banned");
+    }
 }
 
 /// The parts of a response that depend on neither the time nor the key.

@@ -107,6 +107,12 @@ fn a_form_that_misleads_gets_one_warning() {
         (MINUTE, "match.route = '/a/{id'", "matches no path"),
         (MINUTE, "match.route = 'a/{id}'", "does not start with /"),
         (MINUTE, "match.route = '/{a}/{a}'", "twice"),
+        (MINUTE, "match.route = '/a/{id}?page=1'", "has a query"),
+        (
+            MINUTE,
+            "match.route = '/a/{id}'\nkey = ['id']",
+            "write \"route.id\"",
+        ),
         (
             MINUTE,
             "match.route = '/a/{id}'\nkey = ['route.user']",
@@ -158,6 +164,11 @@ fn a_form_that_misleads_gets_one_warning() {
     for (base, lines) in [
         (MINUTE, &*format!("cost = 1\n{tokens}")),
         (MINUTE, "cost = 'read + written'"),
+        (MINUTE, "match.route = '/a/{host}'\nkey = ['host', 'route']"),
+        (
+            MINUTE,
+            "match.route = '/a/{id}'\nkey = ['id']\n[attributes]\nfrom_caller = ['id']",
+        ),
         (
             MINUTE,
             "match.route = ['/a/{id}.json', '/b/{id}/*']\nkey = ['route.id']",
@@ -276,4 +287,14 @@ fn a_stated_limit_sizes_the_queue_the_burst_and_the_reserved_share() {
             assert_eq!((key, rule.ceiling), (usual.key, 100));
         }
     }
+}
+
+#[test]
+fn route_in_a_key_gives_each_template_a_counter() {
+    let lines = format!("{MINUTE}\nmatch.route = ['/a/{{id}}', '/b/{{id}}']\nkey = ['route']");
+    let key = |check| applied(&lines, check).unwrap().key;
+    assert_eq!(key("path=/a/1"), key("path=/a/2"));
+    assert_ne!(key("path=/a/1"), key("path=/b/1"));
+    // A caller that passes the template itself shares that counter.
+    assert_eq!(key("path=/a/1"), key("route=/a/{id}"));
 }

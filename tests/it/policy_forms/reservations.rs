@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use tollgate_client::{Check, Usage};
+use tollgate_client::{CallError, Check, CheckError, Usage};
 
 use super::{POLICIES, start};
 use crate::{
@@ -53,6 +53,18 @@ fn reservations_are_settled_at_their_actual_cost() {
         let usage = Usage::new().attribute("written", 1000);
         client.settle(&reserved.receipt, &usage).await.unwrap();
         assert!(!client.reserve(&check).await.unwrap().answer.is_allowed());
+
+        let check = Check::policy("llm").attribute("customer", "client");
+        let reserved = client.reserve(&check).await.unwrap();
+        let partial = Usage::new().attribute("input", 5);
+        let error = client
+            .settle(&reserved.receipt, &partial)
+            .await
+            .unwrap_err();
+        let CallError::Failed(CheckError::Fault(fault)) = error else {
+            panic!("{error}");
+        };
+        assert_eq!(json!(fault.field), "attributes.output");
     });
 }
 
@@ -64,8 +76,12 @@ fn the_gateway_counts_requests_and_tokens(cluster: &Dev) {
     assert_eq!(used(&reserved), json!({ "requests": 1, "tokens": 2000 }));
     let partial = json!({ "id": reserved["id"], "attributes": { "output": 372 } });
     let (status, refusal) = post(cluster, 1, "settle", &partial);
+    assert_eq!(
+        (status, &refusal["field"]),
+        (400, &json!("attributes.input"))
+    );
     assert!(
-        status == 400 && refusal["detail"].to_string().contains("every attribute"),
+        refusal["detail"].to_string().contains("every attribute"),
         "{refusal}"
     );
     // The check's cost does not reach a limit with a fixed cost.

@@ -87,7 +87,7 @@ impl CostSource {
         &self,
         of_check: Option<Cost>,
         attributes: &[(String, Cost)],
-    ) -> Result<Option<Cost>, PartialSum> {
+    ) -> Result<Option<Cost>, MissingTerm> {
         let Self::Attribute(text) = self else {
             return Ok(of_check);
         };
@@ -101,12 +101,19 @@ impl CostSource {
             return Ok(None);
         }
         match terms.sum(given) {
-            Ok(stated) if stated.missing.is_none() => Ok(stated.cost),
-            Ok(_) | Err(_) => Err(PartialSum),
+            Ok(Stated {
+                cost,
+                missing: None,
+            }) => Ok(cost),
+            Ok(Stated {
+                missing: Some(name),
+                ..
+            })
+            | Err(name) => Err(MissingTerm(name.to_owned())),
         }
     }
 }
 
-/// Only some terms of a sum were given.
+/// The first attribute that was left out of a sum whose other terms were given.
 #[derive(Debug)]
-pub(crate) struct PartialSum;
+pub(crate) struct MissingTerm(pub(crate) String);

@@ -76,15 +76,18 @@ impl Selector {
         fields.chain(&self.absent).map(|field| field.name.as_str())
     }
 
-    /// The value of `route.NAME`, taken from the path by the templates in `match`.
+    /// The value of `route` or `route.NAME`, taken from the path by the templates in `match`.
     pub(super) fn route_parameter(
         &self,
         attribute: &str,
         attributes: &Attributes<'_>,
     ) -> Option<String> {
-        let name = attribute.strip_prefix("route.")?;
+        let name = match attribute {
+            ROUTE => None,
+            _ => Some(attribute.strip_prefix("route.")?),
+        };
         let routes = self.matches.iter().find_map(|it| it.routes.as_ref())?;
-        routes.parameter(name, attributes)
+        routes.value(name, attributes)
     }
 
     /// Whether `attribute` is `route`, and the path can take its place.

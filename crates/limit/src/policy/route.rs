@@ -19,7 +19,11 @@ pub(super) struct Routes {
 }
 
 #[derive(Debug)]
-struct Template(Vec<Segment>);
+struct Template {
+    /// As the policy spells it.
+    text: String,
+    segments: Vec<Segment>,
+}
 
 #[derive(Debug)]
 enum Segment {
@@ -42,10 +46,13 @@ impl Routes {
         }
         let path = Field::new("path", rules);
         let mut templates = Vec::new();
-        for (starred, names) in values.iter().filter_map(|it| split_variables(it).ok()) {
+        for text in values {
+            let Ok((starred, names)) = split_variables(text) else {
+                continue;
+            };
             let mut spellings = Vec::from(path.spellings(&starred));
             spellings.dedup();
-            templates.extend(spellings.iter().map(|it| Template::new(it, &names)));
+            templates.extend(spellings.iter().map(|it| Template::new(text, it, &names)));
         }
         (!templates.is_empty()).then_some(Self { path, templates })
     }
@@ -54,11 +61,15 @@ impl Routes {
         self.templates.iter().any(|it| it.matches(path))
     }
 
-    /// The value of a parameter. An ambiguous path is first read as in a key, so that it gets no fresh counter.
-    pub(super) fn parameter(&self, name: &str, attributes: &Attributes<'_>) -> Option<String> {
+    /// The value of a parameter, or without a `name` the first template that matches. An ambiguous path is first read
+    /// as in a key, so that it gets no fresh counter.
+    pub(super) fn value(&self, name: Option<&str>, attributes: &Attributes<'_>) -> Option<String> {
         let capture = |path: Cow<'_, str>| {
             let mut matching = self.templates.iter().filter(|it| it.matches(&path));
-            matching.find_map(|it| it.capture(&path, name).map(str::to_owned))
+            matching.find_map(|it| match name {
+                Some(name) => it.capture(&path, name).map(str::to_owned),
+                None => Some(it.text.clone()),
+            })
         };
         let counted = self.path.key(attributes)?;
         capture(self.path.fold(&counted))
@@ -69,7 +80,7 @@ impl Routes {
 
 impl Template {
     /// `names` has an entry for each `*` in `starred`.
-    fn new(starred: &str, names: &[Option<&str>]) -> Self {
+    fn new(text: &str, starred: &str, names: &[Option<&str>]) -> Self {
         let mut names = names.iter();
         let mut parts = starred.split('/').peekable();
         let mut segments = Vec::new();
@@ -87,23 +98,24 @@ impl Template {
                 },
             });
         }
-        Self(segments)
+        let text = text.to_owned();
+        Self { text, segments }
     }
 
     fn matches(&self, path: &str) -> bool {
         let mut parts = path.split('/');
-        let all_match = self.0.iter().all(|segment| {
+        let all_match = self.segments.iter().all(|segment| {
             parts.next().is_some_and(|part| match segment {
                 Segment::Literal(text) => text == part,
                 Segment::Variable { .. } => segment.value_in(part).is_some(),
                 Segment::Rest => true,
             })
         });
-        all_match && (matches!(self.0.last(), Some(Segment::Rest)) || parts.next().is_none())
+        all_match && (matches!(self.segments.last(), Some(Segment::Rest)) || parts.next().is_none())
     }
 
     fn capture<'p>(&self, path: &'p str, wanted: &str) -> Option<&'p str> {
-        let (segment, part) = self.0.iter().zip(path.split('/')).find(
+        let (segment, part) = self.segments.iter().zip(path.split('/')).find(
             |(it, _)| matches!(it, Segment::Variable { name: Some(name), .. } if name == wanted),
         )?;
         segment.value_in(part)

@@ -19,6 +19,9 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
             ) {
                 (Some(right), _) => format!("is not a route template; write {right:?}"),
                 (None, Err(problem)) => format!("{problem}, so it matches no path"),
+                (None, Ok(_)) if value.contains('?') => {
+                    "has a query, which is no part of the path; match \"query.NAME\"".to_owned()
+                }
                 (None, Ok(_)) => continue,
             };
             warnings.push((values.span(), field, format!("{value:?} {problem}")));
@@ -26,6 +29,17 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
     }
     let templates = limit.matches.0.get("route").map(|it| &it.get_ref().0);
     for (field, span, name) in named_attributes(limit) {
+        if field == "key"
+            && !from_caller.contains(name)
+            && templates.is_some_and(|all| is_bare_parameter(name, all))
+        {
+            let text = format!(
+                "{name:?} is not the route's parameter; write \"route.{name}\". If your service passes it to \
+                 /v1/check, write from_caller = [{name:?}] in [attributes]"
+            );
+            warnings.push((span, field, text));
+            continue;
+        }
         let Some(parameter) = name
             .strip_prefix("route.")
             .filter(|_| !from_caller.contains(name))
@@ -47,6 +61,12 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
         }
     }
     warnings
+}
+
+/// Whether `name` is a parameter of a template, and not also an attribute of every request.
+fn is_bare_parameter(name: &str, templates: &[String]) -> bool {
+    let has_it = |it: &String| route_parameters(it).is_ok_and(|all| all.contains(&name));
+    !["ip", "host", "method", "path", "route"].contains(&name) && templates.iter().any(has_it)
 }
 
 /// Rewrites a path with parameters in the spelling of any common framework; `None` if it has none.

@@ -125,7 +125,7 @@ async fn apply<C: Checker>(
         AdjustRequest::Receipt { id, action } => {
             let redeemed = receipts::redeem(checker, now, &id, action);
             let result = redeemed
-                .map_err(|error| unknown_receipt(adjustment, error.to_string()))?
+                .map_err(|error| unknown_receipt(adjustment, error.to_string()))??
                 .await;
             let limits = result.map_err(|error| problem_of(adjustment, error))?;
             // A valid receipt needs no escaping.
