@@ -6,6 +6,7 @@
 
 mod metrics;
 mod operator;
+mod overrides;
 mod reload_state;
 
 use std::{
@@ -229,6 +230,10 @@ impl Checker for NodeAdapter {
 
     fn policies(&self) -> Arc<Policies> {
         self.node.policies()
+    }
+
+    fn block_attributes(&self) -> Option<Arc<[String]>> {
+        self.node.block_attributes()
     }
 
     fn deny_status(&self, policy: &str) -> StatusCode {

@@ -3,6 +3,7 @@
 mod logs;
 mod node;
 mod operator;
+mod overrides;
 mod policies;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
@@ -17,6 +18,7 @@ pub use self::{
         KeyArguments, KeysCommand, MembersCommand, OperatorTarget, SwitchArguments, SwitchName,
         SwitchState,
     },
+    overrides::{OverrideOptions, OverridesCommand},
     policies::{PoliciesCheckArguments, PoliciesCommand},
 };
 use crate::http_client::{NodeUrl, UrlError};
@@ -56,6 +58,9 @@ pub enum Command {
     /// Show or reset the counter of one key
     #[command(subcommand)]
     Keys(KeysCommand),
+    /// Raise, lower or block one customer on all nodes
+    #[command(subcommand)]
+    Overrides(OverridesCommand),
     /// Show or set the cluster's kill and shadow switches
     Switch(SwitchArguments),
     /// Manage the cluster's membership

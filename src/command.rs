@@ -9,6 +9,7 @@ mod dev;
 mod files;
 mod node;
 mod operator;
+mod overrides;
 mod policies;
 mod replay;
 mod signals;
@@ -110,6 +111,7 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
         Command::Keygen(arguments) => certs::keygen(&arguments),
         Command::Keys(command) => on_runtime(operator::keys(command)),
         Command::Members(command) => on_runtime(operator::members(command)),
+        Command::Overrides(command) => on_runtime(overrides::run(command)),
         Command::Switch(arguments) => on_runtime(operator::switch(arguments)),
         Command::Completions { shell } => completions(shell),
         Command::Check(arguments) => on_runtime(check::run(arguments)),

@@ -59,11 +59,11 @@ pub(super) fn limits(node: &Node) -> Vec<LimitMetrics> {
     let mut all_inline = LimitMetrics::inline();
     all_inline.add(node.inline_tally());
     limits.push(all_inline);
-    for space in KeySpace::ALL {
-        let limit = node.direct_limit(*space);
+    let direct = KeySpace::ALL.iter().map(|it| node.direct_limit(*it));
+    for limit in direct.chain([&node.blocked_limit()]) {
         let mut metrics = LimitMetrics::new(limit.policy(), limit.name());
         metrics.add(limit.tally());
-        // A protocol appears once it has been used.
+        // These appear once they have been used.
         if metrics
             .allowed
             .iter()

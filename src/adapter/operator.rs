@@ -8,12 +8,13 @@ use std::{
 use tollgate_api::{
     ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView, ForgetError,
     HandoffView, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot, Operator,
-    PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches, TrafficView,
+    OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches,
+    TrafficView,
 };
 use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
 use tollgate_node::{Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport};
 
-use super::{NodeAdapter, metrics, read_counter, switches};
+use super::{NodeAdapter, metrics, overrides, read_counter, switches};
 
 impl Operator for NodeAdapter {
     fn cluster(&self) -> ClusterView {
@@ -42,7 +43,12 @@ impl Operator for NodeAdapter {
     fn connectivity(&self) -> ConnectivityView {
         let mut view = connectivity_view(self.node.connectivity());
         view.problems.extend(self.address_warning.lock().clone());
+        view.problems.extend(overrides::warnings(&self.node));
         view
+    }
+
+    fn overrides(&self) -> Option<&dyn OverrideStore> {
+        Some(self)
     }
 
     fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError> {
@@ -83,7 +89,7 @@ impl Operator for NodeAdapter {
         let limit = limit_of(&self.node, &query);
         let node = Arc::clone(&self.node);
         Box::pin(async move {
-            let (key, rule) = counter_key(&*limit?, query)?;
+            let (_, key, rule) = counter_key(&node, limit?, query)?;
             let reset = node.reset(key, rule).await;
             reset.map_err(|_unreachable| CounterError::Unreachable)
         })
@@ -103,6 +109,8 @@ impl Operator for NodeAdapter {
             "the node is leaving"
         } else if !self.node.is_active() {
             "the node is joining"
+        } else if !self.node.has_operator_state() {
+            "the node is copying overrides and switches"
         } else if !self.node.is_restored() {
             "the node is restoring saved counters"
         } else {
@@ -141,8 +149,12 @@ fn limit_of(node: &Node, query: &CounterQuery) -> Result<Arc<Limit>, CounterErro
     })
 }
 
-/// The key and the rule of the counter that a query names.
-fn counter_key(limit: &Limit, query: CounterQuery) -> Result<(KeyHash, Rule), CounterError> {
+/// The counter that a query names: its limit under any override, its key and its rule.
+fn counter_key(
+    node: &Node,
+    limit: Arc<Limit>,
+    query: CounterQuery,
+) -> Result<(Arc<Limit>, KeyHash, Rule), CounterError> {
     let mut attributes = Attributes::new();
     for (name, value) in query.attributes {
         attributes.insert(name, value)?;
@@ -156,13 +168,23 @@ fn counter_key(limit: &Limit, query: CounterQuery) -> Result<(KeyHash, Rule), Co
             attribute: attribute.clone(),
         });
     }
+    let overridden = node.override_for(&limit, &attributes).and_then(|by| {
+        let rule = limit.rule_of(&attributes);
+        limit.under(
+            &by,
+            rule.as_ref().or_else(|| limit.usual_rule())?,
+            &attributes,
+        )
+    });
+    let limit = overridden.map_or(limit, Arc::new);
     let unlimited = || CounterError::Unlimited {
         name: limit.name().to_owned(),
     };
     // All key attributes have a value, so there is a key.
     let key = limit.key_of(&attributes).ok().flatten();
     let rule = limit.rule_of(&attributes).ok_or_else(unlimited)?;
-    Ok((key.ok_or_else(unlimited)?, rule))
+    let key = key.ok_or_else(unlimited)?;
+    Ok((limit, key, rule))
 }
 
 async fn counter(
@@ -170,7 +192,7 @@ async fn counter(
     limit: Arc<Limit>,
     query: CounterQuery,
 ) -> Result<CounterView, CounterError> {
-    let (key, rule) = counter_key(&limit, query)?;
+    let (limit, key, rule) = counter_key(node, limit, query)?;
     read_counter(node, limit, key, rule).await
 }
 

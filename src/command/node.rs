@@ -248,9 +248,14 @@ fn bind_quic(startup: &Startup, workers: &Handle) -> Result<Surroundings, Failur
         .map_err(|error| Failure::Runtime(format!("{error}: {}", error.source)))
 }
 
-/// Waits briefly for owners and saved counters, without which responses would be degraded.
+/// Waits briefly for owners, saved counters and overrides, without which responses would be inexact.
 async fn warm_up(node: &Node) {
     let restored = timeout(RESTORE_TIMEOUT, node.restored());
+    let has_operator_state = timeout(WARM_UP_TIMEOUT, async {
+        while !node.has_operator_state() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    });
     let config = node.config();
     if !config.seeds.is_empty()
         && timeout(WARM_UP_TIMEOUT, node.owners_reached())
@@ -260,6 +265,7 @@ async fn warm_up(node: &Node) {
         info!(node_id = %config.node, "serving before all owners of keys could be reached");
     }
     drop(restored.await);
+    drop(has_operator_state.await);
 }
 
 /// Also returns the request budget, which the client protocol shares.

@@ -158,7 +158,7 @@ fn key_table(counter: &Value) -> Table {
 }
 
 /// Makes one call. A 4xx response is a usage error, and any other failure a runtime error.
-async fn send(target: &OperatorTarget, call: Call<'_>) -> Result<Answer, Failure> {
+pub(super) async fn send(target: &OperatorTarget, call: Call<'_>) -> Result<Answer, Failure> {
     let token = read_token(target.token_file.as_deref())?;
     let response = Connection::new(target.to.clone())
         .call(call.with_token(token.as_deref()))
@@ -196,7 +196,7 @@ pub(super) fn describe_error(response: &Answer) -> String {
     format!("{}: {detail}{advice}", response.status)
 }
 
-fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Failure> {
+pub(super) fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Failure> {
     serde_json::from_slice(&response.body)
         .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))
 }

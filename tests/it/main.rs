@@ -32,6 +32,7 @@ mod links;
 mod listeners;
 mod log;
 mod manifests;
+mod overrides;
 mod owner;
 mod persistence;
 mod policy_file;

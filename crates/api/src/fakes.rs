@@ -1,6 +1,7 @@
 //! A checker and an operator for tests: real policies and keys, counters in a map, canned verdicts.
 
 mod operator;
+pub(crate) mod overrides;
 
 use std::{
     collections::HashMap,

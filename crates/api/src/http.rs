@@ -36,6 +36,8 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::Semaphore;
 use tollgate_limit as limit;
 
+#[cfg(test)]
+pub(crate) use self::response::decision::write_limit_members;
 pub use self::{
     config::{HttpConfig, HttpOptions},
     server::{Multiplexed, ServeError, serve},

@@ -36,9 +36,9 @@ pub use self::{
     operator::{
         Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
         FollowerMetrics, ForgetError, HandoffView, KeyTraffic, LatencyHistogram, LimitMetrics,
-        LimitTraffic, MemberView, MetricsSnapshot, Operator, OwnerMetrics, PathView, PeerMetrics,
-        PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics,
-        Switch, Switches, TrafficView,
+        LimitTraffic, MemberView, MetricsSnapshot, Operator, OverrideMetrics, OverrideStore,
+        OwnerMetrics, PathView, PeerMetrics, PersistenceView, Readiness, ReloadMetrics,
+        ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches, TrafficView,
     },
     token::{Token, TokenError},
 };

@@ -83,6 +83,11 @@ pub trait Checker: Send + Sync + 'static {
     /// The active policies.
     fn policies(&self) -> Arc<Policies>;
 
+    /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
+    fn block_attributes(&self) -> Option<Arc<[String]>> {
+        None
+    }
+
     /// The status, 400 to 599, that a proxy gets when the policy refuses a request.
     fn deny_status(&self, policy: &str) -> StatusCode;
 

@@ -20,8 +20,8 @@ use crate::{
     envoy::{Hits, Outcome, RuleSet},
     front_end::RequestBudget,
     operator::{
-        Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, PeerMetrics,
-        PersistenceView, ProtocolCount,
+        Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, OverrideMetrics,
+        PeerMetrics, PersistenceView, ProtocolCount,
     },
 };
 
@@ -93,6 +93,7 @@ pub(crate) fn render(
         node: operator.metrics(),
         connectivity: operator.connectivity(),
         persistence: operator.persistence(),
+        overrides: operator.overrides().map(|it| it.override_metrics()),
         renews_certificate: operator.renews_certificate(),
         requests,
         protocols,
@@ -114,6 +115,7 @@ struct Scrape {
     node: MetricsSnapshot,
     connectivity: ConnectivityView,
     persistence: Option<PersistenceView>,
+    overrides: Option<OverrideMetrics>,
     renews_certificate: bool,
     requests: Requests,
     protocols: Vec<ProtocolCount>,
@@ -133,6 +135,9 @@ impl Collector for Scrape {
         cluster::encode_connectivity(&self.connectivity, &mut encoder)?;
         if let Some(view) = &self.persistence {
             cluster::encode_persistence(view, &mut encoder)?;
+        }
+        if let Some(overrides) = &self.overrides {
+            cluster::encode_overrides(overrides, &mut encoder)?;
         }
         self.encode_forwarding(&mut encoder)?;
         self.encode_protocols(&mut encoder)?;

@@ -12,6 +12,7 @@ mod constraints;
 mod endpoints;
 mod envoy;
 mod operation;
+mod overrides;
 mod requests;
 mod responses;
 #[cfg(test)]
@@ -31,6 +32,7 @@ use utoipa::{
 };
 
 use crate::operator::json::{ClusterBody, ExplanationBody, TrafficBody};
+use crate::operator::overrides::OverridesBody;
 
 /// The name of the bearer token's security scheme.
 const TOKEN: &str = "token";
@@ -86,6 +88,10 @@ fn components() -> Components {
         schemas_of::<requests::Report>(),
         schemas_of::<requests::Release>(),
         schemas_of::<requests::Switch>(),
+        schemas_of::<overrides::NewOverrides>(),
+        schemas_of::<overrides::SetOverrides>(),
+        schemas_of::<overrides::OverridesSet>(),
+        schemas_of::<OverridesBody<'_>>(),
         schemas_of::<responses::Decision>(),
         schemas_of::<responses::Decisions>(),
         schemas_of::<ExplanationBody<'_>>(),

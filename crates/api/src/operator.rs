@@ -4,6 +4,7 @@
 mod cluster;
 pub(crate) mod json;
 mod metrics;
+pub(crate) mod overrides;
 
 use std::pin::Pin;
 
@@ -21,6 +22,7 @@ pub use self::{
         MetricsSnapshot, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
         TrafficView,
     },
+    overrides::{OverrideMetrics, OverrideStore},
 };
 
 /// The node as the operator endpoints see it.
@@ -61,6 +63,11 @@ pub trait Operator: Send + Sync + 'static {
     /// Sets a cluster-wide switch and returns the state of both: `PUT /v1/switches/*`. The change
     /// applies on this node at once, and on the others within a second.
     fn set_switch(&self, switch: Switch, on: bool) -> Switches;
+
+    /// The overrides and blocks: `/v1/overrides`. There are none by default.
+    fn overrides(&self) -> Option<&dyn OverrideStore> {
+        None
+    }
 
     /// Stops counting a node that is down as a voter: `DELETE /v1/members/{id}`.
     ///

@@ -9,7 +9,8 @@
 //! Named invariants: INV-SAME-PLACEMENT ([`Placement`]), INV-ONE-SELF ([`Membership`]),
 //! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
 //! ([`AdjustmentWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Settlement`]), INV-DENIAL-SOUND ([`NegativeCache`]),
-//! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-OWED-UNTIL-ACKNOWLEDGED ([`Reports`]).
+//! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-STATE-CONVERGES ([`StateMap`]),
+//! INV-OWED-UNTIL-ACKNOWLEDGED ([`Reports`]).
 
 #![warn(
     clippy::arithmetic_side_effects,
@@ -31,6 +32,7 @@ mod check;
 mod handoff;
 mod health;
 mod membership;
+mod operator_state;
 mod placement;
 mod replication;
 pub mod sabotage;
@@ -73,6 +75,7 @@ pub use self::{
         joining::{JOIN_TIMEOUT, JoinNews, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT},
         quorum::{MINORITY_TIMEOUT, Quorum},
     },
+    operator_state::{MAX_TOMBSTONES, StateChange, StateMap},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
         owed_slots::OwedSlots,

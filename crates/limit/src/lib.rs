@@ -50,16 +50,21 @@ pub use self::{
     envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
-        Application, Applied, AppliedLimits, Call, CheckError, Limit, MAX_LIMITS_PER_POLICY,
-        Mismatch, MismatchCause, Pattern, Policies, Policy, PolicyError, Tally, parse_network,
-        route_parameters,
+        Application, Applied, AppliedLimits, Call, CheckError, DEFAULT_POLICY, Limit,
+        MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause, Pattern, Policies, Policy, PolicyError,
+        Tally,
+        overrides::{
+            MAX_OVERRIDES, Override, OverrideAttribute, OverrideError, OverrideId, OverrideIndex,
+            OverrideSpec, Uncounted,
+        },
+        parse_network, route_parameters,
         spec::{
             AlgorithmSpec, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX,
             DEFAULT_SLICES, Fallback, LimitNumber, LimitOptions, LimitSpec, NumberSource,
             SetAsideSpec, SpecError, TierNumber,
         },
     },
-    question::{CheckOptions, DEFAULT_POLICY, Question, Subject, TraceContext},
+    question::{CheckOptions, Question, Subject, TraceContext},
     receipt::{
         Action, ActionError, AmendedLimit, Charge, ChargedAt, Ending, Receipt, ReceiptItem,
         ReceiptItems, Settling,

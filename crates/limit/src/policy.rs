@@ -12,6 +12,7 @@ pub(crate) mod cost;
 mod limit;
 mod matching;
 mod networks;
+pub(crate) mod overrides;
 mod pattern;
 mod route;
 pub(crate) mod spec;
@@ -39,6 +40,9 @@ use crate::{
     store::Ask,
     units::Cost,
 };
+
+/// The policy of a check that names none.
+pub const DEFAULT_POLICY: &str = "default";
 
 /// The maximum number of limits in a policy.
 pub const MAX_LIMITS_PER_POLICY: usize = 64;

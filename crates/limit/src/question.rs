@@ -9,9 +9,6 @@ use crate::{
     verdict::Mode,
 };
 
-/// The policy of a check that names none.
-pub const DEFAULT_POLICY: &str = "default";
-
 /// The request for one check: its limits, its cost and whether to charge that cost.
 #[derive(Clone, Debug)]
 pub struct Question<'a> {

@@ -157,6 +157,12 @@ impl AttributeRules {
         attribute == "ip" || headers.is_some_and(|(one, other)| one.eq_ignore_ascii_case(other))
     }
 
+    /// Whether reports show an attribute's values masked.
+    pub(crate) fn is_masked(&self, attribute: &str) -> bool {
+        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, attribute));
+        is_in(&self.mask) || (is_credential(attribute) && !is_in(&self.unmask))
+    }
+
     pub(crate) fn path<'t>(&self, target: &'t str) -> Cow<'t, str> {
         let path = path::Target::split(target).path;
         if self.raw_path {

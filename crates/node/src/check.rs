@@ -2,11 +2,13 @@
 //!
 //! The [`Checker`] selects the limits that apply, sets the deadline, runs the [`Pipeline`], and records hot keys and
 //! trace spans. A check of cost zero charges nothing and tests whether one unit fits. The operator's kill switch admits
-//! every check without counting; the shadow switch counts but never refuses.
+//! every check without counting; the shadow switch counts but never refuses. `overrides` has the path of a check
+//! while the cluster has overrides or blocks.
 
 mod forward;
 mod local;
 mod negative_cache;
+mod overrides;
 mod pipeline;
 #[cfg(test)]
 mod tests;
@@ -31,6 +33,7 @@ pub(crate) use self::{forward::Forwarder, local::empty_verdict, pipeline::Pipeli
 use crate::{
     clock::{Clock as _, TokioClock},
     link::Group,
+    operator_state::OperatorState,
     telemetry::{
         hot_keys::{HotKeys, Sample},
         spans::{OpenSpan, Spans},
@@ -42,6 +45,7 @@ pub(crate) struct Checker {
     pub(crate) pipeline: Arc<Pipeline>,
     pub(crate) policies: ArcSwap<Policies>,
     pub(crate) switches: Arc<SwitchBoard>,
+    state: Arc<OperatorState>,
     pub(crate) hot: HotKeys,
     spans: Arc<Spans>,
     clock: TokioClock,
@@ -61,7 +65,7 @@ impl Checker {
     pub(crate) fn new(
         pipeline: Pipeline,
         policies: Arc<Policies>,
-        switches: Arc<SwitchBoard>,
+        state: Arc<OperatorState>,
         spans: Arc<Spans>,
     ) -> Self {
         let forwarder = &pipeline.forwarder;
@@ -71,7 +75,8 @@ impl Checker {
             longest_wait: forwarder.timeouts.longest_wait(),
             pipeline: Arc::new(pipeline),
             policies: ArcSwap::new(policies),
-            switches,
+            switches: Arc::clone(&state.switches),
+            state,
             hot: HotKeys::default(),
             spans,
             next_number: AtomicU64::new(1),
@@ -85,7 +90,7 @@ impl Checker {
         purpose: Purpose,
     ) -> Result<Checked, CheckError> {
         let options = CheckOptions::default();
-        let applied = self.select(question, options)?;
+        let applied = self.select(now, question, options)?;
         let (request, sample, span) = self.prepare(now, question, &applied, options, purpose);
         Ok(self.run(request, applied, sample, span))
     }
@@ -94,6 +99,7 @@ impl Checker {
     #[inline]
     pub(crate) fn select(
         &self,
+        now: Nanos,
         question: &Question<'_>,
         options: CheckOptions,
     ) -> Result<AppliedLimits, CheckError> {
@@ -102,7 +108,21 @@ impl Checker {
             true => question.cost,
             false => question.cost.max(Cost::ONE),
         };
-        self.switched(self.enforced(question, cost, is_reservation)?)
+        let Some(index) = self.state.overrides() else {
+            return self.switched(self.enforced(question, cost, is_reservation)?);
+        };
+        let applied =
+            self.overridden(
+                &index,
+                now,
+                (question, cost),
+                true,
+                |policy, it| match is_reservation {
+                    true => policy.select_for_reservation(it, cost),
+                    false => policy.select(it, cost, question.call),
+                },
+            );
+        self.switched(applied?)
     }
 
     /// Starts a client's check of the limits that [`select`](Self::select) returned.
@@ -250,6 +270,9 @@ impl Checker {
         sample: Option<Sample>,
         span: Option<OpenSpan>,
     ) -> Checked {
+        if applied.last().is_some_and(overrides::is_uncounted) {
+            return self.run_with_uncounted(request, applied, sample, span);
+        }
         if self.switches.is_killed() {
             return Checked::Now(self.pipeline.bypass(request, applied));
         }
@@ -280,11 +303,7 @@ impl Checker {
     }
 
     /// The limits that apply to a check of that cost. The shadow switch makes all of them count without refusing.
-    pub(crate) fn applied(
-        &self,
-        question: &Question<'_>,
-        cost: Cost,
-    ) -> Result<AppliedLimits, CheckError> {
+    fn applied(&self, question: &Question<'_>, cost: Cost) -> Result<AppliedLimits, CheckError> {
         self.switched(self.enforced(question, cost, false)?)
     }
 

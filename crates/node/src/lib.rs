@@ -11,7 +11,7 @@
 //! 1. `node`
 //! 2. `direct_counters`
 //! 3. `adjustments`, `peer_server`
-//! 4. `check`, `persistence`, `replication`
+//! 4. `check`, then `operator_state`, then `persistence` and `replication`
 //! 5. `owner`
 //! 6. `routes`
 //! 7. `gossip`, `link`
@@ -36,6 +36,7 @@ pub mod gossip;
 mod link;
 mod lost_slots;
 mod node;
+mod operator_state;
 mod owner;
 mod peer_server;
 mod persistence;
@@ -62,8 +63,9 @@ pub use self::{
         Connectivity, ForgetError, MemberDetails, MemberReport, Node, NodeReport, PeerPath,
         PeerReport, StartError,
     },
+    operator_state::OverridesReport,
     owner::{FollowerReport, ReplicaReport},
-    persistence::{Persistence, PersistenceReport, Replay, Storage},
+    persistence::{Persistence, PersistenceReport, Replay, SavedOperatorState, Storage},
     telemetry::{
         hot_keys::{HotKey, HotReport},
         metrics::{LATENCY_BOUNDS_MICROS, LatencyReading},

@@ -59,8 +59,8 @@ use crate::{
 const ADJUSTMENT_BIT: u64 = 1 << 63;
 /// The frame id of a ping is this bit plus its send time.
 const PING_BIT: u64 = 1 << 62;
-/// The frame id of an update of the *switches*, the cluster-wide kill and shadow flags.
-const SWITCHES_ID: u64 = ADJUSTMENT_BIT - 2;
+/// The frame id of an announcement of the operator state (overrides and switches).
+const STATE_ID: u64 = ADJUSTMENT_BIT - 2;
 
 /// The frame id of a member status.
 const STATUS_ID: u64 = ADJUSTMENT_BIT - 3;
@@ -77,8 +77,8 @@ pub(crate) struct Link {
     clock: TokioClock,
     adjustments: Arc<AdjustmentBacklog>,
     switches: Arc<SwitchBoard>,
-    /// Set if a switches update did not fit the send queue. The next tick sends it.
-    switches_pending: AtomicBool,
+    /// Set if an announcement of the operator state did not fit the send queue. The next tick sends it.
+    state_pending: AtomicBool,
     statuses: Arc<StatusBoard>,
     /// Set if this node's status did not fit the send queue. The next tick sends it.
     status_pending: AtomicBool,
@@ -213,7 +213,7 @@ impl Link {
             clock: context.clock,
             adjustments: context.adjustments,
             switches: context.switches,
-            switches_pending: AtomicBool::new(false),
+            state_pending: AtomicBool::new(false),
             statuses: context.statuses,
             status_pending: AtomicBool::new(false),
             version: AtomicU8::new(0),
@@ -295,6 +295,11 @@ impl Link {
             state.tunnel = Tunnel::open(self.peer.clone(), connection.clone());
         }
         state.tunnel.clone()
+    }
+
+    /// The current connection, for a stream of the caller's own.
+    pub(crate) fn connection(&self) -> Option<Connection> {
+        self.state.lock().connection.clone()
     }
 
     pub(crate) fn fingerprints(&self) -> Option<Fingerprints> {

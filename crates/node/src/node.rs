@@ -1,11 +1,13 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settling`, `packet_relay`), report its state (`report`) and stop it (`leave`).
+//! `settling`, `packet_relay`), report its state (`report`), change the operator state (`overrides`) and stop
+//! it (`leave`).
 
 mod leave;
 mod maintenance;
 mod monitor;
+mod overrides;
 mod packet_relay;
 mod report;
 mod router;
@@ -22,13 +24,12 @@ use std::{
 };
 
 use tokio::sync::{Mutex, mpsc, watch};
-use tollgate_cluster::Switch;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Cost, CounterOperation,
     KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, Policies, Question, Receipt, Rule, SlotId,
     Tally,
 };
-use tollgate_wire::{identity::Phase, peer::Switches};
+use tollgate_wire::identity::Phase;
 
 pub use self::{
     report::{Connectivity, MemberDetails, MemberReport, NodeReport, PeerPath, PeerReport},
@@ -43,6 +44,7 @@ use crate::{
     credentials::Credentials,
     direct_counters::{Counting, DirectCounters},
     gossip::Control,
+    operator_state::OperatorState,
     owner::Owner,
     peer_server::PeerServer,
     persistence::{PersistenceReport, Persister},
@@ -68,6 +70,7 @@ pub struct Node {
     pub(crate) owner: Arc<Owner>,
     pub(crate) checker: Arc<Checker>,
     pub(crate) server: Arc<PeerServer>,
+    state: Arc<OperatorState>,
     adjuster: Arc<Adjuster>,
     actions: Arc<Actions>,
     direct: Arc<DirectCounters>,
@@ -107,7 +110,7 @@ impl Node {
         question: &Question<'_>,
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
-        let applied = self.checker.select(question, options)?;
+        let applied = self.checker.select(now, question, options)?;
         // A caller that waits for its turn is refused on the way, which is no abuse.
         let may_ban = applied.iter().any(|it| it.limit.bans_for_refusals())
             && mode_of(question, options) == Mode::Consume
@@ -297,7 +300,9 @@ impl Node {
     pub fn replace_policies(&self, mut policies: Policies) {
         policies.inherit(&self.checker.policies.load());
         let fingerprint = policies.fingerprint();
-        let old = self.checker.policies.swap(Arc::new(policies));
+        let policies = Arc::new(policies);
+        self.state.replace_policies(Arc::clone(&policies));
+        let old = self.checker.policies.swap(policies);
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
     }
 
@@ -348,29 +353,6 @@ impl Node {
             InlineLimits::Refuse => Err(CheckError::InlineOff),
             InlineLimits::Allow => Ok(Arc::new(Limit::inline(spec, &self.config.hash_key)?)),
         }
-    }
-
-    /// Sets the cluster-wide kill or shadow switch. The change reaches every node within a second.
-    pub fn set_switch(&self, switch: Switch, on: bool) {
-        let unix_millis = self.clock.unix_millis(self.now());
-        let by = (&self.config.node, unix_millis);
-        self.checker.switches.set(by, switch, on);
-        self.routes.load().announce_switches(&self.checker.switches);
-    }
-
-    /// Whether a switch is on, as far as this node knows.
-    #[must_use]
-    pub fn is_switched(&self, switch: Switch) -> bool {
-        match switch {
-            Switch::Kill => self.checker.switches.is_killed(),
-            Switch::Shadow => self.checker.switches.is_shadow(),
-        }
-    }
-
-    /// The switches as this node knows them.
-    #[must_use]
-    pub fn switches(&self) -> Switches {
-        self.checker.switches.registers()
     }
 
     /// Whether this node holds exactly the slots that the placement assigns to it, with no handoff in progress.

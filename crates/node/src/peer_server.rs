@@ -2,7 +2,8 @@
 //!
 //! Each stream has one task. It reads the frames that have arrived, reads the clock once, handles them inline and
 //! responds in one write, so a check needs no task, channel or allocation. Only a check that waits for a handoff or a
-//! relay is `deferred` to a task of its own. A `Follow` request turns the stream into a replication stream.
+//! relay is `deferred` to a task of its own. A `Follow` request turns the stream into a replication stream, and a
+//! `Pull` into a transfer of the operator state.
 //!
 //! Invariants:
 //! - INV-ONE-OWNER: this node decides as owner only in slots that it *holds*: it has taken over their counters.
@@ -22,7 +23,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 use arc_swap::ArcSwap;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::runtime::Handle;
-use tollgate_cluster::{ClusterName, SwitchBoard};
+use tollgate_cluster::ClusterName;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
     peer::{Hello, MemberStatus, Reply, Request, read_request},
@@ -34,6 +35,7 @@ use self::stream::{Stream, StreamKind};
 use crate::{
     clock::Clock as _,
     gossip::Introductions,
+    operator_state::OperatorState,
     owner::Owner,
     replication,
     routes::RouteTable,
@@ -54,7 +56,7 @@ pub(crate) struct PeerServer {
     pub(crate) policies_fingerprint: AtomicU64,
     pub(crate) view: Arc<ArcSwap<View>>,
     pub(crate) routes: Arc<RouteTable>,
-    pub(crate) switches: Arc<SwitchBoard>,
+    pub(crate) state: Arc<OperatorState>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) introductions: Introductions,
     pub(crate) callers: Callers,
@@ -152,6 +154,9 @@ async fn serve_stream(
         }
         match kind {
             StreamKind::Requests => {}
+            StreamKind::Pull(digests) => {
+                return server.state.serve_pull(digests, send, frames).await;
+            }
             StreamKind::Replication => {
                 let (owner, peer, boot) =
                     (Arc::clone(&server.owner), peer.clone(), stream.caller.boot);

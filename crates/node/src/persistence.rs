@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tollgate_limit::{Nanos, NodeId, SlotSet, StoreStats};
 use tollgate_wire::{
     identity::Phase,
+    peer::StateEntry,
     replica::saved::{Progress, Status},
 };
 
@@ -93,6 +94,8 @@ pub struct Persistence {
     pub interval: Duration,
     /// Counters with shorter windows are not saved; at least 2 s.
     pub min_window: Duration,
+    /// Where the overrides and switches are saved, if they are.
+    pub operator_state: Option<SavedOperatorState>,
     /// Whether `replay` has yet to be read from the storage.
     is_deferred: bool,
 }
@@ -111,6 +114,7 @@ impl Persistence {
             replay,
             interval: Self::INTERVAL,
             min_window: Self::MIN_WINDOW,
+            operator_state: None,
             is_deferred: false,
         }
     }
@@ -123,6 +127,21 @@ impl Persistence {
             is_deferred: true,
             ..Self::new(storage, Replay::new(max_bytes))
         }
+    }
+}
+
+/// The log of the overrides and switches, and its contents at the start.
+#[derive(Debug)]
+pub struct SavedOperatorState {
+    pub(crate) storage: Box<dyn Storage>,
+    pub(crate) entries: Vec<Arc<StateEntry>>,
+}
+
+impl SavedOperatorState {
+    /// A log with these entries, which [`StateEntry::from_block`] reads from its blocks.
+    #[must_use]
+    pub const fn new(storage: Box<dyn Storage>, entries: Vec<Arc<StateEntry>>) -> Self {
+        Self { storage, entries }
     }
 }
 
@@ -173,6 +192,7 @@ impl Persister {
             interval,
             min_window,
             is_deferred,
+            ..
         } = persistence;
         let receipts = owner.degradation.receipt_rules.get().into_iter().flatten();
         let selection = Selection {
@@ -342,4 +362,22 @@ impl Persister {
             incomplete: self.owner.degradation.is_restoring(),
         }
     }
+}
+
+/// Runs a task that writes to a [`Storage`].
+pub(crate) fn spawn_writer(
+    host: ControlHost,
+    run: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    match host {
+        ControlHost::Shared => drop(tokio::spawn(run)),
+        ControlHost::OwnThread => {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .build()?;
+            let thread = std::thread::Builder::new().name("tollgate-disk".to_owned());
+            thread.spawn(move || runtime.block_on(run))?;
+        }
+    }
+    Ok(())
 }

@@ -1,5 +1,5 @@
 //! Routing: finds the link (the managed connection) to a slot's owner, or to its *standby*, which keeps a replica and
-//! decides when the owner fails. Also broadcasts the switches and this node's status to all peers.
+//! decides when the owner fails. Also broadcasts this node's status to all peers.
 //!
 //! [`Routes`] is a snapshot of the membership view with a link to each other member. It is replaced as a whole, so a
 //! check never sees half of a membership change.
@@ -8,13 +8,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, futures::Notified};
-use tollgate_cluster::{MemberIndex, Placement, SwitchBoard, stand_in};
+use tollgate_cluster::{MemberIndex, Placement, stand_in};
 use tollgate_limit::{Ask, NodeId, SlotId};
 use tollgate_wire::{
     identity::{BootId, Identity},
     peer::MemberStatus,
 };
-use tracing::warn;
 
 use crate::{link::Link, view::View};
 
@@ -182,15 +181,6 @@ impl Routes {
         let link = member.and_then(|member| self.link(member));
         link.filter(|link| link.is_usable())
             .map_or(Target::Nobody, Target::Peer)
-    }
-
-    /// Logs a change of the cluster-wide kill and shadow switches, and sends it to all peers.
-    pub(crate) fn announce_switches(&self, switches: &SwitchBoard) {
-        let (kill, shadow) = (switches.is_killed(), switches.is_shadow());
-        warn!(kill, shadow, "the switches of the cluster were set");
-        for link in self.links() {
-            link.send_switches();
-        }
     }
 
     pub(crate) fn announce_status(&self, status: &MemberStatus) {

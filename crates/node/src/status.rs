@@ -8,7 +8,13 @@
 //!
 //! A status is valid only for the *boot* (one run of a node process) that sent it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use parking_lot::Mutex;
 use tollgate_cluster::Zone;
@@ -31,6 +37,8 @@ pub(crate) struct StatusBoard {
     forgotten: Mutex<Vec<NodeId>>,
     lost: Arc<LostSlots>,
     pub(crate) absences: Absences,
+    /// The digest of the operator state, which links announce.
+    state_digest: AtomicU64,
 }
 
 impl StatusBoard {
@@ -44,7 +52,16 @@ impl StatusBoard {
             forgotten: Mutex::default(),
             lost,
             absences: Absences::default(),
+            state_digest: AtomicU64::new(0),
         }
+    }
+
+    pub(crate) fn state_digest(&self) -> u64 {
+        self.state_digest.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_state_digest(&self, digest: u64) {
+        self.state_digest.store(digest, Ordering::Release);
     }
 
     /// This node's status, with `forgotten`, `losses` and `absences` left empty.

@@ -9,6 +9,7 @@
 //! A check is a header followed by one *ask* per limit in the same body, so neither side allocates a list.
 
 mod check;
+mod operator_state;
 mod reply;
 mod request;
 mod status;
@@ -16,6 +17,7 @@ mod switches;
 
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Route},
+    operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
     reply::{
         Decider, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,
         put_verdicts, read_reply, read_verdict,

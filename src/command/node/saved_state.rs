@@ -1,15 +1,18 @@
-//! Opens the log of saved counters in `data_dir`, and gives it to the node as its storage.
+//! Opens the logs of saved counters and operator state in `data_dir`, and gives them to the node as its storage.
 
 use std::{io, path::PathBuf, pin::Pin};
 
 use tollgate_cluster::cluster_fingerprint;
-use tollgate_node::{NodeConfig, Persistence, Replay, Storage};
+use tollgate_node::{NodeConfig, Persistence, Replay, SavedOperatorState, Storage};
 use tollgate_storage::{Log, OpenError};
+use tollgate_wire::peer::StateEntry;
 use tracing::{error, warn};
 
 use crate::{command::Failure, config::NodeFile};
 
 const DIRECTORY: &str = "state";
+/// The log of overrides and switches, inside [`DIRECTORY`]. Release 0.2.0 ignores it.
+const OPERATOR_DIRECTORY: &str = "operator";
 
 pub(super) fn load(file: &NodeFile, config: &NodeConfig) -> Result<Option<Persistence>, Failure> {
     let directory = file.data_dir.join(DIRECTORY);
@@ -27,7 +30,28 @@ pub(super) fn load(file: &NodeFile, config: &NodeConfig) -> Result<Option<Persis
         false => Persistence::new(disk, Replay::new(max_bytes)),
     };
     (persistence.interval, persistence.min_window) = (settings.interval, settings.min_window);
+    let operator_directory = directory.join(OPERATOR_DIRECTORY);
+    let log = Log::open(&operator_directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
+    // Unlike the counters, this is read before the node starts. Peers repair what a damaged file has lost.
+    let mut entries = Vec::new();
+    read(&log, &mut |block| {
+        StateEntry::from_block(block)
+            .map(|it| entries.extend(it))
+            .is_ok()
+    })
+    .map_err(refusal)?;
+    persistence.operator_state = Some(SavedOperatorState::new(Box::new(Disk(log)), entries));
     Ok(Some(persistence))
+}
+
+/// Visits the intact blocks of a log. Returns whether all were intact.
+fn read(log: &Log, visit: &mut dyn FnMut(&[u8]) -> bool) -> Result<bool, OpenError> {
+    let damaged = log.replay(visit)?;
+    for damage in &damaged {
+        error!(file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
+            "set aside a damaged state file");
+    }
+    Ok(damaged.is_empty())
 }
 
 /// Incompatible data exits like a configuration error, because a restart would not fix it.
@@ -49,10 +73,8 @@ impl Storage for Disk {
         replay: &'a mut Replay,
     ) -> Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>> {
         Box::pin(async move {
-            let damaged = self.0.replay(&mut |block| replay.apply(block));
-            for damage in damaged.map_err(io::Error::other)? {
-                error!(file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
-                    "set aside a damaged state file");
+            let is_intact = read(&self.0, &mut |block| replay.apply(block));
+            if !is_intact.map_err(io::Error::other)? {
                 replay.mark_damaged();
             }
             Ok(())

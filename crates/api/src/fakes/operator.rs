@@ -154,6 +154,10 @@ impl Operator for FakeOperator {
         Box::pin(async move { reset })
     }
 
+    fn overrides(&self) -> Option<&dyn crate::OverrideStore> {
+        Some(&super::overrides::FakeOverrides)
+    }
+
     fn set_switch(&self, switch: Switch, on: bool) -> Switches {
         let mut switches = self.switches.lock().unwrap();
         match switch {

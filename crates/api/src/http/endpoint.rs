@@ -24,6 +24,9 @@ pub(crate) enum Endpoint {
     Traffic,
     Keys,
     Members,
+    Overrides,
+    /// One override, by its id.
+    Override,
     KillSwitch,
     ShadowSwitch,
     EnvoyJson,
@@ -39,7 +42,7 @@ pub(crate) enum Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 25] = [
+    pub(crate) const ALL: [Self; 27] = [
         Self::Check,
         Self::Checks,
         Self::Explain,
@@ -55,6 +58,8 @@ impl Endpoint {
         Self::Traffic,
         Self::Keys,
         Self::Members,
+        Self::Overrides,
+        Self::Override,
         Self::KillSwitch,
         Self::ShadowSwitch,
         Self::EnvoyJson,
@@ -77,6 +82,8 @@ impl Endpoint {
                 Self::ForwardAuth
             } else if path.starts_with(Self::Members.path()) {
                 Self::Members
+            } else if path.starts_with(Self::Override.path()) {
+                Self::Override
             } else if path.starts_with("/page.") {
                 Self::Page
             } else {
@@ -116,6 +123,8 @@ impl Endpoint {
             Self::Traffic => "/v1/traffic",
             Self::Keys => "/v1/keys",
             Self::Members => "/v1/members/",
+            Self::Overrides => "/v1/overrides",
+            Self::Override => "/v1/overrides/",
             Self::KillSwitch => "/v1/switches/kill",
             Self::ShadowSwitch => "/v1/switches/shadow",
             Self::EnvoyJson => "/json",
@@ -147,6 +156,8 @@ impl Endpoint {
             Self::Traffic => "traffic",
             Self::Keys => "keys",
             Self::Members => "members",
+            Self::Overrides => "overrides",
+            Self::Override => "override",
             Self::KillSwitch => "kill_switch",
             Self::ShadowSwitch => "shadow_switch",
             Self::EnvoyJson => "envoy_json",

@@ -8,6 +8,7 @@ mod envoy;
 mod explain;
 pub(super) mod forward_auth;
 mod monitoring;
+mod overrides;
 mod switches;
 
 use std::sync::Arc;
@@ -52,6 +53,14 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .route(
             "/v1/members/{id}",
             axum::routing::delete(admin::forget_member::<C, O>),
+        )
+        .route(
+            Endpoint::Overrides.path(),
+            get(overrides::list::<C, O>).post(overrides::set::<C, O>),
+        )
+        .route(
+            "/v1/overrides/{id}",
+            axum::routing::delete(overrides::remove::<C, O>),
         )
         .route(Endpoint::KillSwitch.path(), put(switches::kill::<C, O>))
         .route(Endpoint::ShadowSwitch.path(), put(switches::shadow::<C, O>))

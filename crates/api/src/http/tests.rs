@@ -15,6 +15,7 @@ mod inline;
 mod json_types;
 mod metrics;
 mod minimal;
+mod overrides;
 mod permits;
 mod receipts;
 mod shadow;

@@ -5,7 +5,9 @@ use std::{fmt, time::Duration};
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::Family;
-use crate::operator::{ConnectivityView, FollowerMetrics, MetricsSnapshot, PersistenceView};
+use crate::operator::{
+    ConnectivityView, FollowerMetrics, MetricsSnapshot, OverrideMetrics, PersistenceView,
+};
 
 /// A per-follower gauge's name, help text and accessor.
 type FollowerGauge = (&'static str, &'static str, fn(&FollowerMetrics) -> u64);
@@ -174,4 +176,35 @@ pub(super) fn encode_persistence(
     }
     let help = "Writes that failed or stalled";
     Family::counter(encoder, "tollgate_persistence_failures", help)?.value(&[], view.failures)
+}
+
+pub(super) fn encode_overrides(
+    metrics: &OverrideMetrics,
+    encoder: &mut DescriptorEncoder<'_>,
+) -> Result<(), fmt::Error> {
+    for (name, help, value) in [
+        (
+            "tollgate_overrides_entries",
+            "Overrides and blocks",
+            metrics.overrides,
+        ),
+        (
+            "tollgate_overrides_inactive",
+            "Overrides and blocks that do not fit this node's policies",
+            metrics.inactive,
+        ),
+        (
+            "tollgate_overrides_tombstones",
+            "Removed and expired overrides that the node remembers",
+            metrics.tombstones,
+        ),
+        (
+            "tollgate_overrides_save_failing",
+            "1 while overrides and switches are not being saved",
+            metrics.is_save_failing.into(),
+        ),
+    ] {
+        Family::gauge(encoder, name, help)?.value(&[], value)?;
+    }
+    Ok(())
 }

@@ -96,6 +96,9 @@ fn parsed(body: &[u8]) -> Value {
 
 /// The document's template for a request path.
 fn template(path: &str) -> &str {
+    if path.starts_with("/v1/overrides/") {
+        return "/v1/overrides/{id}";
+    }
     if path.starts_with("/v1/forward-auth/") {
         return "/v1/forward-auth/{policy}";
     }

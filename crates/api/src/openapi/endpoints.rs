@@ -2,8 +2,13 @@
 
 use utoipa::{ToSchema, openapi::HttpMethod};
 
-use super::{envoy::EnvoyRequest, requests, responses};
+use super::{
+    envoy::EnvoyRequest,
+    overrides::{OverridesSet, SetOverrides},
+    requests, responses,
+};
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
+use crate::operator::overrides::OverridesBody;
 
 /// The description of one endpoint.
 pub(super) struct Endpoint {
@@ -84,6 +89,11 @@ pub(super) enum Parameter {
     Domain,
     /// The id of a node, in the path.
     NodeInPath,
+    /// The id of an override, in the path.
+    OverrideInPath,
+    /// The start and size of a page of overrides.
+    After,
+    PageSize,
 }
 
 /// The media type of metrics.
@@ -98,6 +108,7 @@ pub(super) fn all() -> Vec<Endpoint> {
         decisions(),
         adjustments(),
         counters(),
+        overrides(),
         switches(),
         members(),
         monitoring(),
@@ -205,6 +216,32 @@ fn counters() -> Vec<Endpoint> {
         endpoint.error_statuses = &[400, 401, 404, 503];
     }
     endpoints
+}
+
+fn overrides() -> Vec<Endpoint> {
+    const PATH: &str = "/v1/overrides";
+    let set = "Gives a limit another number or blocks some attributes, on all nodes.";
+    let list = "Returns one page of the overrides and blocks, in the order of their ids.";
+    let remove = "Removes an override or a block, on all nodes.";
+    vec![
+        Endpoint {
+            error_statuses: &[400, 401, 404, 408, 409, 413, 415, 503],
+            ..post::<SetOverrides>(PATH, ResponseKind::Json(name::<OverridesSet>()), set)
+        },
+        Endpoint {
+            needs_token: true,
+            parameters: &[Parameter::After, Parameter::PageSize],
+            error_statuses: &[400, 401, 503],
+            ..get(PATH, ResponseKind::Json(name::<OverridesBody<'_>>()), list)
+        },
+        Endpoint {
+            methods: DELETE,
+            needs_token: true,
+            parameters: &[Parameter::OverrideInPath],
+            error_statuses: &[400, 401, 404, 503],
+            ..get("/v1/overrides/{id}", ResponseKind::NoContent, remove)
+        },
+    ]
 }
 
 fn switches() -> Vec<Endpoint> {

@@ -20,6 +20,7 @@ use super::{
 };
 
 const JSON: &str = "application/json";
+const AFTER: &str = "The `next` of the previous page.";
 const PROBLEM: &str = "application/problem+json";
 
 /// The operation for one method of an endpoint.
@@ -101,6 +102,12 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
         ),
         Parameter::PolicyInPath => (in_path("policy"), "The policy."),
         Parameter::NodeInPath => (in_path("id"), "The node's id."),
+        Parameter::OverrideInPath => (in_path("id"), "The override's id."),
+        Parameter::After => (built.name("after").schema(Some(text())), AFTER),
+        Parameter::PageSize => (
+            built.name("page_size").schema(Some(integer())),
+            "From 1 to 1000, the default.",
+        ),
         Parameter::DenyStatus => (
             built
                 .name("deny_status")
@@ -279,6 +286,9 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
     let description = match status {
         404 if is_member => "No member is waiting for this node.",
         409 if is_member => "The node is still a member.",
+        409 if endpoint.path == "/v1/overrides" => {
+            "The cluster has the maximum number of overrides, or a member of an older release."
+        }
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
         401 => "The bearer token is missing or invalid, or does not open this endpoint.",
         403 if is_envoy => {

@@ -108,6 +108,9 @@ pub(crate) struct LimitState {
     degraded: bool,
     /// Whether the limit is in shadow mode: evaluated but not enforced.
     shadow: bool,
+    /// The id of the override or block that applied, if any.
+    #[schema(required = false, rename = "override")]
+    override_id: String,
 }
 
 #[derive(ToSchema)]

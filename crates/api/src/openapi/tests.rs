@@ -75,7 +75,9 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             Endpoint::Unknown => continue,
             Endpoint::ForwardAuth => "/v1/forward-auth/{policy}",
             Endpoint::Members => "/v1/members/{id}",
+            Endpoint::Override => "/v1/overrides/{id}",
             Endpoint::Check
+            | Endpoint::Overrides
             | Endpoint::Checks
             | Endpoint::Explain
             | Endpoint::CheckRequest
@@ -315,6 +317,11 @@ fn documented_enum_values_match_the_code() {
 }
 
 /// `Tester` validates every response against the document. This test covers the other direction.
+/// The names of the fields of any of these objects.
+fn all(instances: &[&Value]) -> BTreeSet<String> {
+    instances.iter().flat_map(|it| names(it)).collect()
+}
+
 #[tokio::test]
 async fn every_documented_response_field_is_written() {
     let tester = Tester::new();
@@ -345,16 +352,16 @@ async fn every_documented_response_field_is_written() {
         .iter()
         .map(crate::http::tests::TestResponse::json)
         .collect();
-    let all = |instances: &[&Value]| {
-        let names = instances.iter().map(|instance| names(instance));
-        names.fold(BTreeSet::new(), |all, names| &all | &names)
-    };
     let permits = "{\"policy\": \"permits\", \"attributes\": {\"ip\": 1}}";
     let permits = tester.post("/v1/acquire", permits).await.json();
     let decisions: Vec<_> = responses.iter().chain([&permits]).collect();
     assert_eq!(all(&decisions), properties("Decision"));
     let limits = responses.iter().map(|response| &response["limits"][0]);
-    let limits: Vec<_> = limits.filter(|limit| !limit.is_null()).collect();
+    let blocked = crate::fakes::overrides::blocked_limit_state();
+    let limits: Vec<_> = limits
+        .filter(|it| !it.is_null())
+        .chain([&blocked])
+        .collect();
     assert_eq!(all(&limits), properties("LimitState"));
     let faulty = &list["results"][1];
     assert_eq!(all(&[faulty]), properties("FaultyCheck"));
@@ -383,7 +390,7 @@ async fn every_documented_response_field_is_written() {
         .await;
     let reported = &DOCUMENT["components"]["schemas"]["Counter"]["allOf"][1]["properties"];
     assert_eq!(
-        names(&counter.json()),
+        all(&[&counter.json(), &blocked]),
         &names(reported) | &properties("LimitState")
     );
 }

@@ -21,7 +21,7 @@ use crate::request::{
 type Step = fn(&str) -> Cow<'_, str>;
 
 /// A reference to an attribute, and the steps that make equivalent values equal.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) syntax: Syntax,

@@ -24,7 +24,7 @@ use crate::{
     units::{MAX_UNITS, Nanos, Window},
 };
 
-const MAX_KEY_ATTRIBUTES: usize = 16;
+pub(super) const MAX_KEY_ATTRIBUTES: usize = 16;
 /// The maximum number of values in `limit.values` or `set_aside.values`.
 const MAX_VALUES: usize = 1024;
 const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
@@ -158,6 +158,43 @@ impl TierCompiler<'_> {
         };
         Ok(TierRules::new(rule, self.share))
     }
+}
+
+/// A rule with an override's number as its limit, and nothing set aside. A burst or queue of the default size follows
+/// the limit, and any other stays. The ceiling never falls, so a bucket keeps its level.
+pub(super) fn renumbered(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
+    const FIELD: &str = "value";
+    check_units(FIELD, limit)?;
+    let mut algorithm = rule.algorithm;
+    match &mut algorithm {
+        Algorithm::SlidingWindow(it) => it.limit = limit,
+        Algorithm::FixedWindow(it) => it.limit = limit,
+        Algorithm::SlidingLog(it) => {
+            it.limit =
+                check_log_limit(FIELD, limit, "a sliding log keeps an entry for each check")?;
+        }
+        Algorithm::Concurrency(it) => {
+            it.limit = check_log_limit(FIELD, limit, "each permit is kept")?;
+        }
+        Algorithm::TokenBucket(it) => {
+            if it.burst == it.limit || limit == 0 {
+                it.burst = limit;
+            }
+            it.limit = limit;
+        }
+        Algorithm::LeakyBucket(it) => {
+            if it.queue == it.limit.saturating_sub(1) {
+                it.queue = limit.saturating_sub(1);
+            }
+            it.limit = limit;
+        }
+    }
+    Ok(Rule {
+        algorithm,
+        set_aside: 0,
+        ceiling: rule.ceiling.max(algorithm.capacity()),
+        ..*rule
+    })
 }
 
 pub(super) fn algorithm_of(

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// A parsed cost.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct CostTerms {
     /// The sum of the numbers.
     fixed: u64,

@@ -7,8 +7,11 @@
 //! Invariant: the key's prefix depends only on the limit's origin, policy, name, algorithm and window (with its slices
 //! or calendar). Changing `limit` or `hard` keeps the counter, and changing the window starts a new one.
 
+mod overridden;
+
 use std::{borrow::Cow, sync::Arc};
 
+use self::overridden::Overridden;
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
@@ -21,7 +24,7 @@ use crate::{
         tiers::{TierRules, Tiers},
         variable::Variable,
     },
-    request::{AttributeRules, Attributes, address, chain, credentials, is_credential, same_name},
+    request::{AttributeRules, Attributes, address, chain, credentials::Mask},
     rule::{Algorithm, Alignment, Rule},
     store::Ask,
     units::Cost,
@@ -34,7 +37,7 @@ pub struct Limit {
     name: String,
     policy: String,
     origin: Origin,
-    selector: Selector,
+    selector: Arc<Selector>,
     rules: Arc<AttributeRules>,
     key: Vec<String>,
     key_fields: Vec<Field>,
@@ -48,6 +51,8 @@ pub struct Limit {
     cost_terms: Option<CostTerms>,
     /// Selects the checks that may use the share that is set aside.
     set_aside: Option<Condition>,
+    /// That share, in millionths.
+    set_aside_share: Option<u64>,
     cost: CostSource,
     counted: Counted,
     fallback: Fallback,
@@ -55,7 +60,9 @@ pub struct Limit {
     fingerprint: u64,
     /// A hasher that has consumed the fixed parts of the key.
     prefix: KeyHasher,
+    hash_key: HashKey,
     tally: Arc<Tally>,
+    overridden: Option<Overridden>,
 }
 
 /// Where a limit comes from, which determines what a missing key attribute means.
@@ -142,8 +149,9 @@ impl Limit {
             prefix.part(first.as_bytes());
         }
         let fingerprint = fingerprint_of(&spec, &options);
-        let selector = Selector::new(&spec, &options);
+        let selector = Arc::new(Selector::new(&spec, &options));
         let rules = options.rules;
+        let share = spec.set_aside.as_ref().map(compile::share_of).transpose()?;
         Ok(Self {
             name: spec.name,
             policy: policy.to_owned(),
@@ -170,7 +178,10 @@ impl Limit {
             falls_back_in_minority: options.falls_back_in_minority,
             fingerprint,
             prefix,
+            set_aside_share: share,
+            hash_key: *hash_key,
             tally: Arc::default(),
+            overridden: None,
         })
     }
 
@@ -369,15 +380,14 @@ impl Limit {
     /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
     pub fn display_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
         self.counted_key(attributes).map(|(name, value)| {
-            let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));
-            let is_secret =
-                is_in(&self.rules.mask) || (is_credential(name) && !is_in(&self.rules.unmask));
+            let is_secret = self.rules.is_masked(name);
             (name, if is_secret { self.mask(&value) } else { value })
         })
     }
 
     pub(crate) fn mask(&self, secret: &str) -> String {
-        credentials::mask(secret, self.prefix.clone())
+        let mask = Mask::of(secret, &self.hash_key);
+        mask.shortened(Mask::SHORT).to_string()
     }
 
     #[inline]

@@ -1,6 +1,8 @@
 //! Recognises credentials by the name of their attribute, and masks their values for reports.
 
-use crate::key::KeyHasher;
+use std::fmt;
+
+use crate::key::{HashKey, KeyHasher};
 
 /// A masked value shows its last four characters only if it has at least this many.
 const MIN_LENGTH_FOR_SUFFIX: usize = 20;
@@ -33,17 +35,74 @@ pub fn is_credential(attribute: &str) -> bool {
         || words.any(|word| WORDS.contains(&word) || word.ends_with("key"))
 }
 
-/// Masks a secret as `***SUFFIX#HASH`. A long secret's suffix helps to recognise it; the keyed hash tells two apart.
-pub(crate) fn mask(secret: &str, mut hasher: KeyHasher) -> String {
-    let length = secret.chars().count();
-    // The end of Basic credentials is the end of a password.
-    let shown = if length < MIN_LENGTH_FOR_SUFFIX || secret.starts_with("Basic ") {
-        0
-    } else {
-        4
-    };
-    let suffix: String = secret.chars().skip(length.saturating_sub(shown)).collect();
-    hasher.part(secret.as_bytes());
-    hasher.part(b"mask");
-    format!("***{suffix}#{:08x}", hasher.finish().high() >> 32)
+/// A masked credential, written `***SUFFIX#HASH`. A long credential's suffix helps to recognise it, and the keyed hash
+/// tells two apart. It is the same for every limit and attribute, so a mask from a report identifies a customer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Mask<'a> {
+    suffix: &'a str,
+    hash: u64,
+    /// The hash's length in hexadecimal digits.
+    digits: usize,
+}
+
+impl<'a> Mask<'a> {
+    /// The digits that reports show.
+    pub(crate) const SHORT: usize = 8;
+    /// The digits that an override stores.
+    const FULL: usize = 16;
+
+    /// The mask of a credential, with the full hash.
+    pub(crate) fn of(secret: &'a str, hash_key: &HashKey) -> Self {
+        // The end of Basic credentials is the end of a password.
+        let has_suffix =
+            secret.chars().count() >= MIN_LENGTH_FOR_SUFFIX && !secret.starts_with("Basic ");
+        let start = secret.char_indices().nth_back(3).filter(|_| has_suffix);
+        let mut hasher = KeyHasher::new(hash_key);
+        hasher.part(b"mask");
+        hasher.part(secret.as_bytes());
+        Self {
+            suffix: start.and_then(|(at, _)| secret.get(at..)).unwrap_or(""),
+            hash: hasher.finish().high(),
+            digits: Self::FULL,
+        }
+    }
+
+    /// Parses a mask of either length.
+    pub(crate) fn parse(text: &'a str) -> Option<Self> {
+        let (suffix, hash) = text.strip_prefix("***")?.rsplit_once('#')?;
+        let is_valid = [0, 4].contains(&suffix.chars().count())
+            && [Self::SHORT, Self::FULL].contains(&hash.len())
+            && hash.bytes().all(|it| it.is_ascii_hexdigit());
+        Some(Self {
+            suffix,
+            hash: u64::from_str_radix(hash, 16).ok().filter(|_| is_valid)?,
+            digits: hash.len(),
+        })
+    }
+
+    /// Keeps the first `digits` of the hash, which must be one of the two lengths.
+    pub(crate) const fn shortened(mut self, digits: usize) -> Self {
+        if digits < self.digits {
+            self.hash >>= 32;
+            self.digits = Self::SHORT;
+        }
+        self
+    }
+
+    pub(crate) const fn digits(self) -> usize {
+        self.digits
+    }
+
+    /// Adds the mask to a hash of several values.
+    pub(crate) fn hash(self, hasher: &mut KeyHasher) {
+        hasher.part(self.suffix.as_bytes());
+        hasher.part(&self.hash.to_le_bytes());
+    }
+}
+
+impl fmt::Display for Mask<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = self.digits;
+        write!(f, "***{}#{:0digits$x}", self.suffix, self.hash)
+    }
 }

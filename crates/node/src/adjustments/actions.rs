@@ -171,7 +171,7 @@ impl Actions {
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        let applied = self.checker.applied(question, question.cost)?;
+        let applied = self.checker.counted(now, question)?;
         let updates: Updates = applied
             .iter()
             .filter(|applied| !applied.limit.is_concurrency())

@@ -354,7 +354,7 @@ impl Link {
         self.adjustments.hand_back(now, &self.peer, returned);
     }
 
-    /// Moves the link to a new connection, and sends a ping, the kill and shadow switches, and this node's status.
+    /// Moves the link to a new connection, and sends a ping, the operator state, and this node's status.
     fn handle_connected(&self, connection: &Connection) -> Arc<StreamHandle> {
         let stream = self.send_queue.connect();
         let version = peer_protocol(connection).map(|protocol| protocol.newest());
@@ -376,7 +376,7 @@ impl Link {
             info!(peer = %self.peer, version, "peer connected");
         }
         self.ping(now);
-        self.send_switches();
+        self.send_state();
         self.send_status(&self.statuses.with_all_losses(now));
         stream
     }

@@ -1,7 +1,7 @@
 //! The timed work of a link to a peer.
 //!
 //! `run` fails the requests that pass their deadline. [`Link::tick`] pings a failing peer and closes a silent
-//! connection. It also resends unacknowledged adjustments (refunds and rollbacks), and any update of the switches or of
+//! connection. It also resends unacknowledged adjustments (refunds and rollbacks), and any update of the operator state or of
 //! this node's status that did not fit into the send queue.
 //!
 //! An overloaded node sees timeouts even from healthy peers. It therefore adds *slack* to its failure detection
@@ -16,10 +16,10 @@ use std::sync::{Arc, atomic::Ordering};
 
 use tollgate_cluster::{Failure, PING_INTERVAL, Turn};
 use tollgate_limit::Nanos;
-use tollgate_wire::peer::{MemberStatus, Request, put_request};
+use tollgate_wire::peer::{MemberStatus, Request, StateMessage, put_request};
 use tracing::{debug, info, warn};
 
-use super::{Link, PING_BIT, Response, STATUS_ID, SWITCHES_ID, State};
+use super::{Link, PING_BIT, Response, STATE_ID, STATUS_ID, State};
 use crate::{clock::Clock as _, transport::close::CloseCode};
 
 /// A connection is replaced after this much silence, as QUIC's retransmissions have become rare
@@ -86,8 +86,8 @@ impl Link {
     /// Retransmits unacknowledged messages, pings a failing peer and closes a silent connection. Returns
     /// whether another tick is needed in [`PING_INTERVAL`].
     pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
-        if self.switches_pending.swap(false, Ordering::Relaxed) {
-            self.send_switches();
+        if self.state_pending.swap(false, Ordering::Relaxed) {
+            self.send_state();
         }
         if self.status_pending.swap(false, Ordering::Relaxed) {
             self.send_status(&self.statuses.with_all_losses(now));
@@ -132,15 +132,21 @@ impl Link {
         }
     }
 
-    /// Sends the state of the switches. If the send queue is full, the next tick sends it.
-    pub(crate) fn send_switches(&self) {
-        let request = Request::Switches(self.switches.registers());
+    /// Announces the operator state: its digest, or only the switches if the peer is older. If the send queue is full,
+    /// the next tick sends it.
+    pub(crate) fn send_state(&self) {
         let put = self.send_queue.put(|writer| {
-            writer.frame(SWITCHES_ID, Nanos::MAX, |body| put_request(body, &request))
+            if self.supports(StateMessage::VERSION) {
+                let digest = StateMessage::Digest(self.statuses.state_digest());
+                let put = |body: &mut Vec<u8>| digest.put(body);
+                return writer.versioned_frame(StateMessage::VERSION, STATE_ID, Nanos::MAX, put);
+            }
+            let request = Request::Switches(self.switches.registers());
+            writer.frame(STATE_ID, Nanos::MAX, |body| put_request(body, &request))
         });
         if put.is_err() {
-            self.switches_pending.store(true, Ordering::Relaxed);
-            debug!(peer = %self.peer, "delayed a switches update: the send queue is full");
+            self.state_pending.store(true, Ordering::Relaxed);
+            debug!(peer = %self.peer, "delayed the operator state: the send queue is full");
         }
     }
 
@@ -168,9 +174,15 @@ impl Link {
         state.health.expect_response(now);
         drop(state);
         let (id, deadline) = (PING_BIT | now.as_nanos(), now.saturating_add(PING_INTERVAL));
-        let put = self
-            .send_queue
-            .put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)));
+        let put = self.send_queue.put(|writer| {
+            // The digest shares the ping's packet, so an idle cluster repairs its operator state without extra packets.
+            let digest = self.statuses.state_digest();
+            if digest != 0 && self.supports(StateMessage::VERSION) {
+                let put = |body: &mut Vec<u8>| StateMessage::Digest(digest).put(body);
+                writer.versioned_frame(StateMessage::VERSION, STATE_ID, deadline, put)?;
+            }
+            writer.frame(id, deadline, |body| put_request(body, &Request::Ping))
+        });
         if put.is_err() {
             debug!(peer = %self.peer, "dropped a ping: the send queue is full");
         }
@@ -245,10 +257,10 @@ mod tests {
         while fill().is_ok() {}
         let by = NodeId::new("n1").unwrap();
         switches.set((&by, 0), Switch::Kill, true);
-        link.send_switches();
-        assert!(!sent(&link, &stream).await.contains(&SWITCHES_ID));
+        link.send_state();
+        assert!(!sent(&link, &stream).await.contains(&STATE_ID));
         link.tick(Nanos::ZERO, Nanos::ZERO);
-        assert_eq!(sent(&link, &stream).await, [SWITCHES_ID]);
+        assert_eq!(sent(&link, &stream).await, [STATE_ID]);
         link.tick(Nanos::ZERO, Nanos::ZERO);
         fill().unwrap();
         assert_eq!(sent(&link, &stream).await, [1], "sent only once");

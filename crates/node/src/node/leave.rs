@@ -47,7 +47,9 @@ impl Node {
     /// checks. It waits for as long as the disk takes.
     pub async fn save(&self) {
         if let Some(persister) = &self.persister {
-            persister.close(&self.pump.shares).await;
+            // The writer logs its own failures.
+            let (_flushed, ()) =
+                tokio::join!(biased; self.state.flush(), persister.close(&self.pump.shares));
         }
     }
 
@@ -85,11 +87,11 @@ impl Node {
         }
     }
 
-    /// Whether this node has counters that neither a disk nor a member can take, and DNS seeds suggest a new node.
+    /// Whether this node has state that neither a disk nor a member can take, and DNS seeds suggest a new node.
     fn needs_newcomer(&self) -> bool {
         let has_counters = || {
             let stats = self.owner.store.stats();
-            stats.keys + stats.foreign > 0
+            stats.keys + stats.foreign > 0 || self.server.statuses.state_digest() != 0
         };
         let is_name = |seed: &Seed| matches!(seed, Seed::Name { .. });
         self.persister.is_none()

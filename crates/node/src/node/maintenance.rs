@@ -128,6 +128,9 @@ impl Maintenance {
         let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
         self.last_inspection = now;
         node.follow_wall_clock();
+        node.state.expire();
+        // Evaluated here too, so that it does not depend on when a caller first asks.
+        node.state.is_caught_up();
         let (degradation, routes) = (&node.owner.degradation, node.routes.load());
         let tombstones = degradation.lost.review(now, &routes.view, |member| {
             let saved = degradation.saved.get();

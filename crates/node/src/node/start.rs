@@ -12,7 +12,7 @@ use tokio::{
     sync::{Mutex, mpsc},
 };
 use tollgate_cluster::cluster_fingerprint;
-use tollgate_limit::{Policies, SpecError, StoreConfig};
+use tollgate_limit::{OverrideIndex, Policies, SpecError, StoreConfig};
 use tollgate_wire::{identity::BootId, peer::Hello};
 
 use super::{Node, maintenance, monitor, packet_relay::Relay, router::Router};
@@ -26,6 +26,7 @@ use crate::{
     fallback::LocalShares,
     gossip::{Control, ControlError, ControlStart, first_identity},
     link::Dialler,
+    operator_state::{self, OperatorState},
     owner::Owner,
     peer_server::{Callers, PeerServer, serve_peer},
     persistence::{Persistence, Persister},
@@ -167,7 +168,12 @@ impl Node {
         };
         let mut node = Self::assemble(config, &options, boot, policies, network, &surroundings)?;
         node.server.statuses.set_credentials(&credentials);
-        if let Some(persistence) = persistence {
+        if let Some(mut persistence) = persistence {
+            if let Some(saved) = persistence.operator_state.take() {
+                node.state
+                    .restore(saved, *host)
+                    .map_err(ControlError::from)?;
+            }
             let persister =
                 Persister::start(persistence, &node.owner, *host).map_err(ControlError::from)?;
             persister.turn(node.now(), &node.view());
@@ -195,8 +201,10 @@ impl Node {
         owner.handle_view(&control.view());
         let shares = Arc::new(LocalShares::new(store));
         let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
+        let statuses = status_board(&control, options, &owner);
+        let state = operator_state(&config, &policies, &owner, &routes, &statuses)?;
         let server = Arc::new(PeerServer {
-            statuses: status_board(&control, options, &owner),
+            statuses,
             introductions: control.introductions(),
             owner: Arc::clone(&owner),
             cluster: config.cluster.clone(),
@@ -204,7 +212,7 @@ impl Node {
             policies_fingerprint: AtomicU64::new(policies.fingerprint()),
             view: control.views(),
             routes: Arc::clone(&routes),
-            switches: Arc::default(),
+            state: Arc::clone(&state),
             callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
             spans: Arc::new(spans),
             main: Handle::current(),
@@ -215,13 +223,7 @@ impl Node {
             routes: Arc::clone(&routes),
             control: control.clone(),
         });
-        let pump = Arc::new(Pump {
-            owner: Arc::clone(&owner),
-            shares: Arc::clone(&shares),
-            statuses: Arc::clone(&server.statuses),
-            routes: Arc::clone(&routes),
-            control: control.clone(),
-        });
+        let pump = pump(&server, &shares, &control);
         let forwarder = Forwarder {
             owner: Arc::clone(&owner),
             routes: Arc::clone(&routes),
@@ -234,7 +236,7 @@ impl Node {
         let checker = Arc::new(Checker::new(
             Pipeline::new(forwarder, Arc::clone(&adjuster.backlog), inline_tally),
             policies,
-            Arc::clone(&server.switches),
+            Arc::clone(&state),
             Arc::clone(&server.spans),
         ));
         Ok(Self {
@@ -249,6 +251,7 @@ impl Node {
             owner,
             checker,
             server,
+            state,
             adjuster,
             pump,
             persister: None,
@@ -265,10 +268,38 @@ struct Network {
     clients: ClientStreams,
 }
 
+fn pump(server: &PeerServer, shares: &Arc<LocalShares>, control: &Control) -> Arc<Pump> {
+    Arc::new(Pump {
+        owner: Arc::clone(&server.owner),
+        shares: Arc::clone(shares),
+        statuses: Arc::clone(&server.statuses),
+        routes: Arc::clone(&server.routes),
+        control: control.clone(),
+    })
+}
+
 fn status_board(control: &Control, options: &NodeOptions, owner: &Owner) -> Arc<StatusBoard> {
     let identity = control.view().identity.clone();
     let lost = Arc::clone(&owner.degradation.lost);
     Arc::new(StatusBoard::new(identity, options.zone.as_ref(), lost))
+}
+
+fn operator_state(
+    config: &NodeConfig,
+    policies: &Arc<Policies>,
+    owner: &Owner,
+    routes: &Arc<RouteTable>,
+    statuses: &Arc<StatusBoard>,
+) -> Result<Arc<OperatorState>, SpecError> {
+    let context = operator_state::Context {
+        node: config.node.clone(),
+        boot: owner.boot,
+        clock: owner.clock.clone(),
+        routes: Arc::clone(routes),
+        statuses: Arc::clone(statuses),
+    };
+    let index = OverrideIndex::new(Arc::clone(policies), config.hash_key)?;
+    Ok(Arc::new(OperatorState::new(index, context)))
 }
 
 fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreConfig {
@@ -297,6 +328,8 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
         seed,
         drain_timeout: node.config.timeouts.check_deadline,
     };
+    let pulls = OperatorState::run_pulls(Arc::downgrade(&node.state), dialler.hello.clone());
+    node.transport.workers.spawn(pulls);
     let router = Router {
         owner: Arc::clone(&node.owner),
         switches: Arc::clone(&node.checker.switches),

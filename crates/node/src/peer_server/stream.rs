@@ -15,8 +15,8 @@ use tollgate_wire::{
     frame::Frame,
     peer::{
         Amend, CheckHead, Decider, Hello, MemberStatus, PENDING_VERSION, PeerAsk, Reply, Request,
-        Route, is_unknown_request, put_pending, put_reply, put_verdicts, read_ask, read_request,
-        shape_number,
+        Route, StateMessage, is_unknown_request, put_pending, put_reply, put_verdicts, read_ask,
+        read_request, shape_number,
     },
     version::Protocol,
 };
@@ -53,10 +53,12 @@ pub(super) struct Stream {
 }
 
 /// What the rest of a stream carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StreamKind {
     Requests,
     Replication,
+    /// The operator state that a peer with these bucket digests lacks.
+    Pull(Vec<u64>),
 }
 
 /// Why a request was not served.
@@ -130,7 +132,7 @@ impl Stream {
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
             match self.handle_frame(batch, frame, out) {
                 Ok(StreamKind::Requests) => {}
-                Ok(StreamKind::Replication) => return Ok(StreamKind::Replication),
+                Ok(kind @ (StreamKind::Replication | StreamKind::Pull(_))) => return Ok(kind),
                 Err(RequestError::Fatal(error)) => return Err(error),
                 Err(RequestError::Unsupported(what)) => {
                     // Later requests must not be decided by the rule that had this number before.
@@ -155,10 +157,9 @@ impl Stream {
             return Err(RequestError::Unsupported("version"));
         }
         if frame.version == MemberStatus::VERSION
-            && let Some(status) = MemberStatus::read(body)?
+            && let Some(kind) = self.handle_version_3(batch, body)?
         {
-            server.handle_status(batch.now, &self.peer, status)?;
-            return Ok(StreamKind::Requests);
+            return Ok(kind);
         }
         let request = match read_request(&mut body) {
             Err(_) if is_unknown_request(frame.body) => {
@@ -196,9 +197,7 @@ impl Stream {
                 write_reply(out, id, &pong)?;
             }
             Request::Switches(switches) => {
-                if server.switches.merge(&switches) {
-                    server.routes.load().announce_switches(&server.switches);
-                }
+                server.state.merge_switches(switches);
                 write_reply(out, id, &Reply::Done)?;
             }
             Request::Trace(trace) => self.traced = Some((id, trace)),
@@ -208,6 +207,27 @@ impl Stream {
             }
         }
         Ok(StreamKind::Requests)
+    }
+
+    /// Handles the requests that protocol version 3 added. Returns `None` for any other.
+    fn handle_version_3(
+        &self,
+        Batch { server, now, .. }: Batch<'_>,
+        body: &[u8],
+    ) -> Result<Option<StreamKind>, StreamError> {
+        if let Some(status) = MemberStatus::read(body)? {
+            server.handle_status(now, &self.peer, status)?;
+            return Ok(Some(StreamKind::Requests));
+        }
+        match StateMessage::read(body)? {
+            Some(StateMessage::Digest(digest)) => {
+                server.state.handle_digest(now, &self.peer, digest);
+                Ok(Some(StreamKind::Requests))
+            }
+            Some(StateMessage::Pull(digests)) => Ok(Some(StreamKind::Pull(digests))),
+            Some(_) => Err(StreamError::Malformed("a response to no pull".to_owned())),
+            None => Ok(None),
+        }
     }
 
     fn handle_check(

@@ -164,16 +164,7 @@ impl Writer {
             }
             drop(running);
         };
-        match host {
-            ControlHost::Shared => drop(tokio::spawn(run)),
-            ControlHost::OwnThread => {
-                let runtime = tokio::runtime::Builder::new_current_thread()
-                    .enable_time()
-                    .build()?;
-                let thread = std::thread::Builder::new().name("tollgate-disk".to_owned());
-                thread.spawn(move || runtime.block_on(run))?;
-            }
-        }
+        super::spawn_writer(host, run)?;
         Ok(receiver)
     }
 

@@ -4,7 +4,8 @@ use std::{io, pin::Pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use tollgate_node::{Persistence, Replay, Storage};
+use tollgate_node::{Persistence, Replay, SavedOperatorState, Storage};
+use tollgate_wire::peer::StateEntry;
 
 /// The disk of one seat. Clones are handles to the same disk.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +28,7 @@ struct State {
     mounts: u64,
     fault: Option<DiskFault>,
     read_time: Duration,
+    operator_log: Option<Disk>,
 }
 
 impl Disk {
@@ -54,22 +56,39 @@ impl Disk {
         self.0.lock().blocks = blocks;
     }
 
+    /// The separate log of the overrides and switches, with its own contents and faults.
+    #[must_use]
+    pub fn operator_log(&self) -> Self {
+        self.0.lock().operator_log.get_or_insert_default().clone()
+    }
+
     pub(super) fn mount(&self, memory_bytes: u64) -> Persistence {
         self.unmount();
+        let is_empty = self.0.lock().blocks.is_empty();
+        let mut persistence = match is_empty {
+            true => Persistence::new(self.storage(), Replay::new(memory_bytes)),
+            false => Persistence::deferred(self.storage(), memory_bytes),
+        };
+        let log = self.operator_log();
+        let blocks = log.contents();
+        let entries = blocks.iter().flat_map(|it| StateEntry::from_block(it));
+        let saved = SavedOperatorState::new(log.storage(), entries.flatten().collect());
+        persistence.operator_state = Some(saved);
+        persistence
+    }
+
+    fn storage(&self) -> Box<dyn Storage> {
         let state = self.0.lock();
-        let mount = Mount {
+        Box::new(Mount {
             disk: self.clone(),
             number: state.mounts,
             rotated_at: state.blocks.len(),
-        };
-        match state.blocks.is_empty() {
-            true => Persistence::new(Box::new(mount), Replay::new(memory_bytes)),
-            false => Persistence::deferred(Box::new(mount), memory_bytes),
-        }
+        })
     }
 
     pub(super) fn unmount(&self) {
         self.0.lock().mounts += 1;
+        self.operator_log().0.lock().mounts += 1;
     }
 }
 

@@ -28,6 +28,7 @@ mod mesh;
 mod mutants;
 mod network;
 mod next_owner;
+mod overrides;
 mod partitions;
 mod persistence;
 mod rejoin;

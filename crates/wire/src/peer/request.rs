@@ -141,7 +141,7 @@ enum RawMode {
 }
 
 /// The wire form of a [`Request`]. Only append variants. Variant 11 is taken by
-/// [`MemberStatus`](super::MemberStatus).
+/// [`MemberStatus`](super::MemberStatus), and 12 by [`StateMessage`](super::StateMessage).
 #[derive(Serialize, Deserialize)]
 enum RawRequest<'a> {
     Hello(Cow<'a, Hello>),

@@ -10,6 +10,7 @@ mod answer;
 mod golden;
 mod hostile;
 mod lock;
+mod operator_state;
 mod receipt;
 mod round_trip;
 mod samples;

@@ -83,6 +83,7 @@ const DEFAULT_STATUSES: RefusalStatus = RefusalStatus {
     undecided: StatusCode::SERVICE_UNAVAILABLE,
 };
 
+const BLOCKED: &str = "Blocked by the operator";
 const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 
 /// The response to a check that was decided at `now`. For an acquire, it also has the receipt of
@@ -264,6 +265,11 @@ pub(crate) fn write_limit_members(out: &mut BytesMut, limit: &LimitDecision) {
     boolean(out, limit.degraded);
     text(out, ",\"shadow\":");
     boolean(out, !rule.is_enforced());
+    if let Some(id) = limit.limit.override_id() {
+        text(out, ",\"override\":\"");
+        text(out, &id.to_string());
+        text(out, "\"");
+    }
 }
 
 fn write_numbers(out: &mut BytesMut, limit: &LimitDecision) {
@@ -298,6 +304,9 @@ fn write_problem(
             "temporary-reduced-capacity",
             "Request cannot be decided at the moment",
         ),
+        Reason::Banned if refusal.headline.limit.is_block() => {
+            ("banned", "abnormal-usage-detected", BLOCKED)
+        }
         Reason::Banned => (
             "banned",
             "abnormal-usage-detected",
@@ -341,6 +350,7 @@ fn write_message(out: &mut BytesMut, refusal: &Refusal<'_>) {
             "The remaining quota is reserved for other requests",
             "waiting does not help",
         ),
+        Reason::Banned if refusal.headline.limit.is_block() => (BLOCKED, "waiting does not help"),
         Reason::Banned if refusal.headline.limit.bans_for_refusals() => (
             "Banned after too many refused requests",
             "waiting does not help",

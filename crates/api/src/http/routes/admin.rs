@@ -164,7 +164,7 @@ pub(super) async fn forget_member<C: Checker, O: Operator>(
     std::future::ready(no_content(forgotten)).await
 }
 
-fn no_content(result: Result<(), Problem>) -> Response {
+pub(super) fn no_content(result: Result<(), Problem>) -> Response {
     match result {
         Ok(()) => {
             let mut response = Response::new(Body::empty());

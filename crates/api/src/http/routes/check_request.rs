@@ -63,7 +63,10 @@ async fn decide<C: Checker, O>(
     };
     let checked = {
         let policies = checker.policies();
-        let attributes = policies.policy(name).map(|it| request.attributes(it));
+        let policy = policies.policy(name);
+        let wanted = policy.map(|it| super::forward_auth::wanted_attributes(checker, it));
+        let wanted = wanted.unwrap_or_default();
+        let attributes = policy.map(|it| request.attributes(it, &wanted));
         let question = Question {
             subject: Subject::Policy {
                 name,
@@ -168,8 +171,8 @@ impl<'a> DescribedRequest<'a> {
         })
     }
 
-    fn attributes<'r>(&'r self, policy: &'r Policy) -> Attributes<'r> {
-        policy.request_attributes(|field| {
+    fn attributes<'r>(&'r self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
+        policy.rules().extract(wanted, |field| {
             let header = field.strip_prefix("header.");
             let is_field = |name: &str| {
                 name == field || (header.is_some() && name.eq_ignore_ascii_case(field))

@@ -100,10 +100,14 @@ fn submit<C: Checker>(
 ) -> Result<Checked, CheckError> {
     let policies = checker.policies();
     let policy = policies.policy(url.policy);
+    let wanted = policy.map(|it| wanted_attributes(checker, it));
+    let wanted = wanted.unwrap_or_default();
     let question = Question {
         subject: Subject::Policy {
             name: url.policy,
-            attributes: policy.map(|it| proxied.attributes(it)).unwrap_or_default(),
+            attributes: policy
+                .map(|it| proxied.attributes(it, &wanted))
+                .unwrap_or_default(),
         },
         cost: Cost::ONE,
         mode: Mode::Consume,
@@ -111,6 +115,21 @@ fn submit<C: Checker>(
         trace: trace_of(&proxied.head.headers),
     };
     checker.check(now, &question)
+}
+
+/// The attributes of a policy, and those that only a block uses.
+pub(super) fn wanted_attributes<'p, C: Checker>(
+    checker: &C,
+    policy: &'p Policy,
+) -> Cow<'p, [String]> {
+    let mut wanted = Cow::Borrowed(policy.attributes());
+    for name in checker.block_attributes().as_deref().unwrap_or_default() {
+        // Every request gets `ip`, so the most common block needs no copy.
+        if name != "ip" && !wanted.contains(name) {
+            wanted.to_mut().push(name.clone());
+        }
+    }
+    wanted
 }
 
 /// Refuses a request for an attribute that is missing or malformed. A 400 would wrongly blame the proxy.
@@ -203,8 +222,8 @@ struct ProxiedRequest<'r> {
 }
 
 impl<'r> ProxiedRequest<'r> {
-    fn attributes(&self, policy: &'r Policy) -> Attributes<'r> {
-        policy.request_attributes(|field| {
+    fn attributes(&self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
+        policy.rules().extract(wanted, |field| {
             let single = match field {
                 "ip" => self.ip(policy).map(Cow::Owned),
                 "method" => self

@@ -62,6 +62,10 @@ async fn apply<C, O: Operator>(
     let on = read_switch(&body);
     let on = on.map_err(|error| request::not_json(&body, &error, SWITCH_EXAMPLE))??;
     let switches = shared.operator.set_switch(switch, on);
+    if let Some(store) = shared.operator.overrides() {
+        // A switch is for emergencies, so it succeeds even if the disk fails.
+        store.commit().await;
+    }
     let json = response::to_json(&SwitchesBody::from(switches));
     let mut response = Response::new(ResponseBody::new(json.into()));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);

@@ -15,7 +15,7 @@ use crate::{
 const TOKEN: &str = "a-long-enough-token";
 const SERVICE_TOKEN: &str = "a-token-for-services";
 /// Method, path, body, and the status for an authorized caller.
-const CALLS: [(&str, &str, &str, u16); 11] = [
+const CALLS: [(&str, &str, &str, u16); 14] = [
     ("GET", "/v1/traffic", "", 200),
     ("POST", "/v1/reserve", "{}", 200),
     ("POST", "/v1/settle", "{\"id\":\"x\",\"cost\":1}", 404),
@@ -37,6 +37,14 @@ const CALLS: [(&str, &str, &str, u16); 11] = [
     ("DELETE", "/v1/members/n5", "", 204),
     ("PUT", "/v1/switches/kill", "{\"on\":true}", 200),
     ("PUT", "/v1/switches/shadow", "{\"on\":true}", 200),
+    ("GET", "/v1/overrides", "", 200),
+    (
+        "POST",
+        "/v1/overrides",
+        "{\"limit\":\"per-user\",\"value\":1}",
+        200,
+    ),
+    ("DELETE", "/v1/overrides/0123456789abcdef", "", 404),
 ];
 
 fn with_token() -> HttpConfig {

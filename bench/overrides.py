@@ -1,0 +1,147 @@
+#!/usr/bin/env python3
+"""Measures the CPU time that 100,000 overrides and 10,000 blocked networks add to a check, and the time to a join.
+
+A node with overrides and one without share a CPU and are loaded at the same time, so that changes in the machine's
+speed affect both. With --baseline, a node without overrides is also compared with a release that has none. Requires
+Linux.
+"""
+
+import argparse
+import ipaddress
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import servers
+
+OVERRIDES, NETWORKS, LOADED_KEYS = 100_000, 10_000, 10_000
+CHECK_TARGET, EMPTY_TARGET, JOIN_TARGET_SECONDS = 1.15, 1.02, 2.0
+POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1d"\n'
+Cluster = dict[str, Any]
+
+
+def fill(binary: str, cluster: Cluster, first_key: str) -> None:
+    """Imports overrides of consecutive addresses, and blocks of nine prefix lengths. The load starts at 10.0.0.0."""
+    first, blocked = ipaddress.ip_address(first_key), ipaddress.ip_address("64.0.0.0")
+    entries: list[dict[str, Any]] = [
+        {"limit": "quota", "attributes": {"ip": str(first + n)}, "value": 2_000_000} for n in range(OVERRIDES)
+    ]
+    entries += [{"block": True, "attributes": {"ip": f"{blocked + (n << 16)}/{16 + n % 9}"}} for n in range(NETWORKS)]
+    url = cluster["nodes"][0]["http"]
+    command = [binary, "overrides", "import", "-", f"--to={url}"]
+    subprocess.run(command, input=json.dumps(entries), text=True, check=True, stdout=subprocess.DEVNULL)
+    require_all(url)
+
+
+def require_all(url: str) -> None:
+    if servers.metric(url, "tollgate_overrides_entries") != OVERRIDES + NETWORKS:
+        raise SystemExit(f"{url} lacks overrides")
+
+
+def nanos_per_check(binary: str, cluster: Cluster, protocol: str, seconds: int) -> float:
+    node = cluster["nodes"][0]
+    target = (
+        servers.quic_options(node["quic"], Path(cluster["dir"])) if protocol == "QUIC" else [f"--to={node['http']}"]
+    )
+    checks, nanos = servers.metric(node["http"], "tollgate_limit_checks_total"), servers.cpu_nanos(node["pid"])
+    servers.load(binary, "bench", *target, f"--clients={LOADED_KEYS}", f"--seconds={seconds}")
+    nanos = servers.cpu_nanos(node["pid"]) - nanos
+    return nanos / (servers.metric(node["http"], "tollgate_limit_checks_total") - checks)
+
+
+def compare(options: argparse.Namespace, name: str, baseline: str, first_key: str | None) -> None:
+    target = CHECK_TARGET if first_key else EMPTY_TARGET
+    with (
+        servers.dev(baseline, "--nodes=1", options.policies) as without,
+        servers.dev(options.binary, "--nodes=1", options.policies) as measured,
+        ThreadPoolExecutor() as pool,
+    ):
+        if first_key:
+            fill(options.binary, measured, first_key)
+        for protocol in ("HTTP", "QUIC"):
+            rounds = []
+            for _ in range(options.rounds):
+                clusters = (without, measured)
+                runs = [pool.submit(nanos_per_check, options.binary, it, protocol, options.seconds) for it in clusters]
+                rounds.append([run.result() for run in runs])
+            ratios = [after / before for before, after in rounds]
+            ratio = statistics.median(ratios)
+            print(
+                f"{name}, {protocol}: {ratio:.2f} times the baseline of "
+                f"{statistics.median(before for before, _ in rounds):.0f} ns "
+                f"(rounds {min(ratios):.2f} to {max(ratios):.2f}); "
+                f"target {target}: {'met' if ratio <= target else 'missed'}"
+            )
+
+
+def join_seconds(options: argparse.Namespace, is_filled: bool) -> float:
+    """The time until the second of two nodes is ready after a start with an empty disk."""
+    with servers.dev(options.binary, "--nodes=2", options.policies, cpus=2) as cluster:
+        node, folder = cluster["nodes"][1], Path(cluster["dir"])
+        os.kill(node["pid"], signal.SIGTERM)
+        wait_until(lambda: "the node has left" in (folder / "n2.log").read_text())
+        wait_until(lambda: not Path(f"/proc/{node['pid']}/exe").exists())
+        shutil.rmtree(folder / "n2/state", ignore_errors=True)
+        if is_filled:
+            fill(options.binary, cluster, "10.0.0.0")
+        start = time.monotonic()
+        with subprocess.Popen([options.binary, "node", f"--config={folder}/n2.toml"], stderr=subprocess.DEVNULL) as new:
+            try:
+                wait_until(lambda: is_ready(node["http"]))
+                seconds = time.monotonic() - start
+                if is_filled:
+                    require_all(node["http"])
+            finally:
+                new.terminate()
+        return seconds
+
+
+def is_ready(url: str) -> bool:
+    try:
+        servers.get(f"{url}/readyz")
+    except OSError:
+        return False
+    return True
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 120
+    while not condition():
+        if time.monotonic() > deadline:
+            raise SystemExit("timed out waiting for a node")
+        time.sleep(0.01)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", help="path of the tollgate binary")
+    parser.add_argument("--baseline", help="path of a binary from before overrides")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=int, default=5, help="length of each run")
+    options = parser.parse_args()
+    with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
+        policies.write(POLICIES)
+        policies.flush()
+        options.policies = f"--policies={policies.name}"
+        if options.baseline:
+            compare(options, "no overrides", options.baseline, None)
+        compare(options, "overrides of other keys", options.binary, "11.0.0.0")
+        compare(options, "every checked key overridden", options.binary, "10.0.0.0")
+        empty, filled = join_seconds(options, is_filled=False), join_seconds(options, is_filled=True)
+        print(
+            f"join: {filled:.2f} s, against {empty:.2f} s without overrides; "
+            f"target {JOIN_TARGET_SECONDS} s more: {'met' if filled - empty <= JOIN_TARGET_SECONDS else 'missed'}"
+        )
+
+
+if __name__ == "__main__":
+    main()

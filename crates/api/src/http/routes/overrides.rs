@@ -1,0 +1,162 @@
+//! Overrides and blocks: `POST /v1/overrides`, `GET /v1/overrides` and `DELETE /v1/overrides/{id}`.
+//!
+//! All three require operator access. `body` parses the requests.
+
+mod body;
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    extract::{Query, State},
+    response::Response,
+};
+use http::{Request, StatusCode, Uri};
+use tollgate_limit::{OverrideError, OverrideId};
+
+use super::admin::no_content;
+use crate::{
+    fault::Fault,
+    http::{
+        Shared,
+        auth::authorize,
+        endpoint::Endpoint,
+        request::{self, IncomingBody},
+        response::{
+            JSON,
+            problem::{Problem, boxed},
+            respond, to_json,
+        },
+    },
+    limiter::Checker,
+    operator::{
+        Operator,
+        overrides::{OverrideBody, OverrideStore, OverridesBody},
+    },
+};
+
+/// The most overrides in one request or response, and the default size of a page.
+const MAX_PAGE: usize = 1_000;
+const EXAMPLE: &str = "a JSON object such as {\"limit\": \"per-user\", \"attributes\": {\"user\": \"a\"}, \"value\": 500}";
+const ID: &str = "an override's id, which has 16 hexadecimal digits";
+
+/// `POST /v1/overrides`, with one override or a batch.
+pub(super) async fn set<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    let setting = async {
+        let store = authorized_store(&shared, &request)?;
+        let incoming = IncomingBody::new(request);
+        let bytes = request::json_body(shared.body_limits(), incoming, EXAMPLE).await?;
+        let json = serde_json::from_slice(&bytes);
+        let json = json.map_err(|error| request::not_json(&bytes, &error, EXAMPLE))?;
+        let (specs, is_batch) = body::parse(json)?;
+        let set = store.set(specs).await;
+        let set = set.map_err(|error| problem(error, is_batch))?;
+        let overrides: Vec<_> = set.iter().map(|it| OverrideBody::new(it, store)).collect();
+        Ok(match overrides.as_slice() {
+            [only] if !is_batch => to_json(only),
+            _ => to_json(&OverridesBody {
+                overrides,
+                next: None,
+            }),
+        })
+    };
+    json_response(setting.await)
+}
+
+/// `GET /v1/overrides?after=&page_size=`.
+pub(super) async fn list<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    let listed = authorized_store(&shared, &request).and_then(|store| {
+        let (after, size) = page_query(request.uri())?;
+        let found = store.list(after, size + 1);
+        let found = found.map_err(|error| problem(error, false))?;
+        let page = found.iter().take(size);
+        let last = found.get(size - 1).filter(|_| found.len() > size);
+        Ok(to_json(&OverridesBody {
+            overrides: page.map(|it| OverrideBody::new(it, store)).collect(),
+            next: last.map(|it| it.id.to_string()),
+        }))
+    });
+    std::future::ready(json_response(listed)).await
+}
+
+/// `DELETE /v1/overrides/{id}`.
+pub(super) async fn remove<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    let target = authorized_store(&shared, &request).and_then(|store| {
+        let id = request.uri().path().strip_prefix(Endpoint::Override.path());
+        let id = id.and_then(OverrideId::parse);
+        Ok((store, id.ok_or_else(|| Fault::new("id", "invalid", ID))?))
+    });
+    no_content(match target {
+        Ok((store, id)) => store.remove(id).await.map_err(|it| problem(it, false)),
+        Err(problem) => Err(problem),
+    })
+}
+
+fn authorized_store<'s, C: Checker, O: Operator>(
+    shared: &'s Shared<C, O>,
+    request: &Request<Body>,
+) -> Result<&'s dyn OverrideStore, Problem> {
+    authorize(shared, request)?;
+    let missing = || Problem::new(StatusCode::NOT_FOUND, "this server has no overrides");
+    shared.operator.overrides().ok_or_else(missing)
+}
+
+fn json_response(result: Result<Vec<u8>, Problem>) -> Response {
+    match result {
+        Ok(json) => respond(StatusCode::OK, JSON, json),
+        Err(problem) => boxed(problem.into_response()),
+    }
+}
+
+fn page_query(uri: &Uri) -> Result<(Option<OverrideId>, usize), Fault> {
+    const PARAMETERS: &str = "`after` and `page_size`, each at most once";
+    let parsed = Query::<Vec<(String, String)>>::try_from_uri(uri);
+    let Query(pairs) = parsed.map_err(|it| Fault::new("query", it.to_string(), PARAMETERS))?;
+    let (mut after, mut size) = (None, None);
+    for (name, value) in pairs {
+        match name.as_str() {
+            "after" if after.is_none() => {
+                let id = OverrideId::parse(&value);
+                after = Some(id.ok_or_else(|| Fault::new(name, "invalid", ID))?);
+            }
+            "page_size" if size.is_none() => {
+                let number = value.parse().ok().filter(|it| (1..=MAX_PAGE).contains(it));
+                let expected = format!("a whole number from 1 to {MAX_PAGE}");
+                size = Some(number.ok_or_else(|| Fault::new(name, "invalid", expected))?);
+            }
+            _ => {
+                let name = format!("{name:.64}");
+                return Err(Fault::new(name, "unknown or repeated", PARAMETERS));
+            }
+        }
+    }
+    Ok((after, size.unwrap_or(MAX_PAGE)))
+}
+
+fn problem(error: OverrideError, is_batch: bool) -> Problem {
+    let (status, index, error) = match error {
+        OverrideError::Invalid { index, error } => (StatusCode::BAD_REQUEST, index, error),
+        OverrideError::UnknownTarget { index, error } => (StatusCode::NOT_FOUND, index, error),
+        OverrideError::UnknownId => return Problem::new(StatusCode::NOT_FOUND, error.to_string()),
+        OverrideError::Full | OverrideError::OlderMembers(_) => {
+            return Problem::new(StatusCode::CONFLICT, error.to_string());
+        }
+        OverrideError::CatchingUp | OverrideError::NotSaved(_) | _ => {
+            return Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
+        }
+    };
+    let fault = Fault::new(error.field, error.wrong, error.right);
+    match is_batch {
+        true => Problem::of(status, body::in_batch(index, fault)),
+        false => Problem::of(status, fault),
+    }
+}

@@ -1,0 +1,279 @@
+//! Tests of which checks an override selects, and of the rule that it gives them.
+
+use std::sync::Arc;
+
+use super::{Override, OverrideIndex, OverrideSpec};
+use crate::{
+    AlgorithmSpec, Applied, AttributeRules, Attributes, Call, Cost, HashKey, Limit, LimitNumber,
+    LimitOptions, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber,
+};
+
+const KEY: HashKey = HashKey::new([1; 16]);
+const MINUTE: Nanos = Nanos::from_millis(60_000);
+const SECRET: &str = "sk-live-0123456789abcdef0001";
+
+type Pairs<'a> = &'a [(&'a str, &'a str)];
+
+fn spec(key: &[&str]) -> LimitSpec {
+    let algorithm = AlgorithmSpec::FixedWindow { window: MINUTE };
+    LimitSpec {
+        key: key.iter().map(|it| (*it).to_owned()).collect(),
+        ..LimitSpec::new("l", LimitNumber::One(10), algorithm)
+    }
+}
+
+fn attributes(pairs: Pairs<'_>) -> Attributes<'_> {
+    let mut attributes = Attributes::new();
+    for (name, value) in pairs {
+        attributes.insert(*name, *value).unwrap();
+    }
+    attributes
+}
+
+fn raise(units: u64) -> OverrideSpec {
+    OverrideSpec::limit("l", TierNumber::Units(units))
+}
+
+/// The policies `default` and `other`, each with one limit that ignores the case of `user`.
+struct Fixture(Arc<Policies>, OverrideIndex);
+
+impl Fixture {
+    fn new(spec: &LimitSpec) -> Self {
+        let mut policies = Policies::new();
+        for name in ["default", "other"] {
+            let rules = AttributeRules {
+                ignore_case: vec!["user".to_owned()],
+                ..AttributeRules::default()
+            };
+            let options = LimitOptions {
+                rules: Arc::new(rules),
+                ..LimitOptions::default()
+            };
+            let limit = Limit::with_options(name, spec.clone(), options, &KEY);
+            policies.add(name, limit.unwrap()).unwrap();
+        }
+        let policies = Arc::new(policies);
+        let index = OverrideIndex::new(Arc::clone(&policies), KEY);
+        Self(policies, index.unwrap())
+    }
+
+    fn set(&mut self, spec: OverrideSpec) -> Arc<Override> {
+        let new = Arc::new(self.1.compile(vec![spec], 0).unwrap().remove(0));
+        self.1.insert(&new);
+        new
+    }
+
+    fn refusal(&self, spec: OverrideSpec) -> String {
+        self.1.compile(vec![spec], 0).unwrap_err().to_string()
+    }
+
+    fn applied(&self, pairs: Pairs<'_>) -> Option<Applied> {
+        let (policy, attributes) = (self.0.policy("default").unwrap(), attributes(pairs));
+        let mut applied = policy.select(&attributes, Cost::ONE, Call::Check).unwrap();
+        let (policy, call) = (("default", policy), (Cost::ONE, Call::Check));
+        let changed = self.1.apply(policy, &attributes, call, 0, &mut applied);
+        changed.unwrap();
+        applied.pop()
+    }
+
+    fn capacity(&self, pairs: Pairs<'_>) -> Option<u64> {
+        self.applied(pairs).map(|it| it.rule.capacity())
+    }
+
+    /// The wait of a blocked check.
+    fn wait(&self, policy: &str, pairs: Pairs<'_>, unix_ms: u64) -> Option<Nanos> {
+        let policy = (policy, self.0.policy(policy).unwrap());
+        let block = self.1.block(policy, &attributes(pairs), unix_ms)?;
+        Some(block.verdict.retry_after.unwrap_or(Nanos::MAX))
+    }
+
+    fn is_blocked(&self, pairs: Pairs<'_>) -> bool {
+        self.wait("default", pairs, 0).is_some()
+    }
+}
+
+#[test]
+fn a_key_keeps_its_counter_and_its_override_wins_over_that_of_all_keys() {
+    let mut fixture = Fixture::new(&spec(&["user", "ip"]));
+    let key = &[("user", "ALICE"), ("ip", "2001:db8::1")];
+    let before = fixture.applied(key).unwrap();
+    let own = fixture.set(raise(50).with_attributes(&[("ip", "2001:db8::/64"), ("user", "Alice")]));
+    let all = fixture.set(raise(20));
+    let after = fixture.applied(key).unwrap();
+    assert_eq!((after.key, after.rule.capacity()), (before.key, 50));
+    assert_eq!(after.limit.override_id(), Some(own.id));
+    assert_eq!(
+        fixture.capacity(&[("user", "bob"), ("ip", "::1")]),
+        Some(20)
+    );
+    assert_eq!(fixture.capacity(&[("user", "bob")]), None);
+    let same = fixture.1.compile(vec![raise(1).with_attributes(key)], 0);
+    assert_eq!(same.unwrap()[0].id, own.id);
+    fixture.1.remove(&own);
+    assert_eq!(fixture.capacity(key), Some(20));
+    fixture.1.remove(&all);
+    assert_eq!(fixture.applied(key).unwrap().limit.override_id(), None);
+    fixture.set(OverrideSpec::limit("l", TierNumber::Unlimited));
+    assert_eq!(fixture.capacity(key), None);
+}
+
+#[test]
+fn a_credential_is_stored_masked_and_its_mask_from_a_report_selects_it() {
+    let key = &[("api_key", SECRET)];
+    let policies = Fixture::new(&spec(&["api_key"])).0;
+    let other = policies.policy("other").unwrap().limit("l").unwrap();
+    let (_, shown) = other.display_key(&attributes(key)).next().unwrap();
+    assert_eq!(shown.len(), "***0001#fbaafe90".len());
+    for given in [SECRET, &shown] {
+        let mut fixture = Fixture::new(&spec(&["api_key"]));
+        for spec in [raise(50), OverrideSpec::block()] {
+            let stored = fixture.set(spec.with_attributes(&[("api_key", given)]));
+            assert!(stored.attributes[0].value.starts_with(&shown));
+        }
+        assert_eq!(
+            (fixture.capacity(key), fixture.is_blocked(key)),
+            (Some(50), true)
+        );
+        for other in ["sk-live-ffffffffffffffff0001", &shown] {
+            let other = &[("api_key", other)];
+            assert_eq!(
+                (fixture.capacity(other), fixture.is_blocked(other)),
+                (Some(10), false)
+            );
+        }
+    }
+}
+
+#[test]
+fn a_block_needs_all_its_attributes_and_takes_networks() {
+    let mut fixture = Fixture::new(&spec(&["ip"]));
+    let blocks: [Pairs<'_>; 4] = [
+        &[("ip", "203.0.113.9/24")],
+        &[("ip", "2001:db8::/32")],
+        &[("ip", "192.0.2.7")],
+        &[("ip", "10.0.0.0/8"), ("user", "Eve"), ("method", "post")],
+    ];
+    let set = blocks.map(|it| fixture.set(OverrideSpec::block().with_attributes(it)));
+    for (ip, user, is_blocked) in [
+        ("203.0.113.255", "", true),
+        ("[::ffff:203.0.113.0]:443", "", true),
+        ("203.0.114.0", "", false),
+        ("2001:DB8:ffff::1", "", true),
+        ("2001:db9::", "", false),
+        ("192.0.2.7", "", true),
+        ("192.0.2.8", "", false),
+        ("10.1.2.3", "EVE", true),
+        ("10.1.2.3", "bob", false),
+        ("10.1.2.3", "", false),
+        ("11.1.2.3", "eve", false),
+        ("unknown", "eve", false),
+    ] {
+        let check = &[("ip", ip), ("user", user), ("method", "POST")];
+        assert_eq!(fixture.is_blocked(check), is_blocked, "{check:?}");
+    }
+    assert_eq!(**fixture.1.block_attributes(), ["ip", "method", "user"]);
+    set.iter().for_each(|it| fixture.1.remove(it));
+    assert!(!fixture.is_blocked(&[("ip", "192.0.2.7")]));
+    assert!(fixture.1.block_attributes().is_empty());
+}
+
+#[test]
+fn the_longest_block_of_the_policy_gives_the_wait() {
+    let mut fixture = Fixture::new(&spec(&["ip"]));
+    for (policy, network, millis) in [(None, "10.0.0.1", 100), (Some("other"), "10.0.0.0/8", 900)] {
+        let mut block = OverrideSpec::block().with_attributes(&[("ip", network)]);
+        block.policy = policy.map(str::to_owned);
+        block.lifetime = Some(Nanos::from_millis(millis));
+        fixture.set(block);
+    }
+    let wait = |policy, now| fixture.wait(policy, &[("ip", "10.0.0.1")], now);
+    assert_eq!(wait("default", 40), Some(Nanos::from_millis(60)));
+    assert_eq!(wait("other", 40), Some(Nanos::from_millis(860)));
+    assert_eq!(wait("default", 100), None);
+}
+
+#[test]
+fn the_rule_is_the_one_that_the_file_would_give_with_that_number() {
+    let window = MINUTE;
+    for algorithm in [
+        AlgorithmSpec::SlidingLog { window },
+        AlgorithmSpec::TokenBucket {
+            window,
+            burst: None,
+        },
+        AlgorithmSpec::TokenBucket {
+            window,
+            burst: Some(3),
+        },
+        AlgorithmSpec::LeakyBucket {
+            window,
+            queue: None,
+        },
+        AlgorithmSpec::LeakyBucket {
+            window,
+            queue: Some(3),
+        },
+    ] {
+        for (units, priority) in [(0, "low"), (4, "low"), (1_000, "low"), (1_000, "high")] {
+            let mut spec = spec(&[]);
+            spec.algorithm = algorithm.clone();
+            spec.set_aside = Some(SetAsideSpec {
+                attribute: "priority".to_owned(),
+                values: vec!["high".to_owned()],
+                share: 0.25,
+            });
+            let (mut fixture, check) = (Fixture::new(&spec), &[("priority", priority)]);
+            let old = fixture.applied(check).unwrap().rule;
+            fixture.set(raise(units));
+            spec.limit = LimitNumber::One(units);
+            let mut expected = Fixture::new(&spec).applied(check).unwrap().rule;
+            expected.ceiling = expected.ceiling.max(old.ceiling);
+            assert_eq!(fixture.applied(check).unwrap().rule, expected);
+        }
+    }
+}
+
+#[test]
+fn a_number_also_applies_to_an_unlimited_tier() {
+    let mut spec = spec(&["user"]);
+    spec.limit = LimitNumber::By {
+        attribute: "plan".to_owned(),
+        values: vec![("gold".to_owned(), TierNumber::Unlimited)],
+        default: TierNumber::Units(10),
+    };
+    let mut fixture = Fixture::new(&spec);
+    fixture.set(raise(3).with_attributes(&[("user", "a")]));
+    assert_eq!(
+        fixture.capacity(&[("user", "a"), ("plan", "gold")]),
+        Some(3)
+    );
+    assert_eq!(fixture.capacity(&[("user", "b"), ("plan", "gold")]), None);
+}
+
+#[test]
+fn an_override_that_could_never_apply_is_refused_or_inactive() {
+    let mut log = spec(&["ip"]);
+    log.algorithm = AlgorithmSpec::SlidingLog { window: MINUTE };
+    let mut fixture = Fixture::new(&log);
+    assert!(fixture.refusal(raise(10_001)).contains("at most 10000"));
+    let network = raise(5).with_attributes(&[("ip", "10.0.0.0/8")]);
+    assert!(fixture.refusal(network).contains("only a block"));
+    let names: Vec<_> = (0..257).map(|it| format!("a{it}")).collect();
+    let block = |name: &String| OverrideSpec::block().with_attributes(&[(name, "x")]);
+    let many = fixture.1.compile(names.iter().map(block).collect(), 0);
+    assert!(many.unwrap_err().to_string().contains("at most 256"));
+
+    let set = fixture.set(raise(5).with_attributes(&[("ip", "10.0.0.1")]));
+    let mut reloaded = fixture.1.for_policies(Fixture::new(&spec(&["user"])).0);
+    reloaded.insert(&set);
+    assert_eq!(reloaded.inactive(), 1);
+    assert!(
+        reloaded
+            .validate(&set)
+            .unwrap_err()
+            .wrong
+            .contains("key has changed")
+    );
+    reloaded.remove(&set);
+    assert_eq!(reloaded.inactive(), 0);
+}

@@ -1,0 +1,125 @@
+//! The node's interface to the operator state: overrides, blocks and switches.
+
+use std::sync::Arc;
+
+use tollgate_cluster::Switch;
+use tollgate_limit::{
+    Attributes, Limit, Override, OverrideError, OverrideId, OverrideSpec, SpecError, Uncounted,
+};
+use tollgate_wire::peer::Switches;
+
+use super::Node;
+use crate::operator_state::OverridesReport;
+
+impl Node {
+    /// Sets all of these overrides or none. Returns when they are [committed](Self::commit_operator_state).
+    ///
+    /// # Errors
+    /// [`OverrideError`].
+    pub async fn set_overrides(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        let set = self.state.set(specs)?;
+        self.state.commit().await.map(|()| set)
+    }
+
+    /// Removes an override. Returns when that is [committed](Self::commit_operator_state).
+    ///
+    /// # Errors
+    /// [`OverrideError`].
+    pub async fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
+        self.state.remove(id)?;
+        self.state.commit().await
+    }
+
+    /// Waits until the changes so far are on this node's disk, if it has persistence. If a peer is reachable, it also
+    /// waits up to a second until one has them.
+    ///
+    /// # Errors
+    /// [`OverrideError::NotSaved`].
+    pub async fn commit_operator_state(&self) -> Result<(), OverrideError> {
+        self.state.commit().await
+    }
+
+    /// At most `count` overrides in the order of their ids, starting after `after`.
+    ///
+    /// # Errors
+    /// [`OverrideError::CatchingUp`].
+    pub fn overrides(
+        &self,
+        after: Option<OverrideId>,
+        count: usize,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        self.state.list(after, count)
+    }
+
+    /// Why an override does not apply under this node's policies; `None` if it does.
+    #[must_use]
+    pub fn why_inactive(&self, value: &Override) -> Option<SpecError> {
+        self.state.index().validate(value).err()
+    }
+
+    /// The override that sets a limit's number for these attributes. [`Limit::under`] gives the resulting rule.
+    #[must_use]
+    pub fn override_for(
+        &self,
+        limit: &Limit,
+        attributes: &Attributes<'_>,
+    ) -> Option<Arc<Override>> {
+        let index = self.state.overrides()?;
+        index.find(limit, attributes, self.state.unix_ms()).cloned()
+    }
+
+    /// The block that refuses checks of a policy with these attributes.
+    #[must_use]
+    pub fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Uncounted> {
+        let (index, policies) = (self.state.overrides()?, self.policies());
+        let policy = (policy, policies.policy(policy)?);
+        index.block(policy, attributes, self.state.unix_ms())
+    }
+
+    /// The attributes that blocks use; `None` if there are no overrides.
+    #[must_use]
+    pub fn block_attributes(&self) -> Option<Arc<[String]>> {
+        Some(Arc::clone(self.state.overrides()?.block_attributes()))
+    }
+
+    /// The limit under which metrics report blocked checks.
+    #[must_use]
+    pub fn blocked_limit(&self) -> Arc<Limit> {
+        Arc::clone(self.state.index().blocked_limit())
+    }
+
+    /// The numbers of this node's overrides.
+    #[must_use]
+    pub fn overrides_report(&self) -> OverridesReport {
+        self.state.report()
+    }
+
+    /// Whether this node has received the cluster's overrides and switches since it started.
+    #[must_use]
+    pub fn has_operator_state(&self) -> bool {
+        self.state.is_caught_up()
+    }
+
+    /// Sets the cluster-wide kill or shadow switch. The change reaches every node within a second.
+    pub fn set_switch(&self, switch: Switch, on: bool) {
+        self.state.set_switch(switch, on);
+    }
+
+    /// Whether a switch is on, as far as this node knows.
+    #[must_use]
+    pub fn is_switched(&self, switch: Switch) -> bool {
+        match switch {
+            Switch::Kill => self.state.switches.is_killed(),
+            Switch::Shadow => self.state.switches.is_shadow(),
+        }
+    }
+
+    /// The switches as this node knows them.
+    #[must_use]
+    pub fn switches(&self) -> Switches {
+        self.state.switches.registers()
+    }
+}

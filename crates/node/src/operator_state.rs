@@ -1,0 +1,360 @@
+//! This node's copy of the *operator state*: the overrides, blocks and switches of the whole cluster.
+//!
+//! The replicated map is the truth. Each change to it is applied, under the map's lock, to what checks read: the index
+//! of overrides and the switch board. `sync` replicates the map, and `disk` saves it.
+//!
+//! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
+
+mod disk;
+mod sync;
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::{sync::watch, time::timeout};
+use tollgate_cluster::{StateChange, StateMap, Switch, SwitchBoard};
+use tollgate_limit::{
+    MAX_OVERRIDES, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec,
+    Policies,
+};
+use tollgate_wire::{
+    identity::BootId,
+    peer::{Register, StateEntry, StateMessage, StateValue, StateVersion, Switches},
+};
+use tracing::{info, warn};
+
+use self::{disk::Progress, sync::Peers};
+use crate::{
+    clock::{Clock as _, TokioClock},
+    routes::RouteTable,
+    status::StatusBoard,
+    view::View,
+};
+
+const KILL_ID: u64 = 0;
+const SHADOW_ID: u64 = 1;
+/// The longest that an acknowledgement waits for a peer to have the change, and for the disk.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most overrides that expire in one call, to keep it short. Checks ignore the others meanwhile.
+const MAX_EXPIRED_AT_ONCE: usize = 2_000;
+
+#[derive(Debug)]
+pub(crate) struct OperatorState {
+    map: Mutex<StateMap>,
+    index: RwLock<OverrideIndex>,
+    /// Lets a check skip the index and its lock.
+    has_overrides: AtomicBool,
+    pub(crate) switches: Arc<SwitchBoard>,
+    /// The map's sequence number, and the latest one that a peer is known to have.
+    changed: watch::Sender<u64>,
+    replicated: watch::Sender<u64>,
+    /// Set if the node has persistence.
+    saved: OnceLock<watch::Receiver<Progress>>,
+    peers: Peers,
+    context: Context,
+}
+
+/// The parts of the node that the operator state uses.
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) node: NodeId,
+    pub(crate) boot: BootId,
+    pub(crate) clock: TokioClock,
+    pub(crate) routes: Arc<RouteTable>,
+    pub(crate) statuses: Arc<StatusBoard>,
+}
+
+/// The numbers of a node's overrides.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct OverridesReport {
+    /// Overrides and blocks.
+    pub overrides: usize,
+    /// Those that do not fit this node's policies, and so do not apply.
+    pub inactive: usize,
+    /// Removed and expired overrides that the node remembers.
+    pub tombstones: usize,
+    /// Why changes are not being saved.
+    pub save_error: Option<String>,
+    /// The members whose release does not apply overrides.
+    pub older_members: Vec<NodeId>,
+}
+
+impl OperatorState {
+    pub(crate) fn new(index: OverrideIndex, context: Context) -> Self {
+        Self {
+            map: Mutex::default(),
+            index: RwLock::new(index),
+            has_overrides: AtomicBool::new(false),
+            switches: Arc::default(),
+            changed: watch::Sender::new(0),
+            replicated: watch::Sender::new(0),
+            saved: OnceLock::new(),
+            peers: Peers::default(),
+            context,
+        }
+    }
+
+    /// The index, or `None` after one atomic read if there are no overrides. Do not hold it across a change.
+    #[inline]
+    pub(crate) fn overrides(&self) -> Option<RwLockReadGuard<'_, OverrideIndex>> {
+        let has_overrides = self.has_overrides.load(Ordering::Relaxed);
+        has_overrides.then(|| self.index())
+    }
+
+    pub(crate) fn index(&self) -> RwLockReadGuard<'_, OverrideIndex> {
+        self.index.read()
+    }
+
+    pub(crate) fn unix_ms(&self) -> u64 {
+        self.context.clock.unix_millis(self.context.clock.now())
+    }
+
+    /// Sets all of these overrides or none.
+    pub(crate) fn set(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        let unix_ms = self.unix_ms();
+        let compiled = self.index().compile(specs, unix_ms)?;
+        let older = older_members(&self.context.routes.load().view);
+        if !older.is_empty() {
+            let names = older.iter().map(ToString::to_string).collect();
+            return Err(OverrideError::OlderMembers(names));
+        }
+        self.require_caught_up()?;
+        let compiled: Vec<_> = compiled.into_iter().map(Arc::new).collect();
+        let mut map = self.map.lock();
+        let mut added: Vec<_> = compiled.iter().map(|it| it.id.number()).collect();
+        added.retain(|id| map.entry(*id).and_then(|it| it.as_override()).is_none());
+        added.sort_unstable();
+        added.dedup();
+        if !added.is_empty() && map.overrides() + added.len() > MAX_OVERRIDES {
+            return Err(OverrideError::Full);
+        }
+        for new in &compiled {
+            let value = StateValue::Override(Arc::clone(new));
+            let change = map.write(unix_ms, self.writer(), new.id.number(), value);
+            self.apply(&map, change);
+        }
+        drop(map);
+        self.announce();
+        compiled.iter().for_each(|it| log(it, "override set"));
+        Ok(compiled)
+    }
+
+    /// Removes an override. Unlike [`set`](Self::set), it works while the cluster has older members.
+    pub(crate) fn remove(&self, id: OverrideId) -> Result<(), OverrideError> {
+        self.require_caught_up()?;
+        let (unix_ms, mut map) = (self.unix_ms(), self.map.lock());
+        let held = map.entry(id.number()).and_then(|it| it.as_override());
+        let held = held.filter(|it| !it.has_expired(unix_ms)).cloned();
+        let held = held.ok_or(OverrideError::UnknownId)?;
+        let change = map.write(unix_ms, self.writer(), id.number(), StateValue::Tombstone);
+        self.apply(&map, change);
+        drop(map);
+        self.announce();
+        log(&held, "override removed");
+        Ok(())
+    }
+
+    /// At most `count` overrides in the order of their ids, starting after `after`.
+    pub(crate) fn list(
+        &self,
+        after: Option<OverrideId>,
+        count: usize,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        self.require_caught_up()?;
+        let (unix_ms, map) = (self.unix_ms(), self.map.lock());
+        let entries = map.entries_after(after.map(OverrideId::number));
+        let overrides = entries.filter_map(|it| it.as_override());
+        let live = overrides.filter(|it| !it.has_expired(unix_ms));
+        Ok(live.take(count).cloned().collect())
+    }
+
+    pub(crate) fn set_switch(&self, switch: Switch, on: bool) {
+        let id = match switch {
+            Switch::Kill => KILL_ID,
+            Switch::Shadow => SHADOW_ID,
+        };
+        let (writer, mut map) = ((self.context.node.as_str(), 0), self.map.lock());
+        let change = map.write(self.unix_ms(), writer, id, StateValue::Switch(on));
+        self.apply(&map, change);
+    }
+
+    /// Merges the switches of a peer whose release has no operator state.
+    pub(crate) fn merge_switches(&self, switches: Switches) {
+        let registers = [(KILL_ID, switches.kill), (SHADOW_ID, switches.shadow)];
+        let written = registers.into_iter().filter(|(_, it)| it.counter > 0);
+        self.merge(written.map(|(id, it)| {
+            let version = StateVersion::new(it.counter, it.node, 0);
+            Arc::new(StateEntry::new(id, version, StateValue::Switch(it.on)))
+        }));
+    }
+
+    fn merge(&self, entries: impl IntoIterator<Item = Arc<StateEntry>>) {
+        let (unix_ms, mut map) = (self.unix_ms(), self.map.lock());
+        for entry in entries {
+            let change = map.merge(unix_ms, entry);
+            self.apply(&map, change);
+        }
+    }
+
+    /// Turns expired overrides into tombstones. Call it regularly.
+    pub(crate) fn expire(&self) {
+        // A policy reload holds the lock for longer than the caller may wait.
+        let Some(mut map) = self.map.try_lock() else {
+            return;
+        };
+        let (unix_ms, mut count) = (self.unix_ms(), 0);
+        while count < MAX_EXPIRED_AT_ONCE
+            && let Some(change) = map.poll_expired(unix_ms)
+        {
+            self.apply(&map, Some(change));
+            count += 1;
+        }
+        if count > 0 {
+            info!(count, "overrides expired");
+        }
+    }
+
+    /// Builds the index for new policies. Checks use the old one until it is complete.
+    pub(crate) fn replace_policies(&self, policies: Arc<Policies>) {
+        let map = self.map.lock();
+        let mut index = self.index().for_policies(policies);
+        let overrides = map.entries_after(None).filter_map(|it| it.as_override());
+        overrides.for_each(|it| index.insert(it));
+        let count = index.inactive();
+        let old = std::mem::replace(&mut *self.index.write(), index);
+        drop((map, old));
+        if count > 0 {
+            warn!(count, "overrides do not fit the policies and are inactive");
+        }
+    }
+
+    /// Publishes a change of the map. The caller holds its lock, which keeps changes in order.
+    fn apply(&self, map: &StateMap, change: Option<StateChange>) {
+        let Some(StateChange { old, new, .. }) = change else {
+            return;
+        };
+        let mut index = self.index.write();
+        if let Some(old) = old.as_ref().and_then(|it| it.as_override()) {
+            index.remove(old);
+        }
+        if let Some(new) = new.as_override() {
+            index.insert(new);
+        }
+        drop(index);
+        self.has_overrides
+            .store(map.overrides() > 0, Ordering::Relaxed);
+        self.context.statuses.set_state_digest(map.digest());
+        self.changed.send_replace(map.sequence());
+        if let StateValue::Switch(on) = new.value {
+            let register = Register {
+                counter: new.version.millis,
+                node: new.version.node.clone(),
+                on,
+            };
+            let mut switches = Switches::default();
+            match new.id {
+                KILL_ID => switches.kill = register,
+                SHADOW_ID => switches.shadow = register,
+                _ => return,
+            }
+            self.switches.merge(&switches);
+            let (kill, shadow) = (self.switches.is_killed(), self.switches.is_shadow());
+            warn!(kill, shadow, "the switches of the cluster were set");
+            // Every node passes a switch on, because older members cannot pull it.
+            self.announce();
+        }
+    }
+
+    fn announce(&self) {
+        for link in self.context.routes.load().links() {
+            link.send_state();
+        }
+    }
+
+    /// Waits until the changes so far are on this node's disk, and until a peer has them if one is reachable.
+    pub(crate) async fn commit(&self) -> Result<(), OverrideError> {
+        let sequence = *self.changed.borrow();
+        let routes = self.context.routes.load_full();
+        let can_pull = |version| version >= StateMessage::VERSION;
+        let mut peers = routes.peers();
+        if peers.any(|(it, link)| can_pull(it.newest_version) && link.is_usable()) {
+            let mut replicated = self.replicated.subscribe();
+            let is_replicated = replicated.wait_for(|it| *it >= sequence);
+            drop(timeout(PEER_TIMEOUT, is_replicated).await);
+        }
+        self.await_saved(sequence).await
+    }
+
+    /// Waits until the changes so far are on this node's disk.
+    pub(crate) async fn flush(&self) -> Result<(), OverrideError> {
+        let sequence = *self.changed.borrow();
+        self.await_saved(sequence).await
+    }
+
+    async fn await_saved(&self, sequence: u64) -> Result<(), OverrideError> {
+        let Some(mut saved) = self.saved.get().cloned() else {
+            return Ok(());
+        };
+        let has_ended = saved.wait_for(|it| it.sequence >= sequence || it.error.is_some());
+        drop(timeout(DISK_TIMEOUT, has_ended).await);
+        let progress = saved.borrow().clone();
+        if progress.sequence >= sequence {
+            return Ok(());
+        }
+        let stalled = || "the disk is not responding".to_owned();
+        Err(OverrideError::NotSaved(
+            progress.error.unwrap_or_else(stalled),
+        ))
+    }
+
+    pub(crate) fn report(&self) -> OverridesReport {
+        let map = self.map.lock();
+        OverridesReport {
+            overrides: map.overrides(),
+            inactive: self.index().inactive(),
+            tombstones: map.tombstones(),
+            save_error: self.saved.get().and_then(|it| it.borrow().error.clone()),
+            older_members: older_members(&self.context.routes.load().view),
+        }
+    }
+
+    fn require_caught_up(&self) -> Result<(), OverrideError> {
+        let is_caught_up = self.is_caught_up().then_some(());
+        is_caught_up.ok_or(OverrideError::CatchingUp)
+    }
+
+    fn writer(&self) -> (&str, u64) {
+        (self.context.node.as_str(), self.context.boot.0)
+    }
+}
+
+fn older_members(view: &View) -> Vec<NodeId> {
+    let members = view.members.iter();
+    let older = members.filter(|it| it.newest_version < StateMessage::VERSION);
+    older.map(|it| it.node.clone()).collect()
+}
+
+fn log(value: &Override, message: &str) {
+    let attributes = value.attributes.iter();
+    let attributes: Vec<_> = attributes
+        .map(|it| format!("{}={}", it.name, it.value))
+        .collect();
+    let number = match value.value {
+        _ if value.is_block() => "block".to_owned(),
+        tollgate_limit::TierNumber::Units(units) => units.to_string(),
+        tollgate_limit::TierNumber::Unlimited => "unlimited".to_owned(),
+    };
+    info!(id = %value.id, policy = value.policy, limit = value.limit, attributes = attributes.join(", "),
+        value = number, expires_at_ms = value.expires_at_ms, note = value.note, "{message}");
+}
