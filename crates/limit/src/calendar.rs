@@ -217,7 +217,8 @@ fn dates_at(
     start: PeriodStart,
     unix: Nanos,
 ) -> Option<(Nanos, Nanos)> {
-    // A local time that occurs twice is the first one. One that a clock change skips is as much later as the change.
+    // If a clock change repeats the start time, the first counts. If it skips the start time, the
+    // start moves later by the length of the gap: 02:30 becomes 03:30.
     let start_in = |first: Date| {
         let local = start.within(unit, first)?;
         unix_nanos(zone.to_ambiguous_timestamp(local).compatible().ok()?)

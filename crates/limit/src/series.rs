@@ -1,9 +1,10 @@
 //! Series: one writer's contribution to a counter, and the unit of replication, handoff and persistence.
 //!
-//! A *writer* is a node that charges the counter. A series has one writer at a time, which may have taken it over from
-//! an earlier one, and which increments the version with each change.
-//! Every store keeps the highest version, so reordered and repeated deliveries give
-//! the same state. `counter::merge` combines the series into the *total*, on which checks are decided.
+//! A *writer* is a node that charges the counter. A series has one writer at a time, which
+//! increments the version with each change. After a handoff, the key's new owner may *continue* the
+//! series as its writer. Every store keeps the highest version, so reordered and repeated
+//! deliveries give the same state. `counter::merge` combines the series into the *total*, on which
+//! checks are decided.
 //!
 //! Nodes share no clock, so times in a series are on its writer's monotonic clock, and the sender attaches that clock's
 //! reading. If a series sent at 100 s arrives when the local clock reads 530 s, its charge at 97 s is dated 527 s. This
@@ -13,8 +14,9 @@ use smallvec::SmallVec;
 
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// The id of a series' first writer; a node that continues the series keeps it. A node takes a new id whenever it has
-/// lost or handed off its counts, so that its new series do not overwrite the old ones, which other nodes still hold.
+/// Identifies a series by the node that began it. The id stays when another node continues the
+/// series. A node takes a new id whenever it has lost or handed off its counts, so that its new
+/// series do not overwrite the old ones, which other nodes still hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Writer(u64);
 
@@ -73,7 +75,7 @@ pub struct Series {
     pub key: KeyHash,
     /// The counter of that key.
     pub counter: Counter,
-    /// The only writer that changes this series.
+    /// The id that tells this series from the counter's others.
     pub writer: Writer,
     /// Incremented with each write; below 2^48.
     pub version: u64,

@@ -27,7 +27,6 @@ pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
 /// How often undelivered adjustments are retried.
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 
-/// The undelivered adjustments of a node.
 #[derive(Debug)]
 pub(crate) struct AdjustmentBacklog {
     waiting: Mutex<VecDeque<QueuedAdjustment>>,

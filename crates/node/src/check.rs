@@ -95,7 +95,8 @@ impl Checker {
         Ok(self.run(request, applied, sample, span))
     }
 
-    /// The limits that apply to a check. A cost of zero is a peek at one unit, except in a reservation.
+    /// The limits that apply to a check. A cost of zero is a peek at one unit, except in a
+    /// *reservation*: a check whose costs are estimates, to be corrected through its receipt.
     #[inline]
     pub(crate) fn select(
         &self,
@@ -136,6 +137,7 @@ impl Checker {
     ) -> Checked {
         let (request, sample, span) =
             self.prepare(now, question, &applied, options, Purpose::Client);
+        // A limit that is charged nothing now stays in the receipt, so its cost can follow later.
         let awaits_costs =
             request.mode == Mode::Consume && applied.iter().any(|it| it.cost == Cost::ZERO);
         if !awaits_costs && options.max_delay.is_none() {
@@ -158,8 +160,8 @@ impl Checker {
         })
     }
 
-    /// Runs a check if a peek at `probes` admits. An owner admits any cost of zero, so a reservation of zero would
-    /// otherwise pass an exhausted limit.
+    /// Runs a reservation only if one unit fits each of `probes`, its limits with an estimate of
+    /// zero. An owner admits any cost of zero, so it would otherwise pass an exhausted limit.
     fn run_if_room(
         self: &Arc<Self>,
         probes: AppliedLimits,
@@ -330,7 +332,7 @@ impl Checker {
         Ok(applied)
     }
 
-    /// As [`applied`](Self::applied), ignoring the shadow switch.
+    /// The limits that apply to a check of that cost, ignoring overrides and the shadow switch.
     fn enforced(
         &self,
         question: &Question<'_>,
@@ -350,6 +352,7 @@ impl Checker {
                 }
             }
             Subject::Inline { limit, key } => {
+                // A plain check takes no permits, so it would have no limit left to decide.
                 if question.call == Call::Check && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
@@ -415,7 +418,8 @@ struct Request {
     purpose: Purpose,
     /// Whether the check has waited as long as it may for a handoff, the transfer of its counters to a new owner.
     is_handoff_overdue: bool,
-    /// Whether later checks must not overtake this one. If so, it never waits for another check to retest a denial.
+    /// Whether later checks must not overtake this one. When a cached denial expires, one check
+    /// asks the owner again and the key's others may wait for it. An ordered check never does.
     is_ordered: bool,
     /// The parent of the spans that peers record.
     trace: Option<TraceContext>,

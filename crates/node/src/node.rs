@@ -77,7 +77,7 @@ pub struct Node {
     pump: Arc<Pump>,
     persister: Option<Persister>,
     clients: Mutex<ClientStreams>,
-    /// Leaked, once per start: the public accessor is `const`, so it cannot go through an `Arc`.
+    /// Leaked, once per start: `inline_tally()` is `const`, so it cannot dereference an `Arc`.
     inline_tally: &'static Tally,
 }
 
@@ -111,7 +111,7 @@ impl Node {
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
         let applied = self.checker.select(now, question, options)?;
-        // A caller that waits for its turn is refused on the way, which is no abuse.
+        // A caller with `max_delay` is refused while it waits for its turn, which must not ban it.
         let may_ban = applied.iter().any(|it| it.limit.bans_for_refusals())
             && mode_of(question, options) == Mode::Consume
             && options.max_delay.is_none();
@@ -210,8 +210,9 @@ impl Node {
         self.checker.hot.report(self.now())
     }
 
-    /// Waits until the keys have owners and all of them are reachable. Until then checks use their
-    /// fallback, each with a whole limit. A dead owner is awaited until it is declared down. Cancel safe.
+    /// Waits until the keys have owners and all of them are reachable. Until then, a check may fall
+    /// back to counting here against the whole limit. A dead owner is awaited until it is declared
+    /// down. Cancel safe.
     pub async fn owners_reached(&self) {
         self.routes.owners_reached().await;
     }

@@ -61,7 +61,6 @@ pub(crate) struct OperatorState {
     context: Context,
 }
 
-/// The parts of the node that the operator state uses.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) node: NodeId,
@@ -71,7 +70,7 @@ pub(crate) struct Context {
     pub(crate) statuses: Arc<StatusBoard>,
 }
 
-/// The numbers of a node's overrides.
+/// A node's counts of overrides, and what keeps them from being applied or saved.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct OverridesReport {
@@ -83,7 +82,7 @@ pub struct OverridesReport {
     pub tombstones: usize,
     /// Why changes are not being saved.
     pub save_error: Option<String>,
-    /// The members whose release does not apply overrides.
+    /// The members whose release is too old to apply overrides. While any exist, none can be set.
     pub older_members: Vec<NodeId>,
 }
 

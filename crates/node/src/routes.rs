@@ -17,7 +17,6 @@ use tollgate_wire::{
 
 use crate::{link::Link, view::View};
 
-/// Publishes the current [`Routes`].
 #[derive(Debug)]
 pub(crate) struct RouteTable {
     current: ArcSwap<Routes>,

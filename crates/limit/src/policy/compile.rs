@@ -118,7 +118,8 @@ pub(super) fn refusal_rule(
         "ban.within",
         options.ban_within.unwrap_or(rule.window().span()),
     )?;
-    // A ban deletes the charges that share its counter's algorithm and window. One nanosecond keeps them apart.
+    // Starting a ban deletes the counters with this rule's algorithm and window. The extra
+    // nanosecond keeps the limit's own charges, if it is a sliding log of the same window.
     let window = Window::new(within.span().saturating_add(Nanos::new(1))).unwrap_or(within);
     let log = SlidingLog {
         limit: after,
@@ -160,8 +161,9 @@ impl TierCompiler<'_> {
     }
 }
 
-/// A rule with an override's number as its limit, and nothing set aside. A burst or queue of the default size follows
-/// the limit, and any other stays. The ceiling never falls, so a bucket keeps its level.
+/// A rule with an override's number as its limit, and nothing set aside. A burst or queue of the
+/// default size follows the limit, and any other stays, except that a limit of 0 has no burst.
+/// `ceiling`, the most that a bucket may hold, never falls, so the bucket keeps its level.
 pub(super) fn renumbered(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
     const FIELD: &str = "value";
     check_units(FIELD, limit)?;

@@ -101,6 +101,7 @@ impl Selector {
     /// The first attribute that keeps the limit from applying.
     #[inline]
     pub(super) fn mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
+        // Doubt favours limiting, so an exemption swaps the strict and the lenient test.
         let selects = |it: &Condition| {
             if self.is_exemption {
                 it.certainly_holds(attributes)

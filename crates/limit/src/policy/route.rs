@@ -61,8 +61,9 @@ impl Routes {
         self.templates.iter().any(|it| it.matches(path))
     }
 
-    /// The value of a parameter, or without a `name` the first template that matches. An ambiguous path is first read
-    /// as in a key, so that it gets no fresh counter.
+    /// The value of the parameter `name`, or without one the text of the first matching template.
+    /// Hidden dot segments, as in `/a%2F..%2Fb`, could give a client fresh counters. So the
+    /// resolved path is tried first, then the path as given, then its second interpretation.
     pub(super) fn value(&self, name: Option<&str>, attributes: &Attributes<'_>) -> Option<String> {
         let capture = |path: Cow<'_, str>| {
             let mut matching = self.templates.iter().filter(|it| it.matches(&path));

@@ -27,7 +27,9 @@ use crate::{
 };
 
 impl Shard {
-    /// Retires the series of closed slots, if `slots` has any. Must precede every write: see `replication::tenure`.
+    /// If a slot in the bit mask `slots` has been closed (this store no longer decides its keys),
+    /// turns this store's counts there into foreign ones. Must precede every write, because the
+    /// slot's next holder may continue those counts: see `replication::tenure`.
     #[inline]
     pub(super) fn retire_if_closed(&mut self, now: Nanos, slots: u64) {
         if self.tenure.closing & slots != 0 {
@@ -169,8 +171,9 @@ impl Shard {
         true
     }
 
-    /// Whether a live charge, at most `age` old, may no longer be at the position in its receipt, because its counter has
-    /// since been rebuilt from series. It is then refunded like a charge of another store.
+    /// Whether a charge that still counts, at most `age` old, may have left the slice that its
+    /// receipt names. That happens if the total has since been rebuilt from replicated counts. The
+    /// charge is then refunded like one of another store.
     fn has_moved(&self, now: Nanos, ask: &Ask, age: Nanos) -> bool {
         let is_live = match ask.rule.algorithm {
             // These positions are Unix times and permit numbers, which mean the same everywhere.
@@ -212,8 +215,8 @@ impl Shard {
             self.insert_counter(at.now, id, rule);
         }
         self.write_total(at.now, id, rule, |state, at| {
-            // An adjustment normally leaves the counter's limit alone. But checks never write a
-            // failure counter, so it can learn a changed limit only here.
+            // `charge_adjustment` keeps a bucket's stored limit, as `rule` may be outdated. But
+            // checks never write a failure counter, so it can learn a changed limit only here.
             if is_new || id.identity.part() == Part::Failures {
                 counter::charge(rule, state, at, (units, permit));
                 return Written::Charge(units);
@@ -262,7 +265,7 @@ impl Shard {
         }
     }
 
-    /// Deletes the charges and failures of a key and bans it, escalating from the earlier bans of all writers.
+    /// Deletes a key's charges and failures and bans it, escalating from its bans in any store.
     fn begin_ban(&mut self, at: Moment, key: KeyHash, rule: &Rule, terms: &Ban) {
         for part in [Part::Charges, Part::Failures] {
             tombstone::delete_counter(self, at, CounterId::new(key, rule, part));
@@ -315,7 +318,8 @@ impl Shard {
 
     // Writing totals.
 
-    /// Changes a total, if it exists, and notifies the evictor and the outbox. `change` gets the total's time.
+    /// Changes a total, if it exists, and schedules its replication. `change` gets the total's
+    /// time.
     fn write_total(
         &mut self,
         now: Nanos,
@@ -344,6 +348,7 @@ impl Shard {
 
     fn insert_counter(&mut self, now: Nanos, id: CounterId, rule: &Rule) -> &mut [u64] {
         let words = counter::word_count(&rule.algorithm);
+        // After the wall clock steps back, a new fixed window may have to be the later one.
         let window = self.corrections.window_after_rewind(self.moment(now), rule);
         let cell = continuation::insert_new_total(self, now, id, (rule.recorded_capacity(), words));
         if let Some(window) = window

@@ -66,7 +66,6 @@ struct Timing {
     age: Nanos,
 }
 
-/// The updates of one action, one for each counter.
 type Updates = SmallVec<[Update; 2]>;
 
 /// What an action does to one counter. Without an `adjustment`, the counter is only read.
@@ -195,7 +194,6 @@ impl Actions {
         })
     }
 
-    /// Resets a counter at its owner.
     pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
         let ask = Ask {
             key,
@@ -412,7 +410,8 @@ fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionErro
         Action::Report(_) => "report on",
         Action::Release => "release",
     };
-    // Nor is it an error to act on a check that matched no limit: the client cannot know that.
+    // Other actions fail if they apply to none of the receipt's charges. A check that matched no
+    // limit has none, which the client cannot know, so that is no error.
     let is_settle = matches!(action, Action::Settle(_));
     let mut items = receipt.items.iter();
     if updates.is_empty() && items.any(|item| is_settle || item.charge.cost > Cost::ZERO) {

@@ -1,8 +1,9 @@
 //! Counts refusals towards a ban, for limits with `ban.after`.
 //!
-//! The entry node reports each refusal to the key's owner, so that those from its negative cache count too. The
-//! response waits for that report, within the check's deadline, so the refusal that starts a ban states the ban's wait.
-//! Refusals of a banned key are not reported, and neither are those whose owner is unreachable.
+//! The node that received the check reports each refusal to the key's owner, so that denials
+//! repeated from its cache count too. The response waits for the report, within the check's
+//! deadline, so the refusal that starts a ban already says how long the ban lasts. Refusals of a
+//! banned key are not reported, and neither are those whose owner is unreachable.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! Applies the operator's overrides and blocks to a check, on its entry node.
 //!
-//! An override changes a limit's rule before the check is planned. Requests to owners carry the rule, and the negative
-//! cache applies only to the rule that was refused, so nothing else needs to know of the change. A block or a lifted
-//! limit is *uncounted*: it comes last among the check's limits, has its verdict already, and bypasses the pipeline.
+//! An override changes a limit's rule before the check is planned. Requests to owners carry the
+//! rule, and a cached denial applies only to the rule that was refused, so nothing else needs to
+//! know of the change. A block, or a limit overridden to `unlimited`, is *uncounted*: it comes last
+//! among the check's limits, has a fixed verdict, and bypasses the pipeline.
 //!
 //! The switches win over blocks: the kill switch admits a blocked check, and the shadow switch only reports the block.
 

@@ -146,7 +146,6 @@ enum End {
 
 type Streams = (SendStream, RecvStream);
 
-/// A new connection and its request stream.
 type Connected = (Connection, Streams);
 
 /// Returns `None` if the connection ended right after the handshake.
@@ -329,7 +328,8 @@ async fn read(link: Arc<Link>, receive: RecvStream) {
 }
 
 impl Link {
-    /// Records the peer's boot (process run). After a restart, pending adjustments return to the node's backlog.
+    /// Records the peer's boot (process run). After a restart, the *adjustments* (such as refunds)
+    /// that it has not acknowledged return to the node's backlog, to be sent again.
     fn handle_boot(&self, boot: BootId) {
         let returned = self.state.lock().unacked.handle_owner(boot);
         self.return_adjustments(returned);

@@ -58,7 +58,8 @@ impl Node {
     pub async fn hand_over(&self) {
         self.owner.store.end_failovers(self.clock.now());
         if self.persister.is_some() && !self.view().members.is_empty() {
-            // If all nodes stop at once, this is the last chance for changes to reach a second disk.
+            // Let the peers' journals save the latest replicated changes. If all nodes stop at
+            // once, this is the last chance for those to reach a second disk.
             tokio::time::sleep(JOURNAL_LAG.into()).await;
         }
         self.control.leave().await;

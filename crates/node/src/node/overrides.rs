@@ -1,4 +1,5 @@
-//! The node's interface to the operator state: overrides, blocks and switches.
+//! The node's interface to the cluster-wide *operator state*: overrides (another number for a limit
+//! on some keys), blocks (which refuse matching checks), and the kill and shadow switches.
 
 use std::sync::Arc;
 
@@ -91,7 +92,7 @@ impl Node {
         Arc::clone(self.state.index().blocked_limit())
     }
 
-    /// The numbers of this node's overrides.
+    /// Counts this node's overrides, and reports what keeps them from being applied or saved.
     #[must_use]
     pub fn overrides_report(&self) -> OverridesReport {
         self.state.report()

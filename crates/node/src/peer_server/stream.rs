@@ -74,7 +74,6 @@ impl<E: Into<StreamError>> From<E> for RequestError {
     }
 }
 
-/// The context that all frames of a batch share.
 #[derive(Clone, Copy)]
 struct Batch<'a> {
     server: &'a Arc<PeerServer>,
@@ -135,7 +134,8 @@ impl Stream {
                 Ok(kind @ (StreamKind::Replication | StreamKind::Pull(_))) => return Ok(kind),
                 Err(RequestError::Fatal(error)) => return Err(error),
                 Err(RequestError::Unsupported(what)) => {
-                    // Later requests must not be decided by the rule that had this number before.
+                    // If the frame defined a shape, clear that number: its old rule must not decide
+                    // later requests.
                     if let Some(number) = shape_number(frame.body) {
                         self.intern_rule(number, None)?;
                     }
@@ -331,6 +331,7 @@ impl Stream {
             check.history.reject(&check.server.owner, now, check.number);
             return write_reply(out, id, &Reply::TooLate);
         };
+        // An interim response tells the caller that this node is running and the check is waiting.
         if check.route == Route::Owner && self.protocol.supports(PENDING_VERSION) {
             frame::put_versioned(out, PENDING_VERSION, id, |body| {
                 put_pending(body);

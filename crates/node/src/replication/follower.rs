@@ -124,7 +124,9 @@ async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
 
 async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStream) {
     let mut has_status = false;
-    // The slots of the next final delta in which this node may continue the source's series.
+    // The source sends these slots just before a handoff's `Final`. In them, no earlier holder
+    // still writes, so this node may add to the source's series (its counts) instead of starting
+    // its own.
     let mut exclusive = SlotSet::new();
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {

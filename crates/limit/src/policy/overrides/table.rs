@@ -1,8 +1,10 @@
 //! A hash table of overrides that have the same attribute names, so that one lookup finds those that match a check.
 //!
-//! An override is stored under its *fingerprint*, a keyed hash of its values. Without masks or networks, that is
-//! half of its counter's key, which a check has computed already. A network cannot be hashed from an
-//! address, so a table of networks is probed once for each prefix length that it contains.
+//! An *override* changes a limit for checks with given attribute values. A value is text, an IP
+//! network, or a *mask* (a credential's hash). The override is stored under its *fingerprint*, a
+//! keyed hash of its values. If all are text, that is the low half of the counter's key, which a
+//! check has computed already. An address does not say which network to look up, so a table of
+//! networks is probed once for each prefix length that it contains.
 
 use std::sync::Arc;
 
@@ -36,7 +38,7 @@ impl Column {
 
 #[derive(Debug)]
 pub(super) struct Table {
-    /// Its key attributes are the table's columns, and it normalises a check's values.
+    /// The limit whose key attributes are the columns. It also normalises a check's values.
     pub(super) limit: Arc<Limit>,
     /// Empty if the table holds the override of all keys.
     pub(super) columns: Vec<Column>,

@@ -4,7 +4,8 @@
 //! series up to a version, so that a delayed copy cannot bring it back; a later version replaces the tombstone. A
 //! reset, the start of a ban and compaction (summing two old series) leave one for each series that they delete.
 //!
-//! A series that was added to a continued one gets a *brief* tombstone instead, which lasts for [`BRIEF_LIFETIME`].
+//! A key's new owner may sum several series into one that it goes on writing. Each of the others
+//! then gets a *brief* tombstone, which lasts only for [`BRIEF_LIFETIME`].
 //!
 //! Invariant: a counter has at most [`MAX_TOMBSTONES`]; a new one replaces the one that expires first. A tombstone is
 //! also dropped if storing it would evict a counter at its limit. A delayed copy may then count again, which can only
@@ -33,8 +34,8 @@ const BAN_TOMBSTONE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
 /// Long enough for every connected replica to receive the tombstone, and for every former replica to drop its copy.
 pub(super) const BRIEF_LIFETIME: Nanos = Nanos::from_millis(30_000);
-/// A brief tombstone is sent with a clock that reaches this value when it expires. No real clock comes near it, and
-/// releases without brief tombstones ignore a tombstone's clock.
+/// A brief tombstone is marked by its `clock` field, which is sent as this value minus its
+/// remaining lifetime. No real clock comes near it, and older releases ignore that field.
 const BRIEF_EXPIRY_CLOCK: u64 = 0xf0 << 56;
 const BRIEF_CLOCK_RANGE: u64 = 1 << 56;
 
