@@ -1,7 +1,8 @@
 //! The operator state: a last-writer-wins map of overrides and switches, which every node holds in full.
 //!
 //! A removed or expired override leaves a *tombstone*, so that an old copy cannot bring it back. Tombstones do not age,
-//! because nothing bounds how long a disk may be away. Beyond [`MAX_TOMBSTONES`], every node drops the oldest.
+//! because a node may restart from an arbitrarily old disk. Beyond [`MAX_TOMBSTONES`], every node
+//! drops the oldest.
 //!
 //! Each node expires overrides by its own clock, and the tombstone keeps the override's version. An override that has
 //! not expired wins over such a tombstone, so a node whose clock is ahead cannot expire it for the others.
@@ -234,7 +235,8 @@ impl StateMap {
     }
 }
 
-/// Orders entries of equal version. A restarted node may reuse a switch's version, and *on* then wins.
+/// Orders entries of equal version: an override beats its tombstone, and a switch that is on beats
+/// one that is off (a restarted node may reuse a switch's version).
 fn rank(entry: &StateEntry) -> u64 {
     u64::from(entry.as_override().is_some() || entry.value == StateValue::Switch(true))
 }

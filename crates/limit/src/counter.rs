@@ -259,7 +259,7 @@ pub(crate) fn charge(
         Algorithm::FixedWindow(window) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
             let usage = fixed_window::FixedUsage::at(window, words, before, now);
-            // A rule with an overdraft counts beyond its limit, so only this cap bounds the count.
+            // An *overdraft* lets the count exceed the limit, so only this cap bounds it.
             let units = match rule.has_overdraft() {
                 true => units.min(MAX_UNITS.saturating_sub(admission::Usage::used(&usage))),
                 false => units,

@@ -79,7 +79,8 @@ impl LimitDecision {
     }
 }
 
-/// Marks a decision that [awaits its cost](LimitDecision::awaits_cost). Without a charge, the position is unused.
+/// The `charged_slice` of a limit that [awaits its cost](LimitDecision::awaits_cost). That field
+/// normally locates the charge, so it is free when nothing was charged.
 const AWAITS_COST: u64 = u64::MAX;
 
 /// The id of a check: the boot of the node that received it (the *entry node*), and a sequence number.
@@ -113,7 +114,8 @@ impl Decision {
         !self.limits.iter().any(LimitDecision::refuses)
     }
 
-    /// Lets the receipt of an admitted check list the limits on which it cost nothing. Not for a peek.
+    /// If the check was admitted, marks the rate limits on which it cost nothing, so that the
+    /// caller can settle their actual cost later. Do not call it for a check that only reads.
     pub fn await_costs(&mut self) {
         let is_allowed = self.is_allowed();
         for limit in self.limits.iter_mut().filter(|_| is_allowed) {

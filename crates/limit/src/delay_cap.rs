@@ -1,7 +1,9 @@
 //! Makes leaky buckets refuse a check whose turn would come later than its caller accepts.
 //!
-//! The part of the queue that lies beyond the accepted delay is set aside for the one check. The key's owner therefore
-//! refuses atomically and charges nothing. Charging and refunding instead would give two callers the same turn.
+//! The check's rule *sets aside* (withholds) the part of the queue beyond the accepted delay. At 10
+//! units per second and a `max_delay` of 500 ms, at most 5 units may be ahead of the check. The
+//! node that decides the key thus refuses atomically and charges nothing. Charging and then
+//! refunding would give two callers the same turn.
 
 use smallvec::SmallVec;
 
@@ -15,7 +17,7 @@ use crate::{
     verdict::{DecidedBy, Outcome, Reason},
 };
 
-/// The rules that were shortened for one check, each with the units that its limit itself sets aside.
+/// The key of each shortened queue, with the configured `set_aside` for `restore` to put back.
 #[derive(Debug)]
 pub struct DelayCap(SmallVec<[(KeyHash, u64); 2]>);
 

@@ -30,8 +30,9 @@ pub struct Question<'a> {
 pub struct CheckOptions {
     /// The longest delay that the caller accepts. A leaky bucket refuses the check rather than delay it for longer.
     pub max_delay: Option<Nanos>,
-    /// Whether to leave the last place in a leaky bucket's queue to callers that already wait for it. That place
-    /// becomes free at each turn, so the caller whose turn it was would otherwise take it every time.
+    /// Whether to leave the last place in a leaky bucket's queue to callers that are waiting to
+    /// enter. A full queue frees a place just as it serves a caller, whose next check would always
+    /// take it.
     pub yields: bool,
     /// Whether the costs are estimates. An estimate of zero then needs room for one unit, and can be settled.
     pub is_reservation: bool,

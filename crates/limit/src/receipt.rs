@@ -42,7 +42,7 @@ pub enum ChargedAt {
     Owner,
     /// The node that decided while the owner was unreachable. Only that standby can remove the charge from its counts.
     Standby,
-    /// The entry node, which decided alone by the limit's fallback, in the boot that the receipt's id names.
+    /// The entry node, which decided alone because neither owner nor standby responded.
     Local,
 }
 

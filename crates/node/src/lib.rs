@@ -17,7 +17,7 @@
 //! 7. `gossip`, `link`
 //! 8. `transport`
 //! 9. `config`, `degradation`, `status`
-//! 10. `lost_slots`, `persistence_state`, `telemetry`
+//! 10. `absences`, `lost_slots`, `persistence_state`, `telemetry`
 //! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback`, `seeds`, `view`
 
 mod absences;

@@ -10,8 +10,9 @@
 //! - No request waits for a peer whose breaker is open.
 //! - Request numbers are consecutive, and two different checks never share one.
 //! - The link sends adjustments only while it is usable. It resends each until it is acknowledged or expires.
-//! - If the peer restarts, leaves or does not own the key, the adjustment returns to the node's [`AdjustmentBacklog`].
-//!   A rollback may name a time slice of that peer's clock, which no other process shares. It then becomes a refund.
+//! - If the peer restarts, leaves or does not own the key, the adjustment returns to the node's
+//!   [`AdjustmentBacklog`]. A rollback that locates its charge by that boot's clock then becomes a
+//!   plain refund, since no other process shares the clock.
 
 mod connection;
 mod health;
@@ -62,7 +63,6 @@ const PING_BIT: u64 = 1 << 62;
 /// The frame id of an announcement of the operator state (overrides and switches).
 const STATE_ID: u64 = ADJUSTMENT_BIT - 2;
 
-/// The frame id of a member status.
 const STATUS_ID: u64 = ADJUSTMENT_BIT - 3;
 
 /// A peer counts as unresponsive once a reply has been outstanding for this long.
@@ -97,7 +97,6 @@ pub(crate) struct Link {
     pub(crate) counters: LinkCounters,
 }
 
-/// The state that all links of a node share.
 pub(crate) struct LinkContext {
     pub(crate) clock: TokioClock,
     pub(crate) adjustments: Arc<AdjustmentBacklog>,
@@ -173,7 +172,7 @@ pub(crate) struct Group<'a> {
 pub(crate) struct PeerCheck<'a> {
     pub(crate) group: Group<'a>,
     pub(crate) deadline: Nanos,
-    /// Replaces `deadline` if the peer responds that the check is waiting for a handoff or a relay.
+    /// Replaces `deadline` if the peer is waiting for the key's counters, or for another node.
     pub(crate) extended_deadline: Option<Nanos>,
     /// Whether the peer receives the check as owner, as standby, or from a relaying node.
     pub(crate) way: Route,
@@ -261,7 +260,6 @@ impl Link {
         self.version.load(Ordering::Relaxed) >= version
     }
 
-    /// Whether the link is connected and its breaker is closed.
     pub(crate) fn is_usable(&self) -> bool {
         self.usable.load(Ordering::Acquire)
     }

@@ -127,7 +127,8 @@ pub(crate) fn compact(
     (latest, local_series(rule, sum, at, &[], writers))
 }
 
-/// How far ahead of the local clock a total must run to have the slice boundaries of `series`. Zero without slices.
+/// What to add to the local clock so that a sliding window's time slices begin where those of
+/// `series` do. Zero for other algorithms.
 pub(crate) fn phase(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     match family(&rule.algorithm) {
         Family::Sliding(rule) => sliding_window::merge::phase(rule, series),
@@ -149,8 +150,8 @@ pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     charges.fold(0, |sum, count| sum.saturating_add(*count))
 }
 
-/// Makes a new total the author of what the `inherited` series have charged. It continues `heir`, which is one of them.
-/// Only a bucket records who charged it.
+/// Records the charges of the `inherited` series as a new total's own, when this node takes over as
+/// the writer of `heir`, one of them. Only a bucket records who charged it.
 pub(crate) fn inherit_charges<'a>(
     rule: &Rule,
     words: &mut [u64],

@@ -8,7 +8,6 @@ use crate::{
     units::{Cost, MAX_UNITS},
 };
 
-/// A parsed cost.
 #[derive(Clone, Debug)]
 pub(super) struct CostTerms {
     /// The sum of the numbers.

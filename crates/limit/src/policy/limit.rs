@@ -96,7 +96,7 @@ impl Limit {
         Self::with_options(policy, spec, LimitOptions::default(), hash_key)
     }
 
-    /// Compiles a limit of a configured policy that has exceptions or attribute rules.
+    /// Compiles a limit of a configured policy, with further settings such as exceptions.
     ///
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
@@ -428,6 +428,7 @@ impl Limit {
         }
     }
 
+    /// A check may use the set-aside share of the capacity only under the `privileged` rule.
     #[inline]
     fn choose(&self, rules: &TierRules, attributes: &Attributes<'_>) -> Rule {
         let share = self.set_aside.as_ref();
@@ -504,7 +505,8 @@ impl Limit {
         Ok(Some(hasher.finish()))
     }
 
-    /// An absent term of a sum counts as zero, unless the limit is `required`.
+    /// An absent term counts as zero, unless the limit is `required` or inline. If every term is
+    /// absent, the cost is `unstated`; without that, the limit is skipped.
     fn cost_of(
         &self,
         terms: &CostTerms,
@@ -524,7 +526,6 @@ impl Limit {
         }
     }
 
-    /// Skips the limit or rejects the check, depending on the limit's [`Origin`].
     fn on_missing<T>(&self, attribute: &str) -> Result<Option<T>, CheckError> {
         match self.origin {
             Origin::Configured => {

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
 //!   target replaces the first.
-//! - An override never holds a credential, only its mask.
+//! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
 
 mod index;
 mod table;

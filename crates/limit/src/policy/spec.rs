@@ -96,7 +96,8 @@ pub struct LimitOptions {
     pub ipv4_prefix: Option<u8>,
 }
 
-// Fingerprints hash this output, so the options that 0.2.0 lacks appear only if they are set.
+// Nodes compare their policies by a hash of this output. The options that 0.2.0 lacks appear only
+// if set, so that a file without them hashes as it does on that release.
 impl fmt::Debug for LimitOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn set<T: fmt::Debug>(out: &mut fmt::DebugStruct<'_, '_>, name: &str, value: Option<T>) {

@@ -16,7 +16,8 @@ use crate::{
     rule::{Algorithm, Alignment, Rule},
 };
 
-/// Derives a check's rules from those of its tier.
+/// Derives a check's rules from its attributes and its *tier*, the configured rule that an
+/// attribute such as `plan` selects.
 #[derive(Debug)]
 pub(super) struct Variable {
     limit: Option<NumberSource>,
@@ -225,7 +226,7 @@ fn read_number<'a>(
     else {
         return Ok(None);
     };
-    // Digits fail to parse only if there are too many.
+    // A number too large for `u64` counts as `max`. Text other than digits is rejected below.
     let number = text.parse().unwrap_or(u64::MAX);
     if text.bytes().all(|it| it.is_ascii_digit()) && number >= least {
         return Ok(Some(number.min(source.max)));

@@ -1,7 +1,7 @@
 //! The check pipeline: decides all limits of one check, wherever their counters are.
 //!
-//! 1. `plan` groups the limits by owner. If a slot is still being handed off to this node, the check waits and
-//!    restarts.
+//! 1. `plan` groups the limits by owner. If the counters of a *slot* (a range of keys) are still
+//!    being handed off to this node, the check waits and restarts.
 //! 2. `decide_local` decides the limits that this node owns. If one denies, no peer is contacted.
 //! 3. `consult_cache` repeats an owner's cached denial. When that expires, one check (the *probe*) asks the owner
 //!    again.
@@ -66,7 +66,6 @@ impl Checked {
         }
     }
 
-    /// Changes the decision once it is made.
     pub(super) fn amended(self, amend: impl FnOnce(&mut Decision) + Send + 'static) -> Self {
         let amend = |mut decision| {
             amend(&mut decision);
@@ -79,7 +78,6 @@ impl Checked {
     }
 }
 
-/// Decides the limits of a check, wherever their counters are.
 #[derive(Debug)]
 pub(crate) struct Pipeline {
     owner: Arc<Owner>,
@@ -243,7 +241,6 @@ impl Pipeline {
         self.owner.degradation.is_minority() && applied.limit.falls_back_in_minority()
     }
 
-    /// Decides the limits that this node owns, then those that no node owns.
     fn decide_local(&self, check: &mut Check, plan: &Plan) -> Result<(), Wait> {
         let now = check.request.now;
         if !plan.local().is_empty() {
@@ -327,6 +324,7 @@ impl Pipeline {
         for &limit in limits {
             let slot = check.applied[limit].key.slot();
             match routes.failover(slot, failed.map(|link| link.peer())) {
+                // A claim uses up a receipt. A slow owner and its standby would each accept one.
                 _ if purpose == Purpose::Claim => unreachable.push(limit),
                 Target::Nobody => unreachable.push(limit),
                 Target::Local => replicated.push(limit),
@@ -357,7 +355,6 @@ impl Pipeline {
         hops
     }
 
-    /// Sends all groups at once and combines their outcomes.
     fn forward(
         self: &Arc<Self>,
         mut check: Check,
@@ -450,7 +447,7 @@ impl Pipeline {
             match wait {
                 Wait::Handoff => {
                     let asks: Asks = applied.iter().map(Applied::ask).collect();
-                    // Limits that other nodes own need the second half of the time.
+                    // If other nodes own some of the limits, keep half the time for asking them.
                     let until = match owner.hold(&asks) == Hold::No && asks.len() > 1 {
                         true => midpoint(request.now, request.deadline),
                         false => request.deadline,
@@ -486,7 +483,8 @@ impl Pipeline {
         let active = self.routes.load().view.placement.members().len();
         let members = active.max(owner.degradation.minority_of());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
-        // In a minority, or while all nodes stop and no key has an owner, a share starts from this node's replica.
+        // A share starts from the usage in this node's replica if the limit falls back in a
+        // minority partition, or if all nodes are stopping and no key has an owner.
         for applied in &applied {
             if (active == 0 || self.lacks_majority(applied))
                 && let Some(known) = owner.store.read(now, applied.key, &applied.rule)

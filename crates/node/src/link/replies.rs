@@ -146,8 +146,9 @@ impl Link {
         }
     }
 
-    /// Records that a timed-out check has finished without its reply. If that reply reports a charge that is not in
-    /// `charges`, the link rolls the charge back.
+    /// Records that a timed-out check has finished without its reply. `charges` lists the check's
+    /// charges that are already accounted for. The link rolls back any other that the reply
+    /// reports.
     pub(crate) fn discard_late_reply(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
         let unused = self
             .state
@@ -170,7 +171,6 @@ impl Link {
         Some((late.decider, late.verdicts))
     }
 
-    /// Rolls back the charges in a late reply that no caller used.
     fn roll_back_unused(&self, now: Nanos, unused: Option<UnusedReply>) {
         let Some(unused) = unused else { return };
         let LateReply { decider, verdicts } = unused.late;
@@ -250,8 +250,8 @@ impl Link {
         }
         let pushed = state.unacked.push_until(expires, amendment, reservation);
         let sequence = pushed.map_err(|QueueFull(reservation)| AdjustmentRejected(reservation))?;
-        // Hold it back while the breaker is open. If only the peer's replies are lost, the peer would apply
-        // it and the next owner would apply it again.
+        // Hold it back while the link is unusable. The peer may still receive while its replies are
+        // lost. It would apply the adjustment unacknowledged, and so would the key's next owner.
         let is_sent = self.is_usable();
         if is_sent {
             state.unacked.mark_sent(now, sequence);

@@ -1,8 +1,9 @@
 //! The timed work of a link to a peer.
 //!
 //! `run` fails the requests that pass their deadline. [`Link::tick`] pings a failing peer and closes a silent
-//! connection. It also resends unacknowledged adjustments (refunds and rollbacks), and any update of the operator state or of
-//! this node's status that did not fit into the send queue.
+//! connection. It also resends unacknowledged adjustments (refunds and rollbacks), and any
+//! announcement of the operator state (overrides and switches) or of this node's status that did
+//! not fit into the send queue.
 //!
 //! An overloaded node sees timeouts even from healthy peers. It therefore adds *slack* to its failure detection
 //! timeouts while it runs late. *Silence* is how long the link has awaited a response without receiving any.
@@ -48,7 +49,6 @@ impl Link {
             return Some(earliest);
         }
         let last_heard = state.health.last_heard.unwrap_or_default();
-        // Silence of less than half the slack may be this node's own delay, so it does not count against the peer.
         let is_excused =
             state.health.silence(now).as_nanos() < self.activity.slack().as_nanos() / 2;
         let State {
@@ -112,6 +112,7 @@ impl Link {
         };
         let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);
         let has_pending_adjustments = !state.unacked.is_empty();
+        // While a response is outstanding, ping at most once per `slack`, to spare a busy peer.
         let may_ping =
             silence == Nanos::ZERO || now.saturating_sub(state.health.last_ping) >= slack;
         drop(state);
@@ -188,7 +189,6 @@ impl Link {
         }
     }
 
-    /// Logs that the breaker has opened or closed, and updates `usable`.
     pub(super) fn handle_breaker_change(&self, state: &State, turn: Turn) {
         let peer = &self.peer;
         match turn {
@@ -204,7 +204,6 @@ impl Link {
         }
     }
 
-    /// Recomputes `usable` and wakes the tasks that wait for it.
     pub(super) fn update_usable(&self, state: &State) {
         let is_usable = state.connection.is_some() && !state.breaker.is_open();
         self.usable.store(is_usable, Ordering::Release);

@@ -24,7 +24,8 @@ const BUSY_TICK: Nanos = Nanos::from_millis(50);
 const IDLE_TICK: Nanos = Nanos::from_millis(500);
 /// How long a node counts as loaded after a counter has changed.
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
-/// How often *shares* (local fallback counters) move one step closer to being reported to their owners.
+/// How often *shares* (local fallback counters) are reviewed. A charge is normally released for
+/// reporting to its owner at the second review.
 const SHARES_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
 const SWEEP_MS_PER_SHARD: u64 = 9;
@@ -136,6 +137,7 @@ impl Maintenance {
             let saved = degradation.saved.get();
             saved.is_some_and(|saved| saved.exchange.has_restored(member))
         });
+        // Each tombstone withdraws an earlier announcement that a member's counters were lost.
         if !tombstones.is_empty() {
             let mut status = node.server.statuses.own();
             status.losses = tombstones;

@@ -1,4 +1,5 @@
-//! Replicates the operator state by comparing digests.
+//! Replicates the *operator state* (overrides and switches) by comparing *digests*: hashes of the
+//! whole state, and of each *bucket* (range of entry ids).
 //!
 //! A node sends its digest to a peer when it connects, with every ping, and at once after a change of its own. A peer
 //! whose digest differs *pulls*: it opens a stream, sends the digests of its buckets, and merges the entries that come
@@ -64,7 +65,6 @@ struct Pulls {
 }
 
 impl OperatorState {
-    /// Handles a peer's announcement.
     pub(crate) fn handle_digest(&self, now: Nanos, peer: &NodeId, digest: u64) {
         let mut pulls = self.peers.pulls.lock();
         if self.has_state(&pulls, now, digest) {
@@ -76,6 +76,7 @@ impl OperatorState {
         }
     }
 
+    /// Whether a pull is needless: the peer's state is empty (0), equals ours, or was just pulled.
     fn has_state(&self, pulls: &Pulls, now: Nanos, digest: u64) -> bool {
         let (last, until) = pulls.last;
         [0, self.context.statuses.state_digest()].contains(&digest)
@@ -201,6 +202,7 @@ impl OperatorState {
         }
         write(&mut send, Vec::new(), &StateMessage::Entries(batch)).await?;
         write(&mut send, Vec::new(), &StateMessage::End).await?;
+        // The peer has everything up to the start of its pull, or up to now if its digest matches.
         let response = read(&mut frames).await?;
         let map = self.map.lock();
         if response == StateMessage::Digest(map.digest()) {
@@ -211,7 +213,6 @@ impl OperatorState {
     }
 }
 
-/// Sends `bytes`, followed by a message.
 async fn write(
     send: &mut SendStream,
     mut bytes: Vec<u8>,

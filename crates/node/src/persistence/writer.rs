@@ -1,7 +1,8 @@
 //! The task that reads the log on disk, then appends the journal (the buffer of changed counters) to it and compacts it.
 //!
-//! The log grows with every change. To compact it, the writer saves a snapshot of the store and then *trims* (deletes)
-//! the older log. Recovery may still need that log, so the writer waits for its permission. It then takes a snapshot:
+//! The log grows with every change. To compact it, the writer saves a snapshot of the store and
+//! then *trims* (deletes) the older log. It trims nothing until `may_trim` says that the restore of
+//! the previous run's counters no longer needs that log. From then on, it takes a snapshot:
 //!
 //! - once, to replace the log of the previous run;
 //! - when the log is [`GROWTH`] times the size of the live state;
@@ -92,7 +93,6 @@ pub(super) struct WriterState {
     busy_since: Option<Nanos>,
 }
 
-/// The outcome of reading a log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Replayed {
     /// The statistics of the store into which it was read.
@@ -198,7 +198,7 @@ impl Writer {
         let has_heard_departures = !shared.exchange.own.borrow().departures.is_empty();
         shared.exchange.announce_departures(replay.departures);
         if has_heard_departures {
-            // Their record has replaced the saved list.
+            // Departures heard of during the read were journaled without the log's. Save both.
             shared.save_departures(now);
         }
         if replay.roster.has_older_log {
@@ -261,7 +261,6 @@ impl Writer {
         error!("stopping before the last counters were saved");
     }
 
-    /// Waits until a write is due or the node is stopping.
     async fn wait(&self) {
         let idle_until = self.clock.now().saturating_add(IDLE_CHECK);
         while self.state.lock().last_changes.is_none() {
@@ -308,7 +307,8 @@ impl Writer {
         self.log_bytes / GROWTH > live_bytes || self.peak_cells / GROWTH > cells
     }
 
-    /// Writes the whole store and trims the older log if it may. It uses the journal, so changes are saved meanwhile.
+    /// Writes the whole store, then trims the older log if `may_trim` is set. The snapshot passes
+    /// through the journal shard by shard, so concurrent changes are saved along with it.
     async fn snapshot(&mut self, store: &Store) -> io::Result<()> {
         self.storage.rotate();
         // Read first: counters that are restored during the snapshot may be missing from it.
@@ -397,7 +397,7 @@ impl Writer {
     }
 }
 
-/// The number of *cells*, the store's entries: counters, series of other writers, and tombstones.
+/// The store's entries: counters, series of other writers, and tombstones (`voids`).
 fn cells(store: &Store) -> usize {
     let stats = store.stats();
     usize::try_from(stats.keys + stats.foreign + stats.voids).unwrap_or(0)

@@ -1,7 +1,8 @@
 //! Merges the replicas of a token or leaky bucket into the *total*, the bucket on which checks are decided.
 //!
-//! Each *writer* (a node that charges the bucket) sends a *series*: its *level* (the used capacity), and running totals
-//! that show whose charges and refunds the level includes. A series received from another node is *foreign*.
+//! Each *writer* (a node that charges the bucket) sends a *series*: its *level* (the used
+//! capacity), and *running totals* of the units that each writer has charged and refunded, as far
+//! as the level includes them. A series received from another node is *foreign*.
 //!
 //! Levels cannot be added, because they overlap. Say A and B both have level 8 when a partition begins. A charges 6, B
 //! charges 4, and each drains 3. A now has 11 and misses B's 4, so the merged level is 15, not 11 + 9. [`estimate`]
@@ -234,8 +235,9 @@ pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
     BucketState::decode(series.words).charged
 }
 
-/// Sets a new total's running totals to the sums of the `inherited` ones. They keep the start time of `heir`, the series
-/// that the total continues, so that other writers see them grow and not restart.
+/// Lets a new total take over as the writer of `heir`, one of the `inherited` series. Its running
+/// totals become the sums of theirs, and keep the start time of `heir` so that other writers see
+/// them grow and not restart.
 pub(crate) fn inherit_charges<'a>(
     words: &mut [u64],
     now: Nanos,

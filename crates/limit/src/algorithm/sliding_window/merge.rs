@@ -277,7 +277,7 @@ fn move_refunds(
     }
 }
 
-/// What to add to the local clock so that its slices begin where those of `source` do. Less than one slice.
+/// What to add to the local clock to align its grid with that of `source`. Less than one slice.
 pub(crate) fn phase(rule: &SlidingWindow, source: SeriesRef<'_>) -> u64 {
     let width = Cursor::new(rule, Nanos::ZERO, Nanos::ZERO).width();
     let behind = source.offset.wrapping_neg().cast_signed();

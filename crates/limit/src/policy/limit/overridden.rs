@@ -1,4 +1,5 @@
-//! Copies of a limit that an override has changed.
+//! Copies of a limit that an operator's override has changed: it has another number, is *lifted*
+//! (made unlimited), or stands for a *block*, which refuses the check outright.
 //!
 //! A decision refers to its limits, so the copy carries the override's id to the response. It is made for one check
 //! that the limit has already matched, and has the original's counters and tally.

@@ -1,7 +1,11 @@
 //! Applies overrides to checks. The index is built for one version of the policies, and changes one override at a time.
 //!
-//! Precedence: of several blocks, the one that lasts longest applies. A key's own override wins over that of all keys.
-//! If a key has two, one set by its credential and one by its mask, the later one wins.
+//! An override gives a limit another number, *lifts* it (makes it unlimited), or is a *block*,
+//! which refuses all checks with certain attributes. Overrides of one target and with the same
+//! attribute names share a hash *table*.
+//!
+//! Of several blocks, the longest-lasting applies. A key's own override wins over that of all keys.
+//! If a key has two, one naming its credential and one its *mask* (redacted form), the later wins.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -61,7 +65,7 @@ pub struct Uncounted {
 }
 
 impl OverrideIndex {
-    /// An index without overrides.
+    /// An empty index.
     ///
     /// # Errors
     /// [`SpecError`] if the internal limit for blocks is invalid, which is a bug.
@@ -354,6 +358,8 @@ impl OverrideIndex {
                     applied.retain(|it| !Arc::ptr_eq(&it.limit, limit));
                 }
                 (None, _) => {
+                    // The limit was not selected. If only its unlimited tier kept it out, an
+                    // override with a number brings it back.
                     let is_unlimited_tier = limit.rule_of(attributes).is_none()
                         && limit.matches(attributes)
                         && (call == Call::Acquire || !limit.is_concurrency())
@@ -465,6 +471,7 @@ fn block_columns(block: &Override, policy: &Policy) -> Vec<Column> {
     columns.collect()
 }
 
+/// A placeholder limit of 0, by which a block is reported like any other refusal.
 fn block_spec(key: Vec<String>) -> LimitSpec {
     let window = Nanos::from_millis(1_000);
     let algorithm = AlgorithmSpec::FixedWindow { window };

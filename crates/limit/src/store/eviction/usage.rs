@@ -33,16 +33,18 @@ pub(in crate::store) enum CellUsage {
 }
 
 impl CellUsage {
-    /// The usage of any cell. `None` for a non-empty foreign series whose counter has a total: they go together.
+    /// The usage of any cell. `None` for a non-empty foreign series whose counter has a total: it
+    /// is evicted only with that total.
     pub(in crate::store) fn of(table: &Table, cell: &[u64], at: Moment) -> Option<Self> {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, at)),
-            // Until it is sent, only this tombstone keeps the replicas from counting an absorbed series twice.
+            // A *brief* tombstone deletes a series that was added into another. Replicas that got
+            // the sum without the tombstone would count that series twice, so keep it until sent.
             Role::Tombstone if cell::is_brief(cell) && cell::is_unsent(cell) => {
                 let recovers_after = cell::expiry(cell).saturating_sub(at.now);
                 Some(Self::AtLimit { recovers_after })
             }
-            // Compaction decides when a brief tombstone is no longer needed.
+            // A brief tombstone may be needed past its expiry; `continuation::sweep` drops it.
             Role::Tombstone if !cell::is_brief(cell) && cell::expiry(cell) <= at.now => {
                 Some(Self::Empty)
             }
@@ -97,7 +99,9 @@ impl CellUsage {
         if has_negative_count(&rule, series) {
             return Self::barely_used(local_latest);
         }
-        // A fixed window stores Unix times, so it is read on the local clock. The others use the writer's clock.
+        // A fixed window stores Unix times, and `at.unix_origin` converts only local times to
+        // those. The other algorithms store times of the writer's clock, and are read on that
+        // clock.
         let (latest, now) = match &rule.algorithm {
             Algorithm::FixedWindow(_) => (local_latest, at.now),
             Algorithm::SlidingWindow(_)

@@ -1,8 +1,9 @@
 //! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
 //!
-//! A *series* is the versioned counts of one *writer*. Each change of writer adds a series while `continuation` is not
-//! allowed, as in a cluster with older releases or during a partition.
-//! The key's *owner* (the node that decides its checks) makes room when a counter has eight or more:
+//! A *series* is the versioned counts of one *writer* (a store that charges the counter). A key's
+//! new *owner* (the node that decides its checks) normally continues the previous owner's series.
+//! Beside older releases or during a partition it may not, and adds one. At eight or more, it makes
+//! room:
 //!
 //! 1. It drops the expired series. If there were any, it is done.
 //! 2. It picks two *foreign* series (those of other writers), and prefers the ones that have been idle longest.

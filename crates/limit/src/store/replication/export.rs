@@ -41,7 +41,7 @@ pub(super) enum Counters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     AllWriters,
-    /// The local series, and those that this store has retired.
+    /// The local series, and *retired* ones: those that this store wrote before it gave up the key.
     LocalWriter,
 }
 
@@ -192,7 +192,6 @@ fn split_total<'a>(
     Some((total, part))
 }
 
-/// Exports the foreign series and then the tombstones among `handles`.
 fn export_foreign(
     shard: &Shard,
     now: Nanos,
@@ -207,7 +206,8 @@ fn export_foreign(
     for role in [Role::Foreign, Role::Tombstone] {
         for cell in cells().filter(|cell| cell::role(cell) == role && is_in_scope(cell)) {
             let writer = cell::writer(cell);
-            // A seed is usage that its source already counts. The local total is newer than a local tombstone.
+            // Skip a seed: usage that the counter started with, which another node already counts.
+            // Skip a tombstone of the local writer too, since the total is newer.
             if writer == SEED || Some(writer) == local {
                 continue;
             }

@@ -28,8 +28,8 @@ use crate::{
     units::Nanos,
 };
 
-/// Calls `read` with the total of a key's charges and `at` on its clock, or with `None` if the store has no counts for
-/// it. Stores nothing.
+/// Calls `read` with the key's total, or `None` if it has no counts, and with `at` converted to
+/// that total's clock. Stores nothing.
 #[inline]
 pub(in crate::store) fn with_total<T>(
     table: &Table,
@@ -52,8 +52,8 @@ pub(in crate::store) fn with_total<T>(
     }
 }
 
-/// Stores a total for a counter that has only foreign series, continuing one of them if that is allowed. Does nothing
-/// for any other counter.
+/// Stores a total for a counter that has only foreign series; does nothing for any other. If
+/// `continuation` allows it, this store takes over one of those series rather than start its own.
 pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) {
     if shard.table.look_up(id) != Lookup::ForeignOnly
         || continuation::try_take_over(shard, at, id, rule)
@@ -67,7 +67,7 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
         if shard.has_room(length) {
             break sum;
         }
-        // Eviction may take one of the series. If the total included it, it would pass for this store's own counts.
+        // Sum again after evicting: an evicted series left in the total would pass for own counts.
         shard.make_room(at.now, length);
         if shard.table.look_up(id) != Lookup::ForeignOnly {
             return;
