@@ -78,9 +78,13 @@ fn a_wrong_form_is_named() {
             "limit.max: 10001 is too large",
         ),
     ] {
-        let error = told(&format!("{HEAD}{base}\n{line}\n"));
-        assert!(error.contains(expected), "{line}: {error}");
+        assert_error(base, line, expected);
     }
+}
+
+fn assert_error(base: &str, line: &str, expected: &str) {
+    let error = told(&format!("{HEAD}{base}\n{line}\n"));
+    assert!(error.contains(expected), "{line}: {error}");
 }
 
 fn warnings(base: &str, lines: &str) -> Vec<String> {
@@ -141,6 +145,10 @@ fn a_form_that_misleads_gets_one_warning() {
             "{lines}: {found:?}"
         );
     }
+}
+
+#[test]
+fn a_parameter_in_a_path_gets_the_route_to_write() {
     for segment in [
         "{id}",
         ":id",

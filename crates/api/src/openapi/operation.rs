@@ -74,17 +74,17 @@ fn operation_id(endpoint: &Endpoint, method: &str) -> String {
 fn describe_parameter(parameter: Parameter) -> path::Parameter {
     let text = || ObjectBuilder::new().schema_type(Type::String);
     let integer = || ObjectBuilder::new().schema_type(Type::Integer);
-    let boolean = || ObjectBuilder::new().schema_type(Type::Boolean);
+    let boolean = ObjectBuilder::new().schema_type(Type::Boolean);
     let in_path = |name| {
-        let parameter = ParameterBuilder::new()
-            .name(name)
-            .parameter_in(ParameterIn::Path);
+        let named = ParameterBuilder::new().name(name);
+        let parameter = named.parameter_in(ParameterIn::Path);
         parameter.required(Required::True).schema(Some(text()))
     };
     let built = ParameterBuilder::new().parameter_in(ParameterIn::Query);
+    let status = || Some(integer().minimum(Some(400)).maximum(Some(599)));
     let (built, description) = match parameter {
         Parameter::Wait => (
-            built.name("wait").schema(Some(boolean())),
+            built.name("wait").schema(Some(boolean)),
             "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds.",
         ),
         Parameter::MaxWait => (
@@ -109,15 +109,11 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
             "From 1 to 1000, the default.",
         ),
         Parameter::DenyStatus => (
-            built
-                .name("deny_status")
-                .schema(Some(integer().minimum(Some(400)).maximum(Some(599)))),
+            built.name("deny_status").schema(status()),
             "The status of a refusal. Overrides the policy's setting, which defaults to 429.",
         ),
         Parameter::UndecidedStatus => (
-            built
-                .name("undecided_status")
-                .schema(Some(integer().minimum(Some(400)).maximum(Some(599)))),
+            built.name("undecided_status").schema(status()),
             "The status when no node can decide and the fallback is `deny`. Overrides the policy's \
              setting, which defaults to 503.",
         ),

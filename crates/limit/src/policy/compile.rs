@@ -116,7 +116,7 @@ pub(super) fn refusal_rule(
     }
     let within = window_of(
         "ban.within",
-        options.ban_within.unwrap_or(rule.window().span()),
+        options.ban_within.unwrap_or_else(|| rule.window().span()),
     )?;
     // Starting a ban deletes the counters with this rule's algorithm and window. The extra
     // nanosecond keeps the limit's own charges, if it is a sliding log of the same window.

@@ -207,7 +207,7 @@ impl Variable {
             }
             Algorithm::LeakyBucket(it) => {
                 set(&mut it.limit);
-                it.queue = self.size.unwrap_or(it.limit.saturating_sub(1));
+                it.queue = self.size.unwrap_or_else(|| it.limit.saturating_sub(1));
             }
         }
         rule.ceiling = rule.ceiling.max(self.ceiling).max(rule.capacity());
@@ -276,16 +276,11 @@ fn default_start(spec: &LimitSpec, options: &LimitOptions) -> Result<PeriodStart
     if options.starts_from.as_ref().is_some_and(String::is_empty) {
         return Err(error("starts.from", "is empty", "the name of an attribute"));
     }
-    options
-        .starts
-        .as_ref()
-        .map_or(Ok(PeriodStart::default()), |text| {
-            PeriodStart::parse(text, unit, zone).map_err(|expected| {
-                error(
-                    "starts",
-                    format!("{text:?} is not a start of a {}", unit.name()),
-                    expected,
-                )
-            })
-        })
+    let Some(text) = &options.starts else {
+        return Ok(PeriodStart::default());
+    };
+    PeriodStart::parse(text, unit, zone).map_err(|expected| {
+        let problem = format!("{text:?} is not a start of a {}", unit.name());
+        error("starts", problem, expected)
+    })
 }

@@ -104,7 +104,7 @@ impl Table {
             match (column, Mask::parse(text)) {
                 (Column::Network, _) => network = parse_network(text),
                 (Column::Mask(_), Some(mask)) => {
-                    hashers.iter_mut().for_each(|it| mask.hash(it.at(at)))
+                    hashers.iter_mut().for_each(|it| mask.hash(it.at(at)));
                 }
                 (Column::Text | Column::Mask(_), _) => {
                     let spellings = Field::new(name, self.limit.rules()).spellings(text);
