@@ -34,6 +34,7 @@ impl MemberIndex {
 
     /// The index into [`Placement::members`].
     #[must_use]
+    #[inline]
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -179,12 +180,14 @@ impl Placement {
 
     /// Rank 0 of a slot; `None` without members.
     #[must_use]
+    #[inline]
     pub fn owner(&self, slot: SlotId) -> Option<MemberIndex> {
         self.ranks.get(slot.index())?.owner.to_option()
     }
 
     /// The member that decides a slot while its owner is unreachable; `None` with fewer than two members.
     #[must_use]
+    #[inline]
     pub fn standby(&self, slot: SlotId) -> Option<MemberIndex> {
         match self.standbys.get(slot.index()) {
             Some(standby) => standby.to_option(),
@@ -194,12 +197,14 @@ impl Placement {
 
     /// Rank 1 of a slot, which is also the standby unless it shares the owner's zone.
     #[must_use]
+    #[inline]
     pub fn successor(&self, slot: SlotId) -> Option<MemberIndex> {
         self.ranks.get(slot.index())?.successor.to_option()
     }
 
     /// Whether a member keeps a replica of a slot. The successor does, so that it can take over at once.
     #[must_use]
+    #[inline]
     pub fn is_replica(&self, slot: SlotId, member: MemberIndex) -> bool {
         self.standby(slot) == Some(member) || self.successor(slot) == Some(member)
     }

@@ -69,18 +69,21 @@ pub struct SlotId(u16);
 impl SlotId {
     /// The slot of this number.
     #[must_use]
+    #[inline]
     pub const fn new(number: u16) -> Self {
         Self(number)
     }
 
     /// Its number.
     #[must_use]
+    #[inline]
     pub const fn number(self) -> u16 {
         self.0
     }
 
     /// Its index in a table of all slots.
     #[must_use]
+    #[inline]
     pub fn index(self) -> usize {
         usize::from(self.0)
     }

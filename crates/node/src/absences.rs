@@ -5,43 +5,106 @@
 //!
 //! - a member has the node's id: the node has returned or restarted;
 //! - a member has its address, which proves that it has stopped;
-//! - [`PRESUMED_STOPPED_AFTER`] has passed.
+//! - [`PRESUMED_STOPPED_AFTER`] has passed, or [`MAJORITY_PRESUMED_STOPPED_AFTER`] if this node lost the majority.
 //!
+//! The last is a guess. If the same process returns after all, counts may be lost, which is logged and shown in the status.
 //! A node tells each peer that connects, so that an absence outlasts a rollout.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use parking_lot::Mutex;
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_wire::peer::{Absence, MemberStatus};
-use tracing::info;
+use tollgate_wire::{
+    identity::BootId,
+    peer::{Absence, MemberStatus},
+};
+use tracing::{info, warn};
 
 use crate::view::View;
 
-/// A partition that lasts longer loses counts when it heals, since both sides have continued the same series.
-const PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(3_600_000);
+const HOUR_MS: u64 = 3_600_000;
+const PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(HOUR_MS);
+/// In a partition that lasts longer, both sides continue the same series, and what one of them adds is lost.
+const MAJORITY_PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(24 * HOUR_MS);
+/// How long a node is remembered, so that its return is noticed.
+const REMEMBERED_FOR: Nanos = Nanos::from_millis(7 * 24 * HOUR_MS);
+/// How long the status shows a loss.
+const LOSS_SHOWN_FOR: Nanos = Nanos::from_millis(HOUR_MS);
 
-/// The absent nodes, at most [`MemberStatus::MAX_VOTERS`]. Beyond that, the oldest absence is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct Absences(Mutex<BTreeMap<NodeId, Entry>>);
+pub(crate) struct Absences {
+    /// At most [`MemberStatus::MAX_VOTERS`]. Beyond that, the oldest is dropped.
+    entries: Mutex<BTreeMap<NodeId, Entry>>,
+    losses: Mutex<Losses>,
+}
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Entry {
     address: Option<SocketAddr>,
-    since: Nanos,
+    boot: Option<BootId>,
+    /// Its age at `recorded_at`. The absence may be older than this node's clock.
+    age: Nanos,
+    recorded_at: Nanos,
+    is_in_majority: bool,
+    /// Whether its series may have been continued.
+    was_presumed_stopped: bool,
+}
+
+/// What wrong guesses have cost since the start.
+#[derive(Debug, Default)]
+struct Losses {
+    /// Members that returned after they were presumed to have stopped.
+    members: u64,
+    /// Counters of which this node and another wrote the same series.
+    counters: u64,
+    last_at: Option<Nanos>,
+}
+
+/// Who is absent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Absent {
+    Nobody,
+    Minority,
+    Majority,
+}
+
+impl Entry {
+    fn age(&self, now: Nanos) -> Nanos {
+        self.age
+            .saturating_add(now.saturating_sub(self.recorded_at))
+    }
+
+    fn absent(&self, now: Nanos) -> Absent {
+        let (absent, patience) = if self.is_in_majority {
+            (Absent::Majority, MAJORITY_PRESUMED_STOPPED_AFTER)
+        } else {
+            (Absent::Minority, PRESUMED_STOPPED_AFTER)
+        };
+        if self.age(now) < patience {
+            absent
+        } else {
+            Absent::Nobody
+        }
+    }
 }
 
 impl Absences {
     /// Records absences that this node or a peer has noticed. Of two for one node, the later counts.
     pub(crate) fn record(&self, now: Nanos, absences: impl IntoIterator<Item = Absence>) {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         for absence in absences {
-            let (address, since) = (absence.address, now.saturating_sub(absence.age));
-            let entry = entries.entry(absence.node);
-            let entry = entry.or_insert(Entry { address, since });
-            (entry.address, entry.since) = (address.or(entry.address), since.max(entry.since));
+            let entry = entries.entry(absence.node).or_insert(Entry {
+                age: Nanos::MAX,
+                ..Entry::default()
+            });
+            if absence.age <= entry.age(now) {
+                (entry.age, entry.recorded_at) = (absence.age, now);
+                entry.boot = absence.boot.or(entry.boot);
+            }
+            entry.address = absence.address.or(entry.address);
+            entry.is_in_majority |= absence.is_in_majority;
             if entries.len() > MemberStatus::MAX_VOTERS
-                && let Some((oldest, _)) = entries.iter().min_by_key(|(_, it)| it.since)
+                && let Some((oldest, _)) = entries.iter().max_by_key(|(_, it)| it.age(now))
             {
                 let oldest = oldest.clone();
                 entries.remove(&oldest);
@@ -49,28 +112,87 @@ impl Absences {
         }
     }
 
-    /// Drops the absences that have ended, and returns whether any remain.
-    pub(crate) fn review(&self, now: Nanos, view: &View) -> bool {
-        let mut entries = self.0.lock();
+    /// Records that the absent nodes have the majority, until one of them returns.
+    pub(crate) fn set_in_majority(&self, now: Nanos) {
+        for entry in self.entries.lock().values_mut() {
+            entry.is_in_majority |= entry.absent(now) != Absent::Nobody;
+        }
+    }
+
+    /// Records that the series of the absent nodes were continued early.
+    pub(crate) fn set_presumed_stopped(&self) {
+        for entry in self.entries.lock().values_mut() {
+            entry.was_presumed_stopped = true;
+        }
+    }
+
+    /// Drops the absences that have ended, and returns who remains absent.
+    pub(crate) fn review(&self, now: Nanos, view: &View) -> Absent {
+        let (mut entries, mut has_majority_returned) = (self.entries.lock(), false);
         entries.retain(|node, entry| {
             let mut members = view.members.iter().chain([&view.identity]);
-            if members.any(|it| it.node == *node || Some(it.peer) == entry.address) {
-                return false;
+            let member = members.find(|it| it.node == *node || Some(it.peer) == entry.address);
+            let Some(member) = member else {
+                if entry.absent(now) == Absent::Nobody
+                    && !std::mem::replace(&mut entry.was_presumed_stopped, true)
+                {
+                    info!(node_id = %node, "assuming that a lost member has stopped");
+                }
+                return entry.age(now) < REMEMBERED_FOR;
+            };
+            has_majority_returned |= entry.is_in_majority;
+            if entry.was_presumed_stopped && entry.boot == Some(member.boot) {
+                warn!(node_id = %node, "a member that was taken for stopped is back: some counts may be lost");
+                let mut losses = self.losses.lock();
+                (losses.members, losses.last_at) = (losses.members + 1, Some(now));
             }
-            let is_recent = now.saturating_sub(entry.since) < PRESUMED_STOPPED_AFTER;
-            if !is_recent {
-                info!(node_id = %node, "assuming that a lost member has stopped");
-            }
-            is_recent
+            false
         });
-        !entries.is_empty()
+        // The rest of that majority is about to be found, or has been replaced in the meantime.
+        for entry in entries.values_mut() {
+            if has_majority_returned && std::mem::take(&mut entry.is_in_majority) {
+                (entry.age, entry.recorded_at) = (Nanos::ZERO, now);
+            }
+        }
+        let absent = entries.values().map(|entry| entry.absent(now));
+        absent.max().unwrap_or(Absent::Nobody)
     }
 
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {
-        let entries = self.0.lock();
+        let entries = self.entries.lock();
         let absences = entries.iter().map(|(node, entry)| {
-            Absence::new(node.clone(), entry.address, now.saturating_sub(entry.since))
+            let mut absence = Absence::new(node.clone(), entry.address, entry.age(now));
+            (absence.boot, absence.is_in_majority) = (entry.boot, entry.is_in_majority);
+            absence
         });
         absences.collect()
+    }
+
+    /// Records that another node has continued the series that this one was writing in `counters` counters.
+    pub(crate) fn record_conflicts(&self, now: Nanos, counters: u64) {
+        if counters > 0 {
+            warn!(
+                counters,
+                "two nodes continued the same counters: some counts are lost"
+            );
+            let mut losses = self.losses.lock();
+            (losses.counters, losses.last_at) = (losses.counters + counters, Some(now));
+        }
+    }
+
+    /// The warning for the node's status, if counts may have been lost recently.
+    pub(crate) fn warning(&self, now: Nanos) -> Option<String> {
+        let losses = self.losses.lock();
+        let age = now.saturating_sub(losses.last_at?);
+        (age < LOSS_SHOWN_FOR).then(|| {
+            format!(
+                "{} members came back after they were taken for stopped, and {} counters had two \
+                 writers, the last {} s ago, so some charges from the partition may be lost; repair \
+                 partitions within an hour, and keep counter memory under 80%",
+                losses.members,
+                losses.counters,
+                age.ceil_millis() / 1000
+            )
+        })
     }
 }

@@ -20,10 +20,10 @@ use std::{io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tollgate_limit::{Nanos, NodeId, SlotSet, StoreStats};
+use tollgate_limit::{Nanos, SlotSet, StoreStats};
 use tollgate_wire::{
     identity::Phase,
-    peer::StateEntry,
+    peer::{Absence, StateEntry},
     replica::saved::{Progress, Status},
 };
 
@@ -175,7 +175,7 @@ pub(crate) struct Persister {
     /// `None` until the log has been read, and once recovery is complete and this process has saved its first manifest.
     recovery: Mutex<Option<Recovery>>,
     history: Mutex<History>,
-    missing_members: Mutex<Vec<NodeId>>,
+    missing_members: Mutex<Vec<Absence>>,
     /// Whether this node started without saved state, and does not know yet whether its peers are restoring theirs.
     is_new_node: Mutex<bool>,
 }
@@ -289,7 +289,7 @@ impl Persister {
     }
 
     /// Once recovery is complete, returns the former members whose saved counters it did without. Later calls return none.
-    pub(crate) fn take_missing_members(&self) -> Vec<NodeId> {
+    pub(crate) fn take_missing_members(&self) -> Vec<Absence> {
         std::mem::take(&mut *self.missing_members.lock())
     }
 

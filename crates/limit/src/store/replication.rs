@@ -149,8 +149,7 @@ impl Store {
     /// Applies a new state of the cluster to all slots. A new store assumes [`ClusterState::Mixed`].
     pub fn set_cluster_state(&self, now: Nanos, state: ClusterState) {
         for number in 0..SHARD_COUNT {
-            let shard = &mut *self.lock(number);
-            shard.tenure.handle_cluster(now, state, shard.open_slots);
+            continuation::handle_cluster(&mut self.lock(number), now, state);
         }
     }
 
@@ -175,8 +174,14 @@ impl Store {
         }
     }
 
-    /// How often another store turned out to have continued a series that this one was writing, since the last call.
-    /// The larger version was kept, and what the other had added is lost.
+    /// Whether a lack of memory has made this store continue series in slots that were not exclusive, since the last call.
+    pub fn take_forced_continuation(&self) -> bool {
+        let take = |number| std::mem::take(&mut self.lock(number).tenure.was_forced);
+        (0..SHARD_COUNT).filter(|number| take(*number)).count() > 0
+    }
+
+    /// How often another store turned out to have continued or compacted a series that this one was writing, since the
+    /// last call. What one of the two had added is lost.
     pub fn take_conflicts(&self) -> u64 {
         self.conflicts.swap(0, Ordering::Relaxed)
     }

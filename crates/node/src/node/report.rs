@@ -211,6 +211,7 @@ impl Node {
                 list(nodes.iter())
             ));
         }
+        warnings.extend(self.server.statuses.absences.warning(self.now()));
         warnings.extend(self.owner.memory.lock().warnings(self.now()));
         warnings.extend(self.persister.as_ref().and_then(Persister::warning));
         warnings

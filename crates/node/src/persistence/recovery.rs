@@ -12,6 +12,7 @@ use tollgate_cluster::{MINORITY_TIMEOUT, Placement};
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, SlotSet};
 use tollgate_wire::{
     identity::{BootId, Phase},
+    peer::Absence,
     replica::saved::{Departure, Progress},
 };
 use tracing::{info, warn};
@@ -99,9 +100,14 @@ impl Recovery {
         self.stage == Stage::Complete
     }
 
-    pub(super) fn missing_members(&self) -> Vec<NodeId> {
+    pub(super) fn missing_members(&self) -> Vec<Absence> {
         let missing = self.former.iter().flat_map(FormerCluster::missing);
-        missing.map(|it| it.node.clone()).collect()
+        let absences = missing.map(|member| {
+            let mut absence = Absence::new(member.node.clone(), None, Nanos::ZERO);
+            absence.boot = Some(member.boot);
+            absence
+        });
+        absences.collect()
     }
 
     pub(super) fn may_trim(&self, now: Nanos) -> bool {

@@ -22,10 +22,14 @@ impl Rig {
     /// [`is_settled`](Self::is_settled) without its scan of all slots. The cheapest tests come first.
     pub(crate) fn is_converged(&self) -> bool {
         let nodes = self.nodes();
+        let first = nodes
+            .first()
+            .map(|(_, it)| it.view().placement.fingerprint());
         let knows_all = |node: &Node| {
             node.is_active()
                 && node.persistence().is_none_or(|it| !it.incomplete)
                 && node.view().placement.members().len() == nodes.len()
+                && Some(node.view().placement.fingerprint()) == first
         };
         let agrees = |node: &Node| {
             let report = node.report();

@@ -29,6 +29,8 @@ use crate::{
 const MIN_NODES: usize = 2;
 /// How long a rolling restart waits for the cluster to settle before it restarts the next node.
 const ROLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a series of rollouts looks whether a restart is over. Each look reads every shard of every store.
+const ROLLOUT_POLL: Duration = Duration::from_millis(100);
 /// The longest one-way delay at which replies still beat the forward timeout. A slower link is recorded as cut.
 const SHORT_DELAY: Duration = Duration::from_millis(8);
 /// The jitter that reorders datagrams.
@@ -148,7 +150,7 @@ impl Injector {
                 sleep(length).await;
                 self.start(seat);
             }
-            StepKind::RollingRestart => self.roll().await,
+            StepKind::RollingRestart => self.roll(Duration::ZERO).await,
             StepKind::Rollouts(seed) => self.rollouts(seed).await,
             StepKind::HostPause => self.host_pause(length).await,
         }
@@ -268,7 +270,8 @@ impl Injector {
         self.record_change(seat);
     }
 
-    async fn roll(&self) {
+    /// Restarts each node in turn. After each start, it waits `poll` between its looks at the cluster, if that is not zero.
+    async fn roll(&self, poll: Duration) {
         for seat in self.rig.entries() {
             if !self.is_possible(StepKind::Restart(seat)) {
                 continue;
@@ -276,7 +279,13 @@ impl Injector {
             self.leave(seat).await;
             self.start(seat);
             // A fault may keep the cluster from settling.
-            let settled = timeout(ROLL_TIMEOUT, self.rig.settle(ROLL_TIMEOUT)).await;
+            let settled = timeout(ROLL_TIMEOUT, async {
+                while !poll.is_zero() && !self.rig.is_converged() {
+                    sleep(poll).await;
+                }
+                self.rig.settle(ROLL_TIMEOUT).await
+            })
+            .await;
             let _has_settled = settled.is_ok();
         }
     }
@@ -285,7 +294,7 @@ impl Injector {
     async fn rollouts(&self, seed: u64) {
         let mut random = StdRng::seed_from_u64(seed);
         for _ in 0..ROLLOUTS {
-            self.roll().await;
+            self.roll(ROLLOUT_POLL).await;
             *self.log.lock().kinds.entry("rollout").or_default() += 1;
             if random.random_ratio(1, 8) {
                 *self.log.lock().kinds.entry("partition").or_default() += 1;

@@ -1,6 +1,10 @@
 //! A key's size does not depend on how often its nodes have restarted.
 
-use std::time::Duration;
+use std::{
+    env,
+    io::{self, Write as _},
+    time::Duration,
+};
 
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{AlgorithmSpec, LimitSpec, Nanos, StoreStats};
@@ -48,19 +52,7 @@ impl Scenario {
     /// Charges every key once before each restart and after the last. Returns the sizes after each round.
     fn run(&self) -> Vec<Size> {
         let finished = Simulation::run_for(1, 100 * HOUR, async |simulation| {
-            let settings = Settings {
-                limits: self.limits.clone(),
-                timeouts: Timeouts::adaptive(),
-                spans: None,
-            };
-            let rig = Rig::new(simulation, settings).unwrap();
-            if self.way == Way::OneNode {
-                rig.enable_persistence();
-            }
-            for seat in 1..=if self.way == Way::OneNode { 1 } else { 3 } {
-                self.start(&rig, Seat(seat)).await;
-            }
-            sleep(REST).await;
+            let rig = self.boot(simulation).await;
             let mut sizes = Vec::new();
             for round in 1..=self.restarts + 1 {
                 self.charge(&rig, round).await;
@@ -72,6 +64,23 @@ impl Scenario {
             sizes
         });
         finished.unwrap().output
+    }
+
+    async fn boot(&self, simulation: &Simulation) -> Rig {
+        let settings = Settings {
+            limits: self.limits.clone(),
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        };
+        let rig = Rig::new(simulation, settings).unwrap();
+        if self.way == Way::OneNode {
+            rig.enable_persistence();
+        }
+        for seat in 1..=if self.way == Way::OneNode { 1 } else { 3 } {
+            self.start(&rig, Seat(seat)).await;
+        }
+        sleep(REST).await;
+        rig
     }
 
     async fn start(&self, rig: &Rig, seat: Seat) {
@@ -103,6 +112,8 @@ impl Scenario {
             if is_crash && is_new {
                 // The keys are charged while the lost node may be alive, and compacted once it cannot be.
                 self.charge_and_refund(rig).await;
+                sleep(REST).await;
+                size.memory = size.memory.max(self::size(rig).memory);
                 sleep(HOUR + 5 * REST).await;
             } else if is_crash {
                 sleep(REST).await;
@@ -219,29 +230,120 @@ fn a_clean_stop_leaves_each_counter_on_disk_once() {
     assert!(sizes[0].disk > 0 && sizes.iter().all(is_small), "{sizes:?}");
 }
 
+/// Both sides charge every key before and after the hour at which the majority takes the third node for stopped.
 #[test]
 #[ignore = "long tier"]
-fn sixty_thousand_keys_keep_their_size_through_thirty_restarts() {
-    for way in [Way::OneNode, Way::SameIds, Way::NewIds] {
-        for (has_crashes, max_tenths) in [(false, 13), (true, 20)] {
-            for limit in every_algorithm(100, LONG) {
-                let what = format!("{way:?}, {}, crashes: {has_crashes}", limit.name);
-                let grows = has_entries(&limit);
-                let scenario = Scenario {
-                    way,
-                    limits: vec![limit],
-                    keys: 60_000,
-                    restarts: 30,
-                    has_crashes,
-                };
-                let sizes = scenario.run();
-                for (round, size) in (1..).zip(&sizes) {
-                    let most = |first: u64| first * if grows { round } else { 1 } * max_tenths / 10;
-                    assert_eq!(size.cells, sizes[0].cells, "{what}, round {round}");
-                    assert!(size.memory <= most(sizes[0].memory), "{what}: {sizes:?}");
-                    assert!(size.disk <= most(sizes[0].disk), "{what}: {sizes:?}");
+fn a_partition_of_over_an_hour_keeps_the_counts_of_both_sides_and_is_reported() {
+    let scenario = Scenario {
+        way: Way::SameIds,
+        limits: every_algorithm(100, LONG),
+        keys: 12,
+        restarts: 0,
+        has_crashes: false,
+    };
+    let finished = Simulation::run_for(1, 2 * HOUR, async |simulation| {
+        let rig = scenario.boot(simulation).await;
+        scenario.charge(&rig, 1).await;
+        sleep(REST).await;
+        for seat in [Seat(1), Seat(2)] {
+            rig.network().block_both(seat.address(), Seat(3).address());
+        }
+        for pause in [3 * REST, HOUR + 10 * REST] {
+            sleep(pause).await;
+            for seat in [Seat(1), Seat(3)] {
+                let entry = rig.node(seat).unwrap();
+                for key in 0..scenario.keys {
+                    for limit in &scenario.limits {
+                        acquire(&entry, &[(&limit.name, &key.to_string())]).await;
+                    }
                 }
             }
         }
+        rig.network().heal_all();
+        rig.settle(5 * PATIENCE).await.unwrap();
+        sleep(10 * REST).await;
+        scenario.charge(&rig, 6).await;
+        sleep(REST).await;
+        assert_eq!(size(&rig).cells, 6 * 12 * 2);
+        rig.node(Seat(1)).unwrap().connectivity().warnings
+    });
+    let warnings = finished.unwrap().output.join("\n");
+    let expected = "1 members came back after they were taken for stopped, and 0 counters";
+    assert!(warnings.contains(expected), "{warnings}");
+}
+
+/// Charges 60,000 keys of each algorithm between 30 restarts, and prints the largest sizes in percent of the first.
+/// `TOLLGATE_RESTART_KEYS` sets another number of keys, and `TOLLGATE_RESTART_LIMIT` selects one limit.
+fn keys_keep_their_size(way: Way, has_crashes: bool) {
+    let keys = env::var("TOLLGATE_RESTART_KEYS").map_or(60_000, |it| it.parse().unwrap());
+    let mut limits = every_algorithm(100, LONG);
+    if let Ok(name) = env::var("TOLLGATE_RESTART_LIMIT") {
+        limits.retain(|it| it.name.as_str() == name);
     }
+    assert!(!limits.is_empty(), "no limit has that name");
+    for limit in limits {
+        let what = format!("{way:?}, {}, crashes: {has_crashes}", limit.name);
+        let grows = has_entries(&limit);
+        let scenario = Scenario {
+            way,
+            limits: vec![limit],
+            keys,
+            restarts: 30,
+            has_crashes,
+        };
+        let sizes = scenario.run();
+        let peak = |of: fn(&Size) -> u64| {
+            let first = |round: u64| (of(&sizes[0]) * if grows { round } else { 1 }).max(1);
+            let percents = (1..).zip(&sizes);
+            let percents = percents.map(|(round, it)| (of(it) * 100).div_ceil(first(round)));
+            percents.max().unwrap()
+        };
+        let (memory, disk) = (peak(|it| it.memory), peak(|it| it.disk));
+        let first = sizes[0].memory;
+        writeln!(
+            io::stdout(),
+            "{what}: memory {memory}% of {first}, disk {disk}%"
+        )
+        .unwrap();
+        let most = if has_crashes { 200 } else { 130 };
+        assert!(memory.max(disk) <= most, "{what}: {sizes:?}");
+        let has_same_cells = sizes.iter().all(|it| it.cells == sizes[0].cells);
+        assert!(has_same_cells, "{what}: {sizes:?}");
+    }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn keys_keep_their_size_through_thirty_restarts_of_one_node() {
+    keys_keep_their_size(Way::OneNode, false);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn keys_keep_their_size_through_thirty_restarts_of_one_node_and_crashes() {
+    keys_keep_their_size(Way::OneNode, true);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn keys_keep_their_size_through_thirty_rolling_restarts() {
+    keys_keep_their_size(Way::SameIds, false);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn keys_keep_their_size_through_thirty_rolling_restarts_and_crashes() {
+    keys_keep_their_size(Way::SameIds, true);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn keys_keep_their_size_through_thirty_rollouts_with_new_ids() {
+    keys_keep_their_size(Way::NewIds, false);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn keys_keep_their_size_through_thirty_rollouts_with_new_ids_and_crashes() {
+    keys_keep_their_size(Way::NewIds, true);
 }

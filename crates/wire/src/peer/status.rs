@@ -51,6 +51,10 @@ pub struct Absence {
     pub address: Option<SocketAddr>,
     /// The time since it disappeared.
     pub age: Nanos,
+    /// The process that disappeared, if that is known.
+    pub boot: Option<BootId>,
+    /// Whether it took the majority of the cluster with it.
+    pub is_in_majority: bool,
 }
 
 /// Slots whose counters were lost with a member.
@@ -161,19 +165,28 @@ impl Absence {
     /// The absence of a node that disappeared `age` ago.
     #[must_use]
     pub const fn new(node: NodeId, address: Option<SocketAddr>, age: Nanos) -> Self {
-        Self { node, address, age }
+        Self {
+            node,
+            address,
+            age,
+            boot: None,
+            is_in_majority: false,
+        }
     }
 }
 
 fn put_absence(body: &mut Vec<u8>, absence: &Absence) -> Result<(), CodecError> {
     put_node(body, &absence.node)?;
-    codec::put(body, &(absence.address, absence.age.as_nanos()))
+    codec::put(body, &(absence.address, absence.age.as_nanos()))?;
+    codec::put(body, &(absence.boot, absence.is_in_majority))
 }
 
 fn take_absence(body: &mut &[u8]) -> Result<Absence, CodecError> {
     let node = take_node(body)?;
     let (address, age) = codec::take(body)?;
-    Ok(Absence::new(node, address, Nanos::new(age)))
+    let mut absence = Absence::new(node, address, Nanos::new(age));
+    (absence.boot, absence.is_in_majority) = codec::take(body)?;
+    Ok(absence)
 }
 
 fn put_node(body: &mut Vec<u8>, node: &NodeId) -> Result<(), CodecError> {

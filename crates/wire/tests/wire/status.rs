@@ -15,7 +15,7 @@ const STATUS: &str = "0b \
     05302e332e30 010161 01 020102 01 \
     026e31fbbbaafd0068e5cf8b010000000a000001fbb11d0100000000000000000000000000000001fbb01d0201010102feff \
     01026e32 01026e33 01 026e31 fbbbaa fd0068e5cf8b010000 09 010080 \
-    01 026e34 01 000a000001fbb11d 05";
+    01 026e34 01 000a000001fbb11d 05 01fbbbaa 01";
 
 fn status() -> MemberStatus {
     let node = |name| NodeId::new(name).unwrap();
@@ -28,6 +28,7 @@ fn status() -> MemberStatus {
     (status.joining, status.losses) = (vec![identity()], vec![loss]);
     let address = Some(identity().peer);
     status.absences = vec![Absence::new(node("n4"), address, Nanos::new(5))];
+    (status.absences[0].boot, status.absences[0].is_in_majority) = (Some(identity().boot), true);
     status
 }
 

@@ -7,10 +7,12 @@
 //! - [`take_over`] turns a foreign series into the total, under the same writer id. Say A hands off 7 units.
 //!   B's first charge makes that 8 units at a higher version, which replaces A's series everywhere, also on an old disk.
 //!
-//! A failure can leave several series. `take_over` then continues the largest, adds the others to it, and leaves a
+//! A failure can leave several series. `take_over` then continues the oldest, adds the others to it, and leaves a
 //! *brief tombstone* for each, which deletes their copies. [`sweep`] drops those tombstones once no copy can remain.
 //!
 //! Invariant: these operations do not change a counter's usage, or make any of it expire earlier.
+
+use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
@@ -86,7 +88,7 @@ fn retire_total(shard: &mut Shard, now: Nanos, id: CounterId) {
 }
 
 /// The slots in which the shard may continue series: the exclusive ones, or all open ones if it is about to evict.
-/// Continuing a series whose writer is alive loses what one of the two adds, but an eviction loses the whole count.
+/// A writer that is alive but cut off has then retired its series, and an eviction would lose the whole count.
 const fn continuable_slots(shard: &Shard, is_full: bool) -> u64 {
     let slots = if is_full && shard.tenure.is_enabled {
         u64::MAX
@@ -139,6 +141,7 @@ fn take_over(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool 
         return false;
     }
 
+    shard.tenure.was_forced |= shard.tenure.exclusive & slot_bit(id.key) == 0;
     shard.table.remove_total(id);
     for part in &stopped {
         shard.table.remove_writer(id, part.writer);
@@ -230,14 +233,15 @@ fn foreign_parts(shard: &Shard, now: Nanos, id: CounterId) -> (Parts, Parts) {
     (stopped, running)
 }
 
-/// The series to continue. It is the largest, because a copy of any other counts twice if it outlives its tombstone.
+/// The series to continue. A copy of any other counts twice if it outlives its tombstone. So this is the live series
+/// that has been idle longest, which is the one that a lost node or an old disk has.
 fn heir<'a>(rule: &Rule, at: Moment, stopped: &'a [Snapshot]) -> Option<&'a Snapshot> {
     let candidates = stopped.iter();
     let candidates = candidates.filter(|it| tenure::is_holder_series(it.writer, it.version));
     candidates.max_by_key(|part| {
         let live = part.series();
         let live = live.filter(|series| merge::expires_at(rule, at, *series) > at.now);
-        (live.map(|it| merge::charged_units(rule, it)), part.writer)
+        (live.map(|it| Reverse(it.local_latest(at.now))), part.writer)
     })
 }
 
@@ -323,10 +327,20 @@ pub(super) fn end_failovers(shard: &mut Shard, now: Nanos, idle_since: Nanos) {
     shard.retire_if_closed(now, u64::MAX);
 }
 
+/// Applies the state of the cluster. A store that has just been cut off stops writing its series.
+pub(super) fn handle_cluster(shard: &mut Shard, now: Nanos, state: ClusterState) {
+    let open_slots = shard.open_slots;
+    if state == ClusterState::CutOff && shard.tenure.is_enabled {
+        shard.close(open_slots);
+        shard.open_slots = open_slots;
+    }
+    shard.tenure.handle_cluster(now, state, open_slots);
+}
+
 /// Retires, compacts and drops what `state` allows.
 pub(super) fn sweep(shard: &mut Shard, now: Nanos, state: ClusterState) {
+    handle_cluster(shard, now, state);
     shard.retire_if_closed(now, u64::MAX);
-    shard.tenure.handle_cluster(now, state, shard.open_slots);
     compact(shard, now, shard.is_nearly_full());
     // While a node is absent or restoring, it may have a copy of an absorbed series, or a reset of a failover series.
     let is_settled = matches!(state, ClusterState::Settled | ClusterState::Alone);

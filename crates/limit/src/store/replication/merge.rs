@@ -49,7 +49,12 @@ pub(super) fn merge(
             let version = incoming.header.version;
             let is_later = is_from_holder && version > cell::version(total);
             let Some(other) = incoming.series().filter(|_| is_later) else {
-                return merge_local_writer(shard, at, &incoming);
+                let merged = merge_local_writer(shard, at, &incoming);
+                let was_compacted = merged == Merged::Taken && incoming.brief_lifetime.is_some();
+                if was_compacted && tenure::is_holder_series(writer, version) {
+                    conflicts.fetch_add(1, Ordering::Relaxed);
+                }
+                return merged;
             };
             conflicts.fetch_add(1, Ordering::Relaxed);
             if continuation::resolve_conflict(shard, now, id, other, version) {

@@ -9,6 +9,9 @@
 //! 2. A store continues a series only in an *exclusive* slot, in which every earlier holder is known to have closed.
 //!    A handoff passes exclusivity on. A takeover after a failure does not, since the old holder may still be running.
 //!
+//! The majority of a cluster may take a lost node for stopped. So a store that is [cut off](ClusterState::CutOff) from it
+//! retires all its series, as if it had stopped, and counts in new ones.
+//!
 //! [`ClusterState::Settled`] makes all open slots exclusive. A received change to any series but a failover series
 //! shows that another holder exists, and ends the slot's exclusivity.
 
@@ -30,6 +33,8 @@ pub enum ClusterState {
     /// A member runs a release that keeps writing its series after a handoff. No series is continued.
     #[default]
     Mixed,
+    /// The majority of the cluster is out of reach, and may continue any series that it knows. No series is continued.
+    CutOff,
     /// Another node may be deciding this node's keys, or may have counts that have not arrived.
     Unsettled,
     /// Every node that has decided this node's keys has stopped or is a member, and no slot is moving.
@@ -50,7 +55,9 @@ pub(in crate::store) struct Tenure {
     rebuilt_at: Nanos,
     /// Until then, counts of another holder may still be arriving.
     contested_until: Nanos,
-    /// False in a [`ClusterState::Mixed`] cluster.
+    /// Whether a lack of memory has made the shard continue a series in a slot that was not exclusive.
+    pub(super) was_forced: bool,
+    /// False while the cluster is [`ClusterState::Mixed`], or this store is [`ClusterState::CutOff`].
     pub(super) is_enabled: bool,
     /// Whether an open slot may have a counter with several series.
     pub(super) may_compact: bool,
@@ -58,9 +65,9 @@ pub(in crate::store) struct Tenure {
 
 impl Tenure {
     pub(super) fn handle_cluster(&mut self, now: Nanos, state: ClusterState, open_slots: u64) {
-        self.is_enabled = state != ClusterState::Mixed;
+        self.is_enabled = !matches!(state, ClusterState::Mixed | ClusterState::CutOff);
         self.exclusive = match state {
-            ClusterState::Mixed => 0,
+            ClusterState::Mixed | ClusterState::CutOff => 0,
             ClusterState::Settled if now >= self.contested_until => open_slots,
             ClusterState::Alone => open_slots,
             ClusterState::Unsettled | ClusterState::Settled => self.exclusive,

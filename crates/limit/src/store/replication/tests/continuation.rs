@@ -151,6 +151,48 @@ fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
     }
 }
 
+/// The majority takes the other side for stopped, compacts, and drops its tombstones before the partition heals.
+#[test]
+fn a_long_partition_keeps_the_counts_of_both_sides() {
+    for (ask, majority_charges) in yearly_asks().flat_map(|ask| [(ask, 1), (ask, 9)]) {
+        let (slots, minority) = (slot_of(&ask), first_holder());
+        (0..2).for_each(|_| _ = charge(&minority, NOW, &ask));
+        let majority = fail_over(&minority, 1 << 32, NOW, &slots);
+        minority.set_cluster_state(later(1), ClusterState::CutOff);
+        for now in [later(10), later(3_700), later(3_800)] {
+            minority.compact(now, SHARD_COUNT, ClusterState::CutOff);
+            if now > later(10) {
+                settle(&majority, now);
+            }
+            charge(&minority, now, &ask);
+            (0..majority_charges).for_each(|_| _ = charge(&majority, now, &ask));
+        }
+        assert_eq!([cells(&majority), cells(&minority)], [(1, 0, 0), (1, 1, 0)]);
+        let now = later(3_800);
+        let sent = [&majority, &minority].map(|it| exported(it, now, &slots));
+        for store in [&majority, &minority] {
+            merge_all(store, now, &sent.concat());
+            let expected = 2 + 3 + 3 * majority_charges;
+            assert_eq!(used_at(store, now, &ask), expected, "{ask:?}");
+            assert_eq!(store.take_conflicts(), 0);
+        }
+    }
+}
+
+#[test]
+fn the_compaction_of_a_series_that_is_being_written_is_reported() {
+    let ask = yearly_asks().next().unwrap();
+    let (slots, first) = (slot_of(&ask), first_holder());
+    charge(&first, NOW, &ask);
+    let second = fail_over(&first, 2, NOW, &slots);
+    charge(&second, later(1), &ask);
+    let third = fail_over(&second, 3, later(1), &slots);
+    charge(&second, later(2), &ask);
+    settle(&third, later(10));
+    merge_all(&second, later(10), &exported(&third, later(10), &slots));
+    assert_eq!(second.take_conflicts(), 1);
+}
+
 #[test]
 fn handoffs_add_no_series_beside_that_of_a_lost_standby() {
     for ask in yearly_asks() {
@@ -309,7 +351,7 @@ fn a_replica_that_was_ahead_at_a_crash_follows_the_next_holder() {
 fn a_full_store_compacts_before_it_evicts() {
     let limit = rule(100, 30 * DAY, 10, OldestSlice::Full);
     let asks: Vec<_> = (0..36_000).map(|it| ask(key(it), limit, 1)).collect();
-    let (all, mut saved) = (SlotSet::all(), Vec::new());
+    let (all, mut saved, mut was_forced) = (SlotSet::all(), Vec::new(), false);
     for round in 1..=4 {
         let store = Store::new(&StoreConfig {
             writer: round << 32,
@@ -320,9 +362,26 @@ fn a_full_store_compacts_before_it_evicts() {
         merge_all(&store, NOW, &saved);
         assert!(asks.iter().all(|ask| charge(&store, NOW, ask) == round));
         assert_eq!(store.stats().evicted + store.stats().evicted_at_limit, 0);
+        was_forced |= store.take_forced_continuation();
         due(&store, later(1));
         saved = exported(&store, NOW, &all);
     }
+    assert!(was_forced);
+}
+
+#[test]
+fn a_full_store_that_is_cut_off_continues_nothing() {
+    let limit = rule(100, 30 * DAY, 10, OldestSlice::Full);
+    let store = Store::new(&StoreConfig {
+        max_bytes: StoreConfig::MIN_BYTES,
+        ..StoreConfig::default()
+    });
+    for _ in 0..4 {
+        store.set_cluster_state(NOW, ClusterState::Unsettled);
+        store.set_cluster_state(NOW, ClusterState::CutOff);
+        (0..36_000).for_each(|it| _ = charge(&store, NOW, &ask(key(it), limit, 1)));
+    }
+    assert!(store.stats().evicted > 0 && !store.take_forced_continuation());
 }
 
 /// The first charge of a received counter needs room for its total, which may evict the received series.
