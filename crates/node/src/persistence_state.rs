@@ -40,8 +40,8 @@ impl PersistenceState {
 /// replication reports those to their owners, and each is dropped here once it is acknowledged.
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
-    /// The counters, and the offset from this boot's clock to theirs, which runs on across
-    /// restarts. `None` until the log has been read, and once recovery has reported everything.
+    /// The counters, and the offset to add to this boot's time to get the log's, which continues
+    /// across restarts. `None` until the log is read, and once recovery has reported everything.
     store: Mutex<Option<(Store, Nanos)>>,
     released: Mutex<SlotSet>,
     /// The slots that this boot has deleted from the live store, and logged as `Record::Forget`.
@@ -132,6 +132,7 @@ impl Exchange {
     }
 
     pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
+        // `lost_with` lists the boots lost at the same time. A longer list cannot be encoded.
         departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
         self.own
             .send_if_modified(|own| merge(&mut own.departures, departures));

@@ -1,8 +1,9 @@
 //! Compares two *views* (member list and placement), to find where the counters of each *slot* (key partition) are.
 //!
-//! The placement gives each slot three *active* (not joining or leaving) members: an *owner*, a
-//! *standby* (which has its replica) and a *successor* (which would own it without the owner). A
-//! member *survives* a change if it is in both views with the same *boot* (run of its process).
+//! The placement gives each slot an *owner*, a *standby* (which decides if the owner is
+//! unreachable) and a *successor* (which would own it without the owner). The last two keep
+//! replicas, and may be the same member. All are *active*: not joining or leaving. A peer
+//! *survives* a change if it is in both views with the same *boot* (run of its process).
 
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
@@ -18,7 +19,7 @@ pub(super) struct ViewChange {
     pub(super) rejoining: Vec<NodeId>,
     /// The slots that peers must hand off: their owner survives, but no longer owns them.
     pub(super) moving_from_peers: SlotSet,
-    /// Slots whose counters this node had offered to their owner, and that now have another owner.
+    /// Slots with a new owner, whose previous owner this node had prompted to take their counters.
     pub(super) to_offer_again: SlotSet,
 }
 
@@ -59,8 +60,11 @@ fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
 /// Picks the member to ask for each slot that this node has `gained`: the one with the [`newest_copy`].
 ///
 /// Say this node gains a slot whose owner A has crashed. It asks the standby B, or no one if it was the standby itself.
-/// If `before` shows no surviving copy, it asks no one, unless it has only just become active. It
-/// then asks the slot's successor in `after`, which would own the slot without this node.
+/// If no copy is left, a node that was active in `before` asks no one. Any other node, or one with
+/// no earlier view, asks the slot's successor in `after`, which would own the slot without it.
+///
+/// If `before` has no active member, it locates no counters. The search then uses `last_active`,
+/// the latest view in which this node was active, if there is one.
 pub(super) fn sources_of(
     gained: &SlotSet,
     before: Option<&Assignment>,
@@ -70,7 +74,6 @@ pub(super) fn sources_of(
     let Some(before) = before else {
         return after.successors(gained);
     };
-    // A view without active members does not locate counters: use this node's last active view.
     let old = last_active.filter(|_| before.is_vacant()).unwrap_or(before);
     let survivors = survivors(old, after);
     let newest = |slot| newest_copy(old, slot, &survivors);
@@ -85,8 +88,9 @@ pub(super) fn sources_of(
     sources
 }
 
-/// The member with the newest counters of a slot: the first of its owner, standby and successor that survives or is
-/// this node. Standby and successor count only if this node is active in `view`.
+/// The member with the newest counters of a slot: the first of its owner, standby and successor
+/// that survives or is this node. If this node is not active in `view`, only the owner counts:
+/// without it, `sources_of` asks the successor in the new view, which may have taken over.
 fn newest_copy(view: &Assignment, slot: SlotId, survivors: &[bool]) -> Option<MemberIndex> {
     let replicas = [view.placement.standby(slot), view.placement.successor(slot)];
     let replicas = replicas.into_iter().flatten().filter(|_| view.is_active());
@@ -94,7 +98,8 @@ fn newest_copy(view: &Assignment, slot: SlotId, survivors: &[bool]) -> Option<Me
     candidates.find(|at| view.index == Some(*at) || survivors.get(at.index()) == Some(&true))
 }
 
-/// Whether each member survives, by its index in the placement of `before`. False for this node.
+/// Whether each member of the placement of `before` survives, by index. False for this node,
+/// because `Assignment::boot` knows only peers.
 fn survivors(before: &Assignment, after: &Assignment) -> Vec<bool> {
     let members = before.placement.members().iter();
     let survives = |node| before.boot(node).is_some() && before.boot(node) == after.boot(node);

@@ -28,8 +28,9 @@ use crate::{
 
 impl Shard {
     /// If a slot in the bit mask `slots` has been closed (this store no longer decides its keys),
-    /// turns this store's counts there into foreign ones. Must precede every write, because the
-    /// slot's next holder may continue those counts: see `replication::tenure`.
+    /// turns this store's counts there into foreign ones. Must precede every write: the next store
+    /// to decide those keys may add to the same counts, and of two writers' versions only one is
+    /// kept.
     #[inline]
     pub(super) fn retire_if_closed(&mut self, now: Nanos, slots: u64) {
         if self.tenure.closing & slots != 0 {
@@ -149,6 +150,7 @@ impl Shard {
         let id = CounterId::new(*key, rule, Part::Charges);
         self.retire_if_closed(now, slot_bit(*key));
         match change {
+            // `GiveBack` names this store's charge by its position (`slice`); `Refund` names none.
             Change::GiveBack { slice, age } if !self.has_moved(now, ask, age) => {
                 return self.refund(at, id, ask, |state, at| {
                     counter::refund_at(rule, state, at, (slice, age, *cost))
@@ -159,6 +161,8 @@ impl Shard {
                     counter::refund(rule, state, at, (*cost, Nanos::ZERO))
                 });
             }
+            // Another store's charge, or one that has moved: only its age is known. Subtracts from
+            // the oldest counts, or from a bucket what cannot have drained in `age`.
             Change::RefundOf { age } | Change::GiveBack { age, .. } => {
                 return self.refund(at, id, ask, |state, at| {
                     counter::refund(rule, state, at, (*cost, age))
@@ -171,9 +175,8 @@ impl Shard {
         true
     }
 
-    /// Whether a charge that still counts, at most `age` old, may have left the slice that its
-    /// receipt names. That happens if the total has since been rebuilt from replicated counts. The
-    /// charge is then refunded like one of another store.
+    /// Whether a charge that still counts, at most `age` old, may have left the position that its
+    /// verdict reported (`charged_slice`), because the total has since been rebuilt.
     fn has_moved(&self, now: Nanos, ask: &Ask, age: Nanos) -> bool {
         let is_live = match ask.rule.algorithm {
             // These positions are Unix times and permit numbers, which mean the same everywhere.
@@ -215,8 +218,8 @@ impl Shard {
             self.insert_counter(at.now, id, rule);
         }
         self.write_total(at.now, id, rule, |state, at| {
-            // `charge_adjustment` keeps a bucket's stored limit, as `rule` may be outdated. But
-            // checks never write a failure counter, so it can learn a changed limit only here.
+            // A bucket stores its limit, which checks update. `charge_adjustment` leaves it alone,
+            // as `rule` may be outdated. No check writes a failure counter, so `charge` updates it.
             if is_new || id.identity.part() == Part::Failures {
                 counter::charge(rule, state, at, (units, permit));
                 return Written::Charge(units);
@@ -318,8 +321,8 @@ impl Shard {
 
     // Writing totals.
 
-    /// Changes a total, if it exists, and schedules its replication. `change` gets the total's
-    /// time.
+    /// Changes a total, if it exists, and schedules its replication. `change` gets `now` on the
+    /// total's own clock, which may run ahead of this store's by an offset stored in the cell.
     fn write_total(
         &mut self,
         now: Nanos,
@@ -348,7 +351,8 @@ impl Shard {
 
     fn insert_counter(&mut self, now: Nanos, id: CounterId, rule: &Rule) -> &mut [u64] {
         let words = counter::word_count(&rule.algorithm);
-        // After the wall clock steps back, a new fixed window may have to be the later one.
+        // If the wall clock has stepped back into the previous fixed window, the key may have used
+        // that window up already. Its new counter then starts in the window that the clock left.
         let window = self.corrections.window_after_rewind(self.moment(now), rule);
         let cell = continuation::insert_new_total(self, now, id, (rule.recorded_capacity(), words));
         if let Some(window) = window

@@ -1,8 +1,8 @@
 //! Forwards a *group* (the limits of a check that one node decides together) to its owner, with retries and failover.
 //!
-//! After a failure, [`next_step`] chooses among these steps, each at most once per limit: resend after a lost
-//! connection, ask the new owner, retry the limits separately, refresh the membership, ask the *standby* (the node with
-//! a replica of the counters), use the limit's local fallback.
+//! After a failure, [`next_step`] chooses among these steps, each at most once per limit: resend
+//! after a lost connection, *redirect* to the new owner, *split* the group into single limits,
+//! refresh the membership, ask the *standby* (which has a replica), use the limit's local fallback.
 //!
 //! An *attempt* is one request on a *link* (this node's channel to one peer). The first is sent
 //! before anything is awaited, so checks of one key keep their order. A peer may charge an attempt
@@ -69,7 +69,8 @@ impl Forward {
 
 impl Forwarder {
     /// Sends one attempt; `repeats` is the number of the attempt that it resends. Returns `None` if
-    /// the link rejects it, or after the deadline, when a healthy peer would seem to time out.
+    /// the link rejects it or the deadline has passed. An attempt sent that late would time out at
+    /// once, and make a healthy peer look unresponsive.
     pub(super) fn send(
         &self,
         now: Nanos,
@@ -118,7 +119,8 @@ impl Forwarder {
         retry.run(None).await
     }
 
-    /// Awaits one response. Caches its refusals, and its usage as the start of a fallback counter.
+    /// Awaits one response. For a client's check, caches the owner's refusals unless they are
+    /// degraded, and records each limit's usage, from which a later local fallback starts counting.
     async fn receive(&self, forward: &Forward, sent: &mut SentRequest) -> Result<Outcome, Failure> {
         let Forward { request, asks, .. } = forward;
         let (now, decider, verdicts) = match (&mut sent.response).await {
@@ -166,7 +168,7 @@ impl Forwarder {
 struct Retry<'a> {
     forwarder: &'a Forwarder,
     forward: &'a mut Forward,
-    /// The steps taken so far. `apart` is set if the group has a single limit, and so cannot be split.
+    /// The steps not to take again. A group of one limit cannot be split, so starts with `apart`.
     attempts: Attempts,
     failure: Failure,
     /// The number of the latest attempt on its link.
@@ -240,11 +242,11 @@ impl<'a> Retry<'a> {
                 self.attempt(Some(self.number)).await
             }
             NextStep::AskApart if !self.attempts.apart => Some(self.split(step).await),
-            // After a split, `AskApart` sends each single limit to its current owner.
+            // `split` passes `AskApart` on to each single limit, where it means: ask the owner.
             NextStep::AskNewOwner | NextStep::AskApart => {
                 match target {
                     Target::Local => {
-                        // The one redirect is spent if this node cannot decide after all.
+                        // If this node cannot decide after all, this counts as the one redirect.
                         let outcome = self.decide_after_handoff().await;
                         self.attempts.redirected |= outcome.is_none();
                         return outcome;
@@ -263,7 +265,8 @@ impl<'a> Retry<'a> {
                 drop(timeout(wait, changed).await);
                 None
             }
-            // A claim never fails over: a slow owner and its standby would each accept it.
+            // A *claim*, which marks a refund token as used, never fails over: a slow owner and its
+            // standby would each accept it.
             NextStep::AskStandby if self.forward.request.purpose == Purpose::Client => {
                 self.fail_over(now, &routes).await
             }
@@ -275,11 +278,13 @@ impl<'a> Retry<'a> {
     /// handed off the counters or the deadline has passed. Returns `None` if it cannot decide.
     async fn decide_after_handoff(&self) -> Option<Outcome> {
         let (owner, Forward { asks, request, .. }) = (&self.forwarder.owner, &*self.forward);
-        // A *claim* marks a refund token as used. If a peer may have accepted it, only that peer
-        // can tell a retry from a second use.
+        // If a peer may have accepted a claim, only it can tell a retry from a second use.
         if request.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
             return None;
         }
+        // This node holds the keys (`Yes`), awaits their counters (`Awaiting`), or has stopped
+        // waiting and uses its replica (`Overdue`). In the first and last case there is a wait only
+        // if a handoff has just closed the keys in the store, and `hold` does not show it yet.
         while matches!(owner.hold(asks), Hold::Awaiting | Hold::Overdue | Hold::Yes) {
             let has_arrived = owner.await_handoff(asks, request.deadline).await;
             let outcome = local::decide_as_owner(owner, owner.clock.now(), self.forward.group());
@@ -290,7 +295,8 @@ impl<'a> Retry<'a> {
         None
     }
 
-    /// The node that now decides all keys of the group. `Hold::Given` means that this node has handed them off.
+    /// The node that now decides all keys of the group: this node, the peer to which it has handed
+    /// them off (`Given`), or else the peer that `routes` names as their owner.
     fn current_owner<'r>(&self, routes: &'r Routes) -> Target<'r> {
         let asks = &self.forward.asks;
         let link = match self.forwarder.owner.hold(asks) {

@@ -21,7 +21,8 @@ use crate::{
 };
 
 impl Checker {
-    /// The limits of a check under the overrides. `select` returns those that the policy alone gives it.
+    /// The limits of a check under the overrides. `select` returns those that the policy alone
+    /// gives it. Without a known policy, they are `enforced`, where `false` means no reservation.
     pub(super) fn overridden(
         &self,
         index: &OverrideIndex,
@@ -46,6 +47,7 @@ impl Checker {
             applied = select(policy, attributes)?;
             let call = (cost, question.call);
             let lifted = index.apply((name, policy), attributes, call, unix_ms, &mut applied)?;
+            // `lifted` has the limits overridden to `unlimited`. They follow the counted ones.
             applied.extend(lifted.into_iter().map(|it| it.applied));
         }
         applied.extend(block.map(|it| it.applied));

@@ -4,8 +4,9 @@
 //! The owner needs those counts later. [`Reports`] chooses when and to whom this node reports the `due` slots.
 //!
 //! A replica charge is `due` at once. A report resets a share, which must keep counting while the
-//! owner is unresponsive. So a share charge waits one or two *periods*, time enough to detect that.
-//! [`Unreported::advance_period`] ends a period, about once a second. A slot's states can overlap:
+//! owner is unresponsive. So a share charge waits one or two *periods*, in which this node can
+//! detect an unresponsive owner. [`Unreported::advance_period`] ends a period, about once a second.
+//! A slot's states can overlap:
 //!
 //! | State | Entered when | Left when |
 //! | --- | --- | --- |
@@ -32,8 +33,8 @@ use tollgate_limit::{SlotId, SlotSet};
 pub(crate) struct Unreported {
     /// Locked by checks, so it is only held briefly.
     slots: Mutex<Slots>,
-    /// Held while a report is built. Checks never lock it: they mark its lock-free inputs `due` and `urgent`, which
-    /// [`Reports`] calls `marked` and `hurried`.
+    /// Held while a report is built. Checks never lock it: they mark its lock-free inputs `due` and
+    /// `urgent`. [`Reports`] calls due slots `marked` or `owed`, and urgent ones `hurried`.
     reports: Mutex<Reports>,
     due: Arc<OwedSlots>,
     urgent: Arc<OwedSlots>,

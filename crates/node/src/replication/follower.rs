@@ -124,9 +124,9 @@ async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
 
 async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStream) {
     let mut has_status = false;
-    // The source sends these slots just before a handoff's `Final`. In them, no earlier holder
-    // still writes, so this node may add to the source's series (its counts) instead of starting
-    // its own.
+    // The source sends these slots just before `Final`, the last delivery of a handoff. No node
+    // that decided them earlier still writes, so this node may add to the source's series (its
+    // counts) instead of starting its own.
     let mut exclusive = SlotSet::new();
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {
@@ -139,6 +139,7 @@ async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), recei
                     return;
                 }
             };
+            // The version byte also tells the frame's type: status, exclusive slots or delivery.
             let handled = if frame.version == STATUS_VERSION {
                 Status::read(frame.body).map(|status| handle_status(owner, source, status))
             } else if frame.version == EXCLUSIVE_VERSION {

@@ -1,26 +1,30 @@
 //! Tracks when a store must stop writing its *series* (versioned counts of one key), and when it may write another's.
 //!
-//! A key keeps one series for life if each node that decides its checks continues the series of the previous one. That
-//! is safe only while a series has one writer at a time. Two rules ensure this for each *slot* (range of keys):
+//! A store *holds* a *slot* (range of keys) while it decides the slot's checks. The slot is then
+//! *open* in that store, and otherwise *closed*. Each series costs memory, so a new holder
+//! continues the previous holder's. That is safe only while a series has one writer at a time:
 //!
-//! 1. A store that closes a slot *retires* its series there: it keeps them as copies, and never writes them again.
-//!    What it counts in a closed slot, during failover, goes to a *failover series*, whose id says so. It gives
-//!    that series the last version once the failover is over.
-//! 2. A store continues a series only in an *exclusive* slot, in which every earlier holder is known to have closed.
-//!    A handoff passes exclusivity on. A takeover after a failure does not, since the old holder may still be running.
+//! 1. A store that closes a slot *retires* its series there: it keeps them as copies, and never
+//!    writes them again. What it counts in a closed slot, during failover, goes to a *failover
+//!    series* with a tagged writer id. Afterwards the store seals that series with `LAST_VERSION`.
+//! 2. A store continues a series only in an *exclusive* slot, which every earlier holder is known
+//!    to have closed. A handoff passes exclusivity on. A takeover after a failure does not, since
+//!    the old holder may still be running.
 //!
 //! The majority of a cluster may take a lost node for stopped. So a store that is [cut off](ClusterState::CutOff) from it
 //! retires all its series, as if it had stopped, and counts in new ones.
 //!
-//! [`ClusterState::Settled`] makes all open slots exclusive. A received change to any series but a failover series
-//! shows that another holder exists, and ends the slot's exclusivity.
+//! A received change to any series but a failover series shows that another holder exists, and ends
+//! the slot's exclusivity. [`ClusterState::Settled`] makes all open slots exclusive, once none has
+//! received such a change for `QUIET_PERIOD`.
 
 use crate::{series::LAST_VERSION, units::Nanos};
 
 /// How long a shard must receive no counts from another holder before its slots become exclusive again.
 const QUIET_PERIOD: Nanos = Nanos::from_millis(3_000);
 
-/// The top 16 bits of a failover series' writer id. Another id that has them by chance is only compacted later.
+/// The top 16 bits of a failover series' writer id. A holder's id may have them by chance. That
+/// loses no counts: its series is not continued, but is added to another once it is sealed or idle.
 const FAILOVER_TAG: u64 = 0xfa11 << 48;
 const TAG_MASK: u64 = 0xffff << 48;
 /// A series above this version is final, or has too few versions left to be continued.
@@ -50,7 +54,8 @@ pub(in crate::store) struct Tenure {
     /// that it does not delay the handoff.
     pub(in crate::store) closing: u64,
     pub(super) exclusive: u64,
-    /// Slots in which a counter was retired or compacted, and the last time that happened.
+    /// Slots in which a counter was *rebuilt* (its series were retired or summed), and the last
+    /// time that happened. Refunds need this, as a rebuild can move a charge within its counter.
     rebuilt: u64,
     rebuilt_at: Nanos,
     /// Until then, counts of another holder may still be arriving.
@@ -87,7 +92,7 @@ impl Tenure {
         self.rebuilt_at = now;
     }
 
-    /// Whether a counter in `slot` may have been rebuilt after a charge at `charged_at`, so that the charge has moved.
+    /// Whether a counter in `slot` may have been rebuilt after a charge at `charged_at`.
     pub(in crate::store) fn was_rebuilt_since(&self, slot: u64, charged_at: Nanos) -> bool {
         self.rebuilt & slot != 0 && charged_at < self.rebuilt_at
     }
