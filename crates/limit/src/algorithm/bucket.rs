@@ -22,8 +22,8 @@
 //! Invariants:
 //! - The state records usage, not the remaining capacity. A changed limit applies from the last charge on. A lowered
 //!   ceiling clamps the level, but debt is preserved.
-//! - After a downgrade, the level above the smaller tier's capacity drains at the larger tier's rate. No tier sees a
-//!   lower level than the larger one does, so switching tiers regains nothing.
+//! - After a switch between tiers, the level above the smaller tier's capacity drains at the larger tier's rate, and
+//!   the rest at the smaller tier's, until the next charge. Both tiers see that level, so a switch regains nothing.
 //! - A refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //!   It never removes a later charge, so unrefunded admissions stay within the limit.
 
@@ -73,6 +73,10 @@ impl BucketParams {
         }
     }
 
+    const fn with_limit(self, limit: u64) -> Self {
+        Self { limit, ..self }
+    }
+
     fn units_to_parts(&self, units: u64) -> u128 {
         parts_per_unit(self.window).saturating_mul(u128::from(units))
     }
@@ -109,8 +113,42 @@ pub(crate) struct BucketUsage {
     latest: Nanos,
     /// How far the clock has gone back since `latest`. Nothing drains until it catches up, so every wait includes this.
     clock_regression: Nanos,
-    /// The limit of the larger tier that last charged the bucket, if the reader's tier is smaller.
-    former_limit: Option<u64>,
+    /// Set if the reader's tier differs from the one that last charged the bucket.
+    switch: Option<TierSwitch>,
+}
+
+/// The two tiers of a switch, in either direction.
+#[derive(Clone, Copy, Debug)]
+struct TierSwitch {
+    smaller_limit: u64,
+    smaller_capacity: u64,
+    larger_limit: u64,
+}
+
+impl TierSwitch {
+    /// Compares the reader's tier with that of the last charge. A changed ceiling means that the limit itself was
+    /// edited; only a raised one can come with a downgrade.
+    fn of(params: &BucketParams, words: &[u64], stored_ceiling: u64) -> Option<Self> {
+        let (limit, capacity) = (limit_of(words), capacity_of(words));
+        if params.ceiling >= stored_ceiling && limit > params.limit && capacity > params.capacity {
+            Some(Self {
+                smaller_limit: params.limit,
+                smaller_capacity: params.capacity,
+                larger_limit: limit,
+            })
+        } else if params.ceiling == stored_ceiling
+            && (1..params.limit).contains(&limit)
+            && capacity < params.capacity
+        {
+            Some(Self {
+                smaller_limit: limit,
+                smaller_capacity: capacity,
+                larger_limit: params.limit,
+            })
+        } else {
+            None
+        }
+    }
 }
 
 impl BucketUsage {
@@ -127,40 +165,39 @@ impl BucketUsage {
             let debt = stored.saturating_sub(params.units_to_parts(stored_ceiling));
             stored = stored.min(params.units_to_parts(params.ceiling).saturating_add(debt));
         }
-        let is_downgrade = params.ceiling >= stored_ceiling
-            && limit_of(words) > params.limit
-            && capacity_of(words) > params.capacity;
         let mut usage = Self {
             params,
             level: stored,
             latest,
             clock_regression: latest.saturating_sub(now),
-            former_limit: is_downgrade.then(|| limit_of(words)),
+            switch: TierSwitch::of(&params, words, stored_ceiling),
         };
         usage.drain(now.saturating_sub(latest));
         usage
     }
 
-    /// After a downgrade: the parameters by which the level drains down to the capacity, and that capacity in parts.
+    /// After a switch: the parameters by which the level drains down to the smaller capacity, and that capacity in parts.
     fn excess_drain(&self) -> Option<(BucketParams, u128)> {
-        let limit = self.former_limit?;
-        let full = self.params.units_to_parts(self.params.capacity);
-        (self.level > full).then_some((
-            BucketParams {
-                limit,
-                ..self.params
-            },
-            full,
-        ))
+        let switch = self.switch?;
+        let full = self.params.units_to_parts(switch.smaller_capacity);
+        (self.level > full).then_some((self.params.with_limit(switch.larger_limit), full))
+    }
+
+    /// The parameters by which the rest of the level drains.
+    fn base_drain(&self) -> BucketParams {
+        match self.switch {
+            Some(switch) => self.params.with_limit(switch.smaller_limit),
+            None => self.params,
+        }
     }
 
     fn drain(&mut self, mut time: Nanos) {
-        if let Some((former, full)) = self.excess_drain() {
-            let until_full = former.time_to_drain(self.level.saturating_sub(full));
-            self.level = self.level.saturating_sub(former.drained(time)).max(full);
+        if let Some((larger, full)) = self.excess_drain() {
+            let until_full = larger.time_to_drain(self.level.saturating_sub(full));
+            self.level = self.level.saturating_sub(larger.drained(time)).max(full);
             time = time.saturating_sub(until_full);
         }
-        self.level = self.level.saturating_sub(self.params.drained(time));
+        self.level = self.level.saturating_sub(self.base_drain().drained(time));
     }
 
     /// The time for the level plus `pending` to drain.
@@ -177,12 +214,13 @@ impl BucketUsage {
         if surplus == 0 {
             return Nanos::ZERO;
         }
+        let base = self.base_drain();
         let wait = match self.excess_drain() {
-            Some((former, full)) => {
-                let excess = former.time_to_drain(self.level.saturating_sub(full.max(parts)));
-                excess.saturating_add(self.params.time_to_drain(full.saturating_sub(parts)))
+            Some((larger, full)) => {
+                let excess = larger.time_to_drain(self.level.saturating_sub(full.max(parts)));
+                excess.saturating_add(base.time_to_drain(full.saturating_sub(parts)))
             }
-            None => self.params.time_to_drain(surplus),
+            None => base.time_to_drain(surplus),
         };
         wait.saturating_add(self.clock_regression)
     }

@@ -237,6 +237,22 @@ fn after_a_downgrade_the_wait_is_one_window_and_exact() {
     }
 }
 
+#[test]
+fn a_visit_to_a_larger_tier_regains_nothing() {
+    for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
+        let store = store(16 * MEBIBYTE);
+        store.decide(NOW, &ask(key(1), free, 60), Mode::Consume);
+        // Two units drain in two seconds, at the rate under which they were charged.
+        let as_pro = store.decide(later(2), &ask(key(1), pro, 2), Mode::Consume);
+        assert_eq!((as_pro.outcome, as_pro.used), (Outcome::Allow, 60));
+        let as_free = store.decide(later(2), &ask(key(1), free, 1), Mode::Consume);
+        assert_eq!(as_free.retry_after, Some(Nanos::new(SECOND)));
+        // From its first charge on, the larger tier has its own rate.
+        let peek = store.decide(later(3), &ask(key(1), pro, 1), Mode::Peek);
+        assert_eq!(peek.used, 0);
+    }
+}
+
 /// Neither a charge nor a refund under a smaller tier's rule clamps the bucket.
 #[test]
 fn a_smaller_tier_does_not_clamp_the_bucket() {
