@@ -12,6 +12,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `decide` | Checks and adjustments on one shard |
+//! | `restore` | Taking over the tables of a store that was read from disk |
 //! | `replication` | Exporting, merging, compacting and deleting series; which slots this store decides |
 //! | `shard` | The state behind one lock: insertion within the budget, writer ids and versions |
 //! | `budget` | The memory that all shards share, and which of them evicts next |
@@ -29,6 +30,7 @@ mod decide;
 mod eviction;
 mod index;
 mod replication;
+mod restore;
 mod shard;
 mod table;
 mod wall_clock;

@@ -61,6 +61,15 @@ impl Staging {
         }
     }
 
+    /// Moves those counters of the released slots among `slots` that need no merging. Returns their number.
+    pub(crate) fn move_to(&self, live: &Store, slots: &SlotSet) -> usize {
+        let slots = slots.common(&self.released.lock());
+        match &*self.store.lock() {
+            Some((store, offset)) => live.move_from(store, *offset, &slots),
+            None => 0,
+        }
+    }
+
     pub(crate) fn handle_forgotten(&self, slots: &SlotSet) {
         self.forgotten.lock().extend(slots);
     }

@@ -80,6 +80,11 @@ impl Budget {
         }
     }
 
+    /// Whether this many bytes are free besides the headroom.
+    pub(super) fn has_free(&self, bytes: usize) -> bool {
+        self.used().saturating_add(bytes) <= self.reclaim_above
+    }
+
     #[inline]
     pub(super) fn needs_reclaim(&self) -> bool {
         self.used() > self.reclaim_above

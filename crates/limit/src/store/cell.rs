@@ -471,6 +471,13 @@ pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeade
     }
 }
 
+/// Moves a foreign series to a store whose clock is behind by `nanos`.
+pub(super) fn set_local_clock_back(cell: &mut [u64], nanos: Nanos) {
+    let position = offset_position(cell);
+    let offset = word(cell, position).wrapping_sub(nanos.as_nanos());
+    set_word(cell, position, offset);
+}
+
 /// Where a foreign series keeps its clock offset.
 fn offset_position(cell: &[u64]) -> usize {
     if packed::is_packed(word(cell, WINDOW)) {

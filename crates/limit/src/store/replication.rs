@@ -38,11 +38,7 @@ use self::{
     export::{Counters, Scope},
     tenure::ClusterState,
 };
-use super::{
-    Ask, Change, LockedShards, SHARD_COUNT, Store,
-    cell::{self, Role},
-    shard::slot_bit,
-};
+use super::{Ask, Change, LockedShards, SHARD_COUNT, Store};
 use crate::{
     counter::merge::finalize,
     series::{Merged, Series},
@@ -260,21 +256,6 @@ impl Store {
     pub fn merge(&self, now: Nanos, series: &Series) -> Merged {
         let mut shard = self.lock_to_write(now, series.key);
         merge::merge(&mut shard, now, series, &self.conflicts)
-    }
-
-    /// Ends the restore of `slots`: marks their foreign series as sent, because the caller has passed them on itself,
-    /// and frees the spare capacity of their shards.
-    pub fn finish_restore(&self, slots: &SlotSet) {
-        for number in slots.shards() {
-            let (mut shard, mask) = (self.lock(number), slots.of_shard(number));
-            shard.table.for_each_mut(|cell| {
-                let is_restored = cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
-                if is_restored && cell::role(cell) == Role::Foreign {
-                    cell::mark_sent(cell);
-                }
-            });
-            shard.trim();
-        }
     }
 
     /// Removes all counters in `slots`; later charges to them get a new writer id. Returns the

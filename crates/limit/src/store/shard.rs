@@ -386,6 +386,17 @@ impl Shard {
             .saturating_sub(self.overhead_bytes())
     }
 
+    /// Whether the shard can take this many more bytes without causing an eviction, now or at the next write.
+    pub(super) fn can_grow_by(&self, bytes: usize) -> bool {
+        self.budget.has_free(bytes) && self.bytes().saturating_add(bytes) <= MAX_SHARD_BYTES
+    }
+
+    /// Replaces the table with one that holds the same cells and more.
+    pub(super) fn replace_table(&mut self, table: Table) {
+        (self.table, self.victims) = (table, None);
+        self.trim();
+    }
+
     /// Whether a cell of `length` words fits without eviction.
     pub(super) fn has_room(&self, length: usize) -> bool {
         self.fits(length, Victims::Any)

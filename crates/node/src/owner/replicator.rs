@@ -94,24 +94,24 @@ impl Replicator {
         series.len()
     }
 
-    /// Merges this node's saved counters of `slots` into the store. The log on disk still has them,
-    /// so they are journaled again only if a later `Forget` record there would discard them.
+    /// Adds this node's saved counters of `slots` to the store.
     pub(crate) fn restore(&self, store: &Store, now: Nanos, slots: &SlotSet) {
-        let Some(persistence) = self.persistence.get() else {
+        let Some(PersistenceState { staging, .. }) = self.persistence.get().map(|it| &**it) else {
             return;
         };
-        let mut series = Vec::new();
-        persistence.staging.export(now, slots, &mut series);
-        if series.is_empty() {
-            return;
-        }
         let followers = self.followers.lock();
-        self.retain_new(store, now, &mut series);
-        if persistence.staging.is_forgotten_in_log(slots) {
-            persistence.journal.push_changes(now, &series);
+        // Nothing needs to hear of these counters, as the old log keeps them until a snapshot replaces it.
+        if followers.0.is_empty() && !staging.is_forgotten_in_log(slots) {
+            let moved = staging.move_to(store, slots) as u64;
+            self.counters.merged.fetch_add(moved, Ordering::Relaxed);
         }
-        followers.publish(now, &series);
-        store.finish_restore(slots);
+        let mut series = Vec::new();
+        staging.export(now, slots, &mut series);
+        self.retain_new(store, now, &mut series);
+        // The store itself queues the changes of open slots.
+        if !series.is_empty() && store.opened(slots).len() < slots.len() {
+            self.publish(&followers, now, &series);
+        }
     }
 
     /// Merges series into the store, and removes those from the list that did not change it.

@@ -1,0 +1,144 @@
+//! Moves restored counters from one store to another without merging them one by one.
+//!
+//! After a restart, almost every saved key has one series and is unknown to the live store. Merging it would only copy
+//! it. The live shard therefore takes over the saved shard's table, and adds the few cells that it had itself.
+
+use super::{
+    Store,
+    cell::{self, Role},
+    shard::{Shard, slot_bit},
+    table::Table,
+};
+use crate::{key::KeyHash, slot_set::SlotSet, units::Nanos};
+
+impl Store {
+    /// Moves series of `slots` out of another store, `saved`, whose clock is `ahead` of this one's. Returns their number.
+    /// They are not queued for replication.
+    ///
+    /// The caller must [`merge`](Self::merge) what remains in `saved`: keys that this store knows or that have several
+    /// series, and shards that do not fit in the budget or have counters outside `slots`.
+    pub fn move_from(&self, saved: &Self, ahead: Nanos, slots: &SlotSet) -> usize {
+        let moved = slots.shards().map(|number| {
+            let (mut saved, mut live) = (saved.lock(number), self.lock(number));
+            let mask = slots.of_shard(number);
+            let is_in_slots =
+                |cell: &[u64]| cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
+            saved.trim();
+            if live.can_grow_by(saved.table.bytes())
+                && (mask == u64::MAX || saved.table.cells().all(|(_, cell)| is_in_slots(cell)))
+            {
+                take_table(&mut live, &mut saved, ahead)
+            } else {
+                0
+            }
+        });
+        moved.fold(0, usize::saturating_add)
+    }
+}
+
+fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
+    let mut table = std::mem::take(&mut saved.table);
+    let known = live.table.cells().filter_map(|(_, it)| cell::key_of(it));
+    for key in keys_to_merge(&mut table).into_iter().chain(known) {
+        while let Some(handle) = table.any_handle_of_key(key) {
+            copy(table.cell(handle).unwrap_or_default(), &mut saved.table);
+            table.remove(handle);
+        }
+    }
+    let moved = table.len();
+    table.for_each_mut(|cell| cell::set_local_clock_back(cell, ahead));
+    for (_, cell) in live.table.cells() {
+        copy(cell, &mut table);
+    }
+    table.retire_version(live.table.retired_version());
+    live.replace_table(table);
+    saved.trim();
+    moved
+}
+
+/// The keys that have anything but one foreign series in each counter.
+fn keys_to_merge(table: &mut Table) -> Vec<KeyHash> {
+    let cells = table.len();
+    if table.foreign_count() == cells && table.counters_in(u64::MAX) == cells {
+        return Vec::new();
+    }
+    let needs_merge = |cell: &[u64]| {
+        let id = cell::CounterId::of_cell(cell);
+        cell::role(cell) != Role::Foreign || id.is_some_and(|id| table.handles_of(id).len() > 1)
+    };
+    let cells = table.cells().filter(|(_, cell)| needs_merge(cell));
+    cells.filter_map(|(_, cell)| cell::key_of(cell)).collect()
+}
+
+fn copy(cell: &[u64], table: &mut Table) {
+    if let Some(key) = cell::key_of(cell) {
+        table.insert(key, cell.len(), usize::MAX, |it| it.copy_from_slice(cell));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        series::Series,
+        slot_set::SlotSet,
+        store::{
+            Change, Store, StoreConfig,
+            tests::{NOW, every_algorithm, key_in_shard, later, one},
+        },
+        units::Nanos,
+        verdict::Mode,
+    };
+
+    fn store_of(writer: u64) -> Store {
+        Store::new(&StoreConfig {
+            writer: writer << 32,
+            ..StoreConfig::default()
+        })
+    }
+
+    fn exported(store: &Store, now: Nanos) -> Vec<Series> {
+        let mut series = Vec::new();
+        store.export(now, &SlotSet::all(), &mut series);
+        series
+    }
+
+    fn merge(from: (&Store, Nanos), to: (&Store, Nanos)) {
+        for series in exported(from.0, from.1) {
+            to.0.merge(to.1, &series);
+        }
+    }
+
+    /// Key 0 has two series, key 1 a tombstone, key 2 is also charged in the live store, and key 9 only there.
+    #[test]
+    fn moving_and_merging_the_rest_equals_merging_everything() {
+        for algorithm in every_algorithm(100, 60_000) {
+            let ask = |number| one(key_in_shard(0, number), algorithm.into());
+            let [first, second, saved, moved, merged] = [1, 2, 3, 4, 4].map(store_of);
+            for number in 0..6 {
+                first.decide(NOW, &ask(number), Mode::Consume);
+            }
+            first.amend(NOW, &ask(1), Change::Reset);
+            second.decide(NOW, &ask(0), Mode::Consume);
+            let (ahead, saved_now) = (Nanos::from_millis(500_000), later(500));
+            saved.close(&SlotSet::all());
+            for store in [&first, &second] {
+                merge((store, NOW), (&saved, saved_now));
+            }
+            for store in [&moved, &merged] {
+                for number in [2, 9] {
+                    store.decide(NOW, &ask(number), Mode::Consume);
+                }
+            }
+            merge((&saved, saved_now), (&merged, NOW));
+            assert_eq!(moved.move_from(&saved, ahead, &SlotSet::all()), 3);
+            merge((&saved, saved_now), (&moved, NOW));
+            let [moved, merged] = [moved, merged].map(|store| {
+                store.lock(0).table.assert_invariants();
+                let mut series = exported(&store, later(1));
+                series.sort_by_key(|it| (it.key, it.writer));
+                series
+            });
+            assert_eq!(moved, merged, "{algorithm:?}");
+        }
+    }
+}
