@@ -4,6 +4,7 @@
 //! the API reports and the node does not know: policy settings and the results of reloads. This file has the
 //! check path, and `operator` has the operator endpoints.
 
+mod inspector;
 mod metrics;
 mod operator;
 mod overrides;

@@ -55,7 +55,7 @@ pub enum Command {
     Status(StatusArguments),
     /// Show live cluster traffic and the busiest keys
     Top(TopArguments),
-    /// Show or reset the counter of one key
+    /// Show a customer's usage, or reset a counter
     #[command(subcommand)]
     Keys(KeysCommand),
     /// Raise, lower or block one customer on all nodes
@@ -73,7 +73,7 @@ pub enum Command {
     /// Create a cluster's CA and issue certificates
     #[command(subcommand)]
     Certs(CertsCommand),
-    /// Validate and inspect policy files
+    /// Validate a policy file, or show a node's policies
     #[command(subcommand)]
     Policies(PoliciesCommand),
     /// Print a shell completion script
@@ -207,10 +207,10 @@ pub struct StatusArguments {
 /// Arguments of `tollgate top`.
 #[derive(Debug, Args)]
 pub struct TopArguments {
-    /// URL or HOST:PORT of the node to get the member list from
+    /// URL or HOST:PORT of any node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
-    /// File containing the operator token, which must be the same on all nodes
+    /// File containing the operator token
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Refresh interval, at least 100ms

@@ -7,6 +7,7 @@ mod certs;
 mod check;
 mod dev;
 mod files;
+mod keys;
 mod node;
 mod operator;
 mod overrides;
@@ -109,7 +110,7 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
         Command::Dev(arguments) => on_runtime(dev::run(arguments)),
         Command::Node(arguments) => node::run(&arguments),
         Command::Keygen(arguments) => certs::keygen(&arguments),
-        Command::Keys(command) => on_runtime(operator::keys(command)),
+        Command::Keys(command) => on_runtime(keys::run(command)),
         Command::Members(command) => on_runtime(operator::members(command)),
         Command::Overrides(command) => on_runtime(overrides::run(command)),
         Command::Switch(arguments) => on_runtime(operator::switch(arguments)),
@@ -124,6 +125,9 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
         Command::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
         Command::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
         Command::Policies(PoliciesCommand::Check(arguments)) => policies::check(&arguments),
+        Command::Policies(PoliciesCommand::Show { target, json }) => {
+            on_runtime(policies::show(target, json))
+        }
     }
 }
 

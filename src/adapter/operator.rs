@@ -7,8 +7,8 @@ use std::{
 
 use tollgate_api::{
     ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView, ForgetError,
-    HandoffView, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot, Operator,
-    OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches,
+    HandoffView, Inspector, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot,
+    Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches,
     TrafficView,
 };
 use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
@@ -48,6 +48,10 @@ impl Operator for NodeAdapter {
     }
 
     fn overrides(&self) -> Option<&dyn OverrideStore> {
+        Some(self)
+    }
+
+    fn inspector(&self) -> Option<&dyn Inspector> {
         Some(self)
     }
 

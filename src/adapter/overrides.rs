@@ -8,7 +8,7 @@ use tollgate_node::Node;
 
 use super::{NodeAdapter, metrics::to_u64};
 
-type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(super) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 impl OverrideStore for NodeAdapter {
     fn set(

@@ -22,7 +22,11 @@ pub struct OperatorTarget {
 /// Subcommands of `tollgate keys`.
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
-    /// Show one key's usage without charging it
+    /// Show a customer's usage of all limits, or of one, without charging it
+    #[command(
+        after_help = "Give the attribute that selects a tier too, such as plan=pro. Without it, the default \
+        tier is assumed."
+    )]
     Show {
         /// The counter.
         #[command(flatten)]
@@ -54,20 +58,23 @@ pub enum MembersCommand {
     },
 }
 
-/// Identifies one counter.
+/// Identifies one counter, or with only attributes, a customer.
 #[derive(Debug, Args)]
 pub struct KeyArguments {
     /// Name of the limit, or POLICY/LIMIT
-    #[arg(long, value_name = "NAME", required_unless_present = "domain")]
+    #[arg(long, value_name = "NAME")]
     pub limit: Option<String>,
-    /// Policy that contains the limit
-    #[arg(long, value_name = "NAME", default_value = "default")]
-    pub policy: String,
+    /// Policy to look in [default: "default" with --limit, otherwise all]
+    #[arg(long, value_name = "NAME")]
+    pub policy: Option<String>,
+    /// Use the counter of this inline limit: the JSON object that checks send as "limit"
+    #[arg(long, value_name = "JSON", conflicts_with_all = ["limit", "policy", "domain"])]
+    pub inline: Option<String>,
     /// Use a counter of this Envoy domain; give the descriptor's entries in order
     #[arg(long, value_name = "NAME", conflicts_with_all = ["limit", "policy"])]
     pub domain: Option<String>,
-    /// The key's attributes, such as ip=203.0.113.7
-    #[arg(value_name = "NAME=VALUE", value_parser = pair)]
+    /// The key's attributes, such as ip=203.0.113.7; a credential may be masked as in `tollgate top`
+    #[arg(value_name = "NAME=VALUE", value_parser = pair, required_unless_present_any = ["limit", "domain"])]
     pub attributes: Vec<(String, String)>,
     /// The node to call.
     #[command(flatten)]

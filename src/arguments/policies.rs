@@ -7,13 +7,22 @@ use std::{ffi::OsStr, path::PathBuf};
 
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand, error::ErrorKind};
 
-use super::pair;
+use super::{OperatorTarget, pair};
 
 /// Validate and inspect policy files.
 #[derive(Debug, Subcommand)]
 pub enum PoliciesCommand {
     /// Validate a policy file and show which limits apply to a request
     Check(PoliciesCheckArguments),
+    /// Print the limits that a running node has loaded
+    Show {
+        /// The node to call.
+        #[command(flatten)]
+        target: OperatorTarget,
+        /// Print the node's JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 /// Arguments of `tollgate policies check`.

@@ -2,12 +2,14 @@
 
 mod envoy;
 mod explain;
+mod show;
 
 use std::borrow::Cow;
 
 use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
 use self::explain::Explanation;
+pub(super) use self::show::{rule_text, show};
 use super::{Exit, Failure};
 use crate::{arguments::PoliciesCheckArguments, config::PolicyFile, output};
 

@@ -28,6 +28,7 @@ mod fleet;
 mod harness;
 mod hostile;
 mod import_cycles;
+mod inspection;
 mod links;
 mod listeners;
 mod log;

@@ -6,7 +6,7 @@ mod chart;
 mod envoy;
 mod http3;
 mod interop;
-mod page;
+pub(crate) mod page;
 mod proxies;
 mod redis;
 

@@ -21,6 +21,12 @@ fn monitoring_shows_the_cluster_and_its_traffic() {
     dashboard_knows_its_metrics(&mut node);
 }
 
+#[test]
+#[ignore = "long tier"]
+fn a_key_is_blocked_and_lifted_on_the_page_of_twenty_nodes() {
+    crate::programs::page::on_call::block_and_lift_under_load(20);
+}
+
 /// Three nodes. The first has seen one client exceed its limit, and one key that contains HTML.
 pub(crate) fn cluster_with_traffic(start: fn(&DevOptions<'_>) -> Dev) -> Dev {
     let cluster = start(&DevOptions {
@@ -63,7 +69,7 @@ fn top_shows_it(cluster: &Dev) {
         shown.contains("ip=192.0.2.9") && !shown.contains('\u{1b}'),
         "{shown}"
     );
-    assert!(!shown.contains("unreachable over HTTP"), "{shown}");
+    assert!(!shown.contains("excluded from the totals"), "{shown}");
 }
 
 /// Every metric that the dashboard asks for is one that a node has.

@@ -1,5 +1,6 @@
 //! A checker and an operator for tests: real policies and keys, counters in a map, canned verdicts.
 
+mod inspector;
 mod operator;
 pub(crate) mod overrides;
 
@@ -131,7 +132,16 @@ impl FakeChecker {
             cost: CostSource::Attribute("tokens".to_owned()),
             ..spec("tokens", 1000, 60_000, &["ip"])
         };
+        let tiered = LimitSpec {
+            limit: LimitNumber::By {
+                attribute: "plan".to_owned(),
+                values: vec![("pro".to_owned(), tollgate_limit::TierNumber::Unlimited)],
+                default: tollgate_limit::TierNumber::Units(100),
+            },
+            ..spec("plan", 100, 60_000, &["ip"])
+        };
         for (policy, spec) in [
+            ("tiered", tiered),
             ("jobs", spec_of("running", 2, permits.clone())),
             ("jobs", spec("starts", 100, 60_000, &["ip"])),
             ("permits", spec_of("running", 2, permits)),

@@ -35,10 +35,11 @@ pub use self::{
     limiter::{Acted, Checked, Checker},
     operator::{
         Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
-        FollowerMetrics, ForgetError, HandoffView, KeyTraffic, LatencyHistogram, LimitMetrics,
-        LimitTraffic, MemberView, MetricsSnapshot, Operator, OverrideMetrics, OverrideStore,
-        OwnerMetrics, PathView, PeerMetrics, PersistenceView, Readiness, ReloadMetrics,
-        ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches, TrafficView,
+        FollowerMetrics, ForgetError, HandoffView, Inspector, KeyTraffic, LatencyHistogram,
+        LimitMetrics, LimitTraffic, MemberTraffic, MemberView, MetricsSnapshot, Operator,
+        OverrideMetrics, OverrideStore, OwnerMetrics, PathView, PeerMetrics, PersistenceView,
+        Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches,
+        TrafficView,
     },
     token::{Token, TokenError},
 };

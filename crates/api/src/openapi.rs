@@ -32,7 +32,10 @@ use utoipa::{
 };
 
 use crate::operator::json::{ClusterBody, ExplanationBody, TrafficBody};
-use crate::operator::overrides::OverridesBody;
+use crate::operator::{
+    cluster_traffic::ClusterTrafficBody, overrides::OverridesBody, policies::PoliciesBody,
+    usage::UsageBody,
+};
 
 /// The name of the bearer token's security scheme.
 const TOKEN: &str = "token";
@@ -102,6 +105,9 @@ fn components() -> Components {
         schemas_of::<responses::MiddlewareRefusal>(),
         schemas_of::<ClusterBody<'_>>(),
         schemas_of::<TrafficBody<'_>>(),
+        schemas_of::<ClusterTrafficBody<'_>>(),
+        schemas_of::<UsageBody<'_>>(),
+        schemas_of::<PoliciesBody<'_>>(),
         schemas_of::<responses::Problem>(),
         schemas_of::<envoy::EnvoyRequest>(),
         schemas_of::<envoy::EnvoyResponse>(),

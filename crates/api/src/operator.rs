@@ -2,9 +2,13 @@
 //! it returns.
 
 mod cluster;
+pub(crate) mod cluster_traffic;
+mod inspector;
 pub(crate) mod json;
 mod metrics;
 pub(crate) mod overrides;
+pub(crate) mod policies;
+pub(crate) mod usage;
 
 use std::pin::Pin;
 
@@ -17,6 +21,7 @@ pub use self::{
         ClusterView, ConnectivityView, HandoffView, MemberView, PathView, PersistenceView,
         ShortTimeout,
     },
+    inspector::{Inspector, MemberTraffic},
     metrics::{
         Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
         MetricsSnapshot, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
@@ -66,6 +71,11 @@ pub trait Operator: Send + Sync + 'static {
 
     /// The overrides and blocks: `/v1/overrides`. There are none by default.
     fn overrides(&self) -> Option<&dyn OverrideStore> {
+        None
+    }
+
+    /// The view of all members: `/v1/cluster/traffic`, `/v1/usage`, and masked keys. There is none by default.
+    fn inspector(&self) -> Option<&dyn Inspector> {
         None
     }
 

@@ -51,8 +51,8 @@ pub use self::{
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
         Application, Applied, AppliedLimits, Call, CheckError, DEFAULT_POLICY, Limit,
-        MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause, Pattern, Policies, Policy, PolicyError,
-        Tally,
+        LimitDescription, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause, Pattern, Policies,
+        Policy, PolicyError, Tally,
         overrides::{
             MAX_OVERRIDES, Override, OverrideAttribute, OverrideError, OverrideId, OverrideIndex,
             OverrideSpec, Uncounted,
@@ -72,7 +72,7 @@ pub use self::{
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, MAX_ATTRIBUTES,
         MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Repeated, client_address, header_text, is_credential,
-        parse_address,
+        is_mask, parse_address,
     },
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,

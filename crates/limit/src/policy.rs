@@ -25,7 +25,7 @@ use std::{borrow::Cow, collections::HashMap, sync::Arc};
 use smallvec::SmallVec;
 
 pub use self::{
-    limit::{Application, Limit},
+    limit::{Application, Limit, LimitDescription},
     matching::{Mismatch, MismatchCause},
     networks::parse_network,
     pattern::Pattern,

@@ -21,7 +21,7 @@ pub(crate) use self::attributes::{HEADER, same_name};
 pub use self::{
     address::{client_address, parse_address},
     attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
-    credentials::is_credential,
+    credentials::{is_credential, is_mask},
     headers::header_text,
 };
 

@@ -78,7 +78,8 @@ pub fn printable(text: &str) -> String {
 }
 
 /// Formats a Unix time in UTC, to the second.
-pub(crate) fn format_time(nanos: Nanos) -> String {
+#[must_use]
+pub fn format_time(nanos: Nanos) -> String {
     let whole = nanos.as_nanos() / 1_000_000_000 * 1_000_000_000;
     // 64 bits of nanoseconds end in 2554, far before jiff's last year.
     Timestamp::from_nanosecond(whole.into()).map_or_else(|_late| String::new(), |it| it.to_string())

@@ -35,8 +35,9 @@ use crate::{
     link::Group,
     operator_state::OperatorState,
     telemetry::{
-        hot_keys::{HotKeys, Sample},
+        hot_keys::Sample,
         spans::{OpenSpan, Spans},
+        traffic::Traffic,
     },
 };
 
@@ -46,7 +47,7 @@ pub(crate) struct Checker {
     pub(crate) policies: ArcSwap<Policies>,
     pub(crate) switches: Arc<SwitchBoard>,
     state: Arc<OperatorState>,
-    pub(crate) hot: HotKeys,
+    traffic: Arc<Traffic>,
     spans: Arc<Spans>,
     clock: TokioClock,
     boot: BootId,
@@ -73,11 +74,11 @@ impl Checker {
             clock: forwarder.owner.clock.clone(),
             boot: forwarder.owner.boot,
             longest_wait: forwarder.timeouts.longest_wait(),
+            traffic: Arc::clone(&pipeline.traffic),
             pipeline: Arc::new(pipeline),
             policies: ArcSwap::new(policies),
             switches: Arc::clone(&state.switches),
             state,
-            hot: HotKeys::default(),
             spans,
             next_number: AtomicU64::new(1),
         }
@@ -179,7 +180,7 @@ impl Checker {
         Checked::Later(Box::pin(async move {
             let peeked = peeked.decision().await;
             if !peeked.is_allowed() {
-                checker.pipeline.tally(request.mode, &peeked.limits);
+                checker.pipeline.tally(&request, &peeked.limits);
                 return checker.observe(peeked, sample, span);
             }
             let now = checker.clock.now();
@@ -211,7 +212,11 @@ impl Checker {
             trace: span.map(|span| span.context),
         };
         let sample = match purpose {
-            Purpose::Client => self.hot.sample(request.id.number, question, applied),
+            Purpose::Client | Purpose::Blocked => {
+                self.traffic
+                    .hot
+                    .sample(request.id.number, question, applied)
+            }
             Purpose::Claim => None,
         };
         (request, sample, span)
@@ -224,7 +229,7 @@ impl Checker {
         applied: Applied,
     ) -> DirectCheck {
         let id = self.next_id();
-        let sample = self.hot.sample_direct(id.number, counter, &applied);
+        let sample = self.traffic.hot.sample_direct(id.number, counter, &applied);
         DirectCheck {
             applied,
             id,
@@ -296,7 +301,7 @@ impl Checker {
         span: Option<OpenSpan>,
     ) -> Decision {
         if let Some(sample) = sample {
-            self.hot.record(self.clock.now(), sample, &decision);
+            self.traffic.hot.record(self.clock.now(), sample, &decision);
         }
         if let Some(span) = span {
             self.spans.answered(span, &decision);
@@ -402,6 +407,8 @@ type Asks = SmallVec<[Ask; 2]>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Client,
+    /// A client's check that a block refuses, whatever its limits decide.
+    Blocked,
     /// Marks a receipt (the token for a refund or release) as used. A claim never fails over, as a slow owner and its
     /// standby would each accept one use. It is never cached or sampled, as each key occurs once.
     Claim,

@@ -60,8 +60,8 @@ pub use self::{
     credentials::chain::RoleError,
     direct_counters::Counting,
     node::{
-        Connectivity, ForgetError, MemberDetails, MemberReport, Node, NodeReport, PeerPath,
-        PeerReport, StartError,
+        Connectivity, ForgetError, InspectionError, MemberDetails, MemberReport, Node, NodeReport,
+        PeerPath, PeerReport, StartError,
     },
     operator_state::OverridesReport,
     owner::{FollowerReport, ReplicaReport},

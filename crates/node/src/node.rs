@@ -1,9 +1,10 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settling`, `packet_relay`), report its state (`report`), change the operator state (`overrides`) and stop
-//! it (`leave`).
+//! `settling`, `packet_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
+//! state (`overrides`) and stop it (`leave`).
 
+mod inspection;
 mod leave;
 mod maintenance;
 mod monitor;
@@ -23,15 +24,16 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Cost, CounterOperation,
     KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, Policies, Question, Receipt, Rule, SlotId,
     Tally,
 };
-use tollgate_wire::identity::Phase;
+use tollgate_wire::{identity::Phase, peer::Hello};
 
 pub use self::{
+    inspection::InspectionError,
     report::{Connectivity, MemberDetails, MemberReport, NodeReport, PeerPath, PeerReport},
     start::StartError,
     voters::ForgetError,
@@ -50,7 +52,7 @@ use crate::{
     persistence::{PersistenceReport, Persister},
     replication::Pump,
     routes::RouteTable,
-    telemetry::hot_keys::HotReport,
+    telemetry::{hot_keys::HotReport, traffic::Traffic},
     transport::{
         Http3Connection, Transport,
         clients::{AuthorizedStream, ClientStream, ClientStreams},
@@ -77,7 +79,9 @@ pub struct Node {
     pump: Arc<Pump>,
     persister: Option<Persister>,
     clients: Mutex<ClientStreams>,
-    /// Leaked, once per start: `inline_tally()` is `const`, so it cannot dereference an `Arc`.
+    pub(crate) traffic: Arc<Traffic>,
+    inspections: Semaphore,
+    /// That of `traffic`, which a `const` accessor cannot reach through the `Arc`.
     inline_tally: &'static Tally,
 }
 
@@ -207,7 +211,7 @@ impl Node {
     /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other owners.
     #[must_use]
     pub fn hot_keys(&self) -> HotReport {
-        self.checker.hot.report(self.now())
+        self.traffic.hot.report(self.now())
     }
 
     /// Waits until the keys have owners and all of them are reachable. Until then, a check may fall
@@ -245,6 +249,17 @@ impl Node {
                 .wrapping_sub(before.ceil_millis())
                 .cast_signed();
             tracing::warn!(step_ms, "wall clock changed");
+        }
+    }
+
+    /// The first message of a stream to a peer, without the link's number.
+    fn hello(&self) -> Hello {
+        Hello {
+            cluster: self.config.cluster.as_str().to_owned(),
+            cluster_fingerprint: self.server.cluster_fingerprint,
+            node: self.config.node.as_str().to_owned(),
+            boot: self.owner.boot,
+            link: 0,
         }
     }
 
@@ -301,6 +316,7 @@ impl Node {
     pub fn replace_policies(&self, mut policies: Policies) {
         policies.inherit(&self.checker.policies.load());
         let fingerprint = policies.fingerprint();
+        self.track_traffic(&policies);
         let policies = Arc::new(policies);
         self.state.replace_policies(Arc::clone(&policies));
         let old = self.checker.policies.swap(policies);

@@ -1,4 +1,4 @@
-//! Serves the requests of peers: checks, adjustments, reads, pings and status updates.
+//! Serves the requests of peers: checks, adjustments, reads, pings, status updates and traffic reports.
 //!
 //! Each stream has one task. It reads the frames that have arrived, reads the clock once, handles them inline and
 //! responds in one write, so a check needs no task, channel or allocation. Only a check that waits for a handoff or a
@@ -40,7 +40,7 @@ use crate::{
     replication,
     routes::RouteTable,
     status::StatusBoard,
-    telemetry::spans::Spans,
+    telemetry::{spans::Spans, traffic::Traffic},
     transport::{
         frames::{Filled, FrameReader, FramesError, StreamError},
         peer_protocol,
@@ -61,6 +61,7 @@ pub(crate) struct PeerServer {
     pub(crate) introductions: Introductions,
     pub(crate) callers: Callers,
     pub(crate) spans: Arc<Spans>,
+    pub(crate) traffic: Arc<Traffic>,
     /// The single-threaded runtime, for work whose order matters across tasks.
     pub(crate) main: Handle,
 }

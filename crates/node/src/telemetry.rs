@@ -1,9 +1,12 @@
-//! Observability: metrics, hot keys, memory warnings, trace spans and a throttle for repeated log lines.
+//! Observability: metrics, traffic history, hot keys, memory warnings, trace spans and a throttle for repeated log lines.
 
+mod aliases;
+mod history;
 pub(crate) mod hot_keys;
 pub(crate) mod memory;
 pub(crate) mod metrics;
 pub(crate) mod spans;
+pub(crate) mod traffic;
 
 use tollgate_limit::Nanos;
 

@@ -9,6 +9,7 @@
 //! A check is a header followed by one *ask* per limit in the same body, so neither side allocates a list.
 
 mod check;
+mod inspection;
 mod operator_state;
 mod reply;
 mod request;
@@ -17,6 +18,7 @@ mod switches;
 
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Route},
+    inspection::{CheckCounts, Inspection, KeyCounts, LimitCounts, TrafficReport},
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
     reply::{
         Decider, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,

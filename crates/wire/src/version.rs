@@ -14,7 +14,8 @@ pub const CLIENT: Protocol = Protocol {
 /// The protocol between nodes. Since version 2, an unknown request or algorithm gets an
 /// "unsupported" response and leaves the connection open. Version 3 adds zones, billing periods, the
 /// [`MemberStatus`](crate::peer::MemberStatus), [interim responses](crate::peer::put_pending), the
-/// [operator state](crate::peer::StateMessage) and [exclusive slots](crate::replica::put_exclusive).
+/// [operator state](crate::peer::StateMessage), [traffic reports](crate::peer::Inspection) and
+/// [exclusive slots](crate::replica::put_exclusive).
 pub const PEER: Protocol = Protocol {
     name: "tollgate-peer",
     oldest: 1,

@@ -2,11 +2,11 @@
 //!
 //! Clients choose the keys, so keys are escaped before they reach the terminal.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
-use tollgate_logs::format::Table;
+use serde::Deserialize;
+use tollgate_logs::format::{Table, printable};
 
-use super::{Sample, TrafficResponse};
 use crate::command::api_bodies::ClusterResponse;
 
 /// The most rows in the tables of limits and keys.
@@ -21,8 +21,46 @@ pub(super) struct Frame {
     keys: Table,
 }
 
+/// The response to `GET /v1/cluster/traffic`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Traffic {
+    members: Vec<MemberRates>,
+    missing: Vec<MissingMember>,
+    per_second: Rates,
+    limits: Vec<LimitRates>,
+    hottest: Vec<KeyRates>,
+}
+
+#[derive(Debug, Deserialize)]
+struct MemberRates {
+    id: String,
+    per_second: Rates,
+}
+
+#[derive(Debug, Deserialize)]
+struct MissingMember {
+    id: String,
+    reason: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct LimitRates {
+    policy: String,
+    name: String,
+    per_second: Rates,
+}
+
+#[derive(Debug, Deserialize)]
+struct KeyRates {
+    policy: String,
+    limit: String,
+    key: String,
+    checks_per_second: f64,
+    refused_per_second: f64,
+}
+
 /// Checks per second.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Deserialize)]
 struct Rates {
     admitted: f64,
     refused: f64,
@@ -33,72 +71,41 @@ impl Rates {
     fn checks(self) -> f64 {
         self.admitted + self.refused
     }
-
-    fn add(&mut self, other: Self) {
-        self.admitted += other.admitted;
-        self.refused += other.refused;
-        self.by_fallback += other.by_fallback;
-    }
 }
 
 impl Frame {
-    /// Shows the traffic between two samples. Without an earlier sample, the rates are zero.
-    pub(super) fn new(cluster: &ClusterResponse, before: Option<&Sample>, now: &Sample) -> Self {
-        let rates = rates(before, now);
-        let mut summary = vec![format!(
-            "{} of {} members active, as {} sees it",
-            cluster.active(),
-            cluster.members.len(),
-            cluster.this
-        )];
+    pub(super) fn new(cluster: &ClusterResponse, traffic: &Traffic) -> Self {
+        let mut summary = vec![
+            format!(
+                "{} of {} members active, as {} sees it",
+                cluster.active(),
+                cluster.members.len(),
+                cluster.this
+            ),
+            format!(
+                "{} checks/s, {} refused/s in the last 10 s",
+                format_rate(traffic.per_second.checks()),
+                format_rate(traffic.per_second.refused)
+            ),
+        ];
         summary.extend(cluster.notices());
-        if !now.unreachable.is_empty() {
-            let unreachable = now.unreachable.join(", ");
-            summary.push(format!(
-                "unreachable over HTTP and excluded from the totals: {unreachable}"
-            ));
+        let missing = traffic.missing.iter();
+        let missing: Vec<_> = missing
+            .map(|it| format!("{} ({})", it.id, it.reason))
+            .collect();
+        if !missing.is_empty() {
+            summary.push(format!("excluded from the totals: {}", missing.join(", ")));
         }
         Self {
             summary,
-            members: members(cluster, &rates),
-            limits: limits(&rates),
-            keys: keys(now),
+            members: members(cluster, traffic),
+            limits: limits(traffic),
+            keys: keys(traffic),
         }
     }
 }
 
-/// The rates between two samples, by member, policy and limit.
-fn rates(before: Option<&Sample>, now: &Sample) -> BTreeMap<(String, String, String), Rates> {
-    let mut rates = BTreeMap::new();
-    let Some(before) = before else {
-        return rates;
-    };
-    let seconds = now.at.saturating_duration_since(before.at).as_secs_f64();
-    for (member, traffic) in &now.traffic {
-        let old = before.traffic.get(member).map(|old| &old.limits);
-        for limit in &traffic.limits {
-            let same =
-                |old: &&super::LimitTotals| old.policy == limit.policy && old.name == limit.name;
-            let Some(old) = old.into_iter().flatten().find(same) else {
-                continue;
-            };
-            // A node that has restarted counts from zero.
-            let rate = |new: u64, old: u64| float(new.saturating_sub(old)) / seconds.max(0.001);
-            let name = (member.clone(), limit.policy.clone(), limit.name.clone());
-            rates.insert(
-                name,
-                Rates {
-                    admitted: rate(limit.admitted, old.admitted),
-                    refused: rate(limit.refused, old.refused),
-                    by_fallback: rate(limit.by_fallback, old.by_fallback),
-                },
-            );
-        }
-    }
-    rates
-}
-
-fn members(cluster: &ClusterResponse, rates: &BTreeMap<(String, String, String), Rates>) -> Table {
+fn members(cluster: &ClusterResponse, traffic: &Traffic) -> Table {
     let mut table = Table::default();
     table.row([
         "node",
@@ -109,28 +116,25 @@ fn members(cluster: &ClusterResponse, rates: &BTreeMap<(String, String, String),
         "refused/s",
     ]);
     for member in &cluster.members {
-        let mut sum = Rates::default();
-        let own = rates.iter().filter(|((node, ..), _)| *node == member.id);
-        own.for_each(|(_, rates)| sum.add(*rates));
+        let own = traffic.members.iter().find(|it| it.id == member.id);
+        let rate = |of: fn(Rates) -> f64| {
+            own.map_or_else(|| "-".to_owned(), |it| format_rate(of(it.per_second)))
+        };
         table.row([
             member.id.clone(),
             member.phase.clone(),
             if member.reachable { "yes" } else { "no" }.to_owned(),
             member.slots.to_string(),
-            format_rate(sum.checks()),
-            format_rate(sum.refused),
+            rate(Rates::checks),
+            rate(|it| it.refused),
         ]);
     }
     table
 }
 
-fn limits(rates: &BTreeMap<(String, String, String), Rates>) -> Table {
-    let mut sums = BTreeMap::<(&str, &str), Rates>::new();
-    for ((_, policy, limit), rates) in rates {
-        sums.entry((policy, limit)).or_default().add(*rates);
-    }
-    let mut sums: Vec<_> = sums.into_iter().collect();
-    sums.sort_by(|(_, one), (_, other)| other.checks().total_cmp(&one.checks()));
+fn limits(traffic: &Traffic) -> Table {
+    let mut limits: Vec<_> = traffic.limits.iter().collect();
+    limits.sort_by(|a, b| b.per_second.checks().total_cmp(&a.per_second.checks()));
     let mut table = Table::default();
     table.row([
         "limit",
@@ -139,56 +143,41 @@ fn limits(rates: &BTreeMap<(String, String, String), Rates>) -> Table {
         "refused/s",
         "by fallback/s",
     ]);
-    for ((policy, limit), rates) in sums.into_iter().take(MAX_ROWS) {
+    for limit in limits.into_iter().take(MAX_ROWS) {
         table.row([
-            limit.to_owned(),
-            if policy.is_empty() { "-" } else { policy }.to_owned(),
-            format_rate(rates.admitted),
-            format_rate(rates.refused),
-            format_rate(rates.by_fallback),
+            limit.name.clone(),
+            policy_or_dash(&limit.policy),
+            format_rate(limit.per_second.admitted),
+            format_rate(limit.per_second.refused),
+            format_rate(limit.per_second.by_fallback),
         ]);
     }
     table
 }
 
-/// The keys with the highest check rates, summed over all members.
-fn keys(now: &Sample) -> Table {
-    let mut sums = BTreeMap::<(&str, &str), Rates>::new();
-    for TrafficResponse {
-        counted_ms,
-        hottest,
-        ..
-    } in now.traffic.values()
-    {
-        let seconds = (float(*counted_ms) / 1000.0).max(1.0);
-        for key in hottest {
-            let refused = float(key.refused) / seconds;
-            let rates = Rates {
-                admitted: float(key.checks) / seconds - refused,
-                refused,
-                by_fallback: 0.0,
-            };
-            sums.entry((&key.key, &key.limit)).or_default().add(rates);
-        }
-    }
-    let mut sums: Vec<_> = sums.into_iter().collect();
-    sums.sort_by(|(_, one), (_, other)| other.checks().total_cmp(&one.checks()));
+fn keys(traffic: &Traffic) -> Table {
     let mut table = Table::default();
     table.row([
         "hottest key, last 10 to 20 s",
         "limit",
+        "policy",
         "checks/s",
         "refused/s",
     ]);
-    for ((key, limit), rates) in sums.into_iter().take(MAX_ROWS) {
+    for key in traffic.hottest.iter().take(MAX_ROWS) {
         table.row([
-            key.escape_debug().to_string(),
-            limit.to_owned(),
-            format_rate(rates.checks()),
-            format_rate(rates.refused),
+            printable(&key.key),
+            key.limit.clone(),
+            policy_or_dash(&key.policy),
+            format_rate(key.checks_per_second),
+            format_rate(key.refused_per_second),
         ]);
     }
     table
+}
+
+fn policy_or_dash(policy: &str) -> String {
+    if policy.is_empty() { "-" } else { policy }.to_owned()
 }
 
 fn format_rate(rate: f64) -> String {
@@ -197,11 +186,6 @@ fn format_rate(rate: f64) -> String {
     } else {
         format!("{rate:.0}")
     }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
-const fn float(number: u64) -> f64 {
-    number as f64
 }
 
 impl fmt::Display for Frame {
@@ -218,63 +202,42 @@ impl fmt::Display for Frame {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, time::Duration};
+    use serde_json::{from_value, json};
 
-    use serde_json::json;
+    use super::Frame;
 
-    use crate::command::{
-        api_bodies::ClusterResponse,
-        top::{Frame, Sample, TrafficResponse, now},
-    };
-
-    fn cluster() -> ClusterResponse {
+    #[test]
+    fn a_missing_member_has_no_rates_and_keys_are_escaped() {
         let member = |id: &str| {
             json!({"id": id, "phase": "active", "reachable": true, "peer": "127.0.0.1:1", "api": "127.0.0.1:2",
                    "weight": 1, "slots": 32768, "placement": "p", "policies": "a"})
         };
-        let members = [member("n1"), member("n2"), member("n3")];
-        let response = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
-        serde_json::from_value(response).unwrap()
-    }
-
-    fn traffic(id: &str, admitted: u64, refused: u64) -> (String, TrafficResponse) {
-        let response = json!({
-            "self": id, "counted_ms": 10_000,
-            "limits": [{"policy": "api", "name": "per-ip", "admitted": admitted, "refused": refused,
-                        "by_fallback": 0}],
-            "hottest": [{"policy": "api", "limit": "per-ip", "key": "ip=\u{1b}[2J", "checks": 200, "refused": 50}],
-            "most_refused": [],
+        let members = [member("n1"), member("n2")];
+        let cluster = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
+        let rates = json!({"admitted": 100, "refused": 20, "by_fallback": 0});
+        let traffic = json!({
+            "members": [{"id": "n1", "per_second": rates}],
+            "missing": [{"id": "n2", "reason": "unreachable"}],
+            "per_second": rates,
+            "limits": [{"policy": "api", "name": "per-ip", "per_second": rates}],
+            "hottest": [{"policy": "api", "limit": "per-ip", "key": "ip=\u{1b}[2J",
+                         "checks_per_second": 40, "refused_per_second": 10}],
         });
-        (id.to_owned(), serde_json::from_value(response).unwrap())
-    }
-
-    #[test]
-    fn rates_cover_all_members_between_two_samples() {
-        let first = Sample {
-            at: now(),
-            traffic: BTreeMap::from([traffic("n1", 1_000, 100), traffic("n2", 9_000, 900)]),
-            unreachable: Vec::new(),
-        };
-        // n2 has restarted.
-        let second = Sample {
-            at: first.at + Duration::from_secs(2),
-            traffic: BTreeMap::from([traffic("n1", 1_200, 140), traffic("n2", 10, 0)]),
-            unreachable: vec!["n3".to_owned()],
-        };
-        let frame = Frame::new(&cluster(), Some(&first), &second).to_string();
+        let frame = Frame::new(&from_value(cluster).unwrap(), &from_value(traffic).unwrap());
+        let frame = frame.to_string();
         let rows: Vec<Vec<_>> = frame
             .lines()
             .map(|line| line.split_whitespace().collect())
             .collect();
         for row in [
             &["n1", "active", "yes", "32768", "120", "20"][..],
-            &["n2", "active", "yes", "32768", "0.0", "0.0"],
+            &["n2", "active", "yes", "32768", "-", "-"],
             &["per-ip", "api", "100", "20", "0.0"],
-            &["ip=\\u{1b}[2J", "per-ip", "40", "10"],
+            &["ip=\\u{1b}[2J", "per-ip", "api", "40", "10"],
         ] {
             assert!(rows.iter().any(|seen| seen == row), "{row:?} in\n{frame}");
         }
-        assert!(frame.contains("excluded from the totals: n3"));
+        assert!(frame.contains("excluded from the totals: n2 (unreachable)"));
         assert!(!frame.contains('\u{1b}'));
     }
 }

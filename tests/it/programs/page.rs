@@ -3,6 +3,7 @@
 //! These tests run alone: as root, Chromium raises its own priority and starves other clusters.
 
 pub(super) mod browser;
+pub(crate) mod on_call;
 
 use std::{fs, path::Path, time::Duration};
 
@@ -23,16 +24,19 @@ fn shows_members_and_traffic() {
     let cluster = cluster_with_traffic(Dev::start_alone);
     redis(&cluster, 0, "CL.THROTTLE k 5 20 60\nGET k");
     let mut page = Page::open(chromium, &cluster.nodes[0].http);
+    page.click("#rankings [value=hottest]");
     let shown = until("the page shows the cluster and a chart", SOON, || {
         let html = page.say("document.body.innerHTML")?;
         let html = html.as_str()?;
         let expected = [
-            "3 of 3 members active",
-            "<td>n1</td>",
-            "<td>n3</td>",
-            ">ip=192.0.2.9</td>",
-            "<polyline",
-            r#"<td>redis</td><td class="number">3</td><td class="number">1</td>"#,
+            "All 3 members are healthy",
+            ">n1</td>",
+            ">n3</td>",
+            ">ip=192.0.2.9</button>",
+            r#"<rect class="refused""#,
+            "redis 3 (1 failed)",
+            "Each ip: 5 per hour",
+            "ip=&lt;b id=x&gt;",
         ];
         expected
             .iter()
@@ -40,10 +44,20 @@ fn shows_members_and_traffic() {
             .then(|| html.to_owned())
     });
     // Client input is escaped.
-    assert!(shown.contains("ip=&lt;b id=x&gt;"), "{shown}");
+    assert_eq!(
+        page.say("byId('x')"),
+        Some(serde_json::Value::Null),
+        "{shown}"
+    );
     let png = page.screenshot();
     assert!(png.len() > 10_000);
     fs::write(Path::new(env!("CARGO_TARGET_TMPDIR")).join("page.png"), png).unwrap();
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn a_key_is_blocked_and_lifted_under_load() {
+    on_call::block_and_lift_under_load(3);
 }
 
 /// A switch set on the third node's page takes effect on the first node.
@@ -75,7 +89,7 @@ fn requires_the_token_and_sets_switches() {
     for (told, wanted) in [
         (
             "wrong-but-long-enough",
-            "byId('summary').textContent.includes('the token is wrong')",
+            "byId('summary').textContent.includes('token is wrong')",
         ),
         (TOKEN, "byId('login').hidden && !byId('content').hidden"),
     ] {
@@ -86,12 +100,12 @@ fn requires_the_token_and_sets_switches() {
     }
     let mut first = cluster.node(0);
     for on in [true, false] {
-        // The confirmation dialog would block a synchronous click.
-        page.say("void setTimeout(() => byId('kill').click())")
-            .unwrap();
+        page.click("#kill");
+        page.click("#confirm");
+        let state = if on { "on" } else { "off" };
         page.until(
-            "the page tells",
-            &format!("byId('kill').ariaPressed === '{on}'"),
+            "the page shows the switch",
+            &format!("byId('kill-state').textContent === '{state}'"),
         );
         until(
             "the switch holds at the first",

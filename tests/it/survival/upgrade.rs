@@ -49,6 +49,9 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
             assert_eq!(refund(&cluster, number, &unspent), 200);
             until_used(&cluster, &ip, 1);
             check_over_quic(from, &cluster, number);
+            if round == 0 {
+                until_only_older_members_are_missing(&cluster, number);
+            }
         }
     }
     let sent = load.end();
@@ -161,6 +164,17 @@ fn saved_counts_survive_ten_restarts_an_upgrade_and_a_rollback() {
             (response.status == 200).then_some(())
         });
     }
+}
+
+/// The cluster's traffic names the members after `upgraded`, which cannot report theirs.
+fn until_only_older_members_are_missing(cluster: &Dev, upgraded: usize) {
+    let older = (upgraded + 2..=NODES.len())
+        .map(|it| json!({"id": format!("n{it}"), "reason": "runs a release before 0.3.0"}));
+    let older: Value = older.collect();
+    until("only the older members are missing", AGREE, || {
+        let traffic = cluster.node(0).get("/v1/cluster/traffic").ok()?;
+        (traffic.body["missing"] == older).then_some(())
+    });
 }
 
 fn refund(cluster: &Dev, number: usize, receipt: &Value) -> u16 {

@@ -158,6 +158,10 @@ impl Operator for FakeOperator {
         Some(&super::overrides::FakeOverrides)
     }
 
+    fn inspector(&self) -> Option<&dyn crate::Inspector> {
+        Some(&super::inspector::FakeInspector)
+    }
+
     fn set_switch(&self, switch: Switch, on: bool) -> Switches {
         let mut switches = self.switches.lock().unwrap();
         match switch {

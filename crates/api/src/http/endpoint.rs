@@ -22,6 +22,9 @@ pub(crate) enum Endpoint {
     Release,
     Cluster,
     Traffic,
+    ClusterTraffic,
+    Usage,
+    Policies,
     Keys,
     Members,
     Overrides,
@@ -42,7 +45,7 @@ pub(crate) enum Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 27] = [
+    pub(crate) const ALL: [Self; 30] = [
         Self::Check,
         Self::Checks,
         Self::Explain,
@@ -56,6 +59,9 @@ impl Endpoint {
         Self::Release,
         Self::Cluster,
         Self::Traffic,
+        Self::ClusterTraffic,
+        Self::Usage,
+        Self::Policies,
         Self::Keys,
         Self::Members,
         Self::Overrides,
@@ -121,6 +127,9 @@ impl Endpoint {
             Self::Release => "/v1/release",
             Self::Cluster => "/v1/cluster",
             Self::Traffic => "/v1/traffic",
+            Self::ClusterTraffic => "/v1/cluster/traffic",
+            Self::Usage => "/v1/usage",
+            Self::Policies => "/v1/policies",
             Self::Keys => "/v1/keys",
             Self::Members => "/v1/members/",
             Self::Overrides => "/v1/overrides",
@@ -154,6 +163,9 @@ impl Endpoint {
             Self::Release => "release",
             Self::Cluster => "cluster",
             Self::Traffic => "traffic",
+            Self::ClusterTraffic => "cluster_traffic",
+            Self::Usage => "usage",
+            Self::Policies => "policies",
             Self::Keys => "keys",
             Self::Members => "members",
             Self::Overrides => "overrides",

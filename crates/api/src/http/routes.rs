@@ -7,6 +7,8 @@ mod check_request;
 mod envoy;
 mod explain;
 pub(super) mod forward_auth;
+mod inspection;
+mod keys;
 mod monitoring;
 mod overrides;
 mod switches;
@@ -48,8 +50,14 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .route(Endpoint::Traffic.path(), get(admin::traffic::<C, O>))
         .route(
             Endpoint::Keys.path(),
-            get(admin::keys::<C, O>).delete(admin::reset::<C, O>),
+            get(keys::read::<C, O>).delete(keys::reset::<C, O>),
         )
+        .route(
+            Endpoint::ClusterTraffic.path(),
+            get(inspection::cluster_traffic::<C, O>),
+        )
+        .route(Endpoint::Usage.path(), get(inspection::usage::<C, O>))
+        .route(Endpoint::Policies.path(), get(inspection::policies::<C, O>))
         .route(
             "/v1/members/{id}",
             axum::routing::delete(admin::forget_member::<C, O>),

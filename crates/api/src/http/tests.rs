@@ -12,6 +12,7 @@ mod forward_auth_sockets;
 mod headers;
 mod http2;
 mod inline;
+mod inspection;
 mod json_types;
 mod metrics;
 mod minimal;

@@ -8,7 +8,10 @@ use super::{
     requests, responses,
 };
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
-use crate::operator::overrides::OverridesBody;
+use crate::operator::{
+    cluster_traffic::ClusterTrafficBody, overrides::OverridesBody, policies::PoliciesBody,
+    usage::UsageBody,
+};
 
 /// The description of one endpoint.
 pub(super) struct Endpoint {
@@ -85,6 +88,13 @@ pub(super) enum Parameter {
     Policy,
     Limit,
     Attributes,
+    /// The definition of a counter's inline limit.
+    Inline,
+    /// The policy and the attributes of a customer.
+    OnlyPolicy,
+    CustomerAttributes,
+    /// The length of a traffic history.
+    Period,
     /// The Envoy domain of a counter.
     Domain,
     /// The id of a node, in the path.
@@ -108,6 +118,7 @@ pub(super) fn all() -> Vec<Endpoint> {
         decisions(),
         adjustments(),
         counters(),
+        inspection(),
         overrides(),
         switches(),
         members(),
@@ -211,11 +222,40 @@ fn counters() -> Vec<Endpoint> {
             Parameter::Policy,
             Parameter::Limit,
             Parameter::Attributes,
+            Parameter::Inline,
             Parameter::Domain,
         ];
-        endpoint.error_statuses = &[400, 401, 404, 503];
+        endpoint.error_statuses = &[400, 401, 403, 404, 503];
     }
     endpoints
+}
+
+fn inspection() -> Vec<Endpoint> {
+    let traffic = "Returns the traffic of all members, with its history and the busiest keys.";
+    let usage = "Returns every counter, override and block that applies to some attributes.";
+    let policies = "Returns the limits that this node has loaded.";
+    let guarded = |path, schema, summary| Endpoint {
+        needs_token: true,
+        error_statuses: &[401],
+        ..get(path, ResponseKind::Json(schema), summary)
+    };
+    vec![
+        Endpoint {
+            parameters: &[Parameter::Period],
+            error_statuses: &[400, 401],
+            ..guarded(
+                "/v1/cluster/traffic",
+                name::<ClusterTrafficBody<'_>>(),
+                traffic,
+            )
+        },
+        Endpoint {
+            parameters: &[Parameter::OnlyPolicy, Parameter::CustomerAttributes],
+            error_statuses: &[400, 401, 404],
+            ..guarded("/v1/usage", name::<UsageBody<'_>>(), usage)
+        },
+        guarded("/v1/policies", name::<PoliciesBody<'_>>(), policies),
+    ]
 }
 
 fn overrides() -> Vec<Endpoint> {

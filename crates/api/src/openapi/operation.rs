@@ -20,7 +20,6 @@ use super::{
 };
 
 const JSON: &str = "application/json";
-const AFTER: &str = "The `next` of the previous page.";
 const PROBLEM: &str = "application/problem+json";
 
 /// The operation for one method of an endpoint.
@@ -72,76 +71,89 @@ fn operation_id(endpoint: &Endpoint, method: &str) -> String {
 }
 
 fn describe_parameter(parameter: Parameter) -> path::Parameter {
-    let text = || ObjectBuilder::new().schema_type(Type::String);
-    let integer = || ObjectBuilder::new().schema_type(Type::Integer);
-    let boolean = ObjectBuilder::new().schema_type(Type::Boolean);
+    let typed = |kind| ObjectBuilder::new().schema_type(kind);
+    let query = |name, schema: ObjectBuilder| {
+        let parameter = ParameterBuilder::new().parameter_in(ParameterIn::Query);
+        parameter.name(name).schema(Some(schema))
+    };
+    let text = |name| query(name, typed(Type::String));
     let in_path = |name| {
-        let named = ParameterBuilder::new().name(name);
-        let parameter = named.parameter_in(ParameterIn::Path);
-        parameter.required(Required::True).schema(Some(text()))
+        text(name)
+            .parameter_in(ParameterIn::Path)
+            .required(Required::True)
     };
-    let built = ParameterBuilder::new().parameter_in(ParameterIn::Query);
-    let status = || Some(integer().minimum(Some(400)).maximum(Some(599)));
-    let (built, description) = match parameter {
-        Parameter::Wait => (
-            built.name("wait").schema(Some(boolean)),
-            "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds.",
-        ),
-        Parameter::MaxWait => (
-            built
-                .name("max_wait_ms")
-                .schema(Some(integer().minimum(Some(0)).maximum(Some(3_600_000)))),
-            "Wait this long at most for a turn. 200 then means that the caller may proceed now.",
-        ),
-        Parameter::Prefer => (
-            built
-                .name("Prefer")
-                .parameter_in(ParameterIn::Header)
-                .schema(Some(text())),
-            "`return=minimal` omits the body of a decision, unless it has a `delay_ms` above zero.",
-        ),
-        Parameter::PolicyInPath => (in_path("policy"), "The policy."),
-        Parameter::NodeInPath => (in_path("id"), "The node's id."),
-        Parameter::OverrideInPath => (in_path("id"), "The override's id."),
-        Parameter::After => (built.name("after").schema(Some(text())), AFTER),
-        Parameter::PageSize => (
-            built.name("page_size").schema(Some(integer())),
-            "From 1 to 1000, the default.",
-        ),
-        Parameter::DenyStatus => (
-            built.name("deny_status").schema(status()),
-            "The status of a refusal. Overrides the policy's setting, which defaults to 429.",
-        ),
-        Parameter::UndecidedStatus => (
-            built.name("undecided_status").schema(status()),
+    let status = |name| {
+        query(
+            name,
+            typed(Type::Integer).minimum(Some(400)).maximum(Some(599)),
+        )
+    };
+    let built = match parameter {
+        Parameter::Wait => query("wait", typed(Type::Boolean)),
+        Parameter::MaxWait => {
+            let millis = typed(Type::Integer).minimum(Some(0));
+            query("max_wait_ms", millis.maximum(Some(3_600_000)))
+        }
+        Parameter::Prefer => text("Prefer").parameter_in(ParameterIn::Header),
+        Parameter::PolicyInPath => in_path("policy"),
+        Parameter::NodeInPath | Parameter::OverrideInPath => in_path("id"),
+        Parameter::After => text("after"),
+        Parameter::PageSize => query("page_size", typed(Type::Integer)),
+        Parameter::DenyStatus => status("deny_status"),
+        Parameter::UndecidedStatus => status("undecided_status"),
+        Parameter::Policy | Parameter::OnlyPolicy => text("policy"),
+        Parameter::Limit => text("limit"),
+        Parameter::Inline => text("inline"),
+        Parameter::Period => text("period"),
+        Parameter::Domain => text("domain"),
+        Parameter::Attributes | Parameter::CustomerAttributes => {
+            let schema = ObjectBuilder::new().additional_properties(Some(Attribute::schema()));
+            let attributes = query("attributes", schema).style(Some(ParameterStyle::Form));
+            attributes.explode(Some(true))
+        }
+    };
+    built.description(Some(description_of(parameter))).build()
+}
+
+const fn description_of(parameter: Parameter) -> &'static str {
+    match parameter {
+        Parameter::Wait => {
+            "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds."
+        }
+        Parameter::MaxWait => {
+            "Wait this long at most for a turn. 200 then means that the caller may proceed now."
+        }
+        Parameter::Prefer => {
+            "`return=minimal` omits the body of a decision, unless it has a `delay_ms` above zero."
+        }
+        Parameter::PolicyInPath => "The policy.",
+        Parameter::NodeInPath => "The node's id.",
+        Parameter::OverrideInPath => "The override's id.",
+        Parameter::After => "The `next` of the previous page.",
+        Parameter::PageSize => "From 1 to 1000, the default.",
+        Parameter::DenyStatus => {
+            "The status of a refusal. Overrides the policy's setting, which defaults to 429."
+        }
+        Parameter::UndecidedStatus => {
             "The status when no node can decide and the fallback is `deny`. Overrides the policy's \
-             setting, which defaults to 503.",
-        ),
-        Parameter::Policy => (
-            built.name("policy").schema(Some(text())),
-            "The policy; `default` if omitted.",
-        ),
-        Parameter::Limit => (
-            built.name("limit").schema(Some(text())),
-            "The limit. Required unless `domain` is given.",
-        ),
-        Parameter::Domain => (
-            built.name("domain").schema(Some(text())),
-            "An Envoy domain, instead of `policy` and `limit`.",
-        ),
-        Parameter::Attributes => (
-            built
-                .name("attributes")
-                .style(Some(ParameterStyle::Form))
-                .explode(Some(true))
-                .schema(Some(
-                    ObjectBuilder::new().additional_properties(Some(Attribute::schema())),
-                )),
-            "`attr.<name>=<value>` for each key attribute of the limit. With `domain`, \
-             `entry.<key>=<value>` for each descriptor entry, in order.",
-        ),
-    };
-    built.description(Some(description)).build()
+             setting, which defaults to 503."
+        }
+        Parameter::Policy => "The policy; `default` if omitted.",
+        Parameter::OnlyPolicy => "The policy; all if omitted.",
+        Parameter::Limit => "The limit. Required unless `inline` or `domain` is given.",
+        Parameter::Inline => {
+            "The `limit` object of a check as JSON, instead of `policy` and `limit`."
+        }
+        Parameter::Period => "The length of the history, from `1m` to `1h`; `5m` if omitted.",
+        Parameter::Domain => "An Envoy domain, instead of `policy` and `limit`.",
+        Parameter::Attributes => {
+            "`attr.<name>=<value>` for each key attribute of the limit; a credential may be masked. With \
+             `domain`, `entry.<key>=<value>` for each descriptor entry, in order."
+        }
+        Parameter::CustomerAttributes => {
+            "`attr.<name>=<value>` for each known attribute; a credential may be masked."
+        }
+    }
 }
 
 fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {

@@ -135,6 +135,9 @@ pub(super) struct Counter {
     /// Why one unit more would be refused; `null` if it would not.
     #[schema(required = true)]
     reason: Option<Reason>,
+    /// The attribute that selects the limit's tier, if the query lacks its value. The default tier was assumed.
+    #[schema(nullable = false)]
+    assumed_tier: Option<String>,
     #[serde(flatten)]
     state: LimitState,
 }

@@ -89,6 +89,9 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             | Endpoint::Release
             | Endpoint::Cluster
             | Endpoint::Traffic
+            | Endpoint::ClusterTraffic
+            | Endpoint::Usage
+            | Endpoint::Policies
             | Endpoint::Page
             | Endpoint::Keys
             | Endpoint::KillSwitch
@@ -376,6 +379,12 @@ async fn every_documented_response_field_is_written() {
     let release = tester.post("/v1/release", release).await.json();
     assert_eq!(all(&[&pending, &release]), properties("Amended"));
     assert_eq!(all(&[&pending["limits"][0]]), properties("AmendedLimit"));
+}
+
+#[tokio::test]
+async fn every_documented_field_of_an_operator_response_is_written() {
+    let tester = Tester::new();
+    let blocked = crate::fakes::overrides::blocked_limit_state();
     let cluster = tester.get("/v1/cluster").await.json();
     assert_eq!(all(&[&cluster]), properties("Cluster"));
     assert_eq!(all(&[&cluster["members"][0]]), properties("Member"));
@@ -388,9 +397,11 @@ async fn every_documented_response_field_is_written() {
     let counter = tester
         .get("/v1/keys?policy=api&limit=per-key&attr.api_key=k")
         .await;
+    let tiered = "/v1/keys?policy=tiered&limit=plan&attr.ip=a&attr.plan=***%2301234567";
+    let tiered = tester.get(tiered).await.json();
     let reported = &DOCUMENT["components"]["schemas"]["Counter"]["allOf"][1]["properties"];
     assert_eq!(
-        all(&[&counter.json(), &blocked]),
+        all(&[&counter.json(), &blocked, &tiered]),
         &names(reported) | &properties("LimitState")
     );
 }

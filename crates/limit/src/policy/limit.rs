@@ -7,10 +7,12 @@
 //! Invariant: the key's prefix depends only on the limit's origin, policy, name, algorithm and window (with its slices
 //! or calendar). Changing `limit` or `hard` keeps the counter, and changing the window starts a new one.
 
+mod inspection;
 mod overridden;
 
 use std::{borrow::Cow, sync::Arc};
 
+pub use self::inspection::LimitDescription;
 use self::overridden::Overridden;
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
@@ -63,6 +65,7 @@ pub struct Limit {
     hash_key: HashKey,
     tally: Arc<Tally>,
     overridden: Option<Overridden>,
+    description: LimitDescription,
 }
 
 /// Where a limit comes from, which determines what a missing key attribute means.
@@ -150,6 +153,12 @@ impl Limit {
         }
         let fingerprint = fingerprint_of(&spec, &options);
         let selector = Arc::new(Selector::new(&spec, &options));
+        let description = match origin {
+            Origin::Configured | Origin::Required => {
+                LimitDescription::new(&spec, &options, hash_key)
+            }
+            Origin::Inline => LimitDescription::default(),
+        };
         let rules = options.rules;
         let share = spec.set_aside.as_ref().map(compile::share_of).transpose()?;
         Ok(Self {
@@ -182,6 +191,7 @@ impl Limit {
             hash_key: *hash_key,
             tally: Arc::default(),
             overridden: None,
+            description,
         })
     }
 

@@ -7,6 +7,8 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 use thiserror::Error;
 
+use super::credentials::Mask;
+
 /// The prefix of attributes that are request headers.
 pub(crate) const HEADER: &str = "header.";
 /// The maximum number of attributes in a check.
@@ -21,6 +23,7 @@ pub const MAX_NAME_LENGTH: usize = 128;
 pub struct Attributes<'a> {
     pairs: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 4]>,
     proxied: bool,
+    accepts_masks: bool,
 }
 
 impl<'a> Attributes<'a> {
@@ -92,6 +95,22 @@ impl<'a> Attributes<'a> {
     #[must_use]
     pub const fn are_proxied(&self) -> bool {
         self.proxied
+    }
+
+    /// Makes a masked credential stand for the credential when overrides and aliases are looked up. Use it only for an
+    /// operator's query: a caller could otherwise pass for another.
+    pub const fn accept_masks(&mut self) {
+        self.accepts_masks = true;
+    }
+
+    /// Whether an attribute's value is an [accepted](Self::accept_masks) mask.
+    #[must_use]
+    pub fn is_mask(&self, name: &str) -> bool {
+        self.mask(name).is_some()
+    }
+
+    pub(crate) fn mask(&self, name: &str) -> Option<Mask<'_>> {
+        Mask::parse(self.accepts_masks.then(|| self.value(name))??)
     }
 
     /// The value of an attribute; `None` if it is absent or empty. Header names ignore case.

@@ -35,6 +35,12 @@ pub fn is_credential(attribute: &str) -> bool {
         || words.any(|word| WORDS.contains(&word) || word.ends_with("key"))
 }
 
+/// Whether a value has the form of a masked credential.
+#[must_use]
+pub fn is_mask(value: &str) -> bool {
+    Mask::parse(value).is_some()
+}
+
 /// A masked credential, written `***SUFFIX#HASH`. A long credential's suffix helps to recognise it, and the keyed hash
 /// tells two apart. It is the same for every limit and attribute, so a mask from a report identifies a customer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

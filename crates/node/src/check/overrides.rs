@@ -14,7 +14,7 @@ use tollgate_limit::{
     Nanos, OverrideIndex, Policy, Question, Subject,
 };
 
-use super::{Checked, Checker, Request};
+use super::{Checked, Checker, Purpose, Request};
 use crate::{
     clock::Clock as _,
     telemetry::{hot_keys::Sample, spans::OpenSpan},
@@ -75,12 +75,18 @@ impl Checker {
     #[cold]
     pub(super) fn run_with_uncounted(
         self: &Arc<Self>,
-        request: Request,
+        mut request: Request,
         applied: AppliedLimits,
         sample: Option<Sample>,
         span: Option<OpenSpan>,
     ) -> Checked {
         let (uncounted, counted): (AppliedLimits, _) = applied.into_iter().partition(is_uncounted);
+        if uncounted
+            .iter()
+            .any(|it| it.limit.is_block() && it.rule.is_enforced())
+        {
+            request.purpose = Purpose::Blocked;
+        }
         let checker = Arc::clone(self);
         let finish = move |mut decision: Decision| {
             let decided = uncounted.into_iter();

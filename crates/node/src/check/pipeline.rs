@@ -19,8 +19,7 @@ use tollgate_cluster::{
     Adjustment, CacheLookup, GiveBackTo, Hold, Indices, Place, Plan, Settled, Step,
 };
 use tollgate_limit::{
-    Applied, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Tally,
-    Verdict,
+    Applied, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Verdict,
 };
 use tollgate_wire::{identity::BootId, peer::Route};
 use tracing::error;
@@ -38,6 +37,7 @@ use crate::{
     link::{Link, SentRequest},
     owner::Owner,
     routes::{RouteTable, Routes, Target},
+    telemetry::traffic::Traffic,
 };
 
 /// The result of starting a check.
@@ -86,8 +86,7 @@ pub(crate) struct Pipeline {
     pub(super) forwarder: Forwarder,
     pub(crate) cache: Arc<SharedNegativeCache>,
     pub(crate) shares: Arc<LocalShares>,
-    /// Shared by all inline limits, whose number is unbounded.
-    inline_tally: &'static Tally,
+    pub(super) traffic: Arc<Traffic>,
 }
 
 /// The peers that a [`Plan`] refers to by index; `None` for one that has left the cluster.
@@ -117,7 +116,7 @@ impl Pipeline {
     pub(crate) fn new(
         forwarder: Forwarder,
         backlog: Arc<AdjustmentBacklog>,
-        inline_tally: &'static Tally,
+        traffic: Arc<Traffic>,
     ) -> Self {
         Self {
             owner: Arc::clone(&forwarder.owner),
@@ -126,7 +125,7 @@ impl Pipeline {
             shares: Arc::clone(&forwarder.shares),
             backlog,
             forwarder,
-            inline_tally,
+            traffic,
         }
     }
 
@@ -162,7 +161,7 @@ impl Pipeline {
             boot: owner.boot.0,
             degraded: false,
         }];
-        self.tally(mode, &limits);
+        self.tally(request, &limits);
         Some(Decision { id, limits })
     }
 
@@ -512,14 +511,22 @@ impl Pipeline {
         for charge in &give_back {
             self.roll_back(now, now.saturating_sub(check.request.now), charge);
         }
-        self.tally(mode, &limits);
+        self.tally(&check.request, &limits);
         Decision { id, limits }
     }
 
-    pub(super) fn tally(&self, mode: Mode, limits: &[LimitDecision]) {
-        for limit in limits.iter().filter(|_| mode == Mode::Consume) {
+    pub(super) fn tally(&self, request: &Request, limits: &[LimitDecision]) {
+        if request.mode != Mode::Consume {
+            return;
+        }
+        match request.purpose {
+            Purpose::Client => self.traffic.count(limits),
+            Purpose::Blocked => self.traffic.count_blocked(),
+            Purpose::Claim => {}
+        }
+        for limit in limits {
             let tally = match limit.limit.is_inline() {
-                true => self.inline_tally,
+                true => self.traffic.inline_tally,
                 false => limit.limit.tally(),
             };
             tally.count(&limit.verdict, limit.decided_by);

@@ -129,6 +129,7 @@ impl Maintenance {
         let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
         self.last_inspection = now;
         node.follow_wall_clock();
+        node.traffic.sample(now);
         node.state.expire();
         // Evaluated here too, so that it does not depend on when a caller first asks.
         node.state.is_caught_up();

@@ -80,6 +80,12 @@ impl Node {
         index.block(policy, attributes, self.state.unix_ms())
     }
 
+    /// The longer form in which an override stores a mask from a report, if one does.
+    #[must_use]
+    pub fn full_mask(&self, mask: &str) -> Option<String> {
+        self.state.overrides()?.full_mask(mask).map(str::to_owned)
+    }
+
     /// The attributes that blocks use; `None` if there are no overrides.
     #[must_use]
     pub fn block_attributes(&self) -> Option<Arc<[String]>> {

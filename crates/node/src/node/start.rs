@@ -9,17 +9,19 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
 use tokio::{
     runtime::Handle,
-    sync::{Mutex, mpsc},
+    sync::{Mutex, Semaphore, mpsc},
 };
 use tollgate_cluster::cluster_fingerprint;
 use tollgate_limit::{OverrideIndex, Policies, SpecError, StoreConfig};
-use tollgate_wire::{identity::BootId, peer::Hello};
+use tollgate_wire::identity::BootId;
 
-use super::{Node, maintenance, monitor, packet_relay::Relay, router::Router};
+use super::{
+    Node, inspection::MAX_INSPECTIONS, maintenance, monitor, packet_relay::Relay, router::Router,
+};
 use crate::{
     adjustments::{Actions, Adjuster},
     check::{Checker, Forwarder, Pipeline},
-    clock::TokioClock,
+    clock::{Clock as _, TokioClock},
     config::{NodeConfig, NodeOptions, Surroundings},
     credentials::Credentials,
     direct_counters::DirectCounters,
@@ -33,7 +35,7 @@ use crate::{
     replication::Pump,
     routes::RouteTable,
     status::StatusBoard,
-    telemetry::spans::Spans,
+    telemetry::{spans::Spans, traffic::Traffic},
     transport::{NodeConnection, Transport, TransportError, clients::ClientStreams, pacer::Pacer},
 };
 
@@ -179,6 +181,7 @@ impl Node {
             persister.turn(node.now(), &node.view());
             node.persister = Some(persister);
         }
+        node.track_traffic(&node.policies());
         let node = Arc::new(node);
         spawn_tasks(&node, *seed, accepted.peers);
         Ok(node)
@@ -215,6 +218,7 @@ impl Node {
             state: Arc::clone(&state),
             callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
             spans: Arc::new(spans),
+            traffic: Arc::new(Traffic::new(clock.now())),
             main: Handle::current(),
         });
         let adjuster = Arc::new(Adjuster {
@@ -224,26 +228,15 @@ impl Node {
             control: control.clone(),
         });
         let pump = pump(&server, &shares, &control);
-        let forwarder = Forwarder {
-            owner: Arc::clone(&owner),
-            routes: Arc::clone(&routes),
-            control: control.clone(),
-            timeouts: config.timeouts,
-            cache: Arc::default(),
-            shares,
-        };
-        let inline_tally = &*Box::leak(Box::default());
-        let checker = Arc::new(Checker::new(
-            Pipeline::new(forwarder, Arc::clone(&adjuster.backlog), inline_tally),
-            policies,
-            Arc::clone(&state),
-            Arc::clone(&server.spans),
-        ));
+        let checker = checker(&config, policies, &server, &adjuster, shares);
         Ok(Self {
             actions: Arc::new(Actions::new(&config, &checker, &adjuster)?),
             direct: Arc::new(DirectCounters::new(&config, &checker, &adjuster)?),
             transport: network.transport,
             clients: Mutex::new(network.clients),
+            traffic: Arc::clone(&server.traffic),
+            inline_tally: server.traffic.inline_tally,
+            inspections: Semaphore::new(MAX_INSPECTIONS),
             config,
             clock,
             control,
@@ -255,7 +248,6 @@ impl Node {
             adjuster,
             pump,
             persister: None,
-            inline_tally,
         })
     }
 }
@@ -266,6 +258,30 @@ struct Network {
     control: Control,
     routes: Arc<RouteTable>,
     clients: ClientStreams,
+}
+
+fn checker(
+    config: &NodeConfig,
+    policies: Arc<Policies>,
+    server: &PeerServer,
+    adjuster: &Adjuster,
+    shares: Arc<LocalShares>,
+) -> Arc<Checker> {
+    let forwarder = Forwarder {
+        owner: Arc::clone(&server.owner),
+        routes: Arc::clone(&server.routes),
+        control: adjuster.control.clone(),
+        timeouts: config.timeouts,
+        cache: Arc::default(),
+        shares,
+    };
+    let (backlog, traffic) = (Arc::clone(&adjuster.backlog), Arc::clone(&server.traffic));
+    Arc::new(Checker::new(
+        Pipeline::new(forwarder, backlog, traffic),
+        policies,
+        Arc::clone(&server.state),
+        Arc::clone(&server.spans),
+    ))
 }
 
 fn pump(server: &PeerServer, shares: &Arc<LocalShares>, control: &Control) -> Arc<Pump> {
@@ -318,13 +334,7 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
         replica: node.owner.clone(),
         transport: Arc::clone(&node.transport),
         pacer: Arc::new(Pacer::new(Arc::clone(&node.owner.activity))),
-        hello: Hello {
-            cluster: node.config.cluster.as_str().to_owned(),
-            cluster_fingerprint: node.server.cluster_fingerprint,
-            node: node.config.node.as_str().to_owned(),
-            boot: node.owner.boot,
-            link: 0,
-        },
+        hello: node.hello(),
         seed,
         drain_timeout: node.config.timeouts.check_deadline,
     };

@@ -14,9 +14,9 @@ use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
     peer::{
-        Amend, CheckHead, Decider, Hello, MemberStatus, PENDING_VERSION, PeerAsk, Reply, Request,
-        Route, StateMessage, is_unknown_request, put_pending, put_reply, put_verdicts, read_ask,
-        read_request, shape_number,
+        Amend, CheckHead, Decider, Hello, Inspection, MemberStatus, PENDING_VERSION, PeerAsk,
+        Reply, Request, Route, StateMessage, is_unknown_request, put_pending, put_reply,
+        put_verdicts, read_ask, read_request, shape_number,
     },
     version::Protocol,
 };
@@ -157,7 +157,7 @@ impl Stream {
             return Err(RequestError::Unsupported("version"));
         }
         if frame.version == MemberStatus::VERSION
-            && let Some(kind) = self.handle_version_3(batch, body)?
+            && let Some(kind) = self.handle_version_3(batch, frame, out)?
         {
             return Ok(kind);
         }
@@ -213,8 +213,18 @@ impl Stream {
     fn handle_version_3(
         &self,
         Batch { server, now, .. }: Batch<'_>,
-        body: &[u8],
+        Frame { id, body, .. }: Frame<'_>,
+        out: &mut Vec<u8>,
     ) -> Result<Option<StreamKind>, StreamError> {
+        if let Some(request) = Inspection::read(body)? {
+            let unexpected = || StreamError::Malformed("a response to no question".to_owned());
+            let response = server
+                .traffic
+                .respond(now, &request)
+                .ok_or_else(unexpected)?;
+            frame::put_versioned(out, Inspection::VERSION, id, |it| response.put(it))?;
+            return Ok(Some(StreamKind::Requests));
+        }
         if let Some(status) = MemberStatus::read(body)? {
             server.handle_status(now, &self.peer, status)?;
             return Ok(Some(StreamKind::Requests));

@@ -12,9 +12,12 @@
 #[cfg(test)]
 mod tests;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    cmp::Reverse,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use parking_lot::Mutex;
@@ -23,18 +26,24 @@ use tollgate_limit::{
     Applied, AppliedLimits, Attributes, Decision, DirectCounter, KeyHash, Limit, Nanos, Question,
     Subject,
 };
+use tollgate_wire::peer::{KeyCounts, TrafficReport};
+
+use super::aliases::Aliases;
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The target number of samples in a period.
 const SAMPLES_PER_PERIOD: u64 = 4_096;
 /// The most characters that are kept of each attribute value.
 const MAX_VALUE_CHARS: usize = 64;
+/// The most bytes of attributes that are kept in full for one key. An override takes no more.
+const MAX_ATTRIBUTE_BYTES: usize = 2_048;
 
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     /// One check in this many is sampled. A power of two.
     stride: AtomicU64,
     periods: Mutex<Periods>,
+    aliases: Mutex<Aliases>,
 }
 
 #[derive(Debug, Default)]
@@ -50,9 +59,20 @@ struct Periods {
 
 /// A sampled check, with the names of its keys.
 pub(crate) struct Sample {
-    names: SmallVec<[(KeyHash, String); 2]>,
+    names: SmallVec<[(KeyHash, KeyName); 2]>,
     /// The number of checks that it represents.
     weight: u64,
+}
+
+/// What a report says about a key. See [`KeyCounts`].
+#[derive(Clone, Debug, Default)]
+struct KeyName {
+    text: String,
+    attributes: Vec<(String, String)>,
+    tier: Option<(String, String)>,
+    /// The alias and key of each counter of the sampled check whose key has a credential. With them, an operator can
+    /// read all limits of a customer who is reported under only one.
+    aliases: Arc<[(KeyHash, KeyHash)]>,
 }
 
 /// A frequently checked key.
@@ -82,6 +102,7 @@ impl Default for HotKeys {
         Self {
             stride: AtomicU64::new(1),
             periods: Mutex::default(),
+            aliases: Mutex::default(),
         }
     }
 }
@@ -99,8 +120,10 @@ impl HotKeys {
         | Subject::Inline {
             key: attributes, ..
         }) = &question.subject;
-        let names = applied.iter();
-        let names = names.map(|applied| (applied.key, name_of(&applied.limit, attributes)));
+        let alias = |it: &Applied| Some((it.limit.alias_of(attributes)?, it.key));
+        let aliases: Arc<[_]> = applied.iter().filter_map(alias).collect();
+        let name = |it: &Applied| KeyName::new(&it.limit, attributes, Arc::clone(&aliases));
+        let names = applied.iter().map(|it| (it.key, name(it)));
         Some(Sample {
             names: names.collect(),
             weight,
@@ -115,7 +138,11 @@ impl HotKeys {
         applied: &Applied,
     ) -> Option<Sample> {
         let weight = self.weight(number)?;
-        let names = SmallVec::from_iter([(applied.key, counter.describe(&applied.limit))]);
+        let name = KeyName {
+            text: counter.describe(&applied.limit),
+            ..KeyName::default()
+        };
+        let names = SmallVec::from_iter([(applied.key, name)]);
         Some(Sample { names, weight })
     }
 
@@ -158,6 +185,64 @@ impl HotKeys {
 
     /// The most frequent keys of the current and the previous period.
     pub(crate) fn report(&self, now: Nanos) -> HotReport {
+        let (length, keys) = self.ranked(now);
+        self.remember(&keys);
+        let keys = keys.into_iter().map(|entry| HotKey {
+            limit: entry.limit,
+            name: entry.name.text,
+            checks: entry.checks,
+            refused: entry.refused,
+        });
+        let keys = keys.collect();
+        HotReport { length, keys }
+    }
+
+    /// As many of those keys as a [`TrafficReport`] takes, and the time that they cover. Half are the most frequent,
+    /// and half the most refused of the rest.
+    pub(super) fn busiest(&self, now: Nanos) -> (Nanos, Vec<KeyCounts>) {
+        let (length, mut keys) = self.ranked(now);
+        if let Some(rest) = keys.get_mut(TrafficReport::MAX_KEYS / 2..) {
+            rest.sort_by_key(|it| Reverse(it.refused));
+        }
+        keys.truncate(TrafficReport::MAX_KEYS);
+        self.remember(&keys);
+        let counts = keys.into_iter().map(|entry| {
+            let mut counts = KeyCounts::default();
+            entry.limit.policy().clone_into(&mut counts.policy);
+            entry.limit.name().clone_into(&mut counts.limit);
+            counts.is_block = entry.limit.is_block();
+            (counts.name, counts.attributes) = (entry.name.text, entry.name.attributes);
+            counts.tier = entry.name.tier;
+            (counts.checks, counts.refused) = (entry.checks, entry.refused);
+            counts
+        });
+        (length, counts.collect())
+    }
+
+    /// Those of the aliases that this node has reported or recently sampled, each with its counter's key.
+    pub(crate) fn resolve(&self, aliases: &[KeyHash]) -> Vec<(KeyHash, KeyHash)> {
+        let periods = self.periods.lock();
+        let entries = periods.current.keys().iter().chain(periods.last.keys());
+        let sampled: Vec<_> = entries.map(|it| Arc::clone(&it.name.aliases)).collect();
+        drop(periods);
+        let reported = self.aliases.lock();
+        let resolve = |alias: &KeyHash| {
+            let mut pairs = sampled.iter().flat_map(|it| it.iter().copied());
+            let known = reported.key(*alias).map(|key| (*alias, key));
+            known.or_else(|| pairs.find(|it| it.0 == *alias))
+        };
+        aliases.iter().filter_map(resolve).collect()
+    }
+
+    fn remember(&self, reported: &[KeyCount]) {
+        let mut aliases = self.aliases.lock();
+        for (alias, key) in reported.iter().flat_map(|it| it.name.aliases.iter()) {
+            aliases.insert(*alias, *key);
+        }
+    }
+
+    /// The length of the current and the previous period, and their keys, most frequent first.
+    fn ranked(&self, now: Nanos) -> (Nanos, Vec<KeyCount>) {
         let mut periods = self.periods.lock();
         periods.rotate(now, &self.stride);
         let mut both = periods.last.clone();
@@ -166,21 +251,41 @@ impl HotKeys {
         }
         let length = now.saturating_sub(periods.last_since);
         drop(periods);
-        let keys = both.keys().iter().map(|entry| HotKey {
-            limit: Arc::clone(&entry.limit),
-            name: entry.name.clone(),
-            checks: entry.checks,
-            refused: entry.refused,
+        both.keys.sort_by(|one, other| {
+            let by_name = || one.name.text.cmp(&other.name.text);
+            other.checks.cmp(&one.checks).then_with(by_name)
         });
-        let mut keys: Vec<_> = keys.collect();
-        keys.sort_by(|one, other| {
-            other
-                .checks
-                .cmp(&one.checks)
-                .then(one.name.cmp(&other.name))
-        });
-        HotReport { length, keys }
+        (length, both.keys)
     }
+}
+
+impl KeyName {
+    fn new(limit: &Limit, given: &Attributes<'_>, aliases: Arc<[(KeyHash, KeyHash)]>) -> Self {
+        let pairs = limit.display_key(given);
+        let mut attributes: Vec<_> = pairs
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect();
+        let text = text_of(&attributes);
+        let bytes = attributes.iter().map(|it| it.0.len() + it.1.len());
+        if bytes.sum::<usize>() > MAX_ATTRIBUTE_BYTES
+            || !attributes.iter().all(|it| is_valid(&it.1))
+        {
+            attributes = Vec::new();
+        }
+        let tier = limit.tier_attribute().filter(|it| !limit.masks(it));
+        let tier = tier.and_then(|name| Some((name, given.value(name).filter(|it| is_valid(it))?)));
+        Self {
+            text,
+            attributes,
+            tier: tier.map(|(name, value)| (name.to_owned(), value.to_owned())),
+            aliases,
+        }
+    }
+}
+
+/// Whether an operator's request accepts this value. A proxied request may have any value.
+fn is_valid(value: &str) -> bool {
+    value.len() <= tollgate_limit::MAX_VALUE_LENGTH && !value.contains(char::is_control)
 }
 
 impl Periods {
@@ -208,9 +313,9 @@ impl Periods {
 }
 
 /// A key's display name, from the attributes that its limit counts by.
-fn name_of(limit: &Limit, attributes: &Attributes<'_>) -> String {
+fn text_of(attributes: &[(String, String)]) -> String {
     let mut name = String::new();
-    for (attribute, value) in limit.display_key(attributes) {
+    for (attribute, value) in attributes {
         if !name.is_empty() {
             name.push_str(", ");
         }
@@ -237,7 +342,7 @@ const MAX_KEYS: usize = 128;
 struct KeyCount {
     key: KeyHash,
     limit: Arc<Limit>,
-    name: String,
+    name: KeyName,
     checks: u64,
     /// Never overcounted: unlike `checks`, it is not inherited from an evicted key.
     refused: u64,
@@ -260,6 +365,7 @@ impl Sketch {
         if let Some(known) = known.find(|known| known.key == entry.key) {
             known.checks = known.checks.saturating_add(entry.checks);
             known.refused = known.refused.saturating_add(entry.refused);
+            known.name = entry.name;
             return;
         }
         if self.keys.len() < MAX_KEYS {

@@ -111,6 +111,36 @@ impl Page {
         });
     }
 
+    /// Sets the size of the viewport, and the colour scheme: `light` or `dark`.
+    pub(super) fn emulate(&mut self, width: u32, height: u32, scheme: &str) {
+        let size =
+            json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.order("Emulation.setDeviceMetricsOverride", &size);
+        let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
+        self.order("Emulation.setEmulatedMedia", &media);
+    }
+
+    /// Waits until the first element that matches is visible and not covered by another, and clicks it.
+    pub(super) fn click(&mut self, selector: &str) {
+        let click = format!(
+            "(target => {{
+                target.scrollIntoView({{block: 'center'}});
+                const {{x, y, width, height}} = target.getBoundingClientRect();
+                if (target.disabled || document.elementFromPoint(x + width / 2, y + height / 2) !== target) return false;
+                target.focus();
+                target.click();
+                return true;
+            }})(document.querySelector({selector:?}))"
+        );
+        self.until(&format!("{selector} can be clicked"), &click);
+    }
+
+    /// Clicks an input and types into it.
+    pub(super) fn type_into(&mut self, selector: &str, text: &str) {
+        self.click(selector);
+        self.order("Input.insertText", &json!({ "text": text }));
+    }
+
     /// The visible part of the page as a PNG.
     pub(super) fn screenshot(&mut self) -> Vec<u8> {
         let result = self.order("Page.captureScreenshot", &json!({}));
@@ -123,10 +153,6 @@ impl Page {
         let number = self.send(method, params);
         loop {
             let message = self.answers.recv_timeout(SOON).unwrap();
-            // Whoever clicks means it.
-            if message["method"] == "Page.javascriptDialogOpening" {
-                self.send("Page.handleJavaScriptDialog", &json!({ "accept": true }));
-            }
             if message["id"] == number {
                 assert!(message.get("error").is_none(), "{method}: {message}");
                 return message["result"].clone();

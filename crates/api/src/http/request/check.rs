@@ -85,6 +85,14 @@ impl<'a> CheckRequest<'a> {
         }
     }
 
+    /// The unvalidated inline limit; `None` for a policy check.
+    pub(crate) fn into_inline_spec(self) -> Option<LimitSpec> {
+        match self.subject {
+            CheckSubject::Policy { .. } => None,
+            CheckSubject::Inline { spec, .. } => Some(*spec),
+        }
+    }
+
     /// Submits the check. A cost of 0 peeks at a cost of 1, except in a reservation.
     pub(crate) fn submit<C: Checker>(
         mut self,

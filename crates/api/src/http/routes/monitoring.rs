@@ -95,11 +95,14 @@ pub(super) async fn page() -> Response {
 
 /// `GET /page.js`.
 pub(super) async fn script() -> Response {
-    file(
-        "text/javascript; charset=utf-8",
-        include_str!("page/page.js"),
-    )
-    .await
+    let script = concat!(
+        include_str!("page/common.js"),
+        include_str!("page/chart.js"),
+        include_str!("page/actions.js"),
+        include_str!("page/customer.js"),
+        include_str!("page/page.js")
+    );
+    file("text/javascript; charset=utf-8", script).await
 }
 
 /// `GET /page.css`.

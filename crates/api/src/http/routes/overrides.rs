@@ -110,7 +110,7 @@ fn authorized_store<'s, C: Checker, O: Operator>(
     shared.operator.overrides().ok_or_else(missing)
 }
 
-fn json_response(result: Result<Vec<u8>, Problem>) -> Response {
+pub(super) fn json_response(result: Result<Vec<u8>, Problem>) -> Response {
     match result {
         Ok(json) => respond(StatusCode::OK, JSON, json),
         Err(problem) => boxed(problem.into_response()),

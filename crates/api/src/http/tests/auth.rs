@@ -15,7 +15,10 @@ use crate::{
 const TOKEN: &str = "a-long-enough-token";
 const SERVICE_TOKEN: &str = "a-token-for-services";
 /// Method, path, body, and the status for an authorized caller.
-const CALLS: [(&str, &str, &str, u16); 14] = [
+const CALLS: [(&str, &str, &str, u16); 17] = [
+    ("GET", "/v1/cluster/traffic", "", 200),
+    ("GET", "/v1/usage?attr.ip=a", "", 200),
+    ("GET", "/v1/policies", "", 200),
     ("GET", "/v1/traffic", "", 200),
     ("POST", "/v1/reserve", "{}", 200),
     ("POST", "/v1/settle", "{\"id\":\"x\",\"cost\":1}", 404),

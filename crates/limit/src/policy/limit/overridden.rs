@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::Limit;
+use super::{Limit, LimitDescription};
 use crate::{
     key::KeyHasher,
     policy::{
@@ -99,6 +99,7 @@ impl Limit {
                 others: rule,
             }),
             set_aside: None,
+            description: LimitDescription::default(),
             name: self.name.clone(),
             policy: self.policy.clone(),
             rules: Arc::clone(&self.rules),

@@ -324,6 +324,16 @@ impl OverrideIndex {
         find_in(tables, limit, attributes, None, unix_ms)
     }
 
+    /// The longer form in which an override stores a mask from a report, if one does. Only that form finds the
+    /// override. This reads all overrides.
+    #[must_use]
+    pub fn full_mask(&self, mask: &str) -> Option<&str> {
+        let blocks = self.blocks.iter().map(|it| &it.table);
+        let tables = blocks.chain(self.limits.values().flatten());
+        let mut masks = tables.flat_map(Table::masks);
+        masks.find(|it| it.len() > mask.len() && it.starts_with(mask))
+    }
+
     /// Changes the limits that [`Policy::select`] returned for a check, and returns those that are lifted.
     ///
     /// # Errors

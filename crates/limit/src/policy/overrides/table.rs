@@ -70,6 +70,13 @@ impl Table {
         self.rows.is_empty()
     }
 
+    /// The masks that its overrides store.
+    pub(super) fn masks(&self) -> impl Iterator<Item = &str> {
+        let attributes = self.rows.iter().flat_map(|row| &row.value.attributes);
+        let masked = attributes.filter(|it| it.is_masked);
+        masked.map(|it| it.value.as_str())
+    }
+
     pub(super) fn insert(&mut self, value: &Arc<Override>) {
         for (fingerprint, network) in self.fingerprints(value) {
             let prefix = network.map(|it| (it.addr().is_ipv4(), it.prefix_len()));
@@ -172,13 +179,14 @@ impl Table {
         }
         let mut hasher = self.limit.key_hasher();
         let values = self.limit.counted_key(attributes);
-        for (at, ((_, value), column)) in values.zip(&self.columns).enumerate() {
+        for (at, ((name, value), column)) in values.zip(&self.columns).enumerate() {
             match column {
                 _ if value.is_empty() => return None,
                 Column::Text => hasher.at(at).part(value.as_bytes()),
                 Column::Mask(digits) => {
-                    let mask = Mask::of(&value, &self.hash_key).shortened(*digits);
-                    mask.hash(hasher.at(at));
+                    let mask = attributes.mask(name);
+                    let mask = mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
+                    mask.shortened(*digits).hash(hasher.at(at));
                 }
                 Column::Network => {}
             }

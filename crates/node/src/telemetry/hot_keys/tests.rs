@@ -7,7 +7,7 @@ use tollgate_limit::{
     Attributes, Call, Cost, Fallback, HashKey, KeyHash, Limit, Mode, Nanos, Question, Subject,
 };
 
-use super::{KeyCount, MAX_KEYS, PERIOD, SAMPLES_PER_PERIOD, Sketch};
+use super::{KeyCount, KeyName, MAX_KEYS, PERIOD, SAMPLES_PER_PERIOD, Sketch};
 use crate::node::{
     Node,
     tests::cluster::{Cluster, limit},
@@ -17,7 +17,10 @@ fn entry(number: u8, limit: &Arc<Limit>) -> KeyCount {
     KeyCount {
         key: KeyHash::from_halves(u64::from(number), 0),
         limit: Arc::clone(limit),
-        name: number.to_string(),
+        name: KeyName {
+            text: number.to_string(),
+            ..KeyName::default()
+        },
         checks: 1,
         refused: u64::from(number.is_multiple_of(2)),
     }
@@ -39,7 +42,7 @@ proptest! {
         }
         let share = sketch.total() / u64::try_from(MAX_KEYS).unwrap();
         prop_assert!(sketch.keys().len() <= MAX_KEYS);
-        let held: BTreeMap<_, _> = sketch.keys().iter().map(|it| (it.name.clone(), it)).collect();
+        let held: BTreeMap<_, _> = sketch.keys().iter().map(|it| (it.name.text.clone(), it)).collect();
         for (name, count) in exact {
             match held.get(&name) {
                 None => prop_assert!(count <= share, "{name} came {count} times of {share}"),
@@ -79,7 +82,7 @@ async fn keys_are_reported_by_name_with_approximate_counts() {
     check(node, now, &"x".repeat(100));
     let seldom = format!("user={}…", "x".repeat(64));
     let reported = |now| {
-        let report = node.checker.hot.report(now);
+        let report = node.traffic.hot.report(now);
         let keys = report.keys.into_iter();
         let keys = keys.map(|key| (key.name, key.checks, key.refused));
         keys.collect::<Vec<_>>()

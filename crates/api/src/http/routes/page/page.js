@@ -1,179 +1,264 @@
-// Polls `/v1/cluster` and `/v1/traffic` every second. Their strings are inserted as text, never as HTML,
-// because clients choose the names of keys.
-"use strict";
+// Polls the node, and shows the cluster's health, traffic, limits, keys, overrides and members.
 
-const INTERVAL = 1000;
-const POINTS = 120;
-const byId = (id) => document.getElementById(id);
-const plots = new Map();
-let token = sessionStorage.getItem("token");
-let before = null;
+const INTERVAL_MS = 2000;
+const SHOWN = { limits: 6, keys: 8, overrides: 100 };
+const CERTIFICATE_WARNING_MS = 30 * 86400000;
+const choices = { period: "5m", periodText: "5\u00a0min", ranking: "most_refused", allLimits: false };
+/** The node's clock at the last refresh. Expiry times are relative to it, because the browser's clock may differ. */
+let nodeTime = 0;
+let policies = { fingerprint: null, limits: [] };
+let refreshes = 0;
+let refreshTimer = null;
 
-async function call(path, options = {}) {
-  const headers = { ...options.headers };
-  if (token) headers.authorization = `Bearer ${token}`;
-  const response = await fetch(path, { ...options, headers, cache: "no-store" });
-  const body = await response.json();
-  if (response.ok) return body;
-  const error = new Error(body.detail || `status ${response.status}`);
-  error.status = response.status;
-  throw error;
+/** The members whose policies differ from the most common ones. */
+function withOtherPolicies(members) {
+  const known = members.filter((member) => member.policies);
+  const groups = [...Map.groupBy(known, (member) => member.policies).values()];
+  return groups.sort((one, other) => other.length - one.length).slice(1).flat();
 }
 
-function cell(content, name = "") {
-  const cell = document.createElement("td");
-  if (name) cell.className = name;
-  if (content instanceof Node) cell.append(content);
-  else cell.textContent = content;
-  if (name === "key") cell.title = content;
-  return cell;
+/** What is wrong, most urgent first. */
+function problemsOf(cluster, traffic) {
+  const names = (members) => listed(members.map((member) => member.id));
+  const unreachable = cluster.members.filter((member) => !member.reachable);
+  const different = withOtherPolicies(cluster.members);
+  const reasons = [...Map.groupBy(traffic.missing, (member) => member.reason)];
+  const certificateMs = cluster.certificate_remaining_ms;
+  return [
+    cluster.switches.kill && "The kill switch is on: every check is admitted, and none is counted",
+    cluster.switches.shadow && "The shadow switch is on: no check is refused",
+    cluster.minority && `${cluster.self} cannot reach a majority of the cluster, so counts may be too low`,
+    unreachable.length && `${unreachable.length} of ${cluster.members.length} members cannot be reached: ${names(unreachable)}`,
+    traffic.per_second.by_fallback && `Fallbacks decide ${rate(traffic.per_second.by_fallback)} checks a second, so counts are not exact`,
+    ...reasons.map(([reason, members]) => `The numbers on this page lack the traffic of ${names(members)} (${reason})`),
+    different.length && `The policies of ${names(different)} differ from those of the other members`,
+    cluster.policies_error && `The new policies were rejected: ${cluster.policies_error}`,
+    cluster.certificates_error && `The new certificates were rejected: ${cluster.certificates_error}`,
+    !certificateMs && `The certificate of ${cluster.self} has expired`,
+    certificateMs && certificateMs < CERTIFICATE_WARNING_MS && !cluster.certificate_renews && `The certificate of ${cluster.self} expires in ${duration(certificateMs)}`,
+    ...cluster.warnings.map((warning) => `Warning: ${warning}`),
+  ].filter(Boolean);
 }
 
-function fill(id, rows) {
-  const lines = rows.map((cells) => {
-    const row = document.createElement("tr");
-    row.append(...cells);
-    return row;
-  });
-  byId(id).tBodies[0].replaceChildren(...lines);
+function healthyText({ members }) {
+  const moving = [...Map.groupBy(members.filter((member) => member.phase !== "active"), (member) => member.phase)];
+  const changes = moving.map(([phase, group]) => `; ${phase}: ${listed(group.map((member) => member.id))}`);
+  return (members.length === 1 ? "The only member is healthy" : `All ${members.length} members are healthy`) + changes.join("");
 }
 
-// The number format of the backtest report and `tollgate top`: 1 234 567.
-const grouped = (number) => Math.round(number).toLocaleString("en").replaceAll(",", " ");
-const rate = (number) => (number < 10 ? number.toFixed(1) : grouped(number));
+function showHealth(sentences, isFailing) {
+  const [first, ...others] = sentences.map((sentence) => `${sentence}.`);
+  setText(byId("summary"), first);
+  reconcile(byId("problems"), others.map((text) => withId(text, element("li", text))));
+  byId("problems").hidden = !others.length;
+  byId("health").classList.toggle("failing", isFailing);
+  document.title = isFailing ? "Problem · Tollgate" : "Tollgate";
+}
 
-function plot(points) {
-  const space = "http://www.w3.org/2000/svg";
-  const svg = document.createElementNS(space, "svg");
-  svg.setAttribute("viewBox", `0 0 ${POINTS - 1} 100`);
-  svg.setAttribute("preserveAspectRatio", "none");
-  svg.setAttribute("role", "img");
-  const most = Math.max(1, ...points.flatMap((point) => [point.admitted, point.refused]));
-  svg.setAttribute("aria-label", `peak of ${rate(most)} per second`);
+function showTraffic({ per_second: now, total, history, members }) {
   for (const kind of ["admitted", "refused"]) {
-    const line = document.createElementNS(space, "polyline");
-    const start = POINTS - points.length;
-    const at = (point, place) => `${start + place},${97 - (94 * point[kind]) / most}`;
-    line.setAttribute("points", points.map(at).join(" "));
-    line.setAttribute("class", kind);
-    svg.append(line);
+    setText(byId(`${kind}-rate`), rate(now[kind]));
+    setText(byId(`${kind}-total`), grouped(total[kind]));
   }
-  return svg;
+  setText(byId("share-now"), percent(now.refused, now.admitted + now.refused));
+  setText(byId("share-total"), percent(total.refused, total.admitted + total.refused));
+  for (const label of document.querySelectorAll(".period")) setText(label, choices.periodText);
+  const young = members.filter((member) => member.uptime_ms < history.step_ms * history.admitted.length);
+  const who = young.length === members.length ? "All members" : listed(young.map((member) => member.id));
+  byId("gaps").hidden = !young.length;
+  setText(byId("gaps"), `${who} started within this period. Checks before a member's start are not shown.`);
+  chart.history = history;
+  drawChart();
 }
 
-function roundTrip(member) {
-  const time = member.round_trip_ms === null ? "-" : `${member.round_trip_ms.toFixed(1)} ms`;
-  const text = member.relayed_by ? `${time} via ${member.relayed_by}` : time;
-  return cell(text, member.relayed_by || member.short_timeout ? "number trouble" : "number");
+function limitRule(limit) {
+  const conditions = limit.conditions.length ? `; ${limit.conditions.join("; ")}` : "";
+  if (limit.exempts) return `Exempt from the policy${conditions}`;
+  const scope = limit.key.length ? `Each ${limit.key.join(" and ")}` : "All callers together";
+  if (!limit.tiers.length) return `${scope}: ${ruleText(limit.rule)}${conditions}`;
+  if (limit.tiers.length === 1) return `${scope}: ${ruleText(limit.rule)}, unless ${limit.tier_attribute} changes it${conditions}`;
+  const number = (tier) => (tier.limit === null ? "unlimited" : grouped(tier.limit));
+  const tiers = limit.tiers.slice(0, -1).map((tier) => `${tier.value}\u00a0${number(tier)}`);
+  const usual = limit.tiers.at(-1);
+  const rule = usual.limit === null ? `unlimited, or a number ${limit.rule?.text ?? ""}` : ruleText(limit.rule);
+  return `${scope}: ${rule}; by ${limit.tier_attribute}: ${listed(tiers)}${conditions}`;
 }
 
-function showMembers(cluster) {
-  const same = (value, own) => (value === null ? "unknown" : value === own ? value.slice(0, 8) : `${value.slice(0, 8)} differs`);
-  fill("members", cluster.members.map((member) => [
-    cell(member.id),
-    cell(member.phase),
-    cell(member.reachable ? "yes" : "no", member.reachable ? "" : "trouble"),
-    cell(grouped(member.slots), "number"),
-    cell(member.api),
-    cell(same(member.placement, cluster.placement)),
-    cell(same(member.policies, cluster.policies)),
-    cell(member.replication_lag_ms === null ? "-" : `${member.replication_lag_ms} ms`, "number"),
-    roundTrip(member),
-  ]));
-  byId("warnings").textContent = cluster.warnings.map((warning) => `Warning: ${warning}`).join("\n");
-  byId("warnings").hidden = cluster.warnings.length === 0;
-  const active = cluster.members.filter((member) => member.phase === "active").length;
-  const troubles = [cluster.policies_error, cluster.certificates_error].filter(Boolean);
-  const summary = byId("summary");
-  summary.textContent = [`Node ${cluster.self}: ${active} of ${cluster.members.length} members active`, ...troubles].join("; ");
-  summary.className = troubles.length ? "trouble" : "";
-  for (const name of ["kill", "shadow"]) byId(name).setAttribute("aria-pressed", cluster.switches[name]);
-}
-
-function showLimits(traffic, now) {
-  const seconds = before ? (now - before.now) / 1000 : 0;
-  const totals = new Map();
-  fill("limits", traffic.limits.map((limit) => {
-    const name = JSON.stringify([limit.policy, limit.name]);
-    totals.set(name, limit);
-    const old = before?.totals.get(name);
-    // A node that has restarted counts from zero.
-    const since = (kind) => (old ? Math.max(0, limit[kind] - old[kind]) / seconds : 0);
-    const point = { admitted: since("admitted"), refused: since("refused") };
-    const points = [...(plots.get(name) || []), point].slice(-POINTS);
-    plots.set(name, points);
+function showLimits(traffic, overrides) {
+  const none = { admitted: 0, refused: 0 };
+  const idOf = (limit) => `${limit.policy}/${limit.name}`;
+  const limits = new Map(policies.limits.map((limit) => [idOf(limit), { ...limit, per_second: none, total: none }]));
+  for (const counts of traffic.limits) limits.set(idOf(counts), { ...limits.get(idOf(counts)), ...counts });
+  const sorted = [...limits.values()].sort((one, other) => other.total.refused - one.total.refused || other.total.admitted - one.total.admitted);
+  const refused = (count, text) => element(count ? "td.number.refused" : "td.number", text);
+  const unlisted = (limit) => ({ "": "Each check brings its own rule", "(overrides)": "Checks that a block refused" })[limit.policy] ?? "Not in this node's policy file";
+  fill("limits", sorted.slice(0, choices.allLimits ? Infinity : SHOWN.limits).map((limit) => {
+    const override = overrides.find((it) => !it.attributes && !it.inactive && it.policy === limit.policy && it.limit === limit.name);
     return [
-      cell(limit.policy || "-"),
-      cell(limit.name),
-      cell(rate(point.admitted), "number"),
-      cell(rate(point.refused), "number"),
-      cell(rate(since("by_fallback")), "number"),
-      cell(plot(points)),
+      idOf(limit),
+      element("td",
+        element("b", limitName(limit.policy, limit.name)), " ",
+        Boolean(limit.rule?.shadow) && element("span.tag", "shadow"),
+        Boolean(override) && element("span.tag.refused", `overridden: ${overrideValue(override)}`),
+        element("small", limit.key ? limitRule(limit) : unlisted(limit))),
+      element("td.number", rate(limit.per_second.admitted)),
+      refused(limit.per_second.refused, rate(limit.per_second.refused)),
+      refused(limit.total.refused, grouped(limit.total.refused)),
     ];
-  }));
-  for (const name of plots.keys()) if (!totals.has(name)) plots.delete(name);
-  before = { now, totals };
+  }), "This node has no policies, and no check has used an inline limit.");
+  byId("all-limits").hidden = limits.size <= SHOWN.limits;
+  setText(byId("all-limits"), choices.allLimits ? "Show fewer" : `Show all ${limits.size}`);
 }
 
-function showProtocols(protocols) {
-  fill("protocols", protocols.map(({ protocol, calls, errors }) => [
-    cell(protocol),
-    cell(grouped(calls), "number"),
-    cell(grouped(errors), "number"),
-  ]));
+const loadedLimit = (policy, name) => policies.limits.find((limit) => limit.policy === policy && limit.name === name);
+const overrideValue = ({ value }) => (value === "unlimited" ? value : grouped(value));
+
+function keyButton(text, attributes) {
+  return Object.assign(button(text, null, () => lookUp(attributes)), { className: "key" });
 }
 
-function showKeys(id, keys, counted) {
-  fill(id, keys.slice(0, 10).map((key) => [
-    cell(key.limit),
-    cell(key.key, "key"),
-    cell(rate(key.checks / Math.max(1, counted / 1000)), "number"),
-    cell(`${Math.round((100 * key.refused) / Math.max(1, key.checks))} %`, "number"),
-  ]));
+function showKeys(traffic) {
+  fill("keys", traffic[choices.ranking].slice(0, SHOWN.keys).map((key) => {
+    const limit = !key.blocked && loadedLimit(key.policy, key.limit);
+    // A limit without key attributes has one counter, which needs no attributes to be changed.
+    const attributes = key.attributes ?? (limit?.key?.length === 0 ? {} : null);
+    const canLookUp = key.attributes && (limit || key.blocked);
+    return [
+      [key.policy, key.limit, key.blocked, key.key, key.attributes, key.tier],
+      element("td",
+        canLookUp ? keyButton(key.key, { ...key.attributes, ...key.tier }) : element("span.key", key.key || "all callers"),
+        element("small", key.blocked ? `in the policy ${key.policy}` : limitName(key.policy, key.limit))),
+      element("td.number", rate(key.checks_per_second)),
+      element(key.refused_per_second ? "td.number.refused" : "td.number", rate(key.refused_per_second)),
+      element("td",
+        key.blocked && element("span.tag.refused", "blocked"),
+        Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier })),
+    ];
+  }), choices.ranking === "hottest" ? "There were no checks." : "No key was refused.");
 }
 
-async function show() {
-  try {
-    const [cluster, traffic] = await Promise.all([call("/v1/cluster"), call("/v1/traffic")]);
-    showMembers(cluster);
-    showLimits(traffic, performance.now());
-    showProtocols(traffic.protocols);
-    showKeys("hottest", traffic.hottest, traffic.counted_ms);
-    showKeys("refused", traffic.most_refused, traffic.counted_ms);
-    byId("login").hidden = true;
-    byId("content").hidden = false;
-  } catch (error) {
-    const summary = byId("summary");
-    summary.textContent = error.status ? error.message : "Cannot reach this node; retrying";
-    summary.className = "trouble";
-    if (error.status === 401) {
-      byId("login").hidden = false;
-      byId("content").hidden = true;
-      return;
-    }
+function showOverrides({ overrides, next, error }) {
+  const newestFirst = overrides.toSorted((one, other) => other.set_at_ms - one.set_at_ms);
+  fill("overrides", newestFirst.map((override) => {
+    const { attributes, policy, limit, expires_at_ms: expiry } = override;
+    const unit = override.value === "unlimited" ? "" : loadedLimit(policy, limit)?.rule?.text ?? "";
+    const scope = override.block ? (policy ? `in the policy ${policy}` : "in all policies") : limitName(policy, limit);
+    const expires = element("td.labelled", expiry === null ? "never" : `in ${duration(expiry - nodeTime)}`);
+    if (expiry !== null) expires.title = new Date(expiry).toString();
+    return [
+      override.id,
+      element("td", attributes ? keyButton(pairsText(attributes), attributes) : "All keys", element("small", scope)),
+      element("td",
+        override.block ? element("span.tag.refused", "blocked") : `${overrideValue(override)} ${unit}`,
+        override.inactive && element("small.trouble", `Inactive: ${override.inactive}`)),
+      expires,
+      element("td.muted", override.note),
+      element("td", element("div.actions", removeButton(override))),
+    ];
+  }), error ?? "There are none. Raise or block a key above to add one.");
+  byId("more-overrides").hidden = !next;
+  setText(byId("more-overrides"), `Only ${SHOWN.overrides} are shown. Look up a customer to see theirs, or run “tollgate overrides list”.`);
+}
+
+function showMembers(cluster, traffic, protocols) {
+  const different = withOtherPolicies(cluster.members);
+  const millis = (ms, digits) => (ms === null ? "–" : `${ms.toFixed(digits)}\u00a0ms`);
+  fill("members", cluster.members.toSorted((one, other) => byName(one.id, other.id)).map((member) => {
+    const rates = traffic.members.find((it) => it.id === member.id)?.per_second;
+    const troubles = [
+      !member.reachable && "unreachable",
+      different.includes(member) && "other policies",
+      member.placement && member.placement !== cluster.placement && "other placement",
+      member.relayed_by && `relayed by ${member.relayed_by}`,
+    ].filter(Boolean);
+    return [
+      member.id,
+      element("td", member.id, member.zone && element("span.muted", ` ${member.zone}`)),
+      element(troubles.length ? "td.trouble" : "td", [member.phase, ...troubles].join(", ")),
+      element("td.number", rates ? rate(rates.admitted + rates.refused) : "–"),
+      element("td.number", rates ? rate(rates.refused) : "–"),
+      element("td.number", percent(member.slots, 65536)),
+      element(member.short_timeout ? "td.number.trouble" : "td.number", millis(member.round_trip_ms, 1)),
+      element("td.number", millis(member.replication_lag_ms, 0)),
+      element("td.number", member.version ?? "–"),
+    ];
+  }), "");
+  const calls = protocols.map((it) => `${it.protocol} ${grouped(it.calls)} (${grouped(it.errors)} failed)`);
+  setText(byId("protocols"), `Calls to ${cluster.self} since it started: ${calls.join(", ")}.`);
+}
+
+async function load() {
+  const [cluster, traffic, { protocols }, overrides] = await Promise.all([
+    call("/v1/cluster"),
+    call(`/v1/cluster/traffic?period=${choices.period}`),
+    call("/v1/traffic"),
+    // A joining node has no overrides yet, but can show everything else.
+    call(`/v1/overrides?page_size=${SHOWN.overrides}`).catch((error) => ({ overrides: [], error: `Unknown: ${error.message}.` })),
+  ]);
+  if (policies.fingerprint !== cluster.policies) policies = { ...(await call("/v1/policies")), fingerprint: cluster.policies };
+  return { cluster, traffic, protocols, overrides };
+}
+
+function show({ cluster, traffic, protocols, overrides }) {
+  nodeTime = traffic.now_ms;
+  const problems = problemsOf(cluster, traffic);
+  showHealth(problems.length ? problems : [healthyText(cluster)], problems.length > 0);
+  setText(byId("node"), `The whole cluster, through ${cluster.self}`);
+  const names = [...new Set(policies.limits.flatMap((limit) => [...limit.key, limit.tier_attribute ?? []].flat()))];
+  setText(byId("query-help"), `One or more of: ${names.map((name) => `${name}=…`).join(" ")}`);
+  byId("query-help").hidden = !names.length;
+  showTraffic(traffic);
+  showLimits(traffic, overrides.overrides);
+  showKeys(traffic);
+  showOverrides(overrides);
+  showSwitch("shadow", cluster.switches.shadow, "count checks but admit all of them");
+  showSwitch("kill", cluster.switches.kill, "stop counting and admit all checks");
+  showMembers(cluster, traffic, protocols);
+  showCustomer();
+}
+
+/** Loads and shows everything, and schedules the next refresh. A later call supersedes one that still waits. */
+async function refresh() {
+  clearTimeout(refreshTimer);
+  const number = ++refreshes;
+  const loaded = await load().catch((error) => error);
+  if (number !== refreshes) return;
+  const hasFailed = loaded instanceof Error;
+  const needsToken = loaded.status === 401;
+  byId("login").hidden = !needsToken;
+  byId("content").hidden = document.querySelector("nav").hidden = needsToken || (hasFailed && !nodeTime);
+  byId("content").classList.toggle("stale", hasFailed);
+  if (needsToken) {
+    showHealth([loaded.message.replace(/^./, (first) => first.toUpperCase())], true);
+    return byId("token").focus();
   }
-  setTimeout(show, INTERVAL);
+  if (!document.hidden) refreshTimer = setTimeout(refresh, INTERVAL_MS);
+  if (!hasFailed) return show(loaded);
+  const cause = loaded.status ? `This node fails (${loaded.message})` : "This node does not respond";
+  showHealth([nodeTime ? `${cause}; the numbers below are from ${clockText(nodeTime, "medium")}` : cause], true);
 }
 
-byId("login").addEventListener("submit", (event) => {
+function onToggle(id, choose) {
+  for (const option of byId(id).children) {
+    option.onclick = () => {
+      for (const other of byId(id).children) other.setAttribute("aria-pressed", other === option);
+      choose(option);
+      refresh();
+    };
+  }
+}
+
+onToggle("periods", (option) => Object.assign(choices, { period: option.value, periodText: option.textContent.replace(" ", "\u00a0") }));
+onToggle("rankings", (option) => (choices.ranking = option.value));
+byId("all-limits").onclick = () => {
+  choices.allLimits = !choices.allLimits;
+  refresh();
+};
+byId("login").onsubmit = (event) => {
   event.preventDefault();
-  token = byId("token").value;
+  token = byId("token").value.trim();
   sessionStorage.setItem("token", token);
-  show();
-});
-
-for (const name of ["kill", "shadow"]) {
-  byId(name).addEventListener("click", async () => {
-    const on = byId(name).getAttribute("aria-pressed") !== "true";
-    if (!confirm(`Turn the ${name} switch ${on ? "on" : "off"} on every node?`)) return;
-    try {
-      const headers = { "content-type": "application/json" };
-      const switches = await call(`/v1/switches/${name}`, { method: "PUT", headers, body: JSON.stringify({ on }) });
-      byId(name).setAttribute("aria-pressed", switches[name]);
-    } catch (error) {
-      byId("summary").textContent = error.message;
-    }
-  });
-}
-
-show();
+  refresh();
+};
+document.onvisibilitychange = () => document.hidden || refresh();
+refresh();

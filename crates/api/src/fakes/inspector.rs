@@ -1,0 +1,84 @@
+//! An [`Inspector`] of three members, one of them missing. Every counter is exhausted, and no mask is known.
+
+use std::{collections::BTreeMap, future::ready, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tollgate_limit::{
+    Applied, Attributes, Cost, DecidedBy, KeyHash, Limit, LimitDecision, Override,
+};
+use tollgate_wire::peer::{CheckCounts, KeyCounts, LimitCounts, TrafficReport};
+
+use super::{REFUSED, node};
+use crate::{CounterError, CounterView, Inspector, MemberTraffic};
+
+pub(crate) struct FakeInspector;
+
+/// A report of 3 admitted and 2 refused checks in each step, whose rates cover `millis`.
+fn report(millis: u64) -> TrafficReport {
+    let mut limit = LimitCounts::default();
+    (limit.policy, limit.name) = ("api".to_owned(), "per-key".to_owned());
+    (limit.recent, limit.total) = (CheckCounts::new(20, 10, 0), CheckCounts::new(7, 8, 9));
+    let mut key = KeyCounts::default();
+    (key.name, key.checks, key.refused) = ("ip=a".to_owned(), 40, 20);
+    key.attributes = vec![("ip".to_owned(), "a".to_owned())];
+    let mut report = TrafficReport::default();
+    (report.recent_ms, report.keys_ms) = (millis, millis);
+    report.recent = CheckCounts::new(30, 10, 0);
+    report.history = vec![CheckCounts::new(3, 2, 0); 61];
+    (report.limits, report.keys) = (vec![limit], vec![key]);
+    report
+}
+
+impl Inspector for FakeInspector {
+    fn unix_ms(&self) -> u64 {
+        1_700_000_001_500
+    }
+
+    fn cluster_traffic(&self, _step_ms: u32, _lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>> {
+        Box::pin(ready(vec![
+            (node("n1"), Ok(report(10_000))),
+            (node("n2"), Ok(report(5_000))),
+            (node("n3"), Err("unreachable".to_owned())),
+        ]))
+    }
+
+    fn resolve_aliases(&self, _: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>> {
+        Box::pin(ready(BTreeMap::new()))
+    }
+
+    fn full_mask(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn override_for(&self, _: &Limit, _: &Attributes<'_>) -> Option<Arc<Override>> {
+        None
+    }
+
+    fn block_for(&self, _: &str, _: &Attributes<'_>) -> Option<Arc<Override>> {
+        None
+    }
+
+    fn read(&self, counter: Applied) -> BoxFuture<'_, Result<CounterView, CounterError>> {
+        let state = LimitDecision {
+            limit: counter.limit,
+            key: counter.key,
+            rule: counter.rule,
+            charged: Cost::ZERO,
+            verdict: REFUSED,
+            decided_by: DecidedBy::Owner,
+            node: node("n2"),
+            boot: 0,
+            degraded: false,
+        };
+        let (owner, standby) = (Some(node("n2")), None);
+        Box::pin(ready(Ok(CounterView {
+            state,
+            owner,
+            standby,
+        })))
+    }
+
+    fn clear(&self, _: Applied) -> BoxFuture<'_, Result<(), CounterError>> {
+        Box::pin(ready(Ok(())))
+    }
+}

@@ -1,0 +1,246 @@
+//! `GET /v1/keys` and `DELETE /v1/keys`: read or reset one counter of a policy, an inline limit or an Envoy domain.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Body,
+    extract::{Query, State},
+    response::Response,
+};
+use bytes::BytesMut;
+use http::{Request, StatusCode, Uri};
+use serde::Serialize;
+use serde_json::Value;
+use tollgate_limit::{Applied, DEFAULT_POLICY, Limit, NodeId, Outcome, is_mask};
+
+use super::{admin::no_content, envoy::DescriptorQuery};
+use crate::{
+    fault::Fault,
+    http::{
+        Shared,
+        auth::authorize,
+        request::check::CheckRequest,
+        response::{
+            JSON,
+            decision::write_limit_members,
+            problem::{Problem, boxed},
+            respond, to_json,
+        },
+    },
+    limiter::Checker,
+    operator::{
+        CounterError, CounterQuery, CounterView, Inspector, Operator,
+        usage::{Customer, UsageError},
+    },
+};
+
+const PARAMETERS: &str = "`policy`, `limit` and `attr.<name>`, each at most once";
+const INLINE: &str =
+    "a check's `limit` object, such as {\"name\": \"login\", \"limit\": 5, \"window\": \"1m\"}";
+
+/// The parameters of a query that has `attr.<name>` ones and `N` others.
+pub(super) struct AttributeQuery<const N: usize> {
+    pub(super) named: [Option<String>; N],
+    pub(super) attributes: Vec<(String, String)>,
+}
+
+/// The counter that a request names.
+enum Target<'s> {
+    Descriptor(DescriptorQuery),
+    /// The node computes the key from the query.
+    Configured(CounterQuery),
+    /// A counter of an inline limit, or one that a masked key stands for.
+    Identified(&'s dyn Inspector, Applied),
+}
+
+/// `GET /v1/keys`.
+pub(super) async fn read<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    let uri = authorize(&shared, &request).map(|()| request.uri().clone());
+    let read = async {
+        let uri = uri?;
+        let (policy, view) = match target(&shared, &uri).await? {
+            Target::Descriptor(query) => {
+                let reading = query.apply(&shared, |limiter, it| limiter.read_counter(it))?;
+                (query.domain(), reading.await)
+            }
+            Target::Configured(query) => {
+                (query.policy.clone(), shared.operator.counter(query).await)
+            }
+            Target::Identified(inspector, counter) => (
+                counter.limit.policy().to_owned(),
+                inspector.read(counter).await,
+            ),
+        };
+        let view =
+            view.map_err(|it| Problem::of_counter(it, &policy, &shared.checker.policies()))?;
+        Ok(counter_response(&policy, &view, &pairs(&uri)?))
+    };
+    read.await
+        .unwrap_or_else(|problem: Problem| boxed(problem.into_response()))
+}
+
+/// `DELETE /v1/keys`, with the same query. Responds once the owner has reset the counter.
+pub(super) async fn reset<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    let uri = authorize(&shared, &request).map(|()| request.uri().clone());
+    let reset = async {
+        let uri = uri?;
+        let (policy, reset) = match target(&shared, &uri).await? {
+            Target::Descriptor(query) => {
+                let resetting = query.apply(&shared, |limiter, it| limiter.reset_counter(it))?;
+                (query.domain(), resetting.await)
+            }
+            Target::Configured(query) => (query.policy.clone(), shared.operator.reset(query).await),
+            Target::Identified(inspector, counter) => (
+                counter.limit.policy().to_owned(),
+                inspector.clear(counter).await,
+            ),
+        };
+        reset.map_err(|it| Problem::of_counter(it, &policy, &shared.checker.policies()))
+    };
+    no_content(reset.await)
+}
+
+async fn target<'s, C: Checker, O: Operator>(
+    shared: &'s Shared<C, O>,
+    uri: &Uri,
+) -> Result<Target<'s>, Problem> {
+    let masked = pairs(uri)?.into_iter().find(|(_, value)| is_mask(value));
+    if let Some(query) = DescriptorQuery::parse(uri)? {
+        let expected =
+            "the credential itself; masks stand only for keys of policies and inline limits";
+        return match masked {
+            Some((name, _)) => Err(Fault::new(name, "is masked", expected).into()),
+            None => Ok(Target::Descriptor(query)),
+        };
+    }
+    let AttributeQuery { named, attributes } =
+        AttributeQuery::parse(uri, ["policy", "limit", "inline"], PARAMETERS)?;
+    let (limit, inspector) = match (named, shared.operator.inspector()) {
+        ([None, None, Some(json)], Some(inspector)) => (
+            inline_limit(&*shared.checker, &json, &attributes)?,
+            inspector,
+        ),
+        ([_, _, Some(_)], _) => {
+            let expected = "either `inline`, or `policy` and `limit`";
+            return Err(Fault::new("inline", "cannot be used here", expected).into());
+        }
+        ([policy, limit, None], inspector) => {
+            let policy = policy.unwrap_or_else(|| DEFAULT_POLICY.to_owned());
+            let limit =
+                limit.ok_or_else(|| Fault::new("limit", "missing", "the name of a limit"))?;
+            let policies = shared.checker.policies();
+            let known = policies.policy(&policy).and_then(|it| it.limit(&limit));
+            let Some(found) = known.cloned().zip(masked.and(inspector)) else {
+                return Ok(Target::Configured(CounterQuery {
+                    policy,
+                    limit,
+                    attributes,
+                }));
+            };
+            found
+        }
+    };
+    let customer = Customer::new(inspector, &attributes).map_err(CounterError::from)?;
+    match customer.counter(&limit).await {
+        Ok(counter) => Ok(Target::Identified(inspector, counter)),
+        Err(UsageError::Counter(error)) => Err(error.into()),
+        Err(error @ UsageError::UnknownMask { .. }) => {
+            Err(Problem::new(StatusCode::NOT_FOUND, error.to_string()))
+        }
+    }
+}
+
+/// Compiles the limit of a check that has `json` as its `limit` and the attributes as its `key`.
+fn inline_limit(
+    checker: &impl Checker,
+    json: &str,
+    attributes: &[(String, String)],
+) -> Result<Arc<Limit>, Problem> {
+    let invalid = |error: serde_json::Error| Fault::new("inline", error.to_string(), INLINE);
+    let limit: Value = serde_json::from_str(json).map_err(invalid)?;
+    let key = attributes
+        .iter()
+        .map(|(name, value)| (name.clone(), Value::from(value.as_str())));
+    let body = to_json(&serde_json::json!({"limit": limit, "key": key.collect::<Value>()}));
+    let check = CheckRequest::read(&body).map_err(invalid)??;
+    let spec = check.into_inline_spec();
+    let spec = spec.ok_or_else(|| Fault::new("inline", "not a limit", INLINE))?;
+    Ok(checker.inline_limit(spec)?)
+}
+
+fn pairs(uri: &Uri) -> Result<Vec<(String, String)>, Fault> {
+    let parsed = Query::try_from_uri(uri).map(|Query(pairs)| pairs);
+    parsed.map_err(|error| Fault::new("query", error.to_string(), PARAMETERS))
+}
+
+impl<const N: usize> AttributeQuery<N> {
+    /// Parses a query whose other parameters have these `names`. An error says that `expected` is valid.
+    pub(super) fn parse(
+        uri: &Uri,
+        names: [&str; N],
+        expected: &'static str,
+    ) -> Result<Self, Fault> {
+        let (mut named, mut attributes) = ([const { None }; N], Vec::new());
+        for (name, value) in pairs(uri)? {
+            let slot = named.iter_mut().zip(names).find(|(_, it)| *it == name);
+            let is_valid = match (slot, name.strip_prefix("attr.")) {
+                (Some((slot, _)), _) => Option::replace(slot, value).is_none(),
+                (None, Some(attribute)) if !attribute.is_empty() => {
+                    let known = attributes.iter().any(|(known, _)| known == attribute);
+                    attributes.push((attribute.to_owned(), value));
+                    !known
+                }
+                (None, _) => false,
+            };
+            if !is_valid {
+                return Err(Fault::new(name, "unknown or duplicate parameter", expected));
+            }
+        }
+        Ok(Self { named, attributes })
+    }
+}
+
+/// The body of `GET /v1/keys`, without the counter's state.
+#[derive(Serialize)]
+struct CounterBody<'a> {
+    policy: &'a str,
+    owner: Option<&'a str>,
+    standby: Option<&'a str>,
+    /// Why one more unit would be refused; `null` if it would be admitted.
+    reason: Option<&'a str>,
+    /// The attribute that selects the limit's tier, if the query lacks its value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    assumed_tier: Option<&'a str>,
+}
+
+fn counter_response(policy: &str, view: &CounterView, query: &[(String, String)]) -> Response {
+    let is_given = |attribute: &str| {
+        let mut values = query
+            .iter()
+            .filter(|(_, it)| !it.is_empty() && !is_mask(it));
+        values.any(|(name, _)| name.strip_prefix("attr.") == Some(attribute))
+    };
+    let json = to_json(&CounterBody {
+        policy,
+        owner: view.owner.as_ref().map(NodeId::as_str),
+        standby: view.standby.as_ref().map(NodeId::as_str),
+        reason: match view.state.verdict.outcome {
+            Outcome::Allow => None,
+            Outcome::Refuse(reason) => Some(reason.as_str()),
+        },
+        assumed_tier: view.state.limit.tier_attribute().filter(|it| !is_given(it)),
+    });
+    // Append the counter's state in the same form as in a decision.
+    let open = json.strip_suffix(b"}").unwrap_or(&json);
+    let mut body = BytesMut::from(open);
+    body.extend_from_slice(b",");
+    write_limit_members(&mut body, &view.state);
+    body.extend_from_slice(b"}");
+    respond(StatusCode::OK, JSON, body.freeze())
+}

@@ -1,0 +1,254 @@
+//! Adds the members' traffic reports up into the body of `GET /v1/cluster/traffic`.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use serde::Serialize;
+use tollgate_wire::peer::{CheckCounts, KeyCounts, TrafficReport};
+use utoipa::ToSchema;
+
+use super::MemberTraffic;
+
+/// The most keys in each list.
+const MAX_KEYS: usize = 20;
+/// Rates are averaged over at least this time, so that a node's first check is not a spike.
+const MIN_RATE_MS: u64 = 1_000;
+
+/// The checks that all members have received. A check counts once, on the node that its caller reached.
+#[derive(Serialize, ToSchema)]
+#[schema(as = ClusterTraffic)]
+pub(crate) struct ClusterTrafficBody<'a> {
+    /// The responding node's time, in Unix milliseconds.
+    now_ms: u64,
+    /// The members that the numbers include.
+    members: Vec<MemberBody<'a>>,
+    /// The members that they lack.
+    missing: Vec<MissingBody<'a>>,
+    /// Averaged over the last 10 seconds.
+    per_second: RatesBody,
+    /// Over the period.
+    total: TotalsBody,
+    history: HistoryBody,
+    /// The limits that had checks in the period, busiest first. A limit in shadow mode counts what it would refuse.
+    limits: Vec<LimitBody<'a>>,
+    /// Estimates over the last 10 to 20 seconds.
+    hottest: Vec<KeyBody<'a>>,
+    most_refused: Vec<KeyBody<'a>>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = MemberTraffic)]
+struct MemberBody<'a> {
+    id: &'a str,
+    /// The history lacks whatever the member received before this time.
+    uptime_ms: u64,
+    /// Averaged over the last 10 seconds.
+    per_second: RatesBody,
+    /// Over the period.
+    total: TotalsBody,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = MissingMember)]
+struct MissingBody<'a> {
+    id: &'a str,
+    reason: &'a str,
+}
+
+#[derive(Clone, Copy, Default, Serialize, ToSchema)]
+#[schema(as = CheckRates)]
+struct RatesBody {
+    admitted: f64,
+    refused: f64,
+    /// Admitted and refused checks that a fallback decided.
+    by_fallback: f64,
+}
+
+#[derive(Clone, Copy, Default, Serialize, ToSchema)]
+#[schema(as = CheckTotals)]
+struct TotalsBody {
+    admitted: u64,
+    refused: u64,
+    by_fallback: u64,
+}
+
+/// Running sums over members.
+#[derive(Clone, Copy, Default)]
+struct Sums {
+    per_second: RatesBody,
+    total: TotalsBody,
+}
+
+/// The checks in each of 60 equal steps, oldest first. The step in progress is only in `total`.
+#[derive(Serialize, ToSchema)]
+#[schema(as = TrafficHistory)]
+struct HistoryBody {
+    /// The end of the last step, in Unix milliseconds.
+    end_ms: u64,
+    step_ms: u64,
+    admitted: Vec<u64>,
+    refused: Vec<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = ClusterLimitTraffic)]
+struct LimitBody<'a> {
+    /// Empty for inline limits, which share one entry.
+    policy: &'a str,
+    name: &'a str,
+    /// Averaged over the last 10 seconds.
+    per_second: RatesBody,
+    /// Over the period.
+    total: TotalsBody,
+}
+
+#[derive(Clone, Serialize, ToSchema)]
+#[schema(as = ClusterKeyTraffic)]
+struct KeyBody<'a> {
+    policy: &'a str,
+    limit: &'a str,
+    /// Whether a block refused these checks.
+    blocked: bool,
+    /// For display: long values are shortened, and credentials masked.
+    key: &'a str,
+    /// The key in a form that `/v1/usage`, `/v1/keys` and `/v1/overrides` accept; `null` if there is none.
+    #[schema(required = true)]
+    attributes: Option<BTreeMap<&'a str, &'a str>>,
+    /// The attribute that selected the tier of a recent check.
+    tier: BTreeMap<&'a str, &'a str>,
+    checks_per_second: f64,
+    refused_per_second: f64,
+}
+
+impl<'a> ClusterTrafficBody<'a> {
+    /// Sums reports that were requested at `now_ms`, with steps that end on multiples of `step_ms`.
+    pub(crate) fn new(gathered: &'a [MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
+        let (mut members, mut missing, mut reports) = (Vec::new(), Vec::new(), Vec::new());
+        let mut checks = Sums::default();
+        for (node, report) in gathered {
+            let id = node.as_str();
+            match report {
+                Ok(report) => {
+                    let steps = report.history.iter();
+                    let total = steps.fold(CheckCounts::default(), |sum, it| {
+                        sum.zip(*it, u64::saturating_add)
+                    });
+                    let mut own = Sums::default();
+                    own.add(report.recent, report.recent_ms, total);
+                    checks.add(report.recent, report.recent_ms, total);
+                    members.push(MemberBody {
+                        id,
+                        uptime_ms: report.uptime_ms,
+                        per_second: own.per_second,
+                        total: own.total,
+                    });
+                    reports.push(report);
+                }
+                Err(reason) => missing.push(MissingBody { id, reason }),
+            }
+        }
+        let mut hottest = keys(&reports);
+        let mut most_refused = hottest.clone();
+        hottest.sort_by(|a, b| b.checks_per_second.total_cmp(&a.checks_per_second));
+        most_refused.retain(|it| it.refused_per_second > 0.0);
+        most_refused.sort_by(|a, b| b.refused_per_second.total_cmp(&a.refused_per_second));
+        hottest.truncate(MAX_KEYS);
+        most_refused.truncate(MAX_KEYS);
+        Self {
+            now_ms,
+            members,
+            missing,
+            per_second: checks.per_second,
+            total: checks.total,
+            history: HistoryBody {
+                end_ms: now_ms - now_ms % step_ms,
+                step_ms,
+                admitted: series(&reports, |it| it.admitted),
+                refused: series(&reports, |it| it.refused),
+            },
+            limits: limits(&reports),
+            hottest,
+            most_refused,
+        }
+    }
+}
+
+impl Sums {
+    fn add(&mut self, recent: CheckCounts, recent_ms: u64, total: CheckCounts) {
+        self.per_second.admitted += rate(recent.admitted, recent_ms);
+        self.per_second.refused += rate(recent.refused, recent_ms);
+        self.per_second.by_fallback += rate(recent.by_fallback, recent_ms);
+        self.total.admitted = self.total.admitted.saturating_add(total.admitted);
+        self.total.refused = self.total.refused.saturating_add(total.refused);
+        self.total.by_fallback = self.total.by_fallback.saturating_add(total.by_fallback);
+    }
+}
+
+fn series(reports: &[&TrafficReport], count: fn(&CheckCounts) -> u64) -> Vec<u64> {
+    let mut sums: Vec<u64> = (0..TrafficReport::STEPS).map(|_| 0).collect();
+    for report in reports {
+        for (sum, step) in sums.iter_mut().zip(&report.history) {
+            *sum = sum.saturating_add(count(step));
+        }
+    }
+    sums
+}
+
+fn limits<'a>(reports: &[&'a TrafficReport]) -> Vec<LimitBody<'a>> {
+    let mut sums = BTreeMap::<(&str, &str), Sums>::new();
+    for report in reports {
+        for limit in &report.limits {
+            let sum = sums.entry((&limit.policy, &limit.name)).or_default();
+            sum.add(limit.recent, report.recent_ms, limit.total);
+        }
+    }
+    let limits = sums.into_iter().map(|((policy, name), checks)| LimitBody {
+        policy,
+        name,
+        per_second: checks.per_second,
+        total: checks.total,
+    });
+    let mut limits: Vec<_> = limits.collect();
+    limits.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
+    limits
+}
+
+fn keys<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
+    let mut sums = BTreeMap::new();
+    for report in reports {
+        for key in &report.keys {
+            let identity = (
+                &key.policy,
+                &key.limit,
+                key.is_block,
+                &key.name,
+                &key.attributes,
+            );
+            let sum = sums.entry(identity).or_insert_with(|| KeyBody::new(key));
+            sum.checks_per_second += rate(key.checks, report.keys_ms);
+            sum.refused_per_second += rate(key.refused, report.keys_ms);
+        }
+    }
+    sums.into_values().collect()
+}
+
+impl<'a> KeyBody<'a> {
+    fn new(key: &'a KeyCounts) -> Self {
+        let borrow = |(name, value): &'a (String, String)| (name.as_str(), value.as_str());
+        let attributes = key.attributes.iter().map(borrow);
+        Self {
+            policy: &key.policy,
+            limit: &key.limit,
+            blocked: key.is_block,
+            key: &key.name,
+            attributes: (!key.attributes.is_empty()).then(|| attributes.collect()),
+            tier: key.tier.iter().map(borrow).collect(),
+            checks_per_second: 0.0,
+            refused_per_second: 0.0,
+        }
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "rates are approximate")]
+fn rate(count: u64, millis: u64) -> f64 {
+    count as f64 * 1e3 / millis.max(MIN_RATE_MS) as f64
+}

@@ -1,0 +1,40 @@
+//! The trait through which the operator endpoints read the traffic of all members and the counters of one customer.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tollgate_limit::{Applied, Attributes, KeyHash, Limit, NodeId, Override};
+use tollgate_wire::peer::TrafficReport;
+
+use super::{CounterError, CounterView};
+
+/// A member, and its traffic or the reason why that is missing.
+pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
+
+/// The whole cluster, through one node.
+pub trait Inspector: Send + Sync {
+    /// The node's wall clock, in Unix milliseconds.
+    fn unix_ms(&self) -> u64;
+
+    /// The traffic of every member, this node first. The history has steps of `step_ms`, and the last complete one
+    /// ended `lag_ms` ago.
+    fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>>;
+
+    /// The counters of those [aliases](Limit::alias_of) that a member knows.
+    fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>>;
+
+    /// The longer form in which an override stores a mask from a report, if one does.
+    fn full_mask(&self, mask: &str) -> Option<String>;
+
+    /// The override that sets a limit's number for these attributes.
+    fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>>;
+
+    /// The block that refuses checks of a policy with these attributes.
+    fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>>;
+
+    /// Reads a counter at its owner.
+    fn read(&self, counter: Applied) -> BoxFuture<'_, Result<CounterView, CounterError>>;
+
+    /// Resets a counter and lifts its ban.
+    fn clear(&self, counter: Applied) -> BoxFuture<'_, Result<(), CounterError>>;
+}

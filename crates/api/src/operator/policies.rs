@@ -1,0 +1,156 @@
+//! The body of `GET /v1/policies`: the limits that a node has loaded, with their rules in words.
+
+use serde::Serialize;
+use tollgate_limit::{
+    Algorithm, Alignment, Attributes, CostSource, Counted, Limit, Nanos, Policies, Rule, TierNumber,
+};
+use utoipa::ToSchema;
+
+use crate::duration;
+
+/// The limits that the responding node has loaded. Credentials in conditions and tiers are masked.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Policies)]
+pub(crate) struct PoliciesBody<'a> {
+    /// By policy, and then in the order of the file.
+    limits: Vec<LimitBody<'a>>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = LoadedLimit)]
+struct LimitBody<'a> {
+    policy: &'a str,
+    name: &'a str,
+    /// The attributes that it counts by.
+    key: &'a [String],
+    /// Its `match`, `except` and `absent` settings, for people.
+    conditions: &'a [String],
+    /// Whether a check that meets the conditions is exempt from the whole policy.
+    exempts: bool,
+    /// With tiers, the rule of the default tier, or of another if that is unlimited. `null` if nothing is limited.
+    #[schema(required = true)]
+    rule: Option<RuleBody>,
+    /// The attribute that selects a tier.
+    #[schema(required = true)]
+    tier_attribute: Option<&'a str>,
+    /// The default tier comes last.
+    tiers: Vec<TierBody<'a>>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = LoadedTier)]
+struct TierBody<'a> {
+    /// `null` for the default tier.
+    #[schema(required = true)]
+    value: Option<&'a str>,
+    /// `null` if the tier is unlimited.
+    #[schema(required = true)]
+    limit: Option<u64>,
+}
+
+/// What a limit allows.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Rule)]
+pub(crate) struct RuleBody {
+    limit: u64,
+    /// The words that follow the number, such as `per minute` or `tokens per 10s, burst 500`.
+    text: String,
+    algorithm: &'static str,
+    shadow: bool,
+}
+
+impl<'a> PoliciesBody<'a> {
+    pub(crate) fn new(policies: &'a Policies) -> Self {
+        let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+        let mut limits: Vec<_> = limits.map(|it| LimitBody::new(it)).collect();
+        limits.sort_by_key(|it| it.policy);
+        Self { limits }
+    }
+}
+
+impl<'a> LimitBody<'a> {
+    fn new(limit: &'a Limit) -> Self {
+        let description = limit.description();
+        let default_rule = limit.rule_of(&Attributes::new());
+        let listed = description.tiers.iter().map(|(value, number)| TierBody {
+            value: Some(value),
+            limit: match *number {
+                TierNumber::Units(units) => Some(units),
+                TierNumber::Unlimited => None,
+            },
+        });
+        let default = limit.tier_attribute().map(|_| TierBody {
+            value: None,
+            limit: default_rule.as_ref().map(number_of),
+        });
+        Self {
+            policy: limit.policy(),
+            name: limit.name(),
+            key: limit.key(),
+            conditions: &description.conditions,
+            exempts: limit.exempts(),
+            rule: limit.usual_rule().map(|rule| RuleBody::new(limit, rule)),
+            tier_attribute: limit.tier_attribute(),
+            tiers: listed.chain(default).collect(),
+        }
+    }
+}
+
+impl RuleBody {
+    pub(crate) fn new(limit: &Limit, rule: &Rule) -> Self {
+        let unit = match (limit.counted(), limit.cost_source()) {
+            (Counted::Failures, _) => "failures ".to_owned(),
+            (Counted::Requests, CostSource::Attribute(name)) => format!("{name} "),
+            (Counted::Requests, CostSource::Request) => String::new(),
+        };
+        let ban = rule.ban.map(|it| duration::render(it.length));
+        let ban = ban.map_or_else(String::new, |it| format!(", then a ban of {it}"));
+        Self {
+            limit: number_of(rule),
+            text: format!("{unit}{}{ban}", period_of(rule)),
+            algorithm: rule.algorithm.name(),
+            shadow: !rule.is_enforced(),
+        }
+    }
+}
+
+/// The `limit` setting of a rule, which for a bucket is its rate and not its capacity.
+const fn number_of(rule: &Rule) -> u64 {
+    match rule.algorithm {
+        Algorithm::TokenBucket(it) => it.limit,
+        Algorithm::LeakyBucket(it) => it.limit,
+        Algorithm::SlidingWindow(_)
+        | Algorithm::SlidingLog(_)
+        | Algorithm::FixedWindow(_)
+        | Algorithm::Concurrency(_) => rule.capacity(),
+    }
+}
+
+fn period_of(rule: &Rule) -> String {
+    let per = per_window(rule.window().span());
+    match rule.algorithm {
+        Algorithm::FixedWindow(it) => match it.alignment {
+            Alignment::Calendar(unit, zone) => {
+                format!("per calendar {} ({})", unit.name(), zone.name())
+            }
+            Alignment::Epoch(_) => per,
+        },
+        Algorithm::TokenBucket(it) if it.burst != it.limit => format!("{per}, burst {}", it.burst),
+        Algorithm::LeakyBucket(it) => format!("{per}, queue {}", it.queue),
+        Algorithm::Concurrency(_) => "at once".to_owned(),
+        Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) | Algorithm::TokenBucket(_) => per,
+    }
+}
+
+fn per_window(window: Nanos) -> String {
+    let text = duration::render(window);
+    let name = match text.as_str() {
+        "1s" => "second",
+        "1m" => "minute",
+        "1h" => "hour",
+        "1d" => "day",
+        "1w" => "week",
+        other => other,
+    };
+    format!("per {name}")
+}

@@ -1,0 +1,376 @@
+//! The customer view of `GET /v1/usage`: every counter that some attributes identify, with its rule, tier and override.
+//!
+//! An operator knows a customer's id, but not the path or plan of each request. So a limit is listed if its key
+//! attributes are given and no given attribute excludes it, and the response marks a tier that had to be assumed.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use thiserror::Error;
+use tollgate_limit::{
+    Applied, AttributeError, Attributes, Cost, KeyHash, Limit, MismatchCause, NodeId, Outcome,
+    Override, Policy, Rule, is_mask, parse_network,
+};
+use tollgate_wire::peer::Inspection;
+use utoipa::ToSchema;
+
+use super::{
+    CounterError, CounterView, Inspector, OverrideStore, overrides::OverrideBody,
+    policies::RuleBody,
+};
+use crate::explain::exclusion;
+
+/// The most counters that one request reads.
+pub(crate) const MAX_COUNTERS: usize = Inspection::MAX_ALIASES;
+
+/// The attributes of an operator's query, in which a mask stands for its credential.
+pub(crate) struct Customer<'a> {
+    inspector: &'a dyn Inspector,
+    attributes: Attributes<'a>,
+}
+
+/// A counter could not be identified or read.
+#[derive(Debug, Error)]
+pub(crate) enum UsageError {
+    #[error(
+        "no reachable member has recently reported the masked `{attribute}` for this limit; give the credential itself"
+    )]
+    UnknownMask { attribute: String },
+    #[error(transparent)]
+    Counter(#[from] CounterError),
+}
+
+/// What a query found, before it is written as JSON.
+pub(crate) struct Usage<'p> {
+    limits: Vec<(Found<'p>, Result<CounterView, UsageError>)>,
+    skipped: Vec<(&'p Limit, String)>,
+    blocks: Vec<Arc<Override>>,
+}
+
+/// A limit as it applies to the customer.
+struct Found<'p> {
+    limit: &'p Arc<Limit>,
+    by: Option<Arc<Override>>,
+    /// A copy of the limit with the override's number.
+    changed: Option<Arc<Limit>>,
+    /// `None` is unlimited.
+    rule: Option<Rule>,
+}
+
+impl<'a> Customer<'a> {
+    pub(crate) fn new(
+        inspector: &'a dyn Inspector,
+        pairs: &'a [(String, String)],
+    ) -> Result<Self, AttributeError> {
+        let mut attributes = Attributes::new();
+        attributes.accept_masks();
+        for (name, value) in pairs {
+            match is_mask(value).then(|| inspector.full_mask(value)).flatten() {
+                Some(full) => attributes.insert(name.as_str(), full)?,
+                None => attributes.insert(name.as_str(), value.as_str())?,
+            }
+        }
+        Ok(Self {
+            inspector,
+            attributes,
+        })
+    }
+
+    /// The customer's counter of one limit. If an override lifts the limit, the counter has the policy's rule.
+    pub(crate) async fn counter(&self, limit: &Arc<Limit>) -> Result<Applied, UsageError> {
+        if let Some(attribute) = self.missing_key(limit) {
+            let attribute = attribute.to_owned();
+            return Err(CounterError::MissingAttribute { attribute }.into());
+        }
+        let mut found = self.find(limit);
+        found.rule = found.rule.or_else(|| limit.rule_of(&self.attributes));
+        let keys = self.resolve(std::slice::from_ref(&found)).await;
+        self.identify(&found, &keys)
+    }
+
+    /// Reads the customer's counters in `policies`, and finds the blocks there. `None` if there are too many counters.
+    pub(crate) async fn usage<'p>(&self, policies: &[(&str, &'p Policy)]) -> Option<Usage<'p>> {
+        let (mut found, mut skipped, mut blocks) = (Vec::new(), Vec::new(), Vec::new());
+        for &(name, policy) in policies {
+            let block = self.inspector.block_for(name, &self.as_one_caller(policy));
+            let block = block.filter(|it| !blocks.contains(it));
+            blocks.extend(block);
+            let is_given = |name: &String| self.attributes.value(name).is_some();
+            if policies.len() > 1 && !policy.attributes().iter().any(is_given) {
+                continue;
+            }
+            for limit in policy.limits().iter().filter(|it| !it.exempts()) {
+                match self.why_skipped(policy, limit) {
+                    Some(reason) => skipped.push((&**limit, reason)),
+                    None => found.push(self.find(limit)),
+                }
+            }
+        }
+        if found.len() > MAX_COUNTERS {
+            return None;
+        }
+        let keys = &self.resolve(&found).await;
+        let reads = found.into_iter().map(|found| async move {
+            let view = match self.identify(&found, keys) {
+                Ok(counter) => self.inspector.read(counter).await.map_err(UsageError::from),
+                Err(error) => Err(error),
+            };
+            (found, view)
+        });
+        let limits = join_all(reads).await;
+        Some(Usage {
+            limits,
+            skipped,
+            blocks,
+        })
+    }
+
+    /// The attributes with each network, such as the /64 that an IPv6 key stands for, replaced by its first address.
+    fn as_one_caller(&self, policy: &Policy) -> Attributes<'_> {
+        let mut attributes = Attributes::new();
+        attributes.accept_masks();
+        for (name, value) in self.attributes.iter() {
+            let network = parse_network(value).filter(|_| policy.rules().is_address(name));
+            let value = network.map_or_else(|| value.to_owned(), |it| it.addr().to_string());
+            // These names were accepted before, and an address is a valid value.
+            drop(attributes.insert(name, value));
+        }
+        attributes
+    }
+
+    fn missing_key<'l>(&self, limit: &'l Limit) -> Option<&'l str> {
+        let mut names = limit.key().iter().map(String::as_str);
+        names.find(|name| self.attributes.value(name).is_none())
+    }
+
+    fn why_skipped(&self, policy: &Policy, limit: &Limit) -> Option<String> {
+        if let Some(name) = self.missing_key(limit) {
+            return Some(format!("it counts by {name}, which is not given"));
+        }
+        let caller = self.as_one_caller(policy);
+        if !limit
+            .counted_key(&caller)
+            .eq(limit.counted_key(&self.attributes))
+        {
+            return Some("it does not count by this network; give one address".to_owned());
+        }
+        let may_match = limit.explain_mismatch(&self.attributes).is_none_or(|it| {
+            let is_unknown = !is_known(&self.attributes, it.attribute);
+            it.cause == MismatchCause::Match && is_unknown && !limit.key().is_empty()
+        });
+        if !may_match {
+            return exclusion(policy, limit, &self.attributes);
+        }
+        let exemption = policy.exemption(&self.attributes)?;
+        Some(format!("{} exempts these attributes", exemption.name()))
+    }
+
+    fn find<'p>(&self, limit: &'p Arc<Limit>) -> Found<'p> {
+        let by = self.inspector.override_for(limit, &self.attributes);
+        let of_tier = limit.rule_of(&self.attributes);
+        let base = of_tier.or_else(|| limit.usual_rule().copied());
+        let changed = by.as_ref().zip(base);
+        let changed = changed.and_then(|(by, rule)| limit.under(by, &rule, &self.attributes));
+        let rule = match by {
+            Some(_) => changed.as_ref().and_then(|it| it.usual_rule().copied()),
+            None => of_tier,
+        };
+        Found {
+            limit,
+            by,
+            changed: changed.map(Arc::new),
+            rule,
+        }
+    }
+
+    /// Asks the members for the counters of the masked keys.
+    async fn resolve(&self, found: &[Found<'_>]) -> BTreeMap<KeyHash, KeyHash> {
+        let limits = found.iter().map(|it| it.limit);
+        let masked = limits.filter(|it| it.masked_attribute(&self.attributes).is_some());
+        let aliases = masked
+            .filter_map(|it| it.alias_of(&self.attributes))
+            .collect();
+        self.inspector.resolve_aliases(aliases).await
+    }
+
+    fn identify(
+        &self,
+        found: &Found<'_>,
+        keys: &BTreeMap<KeyHash, KeyHash>,
+    ) -> Result<Applied, UsageError> {
+        let limit = found.changed.as_ref().unwrap_or(found.limit);
+        let unlimited = || CounterError::Unlimited {
+            name: limit.name().to_owned(),
+        };
+        let rule = found.rule.ok_or_else(unlimited)?;
+        let key = match limit.masked_attribute(&self.attributes) {
+            Some(attribute) => {
+                let key = limit
+                    .alias_of(&self.attributes)
+                    .and_then(|it| keys.get(&it));
+                *key.ok_or_else(|| UsageError::UnknownMask {
+                    attribute: attribute.to_owned(),
+                })?
+            }
+            // All key attributes have a value, so there is a key.
+            None => limit
+                .key_of(&self.attributes)
+                .ok()
+                .flatten()
+                .ok_or_else(unlimited)?,
+        };
+        Ok(Applied {
+            limit: Arc::clone(limit),
+            key,
+            rule,
+            cost: Cost::ONE,
+        })
+    }
+}
+
+/// Whether conditions and tiers can be evaluated for this attribute.
+fn is_known(attributes: &Attributes<'_>, name: &str) -> bool {
+    attributes.value(name).is_some() && !attributes.is_mask(name)
+}
+
+/// The limits and blocks that apply to some attributes.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Usage)]
+pub(crate) struct UsageBody<'a> {
+    /// For each policy, the block that lasts longest.
+    blocks: Vec<OverrideBody<'a>>,
+    limits: Vec<LimitBody<'a>>,
+    /// The other limits of the policies that use one of the attributes.
+    skipped: Vec<SkippedBody<'a>>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = LimitUsage)]
+struct LimitBody<'a> {
+    policy: &'a str,
+    name: &'a str,
+    /// The counter's key, with credentials masked. Empty if all callers share the counter.
+    attributes: BTreeMap<&'a str, String>,
+    /// Only checks that meet these are counted.
+    conditions: &'a [String],
+    /// After tier and override; `null` is unlimited.
+    #[schema(required = true)]
+    rule: Option<RuleBody>,
+    /// `null` if the limit has no tiers, or an override replaces them.
+    #[schema(required = true)]
+    tier: Option<TierBody<'a>>,
+    #[serde(rename = "override")]
+    #[schema(required = true)]
+    by: Option<OverrideBody<'a>>,
+    /// `null` if the rule is unlimited, or there is an `error`.
+    #[schema(required = true)]
+    counter: Option<CounterBody<'a>>,
+    /// Why the counter could not be read.
+    #[schema(required = true)]
+    error: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = TierUsage)]
+struct TierBody<'a> {
+    attribute: &'a str,
+    /// `null` if the attribute is masked or was not given.
+    #[schema(required = true)]
+    value: Option<&'a str>,
+    /// Whether the default tier was assumed. If so, only `used` is certain.
+    assumed: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = CounterUsage)]
+struct CounterBody<'a> {
+    /// The most units at once. It differs from the rule's `limit` for a bucket.
+    capacity: u64,
+    used: u64,
+    remaining: u64,
+    /// Time until the counter is empty.
+    reset_after_ms: u64,
+    /// Why one more unit would be refused, such as `limit_exceeded` or `banned`.
+    #[schema(required = true)]
+    reason: Option<&'static str>,
+    /// Time until one more unit is admitted, which for a ban is its end. `null` means never.
+    #[schema(required = true)]
+    retry_after_ms: Option<u64>,
+    #[schema(required = true)]
+    owner: Option<&'a str>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = SkippedLimit)]
+struct SkippedBody<'a> {
+    policy: &'a str,
+    name: &'a str,
+    reason: &'a str,
+}
+
+impl<'a> UsageBody<'a> {
+    pub(crate) fn new(
+        usage: &'a Usage<'_>,
+        customer: &'a Customer<'_>,
+        store: &dyn OverrideStore,
+    ) -> Self {
+        let given = &customer.attributes;
+        let limits = usage.limits.iter().map(|(found, view)| {
+            let limit = &**found.limit;
+            let shown = |(name, value): (&'a str, String)| {
+                let mask = given.value(name).filter(|_| given.is_mask(name));
+                (name, mask.map_or(value, str::to_owned))
+            };
+            let tier = limit.tier_attribute().filter(|_| found.by.is_none());
+            LimitBody {
+                policy: limit.policy(),
+                name: limit.name(),
+                attributes: limit.display_key(given).map(shown).collect(),
+                conditions: &limit.description().conditions,
+                rule: found.rule.map(|rule| RuleBody::new(limit, &rule)),
+                tier: tier.map(|attribute| TierBody {
+                    attribute,
+                    value: given.value(attribute).filter(|_| !limit.masks(attribute)),
+                    assumed: !is_known(given, attribute),
+                }),
+                by: found.by.as_ref().map(|it| OverrideBody::new(it, store)),
+                counter: view.as_ref().ok().map(CounterBody::new),
+                error: view
+                    .as_ref()
+                    .err()
+                    .filter(|_| found.rule.is_some())
+                    .map(ToString::to_string),
+            }
+        });
+        let skipped = usage.skipped.iter().map(|(limit, reason)| SkippedBody {
+            policy: limit.policy(),
+            name: limit.name(),
+            reason,
+        });
+        let blocks = usage.blocks.iter();
+        Self {
+            blocks: blocks.map(|it| OverrideBody::new(it, store)).collect(),
+            limits: limits.collect(),
+            skipped: skipped.collect(),
+        }
+    }
+}
+
+impl<'a> CounterBody<'a> {
+    fn new(view: &'a CounterView) -> Self {
+        let verdict = &view.state.verdict;
+        Self {
+            capacity: view.state.rule.capacity(),
+            used: verdict.used,
+            remaining: verdict.remaining,
+            reset_after_ms: verdict.reset_after.ceil_millis(),
+            reason: match verdict.outcome {
+                Outcome::Allow => None,
+                Outcome::Refuse(reason) => Some(reason.as_str()),
+            },
+            retry_after_ms: verdict.retry_after.map(|it| it.ceil_millis()),
+            owner: view.owner.as_ref().map(NodeId::as_str),
+        }
+    }
+}

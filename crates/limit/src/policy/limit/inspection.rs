@@ -1,0 +1,161 @@
+//! What operators can learn about a limit: its settings in words, and which counter a masked key stands for.
+//!
+//! A counter's key is a hash of the credential, so it cannot be computed from a mask. An *alias* can be computed from
+//! either. A node that reports a masked key remembers which counter has its alias.
+
+use super::Limit;
+use crate::{
+    key::{HashKey, KeyHash},
+    policy::spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber},
+    request::{Attributes, credentials::Mask},
+};
+
+/// The most values that a condition lists.
+const MAX_LISTED: usize = 8;
+
+/// The settings of a configured limit that its rule does not show. Credentials are masked.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LimitDescription {
+    /// Its `match`, `except` and `absent` settings, such as `method = GET, HEAD`.
+    pub conditions: Vec<String>,
+    /// The number of each listed tier, by the value that selects it.
+    pub tiers: Vec<(String, TierNumber)>,
+}
+
+impl LimitDescription {
+    pub(super) fn new(spec: &LimitSpec, options: &LimitOptions, hash_key: &HashKey) -> Self {
+        let shown = |name: &str, value: &str| match options.rules.is_masked(name) {
+            true => Mask::of(value, hash_key).shortened(Mask::SHORT).to_string(),
+            false => value.to_owned(),
+        };
+        let condition = |(name, values): &(String, Vec<String>)| {
+            let listed = values.iter().take(MAX_LISTED);
+            let listed: Vec<_> = listed.map(|value| shown(name, value)).collect();
+            match values.len().saturating_sub(MAX_LISTED) {
+                0 => format!("{name} = {}", listed.join(", ")),
+                more => format!("{name} = {} and {more} more", listed.join(", ")),
+            }
+        };
+        let exceptions = options.except.iter().map(|table| {
+            let all: Vec<_> = table.iter().map(condition).collect();
+            format!("except {}", all.join(" and "))
+        });
+        let absent = options.absent.iter().map(|name| format!("no {name}"));
+        let matches = spec.matches.iter().map(condition);
+        Self {
+            conditions: matches.chain(exceptions).chain(absent).collect(),
+            tiers: match &spec.limit {
+                LimitNumber::By {
+                    attribute, values, ..
+                } => values
+                    .iter()
+                    .map(|(value, number)| (shown(attribute, value), *number))
+                    .collect(),
+                LimitNumber::One(_) | LimitNumber::Unlimited => Vec::new(),
+            },
+        }
+    }
+}
+
+impl Limit {
+    /// Its conditions and tiers. Empty for an inline limit, and for a copy [`under`](Self::under) an override.
+    #[must_use]
+    pub const fn description(&self) -> &LimitDescription {
+        &self.description
+    }
+
+    /// The attribute that selects its tier, or else the first that its rule takes a setting from.
+    #[must_use]
+    pub fn tier_attribute(&self) -> Option<&str> {
+        let mut settings = self.variable.iter().flat_map(|it| it.attributes());
+        self.tiers.attribute().or_else(|| settings.next())
+    }
+
+    /// Whether reports mask this attribute's values.
+    #[must_use]
+    pub fn masks(&self, attribute: &str) -> bool {
+        self.rules.is_masked(attribute)
+    }
+
+    /// The first key attribute that an operator gave as a mask. See [`Attributes::accept_masks`].
+    #[must_use]
+    pub fn masked_attribute(&self, attributes: &Attributes<'_>) -> Option<&str> {
+        let mut names = self.key.iter().map(String::as_str);
+        names.find(|name| self.masks(name) && attributes.is_mask(name))
+    }
+
+    /// The alias of the counter for these attributes; `None` if its key has no credential.
+    #[must_use]
+    pub fn alias_of(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
+        if !self.key.iter().any(|name| self.masks(name)) {
+            return None;
+        }
+        let mut hasher = self.prefix.clone();
+        for (name, value) in self.counted_key(attributes) {
+            hasher.part(name.as_bytes());
+            if self.masks(name) {
+                let mask = attributes.mask(name);
+                let mask = mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
+                mask.shortened(Mask::SHORT).hash(&mut hasher);
+            } else {
+                hasher.part(value.as_bytes());
+            }
+        }
+        Some(hasher.finish())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        AlgorithmSpec, Attributes, HashKey, Limit, LimitNumber, LimitSpec, Nanos, TierNumber,
+    };
+
+    const SECRET: &str = "sk_live_0123456789abcdef";
+
+    fn limit() -> Limit {
+        let number = LimitNumber::By {
+            attribute: "api_key".to_owned(),
+            values: vec![(SECRET.to_owned(), TierNumber::Unlimited)],
+            default: TierNumber::Units(5),
+        };
+        let window = Nanos::from_millis(1_000);
+        let spec = LimitSpec {
+            key: vec!["api_key".to_owned(), "route".to_owned()],
+            matches: vec![("api_key".to_owned(), vec![SECRET.to_owned(); 9])],
+            ..LimitSpec::new("a", number, AlgorithmSpec::FixedWindow { window })
+        };
+        Limit::new("p", spec, &HashKey::new([1; 16])).unwrap()
+    }
+
+    fn attributes<'a>(api_key: &'a str, route: &'a str) -> Attributes<'a> {
+        let mut attributes = Attributes::new();
+        attributes.insert("api_key", api_key).unwrap();
+        attributes.insert("route", route).unwrap();
+        attributes
+    }
+
+    #[test]
+    fn a_mask_has_the_alias_of_its_credential_only_in_an_operators_query() {
+        let limit = limit();
+        let alias = limit.alias_of(&attributes(SECRET, "/a")).unwrap();
+        let mask = limit.mask(SECRET);
+        let mut query = attributes(&mask, "/a");
+        assert_ne!(limit.alias_of(&query), Some(alias));
+        assert_eq!(limit.masked_attribute(&query), None);
+        query.accept_masks();
+        assert_eq!(limit.alias_of(&query), Some(alias));
+        assert_eq!(limit.masked_attribute(&query), Some("api_key"));
+        assert_ne!(limit.alias_of(&attributes(SECRET, "/b")), Some(alias));
+    }
+
+    #[test]
+    fn a_description_holds_no_credential() {
+        let limit = limit();
+        let (description, mask) = (limit.description(), limit.mask(SECRET));
+        assert!(description.conditions[0].ends_with(&format!("{mask} and 1 more")));
+        assert_eq!(description.tiers, [(mask, TierNumber::Unlimited)]);
+        assert!(!format!("{description:?}").contains(SECRET));
+    }
+}

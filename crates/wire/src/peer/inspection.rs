@@ -1,0 +1,326 @@
+//! The messages with which one node answers an operator's question about all nodes.
+//!
+//! The caller opens a new stream, and sends a hello and one request. The peer responds with one frame.
+
+use tollgate_limit::{KeyHash, MAX_ATTRIBUTES};
+
+use crate::codec::{self, CodecError};
+
+/// The request number of all these messages.
+const VARIANT: u8 = 13;
+
+/// An operator's question to a peer, or its answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Inspection {
+    /// Requests a [`TrafficReport`].
+    ReportTraffic {
+        /// The length of each step of the history.
+        step_ms: u32,
+        /// How long ago the last complete step ended. This aligns the steps of all nodes without comparing clocks.
+        lag_ms: u32,
+    },
+    /// The response to that request.
+    Traffic(Box<TrafficReport>),
+    /// Requests the counters that have these [aliases](tollgate_limit::Limit::alias_of).
+    ResolveAliases(Vec<KeyHash>),
+    /// The response to that request: each alias that the peer knows, and its counter's key.
+    Aliases(Vec<(KeyHash, KeyHash)>),
+}
+
+/// The checks that one node has received from its callers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TrafficReport {
+    /// How long the node has been running.
+    pub uptime_ms: u64,
+    /// The checks in each of [`STEPS`](Self::STEPS) complete steps, oldest first, and then in the current step.
+    pub history: Vec<CheckCounts>,
+    /// The time that the `recent` counts cover.
+    pub recent_ms: u64,
+    /// The most recent checks.
+    pub recent: CheckCounts,
+    /// The limits that had checks during the history.
+    pub limits: Vec<LimitCounts>,
+    /// The time that `keys` covers.
+    pub keys_ms: u64,
+    /// The most frequent and the most refused keys.
+    pub keys: Vec<KeyCounts>,
+}
+
+/// Numbers of checks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckCounts {
+    /// Admitted checks.
+    pub admitted: u64,
+    /// Refused checks.
+    pub refused: u64,
+    /// Admitted and refused checks that a fallback decided.
+    pub by_fallback: u64,
+}
+
+/// The checks of one limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LimitCounts {
+    /// Empty for inline limits, which share one entry.
+    pub policy: String,
+    /// The limit's name.
+    pub name: String,
+    /// Its most recent checks.
+    pub recent: CheckCounts,
+    /// Its checks during the whole history.
+    pub total: CheckCounts,
+}
+
+/// The estimated checks of one key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyCounts {
+    /// Empty for an inline limit.
+    pub policy: String,
+    /// The limit's name.
+    pub limit: String,
+    /// Whether the limit stands for an operator's block.
+    pub is_block: bool,
+    /// The key for display, possibly shortened.
+    pub name: String,
+    /// The key's attributes in full, with credentials masked. Empty if they cannot be given back in a request.
+    pub attributes: Vec<(String, String)>,
+    /// The attribute that selected the tier of a recent check, and its value.
+    pub tier: Option<(String, String)>,
+    /// All its checks.
+    pub checks: u64,
+    /// Those that the limit refused.
+    pub refused: u64,
+}
+
+impl Inspection {
+    /// The version byte of its frame.
+    pub const VERSION: u8 = 3;
+    /// The most aliases in one message.
+    pub const MAX_ALIASES: usize = 256;
+
+    /// Appends the message to a body.
+    ///
+    /// # Errors
+    /// [`CodecError::TooLarge`] if it exceeds a bound; part of it may have been appended.
+    pub fn put(&self, body: &mut Vec<u8>) -> Result<(), CodecError> {
+        let start = body.len();
+        match self {
+            Self::ReportTraffic { step_ms, lag_ms } => {
+                codec::put(body, &(VARIANT, 0_u8, step_ms, lag_ms))?;
+            }
+            Self::Traffic(report) => {
+                body.extend([VARIANT, 1]);
+                report.put(body)?;
+            }
+            Self::ResolveAliases(aliases) => {
+                body.extend([VARIANT, 2]);
+                codec::put_list(body, Self::MAX_ALIASES, aliases, put_hash)?;
+            }
+            Self::Aliases(pairs) => {
+                body.extend([VARIANT, 3]);
+                codec::put_list(body, Self::MAX_ALIASES, pairs, |body, (alias, key)| {
+                    put_hash(body, alias).and_then(|()| put_hash(body, key))
+                })?;
+            }
+        }
+        codec::fits(body.len().saturating_sub(start))
+    }
+
+    /// Reads a message. Returns `None` if the body is another kind of request or response.
+    ///
+    /// # Errors
+    /// [`CodecError`] if it is malformed.
+    pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
+        let Some(mut body) = body.strip_prefix(&[VARIANT]) else {
+            return Ok(None);
+        };
+        let body = &mut body;
+        let message = match codec::take::<u8>(body)? {
+            0 => {
+                let (step_ms, lag_ms) = codec::take(body)?;
+                Self::ReportTraffic { step_ms, lag_ms }
+            }
+            1 => Self::Traffic(Box::new(TrafficReport::take(body)?)),
+            2 => Self::ResolveAliases(codec::take_list(body, Self::MAX_ALIASES, take_hash)?),
+            3 => Self::Aliases(codec::take_list(body, Self::MAX_ALIASES, |body| {
+                Ok((take_hash(body)?, take_hash(body)?))
+            })?),
+            _ => return Err(CodecError::Malformed),
+        };
+        codec::end(body)?;
+        Ok(Some(message))
+    }
+}
+
+impl TrafficReport {
+    /// The number of complete steps in a history.
+    pub const STEPS: u32 = 60;
+    /// The most limits in a report.
+    pub const MAX_LIMITS: usize = 1_000;
+    /// The most keys in a report.
+    pub const MAX_KEYS: usize = 80;
+    /// The complete steps and the current one.
+    const HISTORY_LENGTH: usize = 61;
+
+    fn put(&self, body: &mut Vec<u8>) -> Result<(), CodecError> {
+        codec::put(body, &(self.uptime_ms, self.recent_ms, self.keys_ms))?;
+        put_counts(body, &self.recent)?;
+        codec::put_list(body, Self::HISTORY_LENGTH, &self.history, put_counts)?;
+        codec::put_list(body, Self::MAX_LIMITS, &self.limits, |body, it| {
+            codec::put(body, &(&it.policy, &it.name))?;
+            put_counts(body, &it.recent)?;
+            put_counts(body, &it.total)
+        })?;
+        codec::put_list(body, Self::MAX_KEYS, &self.keys, |body, it| {
+            codec::put(body, &(&it.policy, &it.limit, it.is_block, &it.name))?;
+            codec::put(body, &(&it.tier, it.checks, it.refused))?;
+            codec::put_list(body, MAX_ATTRIBUTES, &it.attributes, codec::put)
+        })
+    }
+
+    fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
+        let (uptime_ms, recent_ms, keys_ms) = codec::take(body)?;
+        Ok(Self {
+            uptime_ms,
+            recent_ms,
+            keys_ms,
+            recent: take_counts(body)?,
+            history: codec::take_list(body, Self::HISTORY_LENGTH, take_counts)?,
+            limits: codec::take_list(body, Self::MAX_LIMITS, |body| {
+                let (policy, name) = owned(codec::take(body)?);
+                Ok(LimitCounts {
+                    policy,
+                    name,
+                    recent: take_counts(body)?,
+                    total: take_counts(body)?,
+                })
+            })?,
+            keys: codec::take_list(body, Self::MAX_KEYS, take_key)?,
+        })
+    }
+}
+
+impl CheckCounts {
+    /// Counts with these fields.
+    #[must_use]
+    pub const fn new(admitted: u64, refused: u64, by_fallback: u64) -> Self {
+        Self {
+            admitted,
+            refused,
+            by_fallback,
+        }
+    }
+
+    /// Combines each count with the same count of `other`.
+    #[must_use]
+    pub fn zip(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            admitted: combine(self.admitted, other.admitted),
+            refused: combine(self.refused, other.refused),
+            by_fallback: combine(self.by_fallback, other.by_fallback),
+        }
+    }
+}
+
+fn put_counts(body: &mut Vec<u8>, it: &CheckCounts) -> Result<(), CodecError> {
+    codec::put(body, &(it.admitted, it.refused, it.by_fallback))
+}
+
+fn take_counts(body: &mut &[u8]) -> Result<CheckCounts, CodecError> {
+    let (admitted, refused, by_fallback) = codec::take(body)?;
+    Ok(CheckCounts::new(admitted, refused, by_fallback))
+}
+
+fn take_key(body: &mut &[u8]) -> Result<KeyCounts, CodecError> {
+    let (policy, limit, is_block, name): (&str, &str, bool, &str) = codec::take(body)?;
+    let (tier, checks, refused): (Option<(&str, &str)>, u64, u64) = codec::take(body)?;
+    Ok(KeyCounts {
+        policy: policy.to_owned(),
+        limit: limit.to_owned(),
+        is_block,
+        name: name.to_owned(),
+        attributes: codec::take_list(body, MAX_ATTRIBUTES, |it| codec::take(it).map(owned))?,
+        tier: tier.map(owned),
+        checks,
+        refused,
+    })
+}
+
+fn owned((one, other): (&str, &str)) -> (String, String) {
+    (one.to_owned(), other.to_owned())
+}
+
+fn put_hash(body: &mut Vec<u8>, hash: &KeyHash) -> Result<(), CodecError> {
+    codec::put(body, &(hash.high(), hash.low()))
+}
+
+fn take_hash(body: &mut &[u8]) -> Result<KeyHash, CodecError> {
+    codec::take(body).map(|(high, low)| KeyHash::from_halves(high, low))
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::KeyHash;
+
+    use super::{CheckCounts, Inspection, KeyCounts, LimitCounts, TrafficReport};
+
+    fn report() -> TrafficReport {
+        TrafficReport {
+            uptime_ms: 1,
+            recent_ms: 2,
+            keys_ms: 3,
+            recent: CheckCounts::new(4, 5, 6),
+            history: vec![CheckCounts::new(7, 8, 9)],
+            limits: vec![LimitCounts {
+                policy: "p".to_owned(),
+                name: "l".to_owned(),
+                recent: CheckCounts::new(1, 2, 3),
+                total: CheckCounts::new(4, 5, 6),
+            }],
+            keys: vec![KeyCounts {
+                policy: "p".to_owned(),
+                limit: "l".to_owned(),
+                is_block: true,
+                name: "n".to_owned(),
+                attributes: vec![("a".to_owned(), "b".to_owned())],
+                tier: Some(("t".to_owned(), "u".to_owned())),
+                checks: 7,
+                refused: 8,
+            }],
+        }
+    }
+
+    #[test]
+    fn messages_keep_their_bytes_and_reject_any_other_length() {
+        let (one, other) = (KeyHash::from_halves(1, 2), KeyHash::from_halves(3, 4));
+        let (step_ms, lag_ms) = (5, 6);
+        let traffic = b"\x0d\x01\x01\x02\x03\x04\x05\x06\x01\x07\x08\x09\x01\x01p\x01l\x01\x02\x03\x04\x05\x06\
+                        \x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b";
+        let cases: [(Inspection, &[u8]); 4] = [
+            (
+                Inspection::ReportTraffic { step_ms, lag_ms },
+                &[13, 0, 5, 6],
+            ),
+            (Inspection::Traffic(Box::new(report())), traffic),
+            (Inspection::ResolveAliases(vec![one]), &[13, 2, 1, 1, 2]),
+            (
+                Inspection::Aliases(vec![(one, other)]),
+                &[13, 3, 1, 1, 2, 3, 4],
+            ),
+        ];
+        for (message, bytes) in cases {
+            let mut body = Vec::new();
+            message.put(&mut body).unwrap();
+            assert_eq!(body, bytes);
+            assert_eq!(Inspection::read(&body), Ok(Some(message)));
+            body.push(0);
+            for length in (1..=body.len()).filter(|it| *it != bytes.len()) {
+                assert!(Inspection::read(&body[..length]).is_err(), "{length}");
+            }
+        }
+    }
+}

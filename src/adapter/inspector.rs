@@ -1,0 +1,60 @@
+//! Implements the operator endpoints for the cluster's traffic and one customer's counters.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tollgate_api::{CounterError, CounterView, Inspector, MemberTraffic};
+use tollgate_limit::{Applied, Attributes, KeyHash, Limit, Override, OverrideId};
+use tollgate_node::Clock as _;
+
+use super::{NodeAdapter, overrides::Pending, read_counter};
+
+impl Inspector for NodeAdapter {
+    fn unix_ms(&self) -> u64 {
+        self.node.clock().unix_millis(self.node.now())
+    }
+
+    fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> Pending<'_, Vec<MemberTraffic>> {
+        Box::pin(async move {
+            let reports = self.node.cluster_traffic(step_ms, lag_ms).await.into_iter();
+            reports
+                .map(|(node, report)| (node, report.map_err(|error| error.to_string())))
+                .collect()
+        })
+    }
+
+    fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> Pending<'_, BTreeMap<KeyHash, KeyHash>> {
+        Box::pin(self.node.resolve_aliases(aliases))
+    }
+
+    fn full_mask(&self, mask: &str) -> Option<String> {
+        self.node.full_mask(mask)
+    }
+
+    fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        self.node.override_for(limit, attributes)
+    }
+
+    fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let block = self.node.block_for(policy, attributes)?;
+        let id = block.applied.limit.override_id()?;
+        let previous = OverrideId::new(id.number().saturating_sub(1));
+        let next = self.node.overrides(Some(previous), 1).ok()?.pop();
+        next.filter(|it| it.id == id)
+    }
+
+    fn read(&self, counter: Applied) -> Pending<'_, Result<CounterView, CounterError>> {
+        Box::pin(read_counter(
+            &self.node,
+            counter.limit,
+            counter.key,
+            counter.rule,
+        ))
+    }
+
+    fn clear(&self, counter: Applied) -> Pending<'_, Result<(), CounterError>> {
+        Box::pin(async move {
+            let reset = self.node.reset(counter.key, counter.rule).await;
+            reset.map_err(|_unreachable| CounterError::Unreachable)
+        })
+    }
+}

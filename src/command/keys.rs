@@ -1,0 +1,236 @@
+//! `tollgate keys`: shows all limits of one customer, or shows or resets one counter.
+
+use http::Method;
+use serde_json::Value;
+use tollgate_api::duration;
+use tollgate_limit::{DEFAULT_POLICY, Nanos};
+use tollgate_logs::format::{Table, format_time, grouped, printable};
+
+use super::{
+    Exit, Failure,
+    operator::{parse, send},
+    policies::rule_text,
+};
+use crate::{
+    arguments::{KeyArguments, KeysCommand},
+    http_client::Call,
+    output,
+};
+
+/// The fields of `GET /v1/keys` in the table, in order.
+const KEY_FIELDS: [&str; 15] = [
+    "name",
+    "algorithm",
+    "limit",
+    "window_ms",
+    "used",
+    "remaining",
+    "allowed",
+    "reason",
+    "retry_after_ms",
+    "reset_after_ms",
+    "shadow",
+    "degraded",
+    "owner",
+    "standby",
+    "override",
+];
+
+pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
+    match command {
+        KeysCommand::Show { key, json } => {
+            let body: Value = parse(&send(&key.target, Call::read(&path(&key)?)).await?)?;
+            if json {
+                output::json(&body)?;
+            } else if names_one_counter(&key) {
+                output::line(counter_table(&body))?;
+            } else {
+                output::line(usage_text(&body))?;
+            }
+            if let Some(attribute) = body["assumed_tier"].as_str() {
+                output::note(format_args!("warning: {}", assumed_tier(attribute)));
+            }
+        }
+        KeysCommand::Reset(key) => reset(&key).await?,
+    }
+    Ok(Exit::Done)
+}
+
+async fn reset(key: &KeyArguments) -> Result<(), Failure> {
+    if !names_one_counter(key) {
+        let advice =
+            "name the counter with --limit, --inline or --domain; `keys show` lists the limits";
+        return Err(Failure::Usage(advice.to_owned()));
+    }
+    let path = path(key)?;
+    let before = send(&key.target, Call::read(&path)).await;
+    let before = before.and_then(|response| parse::<Value>(&response));
+    let call = Call {
+        method: Method::DELETE,
+        ..Call::read(&path)
+    };
+    send(&key.target, call).await?;
+    output::line("reset")?;
+    if before.is_ok_and(|counter| counter["used"] == 0 && counter["reason"] != "banned") {
+        output::note("warning: this key had no usage and no ban; check its attributes");
+    }
+    Ok(())
+}
+
+const fn names_one_counter(key: &KeyArguments) -> bool {
+    key.limit.is_some() || key.inline.is_some() || key.domain.is_some()
+}
+
+fn path(key: &KeyArguments) -> Result<String, Failure> {
+    let (policy, limit) = split_limit(key.policy.as_deref(), key.limit.as_deref())?;
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    for (name, value) in [
+        ("domain", key.domain.as_deref()),
+        ("inline", key.inline.as_deref()),
+        ("policy", policy),
+        ("limit", limit),
+    ] {
+        query.extend_pairs(value.map(|value| (name, value)));
+    }
+    let prefix = if key.domain.is_some() {
+        "entry"
+    } else {
+        "attr"
+    };
+    for (name, value) in &key.attributes {
+        query.append_pair(&format!("{prefix}.{name}"), value);
+    }
+    let resource = if names_one_counter(key) {
+        "keys"
+    } else {
+        "usage"
+    };
+    Ok(format!("/v1/{resource}?{}", query.finish()))
+}
+
+/// The policy and limit that `--policy` and `--limit` name. The latter may be `POLICY/LIMIT`, as reports print it.
+fn split_limit<'a>(
+    policy: Option<&'a str>,
+    limit: Option<&'a str>,
+) -> Result<(Option<&'a str>, Option<&'a str>), Failure> {
+    let Some((named, name)) = limit.and_then(|it| it.split_once('/')) else {
+        return Ok((policy, limit));
+    };
+    match policy.filter(|it| ![named, DEFAULT_POLICY].contains(it)) {
+        None => Ok((Some(named), Some(name))),
+        Some(policy) => Err(Failure::Usage(format!(
+            "--limit {:?} is not in --policy {policy:?}; leave out --policy",
+            limit.unwrap_or_default()
+        ))),
+    }
+}
+
+fn counter_table(counter: &Value) -> Table {
+    let mut table = Table::default();
+    for field in KEY_FIELDS.iter().filter(|it| !counter[**it].is_null()) {
+        table.row([*field, &text(&counter[*field])]);
+    }
+    table
+}
+
+/// Renders the response of `GET /v1/usage`: blocks, a table of the limits, and notes on them.
+fn usage_text(usage: &Value) -> String {
+    let list = |name: &str| usage[name].as_array().map_or(&[][..], Vec::as_slice);
+    let block = |it| format!("BLOCKED by {}", override_text(it));
+    let mut lines: Vec<_> = list("blocks").iter().map(block).collect();
+    let (mut table, mut notes) = (Table::default(), Vec::new());
+    table.row(["limit", "rule", "used", "remaining", "resets in", "state"]);
+    for limit in list("limits") {
+        let (name, counter) = (full_name(limit), &limit["counter"]);
+        let number = |field: &str| {
+            counter[field]
+                .as_u64()
+                .map_or_else(|| "-".to_owned(), grouped)
+        };
+        table.row([
+            name.clone(),
+            rule_text(&limit["rule"]),
+            number("used"),
+            number("remaining"),
+            span(&counter["reset_after_ms"]),
+            state(limit),
+        ]);
+        notes.extend(notes_of(limit).iter().map(|note| format!("{name}: {note}")));
+    }
+    lines.push(match table.is_header_only() {
+        true => "no limit counts by these attributes; `tollgate policies show` lists the keys"
+            .to_owned(),
+        false => table.to_string(),
+    });
+    let skipped = |it: &Value| format!("{}: not shown: {}", full_name(it), text(&it["reason"]));
+    notes.extend(list("skipped").iter().map(skipped));
+    if !notes.is_empty() {
+        lines.push(format!("\n{}", notes.join("\n")));
+    }
+    lines.join("\n")
+}
+
+fn state(limit: &Value) -> String {
+    let counter = &limit["counter"];
+    match counter["reason"].as_str() {
+        _ if !limit["error"].is_null() => "unknown".to_owned(),
+        None => "ok".to_owned(),
+        Some("banned") => format!("banned for {}", span(&counter["retry_after_ms"])),
+        Some(_) if limit["tier"]["assumed"] == true => "depends on the tier".to_owned(),
+        Some(reason) => printable(reason),
+    }
+}
+
+fn notes_of(limit: &Value) -> Vec<String> {
+    let (tier, mut notes) = (&limit["tier"], Vec::new());
+    notes.extend(limit["error"].as_str().map(printable));
+    if let Some(attribute) = tier["attribute"].as_str() {
+        if tier["assumed"] == true {
+            notes.push(assumed_tier(attribute));
+        } else if let Some(value) = tier["value"].as_str() {
+            notes.push(printable(&format!("tier of {attribute}={value}")));
+        }
+    }
+    if !limit["override"].is_null() {
+        notes.push(format!("set by {}", override_text(&limit["override"])));
+    }
+    if limit["attributes"]
+        .as_object()
+        .is_some_and(serde_json::Map::is_empty)
+    {
+        notes.push("all callers share this counter".to_owned());
+    }
+    let conditions = limit["conditions"].as_array().into_iter().flatten();
+    notes.extend(conditions.map(|it| format!("condition: {}", text(it))));
+    notes
+}
+
+fn assumed_tier(attribute: &str) -> String {
+    let attribute = printable(attribute);
+    format!("the default tier is assumed; add {attribute}=VALUE to see the customer's own limit")
+}
+
+fn override_text(value: &Value) -> String {
+    let expiry = value["expires_at_ms"].as_u64().map(Nanos::from_millis);
+    let expiry = expiry.map_or_else(
+        || "permanent".to_owned(),
+        |at| format!("until {}", format_time(at)),
+    );
+    let note = value["note"].as_str().filter(|it| !it.is_empty());
+    let note = note.map_or_else(String::new, |it| format!(": {}", printable(it)));
+    format!("override {}, {expiry}{note}", text(&value["id"]))
+}
+
+fn full_name(limit: &Value) -> String {
+    format!("{}/{}", text(&limit["policy"]), text(&limit["name"]))
+}
+
+/// Milliseconds as a duration, rounded up to a second.
+fn span(millis: &Value) -> String {
+    let render = |it: u64| duration::render(Nanos::from_millis(it.next_multiple_of(1_000)));
+    millis.as_u64().map_or_else(|| "-".to_owned(), render)
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), printable)
+}

@@ -1,0 +1,87 @@
+//! `tollgate policies show`: prints the limits that a running node has loaded.
+
+use serde_json::Value;
+use tollgate_logs::format::{grouped, printable};
+
+use crate::{
+    arguments::OperatorTarget,
+    command::{
+        Exit, Failure,
+        operator::{parse, send},
+    },
+    http_client::Call,
+    output,
+};
+
+pub(in crate::command) async fn show(target: OperatorTarget, json: bool) -> Result<Exit, Failure> {
+    let body: Value = parse(&send(&target, Call::read("/v1/policies")).await?)?;
+    if json {
+        output::json(&body)?;
+    } else if list(&body["limits"]).is_empty() {
+        output::line("this node has no policies")?;
+    } else {
+        for line in list(&body["limits"]).iter().flat_map(describe) {
+            output::line(printable(&line))?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// A `Rule` of the HTTP API in words, such as `20 per minute`.
+pub(in crate::command) fn rule_text(rule: &Value) -> String {
+    let shadow = if rule["shadow"] == true {
+        " (shadow)"
+    } else {
+        ""
+    };
+    match rule["text"].as_str() {
+        Some(text) => format!("{} {}{shadow}", number(&rule["limit"]), printable(text)),
+        None => "unlimited".to_owned(),
+    }
+}
+
+fn describe(limit: &Value) -> Vec<String> {
+    let name = format!("{}/{}", text(&limit["policy"]), text(&limit["name"]));
+    let rule = &limit["rule"];
+    let mut lines = vec![if limit["exempts"] == true {
+        format!("{name}: exempts from the whole policy")
+    } else {
+        let key: Vec<_> = list(&limit["key"]).iter().map(text).collect();
+        let scope = match key.as_slice() {
+            [] => "for all callers together".to_owned(),
+            key => format!("for each {}", key.join(", ")),
+        };
+        format!("{name}: {scope}, {}", rule_text(rule))
+    }];
+    lines.extend(
+        rule["algorithm"]
+            .as_str()
+            .map(|it| format!("  algorithm: {it}")),
+    );
+    let conditions = list(&limit["conditions"]).iter();
+    lines.extend(conditions.map(|it| format!("  condition: {}", text(it))));
+    let attribute = text(&limit["tier_attribute"]);
+    lines.extend(list(&limit["tiers"]).iter().map(|tier| {
+        let number = number(&tier["limit"]);
+        match tier["value"].as_str() {
+            Some(value) => format!("  tier {attribute}={value}: {number}"),
+            None if list(&limit["tiers"]).len() == 1 => format!("  depends on: {attribute}"),
+            None => format!("  any other {attribute}: {number}"),
+        }
+    }));
+    lines
+}
+
+fn number(value: &Value) -> String {
+    value
+        .as_u64()
+        .map_or_else(|| "unlimited".to_owned(), grouped)
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
