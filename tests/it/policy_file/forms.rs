@@ -149,6 +149,7 @@ fn a_form_that_misleads_gets_one_warning() {
 
 #[test]
 fn a_parameter_in_a_path_gets_the_route_to_write() {
+    let tokens = "[[limit]]\nname = 'b'\nlimit = 9\nwindow = '1m'\ncost = 'tokens'";
     for segment in [
         "{id}",
         ":id",
