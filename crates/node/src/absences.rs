@@ -93,7 +93,7 @@ impl Absences {
     pub(crate) fn record(&self, now: Nanos, absences: impl IntoIterator<Item = Absence>) {
         let mut entries = self.entries.lock();
         for absence in absences {
-            let entry = entries.entry(absence.node).or_insert(Entry {
+            let entry = entries.entry(absence.node).or_insert_with(|| Entry {
                 age: Nanos::MAX,
                 ..Entry::default()
             });

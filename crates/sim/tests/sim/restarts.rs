@@ -274,6 +274,7 @@ fn a_partition_of_over_an_hour_keeps_the_counts_of_both_sides_and_is_reported() 
 
 /// Charges 60,000 keys of each algorithm between 30 restarts, and prints the largest sizes in percent of the first.
 /// `TOLLGATE_RESTART_KEYS` sets another number of keys, and `TOLLGATE_RESTART_LIMIT` selects one limit.
+#[expect(clippy::disallowed_methods, reason = "settings of the test run")]
 fn keys_keep_their_size(way: Way, has_crashes: bool) {
     let keys = env::var("TOLLGATE_RESTART_KEYS").map_or(60_000, |it| it.parse().unwrap());
     let mut limits = every_algorithm(100, LONG);
@@ -300,11 +301,8 @@ fn keys_keep_their_size(way: Way, has_crashes: bool) {
         };
         let (memory, disk) = (peak(|it| it.memory), peak(|it| it.disk));
         let first = sizes[0].memory;
-        writeln!(
-            io::stdout(),
-            "{what}: memory {memory}% of {first}, disk {disk}%"
-        )
-        .unwrap();
+        let mut output = io::stdout();
+        writeln!(output, "{what}: memory {memory}% of {first}, disk {disk}%").unwrap();
         let most = if has_crashes { 200 } else { 130 };
         assert!(memory.max(disk) <= most, "{what}: {sizes:?}");
         let has_same_cells = sizes.iter().all(|it| it.cells == sizes[0].cells);

@@ -49,6 +49,7 @@ pub enum ClusterState {
 
 /// The state of one shard's slots. Each mask has one bit per slot.
 #[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(in crate::store) struct Tenure {
     /// Slots that were closed, and whose series have yet to be retired. That waits for the next write or sweep, so
     /// that it does not delay the handoff.
