@@ -10,9 +10,10 @@ use super::{MAX_QUEUED, MAX_QUEUED_BYTES, Source};
 use crate::replication::receiver::{TakenIn, take_in};
 use crate::testing::{at, rule, window};
 
-fn store(writer: u64) -> Store {
+/// A store also writes under the ids that follow its own, so the ids are far apart.
+fn store(number: u64) -> Store {
     Store::new(&StoreConfig {
-        writer,
+        writer: number << 32,
         ..StoreConfig::default()
     })
 }
