@@ -8,7 +8,7 @@ mod policies;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use clap::{ArgGroup, Args, Parser, Subcommand};
+use clap::{ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tollgate_api::duration;
 
 pub use self::{
@@ -19,21 +19,66 @@ pub use self::{
         SwitchState,
     },
     overrides::{OverrideOptions, OverridesCommand},
-    policies::{PoliciesCheckArguments, PoliciesCommand},
+    policies::{PoliciesCheckArguments, PoliciesCommand, PoliciesShowArguments},
 };
 use crate::http_client::{NodeUrl, UrlError};
 
 /// The command line of `tollgate`.
+#[derive(Debug)]
+pub struct Arguments {
+    /// The subcommand to run.
+    pub command: Command,
+}
+
+// Everything but `policies show`. `PoliciesCommand` is released and exhaustive, so `Arguments` adds that by hand.
 #[derive(Debug, Parser)]
 #[command(
     name = "tollgate",
     version,
     about = "A distributed rate limiter with no central store"
 )]
-pub struct Arguments {
-    /// The subcommand to run.
+struct DerivedArguments {
     #[command(subcommand)]
-    pub command: Command,
+    command: Command,
+}
+
+impl Parser for Arguments {}
+
+impl CommandFactory for Arguments {
+    fn command() -> clap::Command {
+        Self::augment_args(clap::Command::new("tollgate"))
+    }
+
+    fn command_for_update() -> clap::Command {
+        Self::command()
+    }
+}
+
+impl Args for Arguments {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        let show = PoliciesShowArguments::augment_args(clap::Command::new("show"));
+        DerivedArguments::augment_args(command).mut_subcommand("policies", |it| it.subcommand(show))
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Arguments {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let policies = matches.subcommand_matches("policies");
+        let command = match policies.and_then(|it| it.subcommand_matches("show")) {
+            Some(show) => Command::PoliciesShow(PoliciesShowArguments::from_arg_matches(show)?),
+            None => DerivedArguments::from_arg_matches(matches)?.command,
+        };
+        Ok(Self { command })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
 }
 
 /// The subcommand to run.
@@ -76,6 +121,9 @@ pub enum Command {
     /// Validate a policy file, or show a node's policies
     #[command(subcommand)]
     Policies(PoliciesCommand),
+    /// `tollgate policies show`.
+    #[command(skip)]
+    PoliciesShow(PoliciesShowArguments),
     /// Print a shell completion script
     Completions {
         /// The shell

@@ -125,9 +125,7 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
         Command::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
         Command::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
         Command::Policies(PoliciesCommand::Check(arguments)) => policies::check(&arguments),
-        Command::Policies(PoliciesCommand::Show { target, json }) => {
-            on_runtime(policies::show(target, json))
-        }
+        Command::PoliciesShow(show) => on_runtime(policies::show(show.target, show.json)),
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
-use tollgate_limit::NodeId;
+use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
+use tollgate_limit::{DEFAULT_POLICY, NodeId};
 
 use super::{node_url, pair};
 use crate::{config::values, http_client::NodeUrl};
@@ -61,15 +61,15 @@ pub enum MembersCommand {
 /// Identifies one counter, or with only attributes, a customer.
 #[derive(Debug, Args)]
 pub struct KeyArguments {
-    /// Name of the limit, or POLICY/LIMIT
-    #[arg(long, value_name = "NAME")]
+    /// Name of the limit, POLICY/LIMIT, or an inline limit: the JSON object that checks send as "limit"
+    #[arg(long, visible_alias = "inline", value_name = "NAME")]
     pub limit: Option<String>,
     /// Policy to look in [default: "default" with --limit, otherwise all]
-    #[arg(long, value_name = "NAME")]
-    pub policy: Option<String>,
-    /// Use the counter of this inline limit: the JSON object that checks send as "limit"
-    #[arg(long, value_name = "JSON", conflicts_with_all = ["limit", "policy", "domain"])]
-    pub inline: Option<String>,
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true, default_value_ifs = [
+        ("limit", ArgPredicate::IsPresent, Some(DEFAULT_POLICY)),
+        ("domain", ArgPredicate::IsPresent, Some(DEFAULT_POLICY)),
+    ])]
+    pub policy: String,
     /// Use a counter of this Envoy domain; give the descriptor's entries in order
     #[arg(long, value_name = "NAME", conflicts_with_all = ["limit", "policy"])]
     pub domain: Option<String>,

@@ -14,15 +14,18 @@ use super::{OperatorTarget, pair};
 pub enum PoliciesCommand {
     /// Validate a policy file and show which limits apply to a request
     Check(PoliciesCheckArguments),
-    /// Print the limits that a running node has loaded
-    Show {
-        /// The node to call.
-        #[command(flatten)]
-        target: OperatorTarget,
-        /// Print the node's JSON instead of text
-        #[arg(long)]
-        json: bool,
-    },
+}
+
+/// Print the limits that a running node has loaded
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct PoliciesShowArguments {
+    /// The node to call.
+    #[command(flatten)]
+    pub target: OperatorTarget,
+    /// Print the node's JSON instead of text
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `tollgate policies check`.

@@ -78,15 +78,22 @@ async fn reset(key: &KeyArguments) -> Result<(), Failure> {
 }
 
 const fn names_one_counter(key: &KeyArguments) -> bool {
-    key.limit.is_some() || key.inline.is_some() || key.domain.is_some()
+    key.limit.is_some() || key.domain.is_some()
 }
 
 fn path(key: &KeyArguments) -> Result<String, Failure> {
-    let (policy, limit) = split_limit(key.policy.as_deref(), key.limit.as_deref())?;
+    // No limit's name starts with a brace.
+    let limit = key.limit.as_deref();
+    let inline = limit.filter(|it| it.trim_start().starts_with('{'));
+    let (policy, limit) = if inline.is_some() || key.domain.is_some() {
+        (None, None)
+    } else {
+        split_limit(Some(key.policy.as_str()).filter(|it| !it.is_empty()), limit)?
+    };
     let mut query = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
         ("domain", key.domain.as_deref()),
-        ("inline", key.inline.as_deref()),
+        ("inline", inline),
         ("policy", policy),
         ("limit", limit),
     ] {
