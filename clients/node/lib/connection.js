@@ -19,8 +19,8 @@ class TransportError extends Error {
 class Connection {
   /** False once the connection cannot carry another request. */
   open = true;
-  /** When the pool last got the connection back. */
-  idleSince = 0;
+  /** When the pool last gave the connection a request. It has been idle for no longer than since then. */
+  usedAt = 0;
 
   #socket;
   #connected = false;
@@ -48,6 +48,10 @@ class Connection {
   send(request, budget, connectMs, done) {
     this.#exchange = { request, budget, connectMs, done, started: false };
     if (this.#connected) this.#socket.write(request);
+  }
+
+  get busy() {
+    return this.#exchange !== null;
   }
 
   /** Charges one tick of the watchdog to the request, and fails the request if its time is up. */
@@ -126,14 +130,15 @@ class Watchdog {
       this.#timer = setInterval(() => this.#tick(), this.#tickMs);
       if (!this.#keepsProcessAlive) this.#timer.unref();
     }
-    connection.send(request, budget, connectMs, (error, response) => {
-      this.#connections.delete(connection);
-      done(error, response);
-    });
+    connection.send(request, budget, connectMs, done);
   }
 
   #tick() {
-    for (const connection of this.#connections) connection.tick(this.#tickMs);
+    // A connection leaves the set here and not after each response, because a set reallocates whenever it empties.
+    for (const connection of this.#connections) {
+      if (connection.busy) connection.tick(this.#tickMs);
+      if (!connection.busy) this.#connections.delete(connection);
+    }
     if (this.#connections.size > 0) return;
     clearInterval(this.#timer);
     this.#timer = null;

@@ -5,7 +5,7 @@ const { setTimeout: sleep } = require('node:timers/promises');
 const { inspect } = require('node:util');
 
 const { RequestError } = require('./errors');
-const { rateLimitHeaders } = require('./response');
+const { UsualBody, rateLimitHeaders } = require('./response');
 const { MAX_TIMER_MS } = require('./validate');
 
 /** index.d.ts documents the fields. Most callers read neither `limits` nor `headers`, so those are built on first use. */
@@ -15,11 +15,11 @@ class Decision {
   #limits;
   #headers;
 
-  constructor(json, head, unavailable) {
+  constructor(json, head, unavailable, degraded) {
     this.allowed = json.allowed;
     this.reason = json.reason;
     this.unavailable = unavailable;
-    this.degraded = unavailable || json.limits.some((limit) => limit.degraded);
+    this.degraded = degraded;
     this.limit = json.limit;
     this.remaining = json.remaining;
     this.retryAfterMs = json.retry_after_ms ?? undefined;
@@ -52,11 +52,12 @@ class Decision {
 function toDecision(response, failClosed) {
   if (!response) {
     const json = { allowed: !failClosed, reason: 'unavailable', retry_after_ms: failClosed ? 1000 : null, limits: [] };
-    return new Decision(json, failClosed ? '\r\nretry-after: 1\r\n' : '', true);
+    return new Decision(json, failClosed ? '\r\nretry-after: 1\r\n' : '', true, true);
   }
   const { json, head } = response;
+  if (json instanceof UsualBody) return new Decision(json, head, false, false);
   if (typeof json?.allowed !== 'boolean' || !Array.isArray(json.limits)) throw toRequestError(response);
-  return new Decision(json, head, false);
+  return new Decision(json, head, false, json.limits.some((limit) => limit.degraded));
 }
 
 function toRequestError({ url, status, json }) {

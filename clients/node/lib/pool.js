@@ -35,7 +35,9 @@ class Pool {
 
   /** Sends a request as `Connection.send` does. A `TransportError` marks the node down. */
   send(request, budget, connectMs, done) {
-    const connection = this.#takeIdle() ?? new Connection(this.#address);
+    const now = performance.now();
+    const connection = this.#takeIdle(now) ?? new Connection(this.#address);
+    connection.usedAt = now;
     this.#calls.send(connection, request, budget, connectMs, (error, response) => {
       if (error instanceof TransportError) this.markDown(error.message);
       else this.#putIdle(connection);
@@ -76,16 +78,14 @@ class Pool {
     });
   }
 
-  #takeIdle() {
-    const now = performance.now();
+  #takeIdle(now) {
     for (let connection; (connection = this.#idle.pop()); connection.close()) {
-      if (connection.open && now - connection.idleSince < MAX_IDLE_MS) return connection;
+      if (connection.open && now - connection.usedAt < MAX_IDLE_MS) return connection;
     }
     return undefined;
   }
 
   #putIdle(connection) {
-    connection.idleSince = performance.now();
     if (connection.open && !this.down && this.#idle.length < MAX_IDLE_CONNECTIONS) this.#idle.push(connection);
     else connection.close();
   }

@@ -10,6 +10,38 @@ const CONTENT_LENGTH = /\r\ncontent-length: *(\d+) *\r/i;
 const CONNECTION_CLOSE = /\r\nconnection: *close/i;
 const RATE_LIMIT_HEADER = /\r\n((?:x-)?ratelimit(?:-[a-z]+)?|retry-after|tollgate-degraded): *([ -~]*)(?=\r)/gi;
 
+// The usual body, exactly as a node writes it: admitted, with no degraded limit. Whatever matches is valid JSON.
+const COUNT = '(?:0|[1-9]\\d*)';
+const NAME = '"[ !#-[\\]-~]*"';
+const HEALTHY_LIMIT =
+  `\\{"name":${NAME},"algorithm":${NAME},"limit":${COUNT},"window_ms":${COUNT},"used":${COUNT},"remaining":${COUNT},` +
+  `"retry_after_ms":0,"reset_after_ms":${COUNT},"allowed":true,"decided_by":${NAME},"node":${NAME},` +
+  '"degraded":false,"shadow":(?:false|true)\\}';
+const USUAL_BODY = new RegExp(
+  `^\\{"id":"([\\w-]*)","allowed":true,"limit":(${COUNT}),"remaining":(${COUNT}),"retry_after_ms":0,` +
+    `"reset_after_ms":(${COUNT}),"delay_ms":0,"limits":(\\[${HEALTHY_LIMIT}(?:,${HEALTHY_LIMIT})*\\])\\}$`,
+);
+
+/** The fields of a body that matches `USUAL_BODY`. `limits` is most of the body, so it is parsed only when read. */
+class UsualBody {
+  #limits;
+
+  constructor(match) {
+    this.id = match[1];
+    this.allowed = true;
+    this.limit = Number(match[2]);
+    this.remaining = Number(match[3]);
+    this.retry_after_ms = 0;
+    this.reset_after_ms = Number(match[4]);
+    this.delay_ms = 0;
+    this.#limits = match[5];
+  }
+
+  get limits() {
+    return JSON.parse(this.#limits);
+  }
+}
+
 /**
  * Returns `{ status, head, body, closes }`, or null if more bytes are needed.
  * Each character of `text` and `body` is a byte. Throws if the bytes are not the start of exactly one response.
@@ -29,6 +61,17 @@ function parseResponse(text) {
   return { status, head, body: text.slice(bodyStart), closes: CONNECTION_CLOSE.test(head) };
 }
 
+/** Returns the value of a JSON body, or null if it is not JSON. */
+function parseBody(body) {
+  const match = USUAL_BODY.exec(body);
+  if (match) return new UsualBody(match);
+  try {
+    return JSON.parse(body);
+  } catch {
+    return null;
+  }
+}
+
 /** The headers of a response that are meant for the end user, by lower-case name. */
 function rateLimitHeaders(head) {
   const headers = {};
@@ -36,4 +79,4 @@ function rateLimitHeaders(head) {
   return headers;
 }
 
-module.exports = { parseResponse, rateLimitHeaders };
+module.exports = { UsualBody, parseBody, parseResponse, rateLimitHeaders };

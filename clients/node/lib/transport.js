@@ -6,6 +6,7 @@ const { performance } = require('node:perf_hooks');
 const { TransportError } = require('./connection');
 const { RequestError } = require('./errors');
 const { Pool } = require('./pool');
+const { parseBody } = require('./response');
 
 const MAX_BODY_BYTES = 1 << 20;
 // Without this bound, a burst of calls would open enough connections to overflow the node's listen queue or this
@@ -110,7 +111,7 @@ class Transport {
   }
 
   #receive(call, pool, { status, head, body }) {
-    const json = parseJson(body);
+    const json = parseBody(body);
     if (status >= 500 && typeof json?.allowed !== 'boolean') {
       // A healthy node responds with 503 to an adjustment when its queue for another node is full.
       if (!call.isAdjustment) pool.markDown(`status ${status}`);
@@ -133,14 +134,6 @@ class Transport {
     if (count === 0) return;
     const calls = count === 1 ? '1 call' : `${count} calls`;
     this.#logger.warn(`tollgate: no node responded to ${calls}; ${this.#unavailableAction}`);
-  }
-}
-
-function parseJson(text) {
-  try {
-    return JSON.parse(text);
-  } catch {
-    return null;
   }
 }
 
