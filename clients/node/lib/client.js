@@ -8,6 +8,7 @@ const { checkMilliseconds, checkOptions, presentAttributes } = require('./valida
 
 const CHARGE_OPTIONS = ['policy', 'limit', 'cost', 'maxWaitMs'];
 const CHECK_OPTIONS = [...CHARGE_OPTIONS, 'peek'];
+const NEEDS_NO_ESCAPE = /^[ !#-[\]-~]*$/;
 
 /** The key of the method that the middleware calls. It is not part of the package's API. */
 const checkRequest = Symbol('checkRequest');
@@ -71,17 +72,17 @@ class Client {
 
   /** Decides the described HTTP request. Also returns the node's response, which is null if there was none. */
   async [checkRequest](description) {
-    const response = await this.#transport.post('/v1/check-request', description, {});
+    const response = await this.#transport.post('/v1/check-request', JSON.stringify(description), {});
     return { decision: toDecision(response, this.#failClosed), response };
   }
 
-  #ask(path, attributes, { policy, limit, cost, peek, maxWaitMs }) {
-    const present = presentAttributes(attributes);
-    const fields = limit ? { policy, limit, key: present, cost, peek } : { policy, attributes: present, cost, peek };
-    if (maxWaitMs === undefined) return this.#transport.post(path, fields, {});
+  #ask(path, attributes, options) {
+    const body = checkBody(presentAttributes(attributes), options);
+    const { maxWaitMs } = options;
+    if (maxWaitMs === undefined) return this.#transport.post(path, body, {});
     checkMilliseconds('maxWaitMs', maxWaitMs, 0);
     const waitMs = Math.ceil(maxWaitMs);
-    return this.#transport.post(`${path}?max_wait_ms=${waitMs}`, fields, { waitMs });
+    return this.#transport.post(`${path}?max_wait_ms=${waitMs}`, body, { waitMs });
   }
 
   /** The first half of `reserve` and `permit`, whose `rest` is `[block]` or `[options, block]`. */
@@ -99,12 +100,29 @@ class Client {
   async #adjust(name, decision, fields) {
     if (typeof decision.allowed !== 'boolean') throw new TypeError(`${name} needs a decision`);
     if (!decision.id) return false;
-    const response = await this.#transport.post(`/v1/${name}`, fields, { isAdjustment: true });
+    const response = await this.#transport.post(`/v1/${name}`, JSON.stringify(fields), { isAdjustment: true });
     if (response?.status === 200 && Array.isArray(response.json?.limits)) return true;
     if (response && response.status !== 404) throw toRequestError(response);
     this.#logger.warn(`tollgate: ${name} failed: ${response ? toRequestError(response).detail : 'no node responded'}`);
     return false;
   }
+}
+
+/** The JSON text of a check. The usual one is concatenated, because `JSON.stringify` is slow to start. */
+function checkBody(attributes, { policy, limit, cost, peek }) {
+  if (limit) return JSON.stringify({ policy, limit, key: attributes, cost, peek });
+  if (cost !== undefined || peek !== undefined || (policy !== undefined && typeof policy !== 'string')) {
+    return JSON.stringify({ policy, attributes, cost, peek });
+  }
+  let members = '';
+  for (const name of Object.keys(attributes)) members += `${members && ','}${toJson(name)}:${toJson(attributes[name])}`;
+  return `{${policy === undefined ? '' : `"policy":${toJson(policy)},`}"attributes":{${members}}}`;
+}
+
+/** `value` is a string, a finite number or a boolean. */
+function toJson(value) {
+  if (typeof value !== 'string') return `${value}`;
+  return NEEDS_NO_ESCAPE.test(value) ? `"${value}"` : JSON.stringify(value);
 }
 
 /** With `maxWaitMs`, admitted means "proceed now". A node older than 0.3.0 ignores the option and returns a delay. */

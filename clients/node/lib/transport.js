@@ -38,12 +38,11 @@ class Transport {
   }
 
   /**
-   * Posts `fields` as JSON. Resolves to the response with its parsed `json`, or to null if the call is unavailable.
+   * Posts the JSON text `body`. Resolves to the response with its parsed `json`, or to null if the call is unavailable.
    * `waitMs` is how long the node may hold the response.
    */
-  post(path, fields, { waitMs = 0, isAdjustment = false }) {
+  post(path, body, { waitMs = 0, isAdjustment = false }) {
     return new Promise((resolve, reject) => {
-      const body = JSON.stringify(fields);
       const length = Buffer.byteLength(body);
       // The node may reset the connection instead of reading such a body, which would look like an outage.
       if (length > MAX_BODY_BYTES) throw new RequestError(413, 'the request is larger than 1 MiB');

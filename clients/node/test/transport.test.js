@@ -84,6 +84,16 @@ test('concurrent responses that arrive byte by byte stay apart', async (t) => {
   assert.deepEqual(decisions.map((decision) => decision.id), ['id1', 'id2', 'id3']);
 });
 
+test('any name or value reaches the node unchanged', async (t) => {
+  const mock = await startMock(t, admit);
+  const client = newClient(t, mock.url);
+  const texts = ['', 'a', '","b":"', '\\', 'a\n', '\0', '\ud800'];
+  const sent = texts.map((text) => ({ policy: text, attributes: { [text]: text, number: -1e21, flag: false } }));
+  for (const { policy, attributes } of sent) await client.check(attributes, { policy });
+  await client.check();
+  assert.deepEqual(mock.requests.map((request) => request.body), [...sent, { attributes: {} }]);
+});
+
 test('oversized requests and responses are errors, not outages', async (t) => {
   const mock = await startMock(t, (socket) => socket.write(jsonResponse(200, 'x'.repeat(1 << 20))));
   const client = newClient(t, mock.url);
