@@ -87,7 +87,7 @@ impl Adjuster {
                 Ok(sequence) => {
                     // The read follows the adjustment on one stream. It can overtake it only if the stream is reopened.
                     let reading = self.read_counter(&routes, deadline, ask).await?;
-                    let is_applied = link.is_acknowledged(sequence);
+                    let is_applied = link.has_left_queue(sequence);
                     return is_applied.then_some(reading).ok_or(CounterUnreachable);
                 }
                 Err(AdjustmentRejected(reservation)) => reservation,

@@ -44,7 +44,8 @@ use crate::{
 /// The capacity of the command queue. Commands that do not fit are dropped, because callers repeat them.
 const COMMAND_QUEUE: usize = 1_024;
 
-/// The data plane's evidence about a peer's liveness. A member that still responds keeps its slots.
+/// The data plane's evidence about a peer's liveness, and a way to ask for more. A member that
+/// still responds keeps its slots.
 pub trait LastHeard: Send + Sync + 'static {
     /// When the data plane last received a response from `node`, on this node's clock.
     fn last_heard(&self, node: &NodeId) -> Option<Nanos>;
@@ -82,7 +83,7 @@ pub struct ControlStart {
     pub accepted: mpsc::Receiver<NodeConnection>,
     /// The node's clock.
     pub clock: crate::clock::TokioClock,
-    /// The seed of the control task's randomness.
+    /// The seed of the control task's random number generator, unrelated to seed addresses.
     pub seed: u64,
     /// Where the control task runs.
     pub host: ControlHost,

@@ -11,8 +11,7 @@
 //! - Request numbers are consecutive, and two different checks never share one.
 //! - The link sends adjustments only while it is usable. It resends each until it is acknowledged or expires.
 //! - If the peer restarts, leaves or does not own the key, the adjustment returns to the node's
-//!   [`AdjustmentBacklog`]. A rollback that locates its charge by that boot's clock then becomes a
-//!   plain refund, since no other process shares the clock.
+//!   [`AdjustmentBacklog`], which sends it to the key's current owner.
 
 mod connection;
 mod health;
@@ -56,13 +55,15 @@ use crate::{
     transport::Tunnel,
 };
 
-/// The frame id of an adjustment is this bit plus its sequence number.
-const ADJUSTMENT_BIT: u64 = 1 << 63;
-/// The frame id of a ping is this bit plus its send time.
+// A reply echoes the frame id of its request, and the id's range shows what it answers:
+//   below 2^62   a check or a read; the id is its request number
+//   from 2^62    a ping; the id is `PING_BIT` plus its send time. The top of this range holds the two fixed ids.
+//   from 2^63    an adjustment; the id is `ADJUSTMENT_BIT` plus its sequence number
 const PING_BIT: u64 = 1 << 62;
+const ADJUSTMENT_BIT: u64 = 1 << 63;
 /// The frame id of an announcement of the operator state (overrides and switches).
 const STATE_ID: u64 = ADJUSTMENT_BIT - 2;
-
+/// The frame id of an announcement of this node's status.
 const STATUS_ID: u64 = ADJUSTMENT_BIT - 3;
 
 /// A peer counts as unresponsive once a reply has been outstanding for this long.
@@ -73,9 +74,9 @@ const SILENT_AFTER: Nanos = Nanos::from_millis(500);
 pub(crate) struct Link {
     peer: NodeId,
     /// Unique among this node's links; see [`Hello`](tollgate_wire::peer::Hello).
-    number: u64,
+    id: u64,
     clock: TokioClock,
-    adjustments: Arc<AdjustmentBacklog>,
+    backlog: Arc<AdjustmentBacklog>,
     switches: Arc<SwitchBoard>,
     /// Set if an announcement of the operator state did not fit the send queue. The next tick sends it.
     state_pending: AtomicBool,
@@ -110,7 +111,7 @@ pub(crate) struct LinkCounters {
     /// The time from request to reply, for replies that arrived in time.
     pub(crate) latencies: Latencies,
     pub(crate) timeouts: Counter,
-    pub(crate) openings: Counter,
+    pub(crate) breaker_openings: Counter,
     pub(crate) connects: Counter,
 }
 
@@ -128,12 +129,19 @@ struct State {
     logged_unsupported: bool,
     /// Suppresses the warning about dropped rollbacks until this time.
     next_rollback_warning: Nanos,
-    late: LateReplies,
+    late_replies: LateReplies,
     health: Health,
     connected_at: Nanos,
     /// Opened on first use.
     tunnel: Option<Tunnel>,
     fingerprints: Option<Fingerprints>,
+}
+
+impl State {
+    /// The run of the peer's process to which requests and adjustments now go.
+    const fn peer_boot(&self) -> BootId {
+        self.unacked.owner()
+    }
 }
 
 /// The fingerprints of a peer's placement and policies, from its latest pong.
@@ -175,7 +183,7 @@ pub(crate) struct PeerCheck<'a> {
     /// Replaces `deadline` if the peer is waiting for the key's counters, or for another node.
     pub(crate) extended_deadline: Option<Nanos>,
     /// Whether the peer receives the check as owner, as standby, or from a relaying node.
-    pub(crate) way: Route,
+    pub(crate) route: Route,
     /// The number of an earlier attempt, by which the peer deduplicates this one.
     pub(crate) repeats: Option<u64>,
     pub(crate) trace: Option<TraceContext>,
@@ -205,12 +213,12 @@ pub(crate) struct AdjustmentRejected(pub(crate) Option<Reservation>);
 
 impl Link {
     /// Creates a link that is not connected yet; [`run`] connects it.
-    pub(crate) fn new(peer: NodeId, boot: BootId, number: u64, context: LinkContext) -> Self {
+    pub(crate) fn new(peer: NodeId, boot: BootId, id: u64, context: LinkContext) -> Self {
         Self {
             peer,
-            number,
+            id,
             clock: context.clock,
-            adjustments: context.adjustments,
+            backlog: context.adjustments,
             switches: context.switches,
             state_pending: AtomicBool::new(false),
             statuses: context.statuses,
@@ -226,7 +234,7 @@ impl Link {
                 is_retired: false,
                 logged_unsupported: false,
                 next_rollback_warning: Nanos::ZERO,
-                late: LateReplies::default(),
+                late_replies: LateReplies::default(),
                 health: Health::default(),
                 connected_at: Nanos::ZERO,
                 tunnel: None,
@@ -247,13 +255,13 @@ impl Link {
 
     pub(crate) const fn request_id(&self, number: u64) -> RequestId {
         RequestId {
-            link: self.number,
+            link: self.id,
             number,
         }
     }
 
-    pub(crate) const fn number(&self) -> u64 {
-        self.number
+    pub(crate) const fn id(&self) -> u64 {
+        self.id
     }
 
     fn supports(&self, version: u8) -> bool {
@@ -328,11 +336,12 @@ impl Link {
             mode: check.group.mode,
             is_provisional: check.group.is_provisional,
             asks: u8::try_from(asks.len()).ok()?,
-            way: check.way,
+            way: check.route,
         };
         let queued = self.send_queue.put(|writer| {
             let mut shaped = SmallVec::<[PeerAsk; 2]>::new();
             for ask in asks {
+                // A rule is sent once per stream. Its *shape* is the number by which requests refer to it.
                 let shape = writer.shape(&ask.rule)?;
                 shaped.push(PeerAsk::new(shape, ask.key, ask.cost));
             }
@@ -384,7 +393,7 @@ impl Link {
         let is_earliest = earliest.is_none_or(|earliest| deadline < earliest);
         let sent = SentRequest {
             number,
-            boot: state.unacked.owner(),
+            boot: state.peer_boot(),
             response,
         };
         Some((sent, is_earliest))

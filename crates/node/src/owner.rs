@@ -218,7 +218,7 @@ impl Owner {
         let link = match self.states.hold(slot) {
             Hold::Yes | Hold::Overdue => return Target::Local,
             Hold::Awaiting => None,
-            Hold::Given(to) => routes.link_given(slot, &to),
+            Hold::Given(to) => routes.link_after_handoff(slot, &to),
             Hold::No => routes.owner(slot).and_then(|owner| routes.link(owner)),
         };
         link.map_or(Target::Nobody, Target::Peer)
@@ -264,7 +264,7 @@ impl Owner {
             let boot = routes.owner_boot(slot);
             let link = routes.owner(slot).and_then(|owner| routes.link(owner));
             boot.is_some_and(|boot| self.states.has_copy(slot, boot))
-                && !link.is_some_and(|link| link.health().may_be_deciding(now))
+                && !link.is_some_and(|link| link.health().may_still_serve_others(now))
         })
     }
 

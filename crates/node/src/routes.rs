@@ -28,6 +28,7 @@ impl RouteTable {
     pub(crate) fn new(identity: Identity) -> Self {
         let view = View {
             placement: Arc::new(Placement::new(&[])),
+            // This node has no index in the placement yet.
             own: None,
             identity,
             members: Arc::new([]),
@@ -138,14 +139,14 @@ impl Routes {
     }
 
     /// The link for a slot that this node has handed off to `to`, or to the slot's owner if that is now another peer.
-    pub(crate) fn link_given(&self, slot: SlotId, to: &NodeId) -> Option<&Arc<Link>> {
+    pub(crate) fn link_after_handoff(&self, slot: SlotId, to: &NodeId) -> Option<&Arc<Link>> {
         match self.owner(slot) {
             Some(owner) if self.view.own != Some(owner) => self.link(owner),
             Some(_) | None => self.link_to(to),
         }
     }
 
-    /// The link to an active member; `None` for this node.
+    /// The link to an active member, by its index in the placement; `None` for this node.
     pub(crate) fn link(&self, owner: MemberIndex) -> Option<&Arc<Link>> {
         self.links.get(owner.index())?.as_ref()
     }
@@ -159,14 +160,14 @@ impl Routes {
     }
 
     /// Chooses the first of a slot's owner and standby that is reachable and is not the node that `failed`. If `failed`
-    /// is `None` or no longer an active member, only the owner is considered.
+    /// is `None` or no longer an active member, the placement already excludes it, so only the owner is considered.
     pub(crate) fn failover(&self, slot: SlotId, failed: Option<&NodeId>) -> Target<'_> {
         let placement = &self.view.placement;
         let (owner, standby) = (placement.owner(slot), placement.standby(slot));
         let Some(failed) = failed.and_then(|failed| placement.index_of(failed)) else {
             return self.reachable(owner);
         };
-        // `stand_in` picks the first of its two candidates that is not `failed`.
+        // `stand_in` picks the first candidate that is not `failed`. If that one is unreachable, try without the owner.
         match self.reachable(stand_in(&failed, owner, standby)) {
             Target::Nobody => self.reachable(stand_in(&failed, None, standby)),
             target @ (Target::Local | Target::Peer(_)) => target,
@@ -193,7 +194,7 @@ impl Routes {
         self.links.iter().flatten()
     }
 
-    /// The link to a member in any phase.
+    /// The link to a member in any phase, by its node id.
     pub(crate) fn link_to(&self, node: &NodeId) -> Option<&Arc<Link>> {
         self.by_node.get(node)
     }

@@ -6,7 +6,7 @@ use std::{future::Future, io, net::SocketAddr, pin::Pin, time::Duration};
 
 /// How long one look-up may take.
 pub const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// To find this host's own address, the program tests routes to at most this many per seed name.
+/// The most addresses of one seed name that the program tries when it works out this host's own IP address.
 pub const MAX_ADDRESSES: usize = 16;
 
 /// A lookup in progress.

@@ -4,7 +4,9 @@
 //! - the sender's release, its zone and the CAs that it trusts;
 //! - *losses*: slots whose counters have lost every copy;
 //! - *absences*: former members that may still be running;
-//! - if the sender is in a minority, the *voters* (members that count towards a majority) that it cannot reach.
+//! - if the sender is in a minority, the *voters* (members that count towards a majority) that it cannot reach;
+//! - *forgotten* voters: those that an operator has told the cluster to stop counting;
+//! - the members that are joining, so that newcomers learn of each other.
 //!
 //! A status is valid only for the *boot* (one run of a node process) that sent it.
 
@@ -33,7 +35,7 @@ const MAX_NON_MEMBERS: usize = 64;
 pub(crate) struct StatusBoard {
     own: Mutex<MemberStatus>,
     peers: Mutex<BTreeMap<NodeId, MemberStatus>>,
-    /// The voters that an operator has removed. They wait here until this node next checks whether it has a majority.
+    /// Newly forgotten voters wait here until this node next checks whether it has a majority.
     forgotten: Mutex<Vec<NodeId>>,
     lost: Arc<LostSlots>,
     pub(crate) absences: Absences,
@@ -70,7 +72,7 @@ impl StatusBoard {
     }
 
     /// This node's status with every known loss and absence, for a peer that may have missed earlier statuses.
-    pub(crate) fn with_all_losses(&self, now: Nanos) -> MemberStatus {
+    pub(crate) fn full_status(&self, now: Nanos) -> MemberStatus {
         let mut status = self.own();
         status.losses = self.lost.all(now);
         status.absences = self.absences.all(now);
@@ -91,22 +93,23 @@ impl StatusBoard {
         (own.issuer, own.trusted) = (issuer, trusted);
     }
 
-    /// Sets the voters that this node cannot reach. Returns whether the list has changed.
-    pub(crate) fn set_missing(&self, mut missing: Vec<NodeId>) -> bool {
-        missing.truncate(MemberStatus::MAX_VOTERS);
+    /// Returns whether the list has changed.
+    pub(crate) fn set_unreachable_voters(&self, mut voters: Vec<NodeId>) -> bool {
+        voters.truncate(MemberStatus::MAX_VOTERS);
         let mut own = self.own.lock();
-        let is_new = own.missing != missing;
-        own.missing = missing;
+        let is_new = own.missing != voters;
+        own.missing = voters;
         is_new
     }
 
-    /// Stores a peer's status, and adopts the losses, the absences and the removed voters that it lists.
+    /// Stores a peer's status, and adopts the losses, the absences and the forgotten voters that it lists.
     pub(crate) fn record(&self, now: Nanos, mut status: MemberStatus, view: &View) {
         self.lost
             .merge(now, std::mem::take(&mut status.losses), view);
         self.absences
             .record(now, std::mem::take(&mut status.absences));
         self.forget(std::mem::take(&mut status.forgotten));
+        // The caller has passed these to gossip, and storing them for every peer would only take memory.
         status.joining = Vec::new();
         let mut peers = self.peers.lock();
         if peers.len() >= view.members.len() + MAX_NON_MEMBERS {

@@ -66,9 +66,10 @@ impl View {
 pub(crate) struct ViewStamp {
     /// The version of this node's identity, which increases at each start, phase change and rejoin.
     generation: u64,
-    placement: u64,
-    /// The number of other members. While none is active, only the leaving ones count, because only
-    /// they can have slots to hand off.
+    placement_fingerprint: u64,
+    /// The number of other members. The fingerprint covers only the active ones, so this catches other changes, such
+    /// as a leaving member that appears with slots to hand off. While no member is active, only the leaving ones count:
+    /// joining ones have no counters, so their arrival does not outdate a copy.
     members: usize,
 }
 
@@ -81,7 +82,7 @@ impl ViewStamp {
         let is_vacant = placement.members().is_empty();
         Self {
             generation: own.generation,
-            placement: placement.fingerprint(),
+            placement_fingerprint: placement.fingerprint(),
             members: members
                 .filter(|it| !is_vacant || it.phase == Phase::Leaving)
                 .count(),

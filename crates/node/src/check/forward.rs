@@ -90,7 +90,7 @@ impl Forwarder {
             group: forward.group(),
             deadline,
             extended_deadline: (forward.route == Route::Owner).then(|| last_moment.max(deadline)),
-            way: forward.route,
+            route: forward.route,
             repeats,
             trace: forward.request.trace,
         };
@@ -303,7 +303,7 @@ impl<'a> Retry<'a> {
             Hold::Yes | Hold::Overdue => return Target::Local,
             Hold::Given(to) => asks
                 .first()
-                .and_then(|ask| routes.link_given(ask.key.slot(), &to)),
+                .and_then(|ask| routes.link_after_handoff(ask.key.slot(), &to)),
             Hold::Awaiting | Hold::No => routes.common_owner(asks),
         };
         link.map_or(Target::Nobody, Target::Peer)
@@ -403,7 +403,7 @@ impl<'a> Retry<'a> {
         let used = used.map(|answer| (BootId(answer.boot), self.forward.id(self.number)));
         let charges = Arc::new(Charges::new(self.forward.asks.clone(), used));
         for InDoubt { link, number, id } in self.in_doubt {
-            link.discard_late_reply(number, id, Arc::clone(&charges));
+            link.handle_check_finished(number, id, Arc::clone(&charges));
         }
     }
 }

@@ -218,7 +218,7 @@ impl Pipeline {
                     must_wait = !check.request.is_handoff_overdue;
                     return Place::Here;
                 }
-                Hold::Given(to) => routes.link_given(slot, &to),
+                Hold::Given(to) => routes.link_after_handoff(slot, &to),
                 Hold::No => match routes.owner(slot) {
                     Some(owner) if routes.view.own != Some(owner) => routes.link(owner),
                     Some(_) | None => return Place::Nobody,

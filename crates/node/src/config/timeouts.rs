@@ -19,7 +19,7 @@ const MARGIN: Duration = Duration::from_millis(4);
 pub(crate) const LOCAL_FAILOVER: Duration = Duration::from_millis(2);
 /// The least adaptive timeout for the owner.
 const OWNER_FLOOR: Duration = Duration::from_millis(20);
-/// The least adaptive timeout for the standby: the default wait of 48 ms less the owner's 20 ms.
+/// The least adaptive timeout for the standby: the default 50 ms deadline, less the 2 ms reserve and the owner's 20 ms.
 const STANDBY_FLOOR: Duration = Duration::from_millis(28);
 
 /// A node's timeouts.
@@ -134,8 +134,9 @@ pub(crate) fn advice(timeouts: &Timeouts, round_trip: Nanos) -> Option<TimeoutAd
     };
     let needed_ms = Nanos::from(round_trip * round_trips + MARGIN).ceil_millis();
     let mut needed = Duration::from_millis(needed_ms.next_multiple_of(10));
-    if current < timeouts.check_deadline {
-        // Never advise a timeout above the deadline, which the configuration would reject.
+    let is_within_deadline = current < timeouts.check_deadline;
+    if is_within_deadline {
+        // The setting is a forward or standby timeout, and the configuration would reject one above the deadline.
         needed = needed.min(timeouts.check_deadline);
     }
     Some(TimeoutAdvice {

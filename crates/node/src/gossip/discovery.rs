@@ -8,8 +8,9 @@
 //!
 //! No timeout ends joining while the node is *refused*: its seeds reject it, or another process has its node id.
 //!
-//! The search runs in [`rounds`] of lookups and dials. [`dns_wait`] delays a cold start while DNS may be out of date,
-//! and [`report`] tells the operator what went wrong.
+//! The search runs in [`rounds`] of lookups and dials: *urgent* ones every second while the node is joining or alone,
+//! and *routine* ones every few seconds otherwise. [`dns_wait`] delays a cold start while DNS may be out of date, and
+//! [`report`] tells the operator what went wrong.
 
 mod attempts;
 mod dns_wait;
@@ -29,7 +30,7 @@ use self::{
     attempts::Attempts, dns_wait::DnsWait, rounds::ActiveRound, seed_addresses::SeedAddresses,
 };
 pub(crate) use self::{attempts::list, report::Discovery};
-pub(super) use self::{round_io::Round, rounds::Urgency};
+pub(super) use self::{round_io::RoundIo, rounds::Urgency};
 use crate::{config::NodeConfig, telemetry::OnceAMinute};
 
 /// The longest time that gossip takes to declare a crashed member down.
@@ -67,14 +68,14 @@ pub(super) struct Joiner {
     /// `None` without `dns_ttl`, and once the wait is over.
     dns_wait: Option<DnsWait>,
     /// Whether this process has ever *rejoined* (as after a pause) while it knew other members.
-    is_rejoining: bool,
+    has_rejoined: bool,
     /// The members from before a rejoin that have not responded since. Once all have, the search is over.
-    awaited: BTreeSet<SocketAddr>,
+    members_before_rejoin: BTreeSet<SocketAddr>,
     /// The nodes whose member list has been fetched since joining began.
     fetched_from: BTreeSet<NodeId>,
     /// The address of another process with this node's id. This node sends no gossip meanwhile.
     duplicate: Option<SocketAddr>,
-    round_io: Round,
+    round_io: RoundIo,
     random: StdRng,
     round: Option<ActiveRound>,
     next_urgent: Nanos,
@@ -88,7 +89,7 @@ impl Joiner {
         now: Nanos,
         config: &NodeConfig,
         dns_ttl: Option<Nanos>,
-        round_io: Round,
+        round_io: RoundIo,
         random: StdRng,
     ) -> Self {
         let has_seeds = !config.seeds.is_empty();
@@ -104,8 +105,8 @@ impl Joiner {
             step_started: now,
             dns_ttl,
             dns_wait: dns_ttl.map(|ttl| DnsWait::new(now, ttl)),
-            is_rejoining: false,
-            awaited: BTreeSet::new(),
+            has_rejoined: false,
+            members_before_rejoin: BTreeSet::new(),
             fetched_from: BTreeSet::new(),
             duplicate: None,
             round_io,
@@ -124,8 +125,8 @@ impl Joiner {
         let others = if has_others { Seeds::Some } else { Seeds::None };
         self.joining = Joining::new(now, others, self.join_timeout);
         (self.step_started, self.next_urgent) = (now, now);
-        self.is_rejoining |= !up.is_empty();
-        self.awaited = up;
+        self.has_rejoined |= !up.is_empty();
+        self.members_before_rejoin = up;
         self.fetched_from.clear();
         self.attempts = Attempts::default();
         self.round = None;
@@ -151,7 +152,7 @@ impl Joiner {
     }
 
     /// Gossip has found an active member, whose list a joining node can fetch at once.
-    pub(super) fn handle_active_known(&mut self, now: Nanos) {
+    pub(super) fn handle_active_member(&mut self, now: Nanos) {
         if !self.is_done() {
             self.next_urgent = self.next_urgent.min(now);
         }
@@ -175,16 +176,17 @@ impl Joiner {
             self.joining.handle_found(now);
         }
         if has_active_member {
-            self.handle_cluster_found(now);
+            self.end_search(now);
         }
     }
 
     /// Ends the search for members, because they are known or none is active, and starts the wait for the counters.
-    pub(super) fn handle_cluster_found(&mut self, now: Nanos) {
+    pub(super) fn end_search(&mut self, now: Nanos) {
         self.dns_wait = None;
         if self.joining.needs_members() {
             self.step_started = now;
         }
+        // Step 1 is complete: the member list is copied.
         self.joining.handle_copied(now);
     }
 
@@ -196,10 +198,11 @@ impl Joiner {
     /// An active member is silent. If it has crashed, its counters can come from their replicas only once it is
     /// declared down, so the wait for them is extended.
     ///
-    /// A rejoining node does not wait. It may hold those replicas itself, and until it is active the silent member's
-    /// keys would go to a node without them.
+    /// A rejoining node does not wait, because it may hold those replicas itself. Say A has
+    /// crashed, and B, its standby, is rejoining. If B were still waiting when A is declared down,
+    /// A's keys would go to C, which has no replica.
     pub(super) fn handle_silent_member(&mut self, now: Nanos) {
-        if !self.is_rejoining && now < self.step_started.saturating_add(DETECTION_BOUND) {
+        if !self.has_rejoined && now < self.step_started.saturating_add(DETECTION_BOUND) {
             self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
         }
     }
@@ -212,6 +215,7 @@ impl Joiner {
         match self.joining.handle_timeout(now.saturating_sub(slack)) {
             Some(JoinNews::Refused) => self.log_refusal(now),
             Some(JoinNews::Alone) => self.log_starting_alone(now),
+            // Step 2 has timed out. This is unrelated to a cold start.
             Some(JoinNews::Cold) => {
                 tracing::warn!(
                     "the counts of this node's slots have not come in time: it goes on without"
@@ -234,8 +238,8 @@ impl Joiner {
     /// A dialled address responded. Call it before [`handle_member_list`](Self::handle_member_list).
     pub(super) fn handle_reached(&mut self, now: Nanos, address: SocketAddr, node: NodeId) {
         self.attempts.handle_reached(now, address, node);
-        if self.awaited.remove(&address) && self.awaited.is_empty() {
-            self.handle_cluster_found(now);
+        if self.members_before_rejoin.remove(&address) && self.members_before_rejoin.is_empty() {
+            self.end_search(now);
         }
     }
 
@@ -267,7 +271,7 @@ impl Joiner {
             && !round.has_failure
             && self.seed_addresses.failures().is_empty()
         {
-            self.handle_cluster_found(now);
+            self.end_search(now);
         }
     }
 

@@ -29,7 +29,7 @@ use self::{
 };
 use super::{
     ControlStart, LastHeard,
-    discovery::{Joiner, Round},
+    discovery::{Joiner, RoundIo},
     events::{Command, Event},
     identity::Gossiped,
     isolation::IsolationDetector,
@@ -67,6 +67,7 @@ pub(super) struct Driver {
     cluster_size: usize,
     membership: Membership,
     joiner: Joiner,
+    /// The gossip connections to other nodes.
     pool: Pool,
     transport: Arc<crate::transport::Transport>,
     publisher: Publisher,
@@ -83,7 +84,7 @@ pub(super) struct Driver {
     /// The nodes with other cluster settings that have been logged.
     logged_mismatches: BTreeSet<NodeId>,
     duplicate_log: OnceAMinute,
-    /// The last view for which the data plane has received the counters that this node will own.
+    /// The last view for which this node is *warm*: the data plane has received the counters that it will own.
     warm_view: Option<ViewStamp>,
     lifecycle: Lifecycle,
     isolation: IsolationDetector,
@@ -107,8 +108,8 @@ impl Driver {
         let now = start.clock.now();
         let (events_tx, events) = mpsc::channel(EVENT_QUEUE);
         let fingerprint = cluster_fingerprint(&start.config.cluster, &start.config.hash_key);
-        let round_io = Round {
-            number: 0,
+        let round_io = RoundIo {
+            round_number: 0,
             transport: start.transport.clone(),
             resolver: start.resolver,
             fingerprint,
@@ -206,7 +207,7 @@ impl Driver {
             removal.map(|at| at.saturating_add(slack)),
             self.pool.poll_timeout(slack),
             self.coalesce_until,
-            self.joiner.poll_timeout(self.urgency(), slack),
+            self.joiner.poll_timeout(self.discovery_urgency(), slack),
             self.lifecycle.next_announcement(),
         ];
         let heartbeat = now.saturating_add(timing::HEARTBEAT);
@@ -237,13 +238,13 @@ impl Driver {
 
     fn handle_command(&mut self, now: Nanos, command: Command) {
         match command {
-            Command::Pull(node) => self.pull(&node),
+            Command::Pull(node) => self.fetch_member_list(&node),
             Command::Renew => self.rejoin(now, "requested"),
             Command::ChangeAddress(ip) => self.change_address(now, ip),
             Command::Introduce(identity) => self.introduce(*identity),
             Command::Warm(view) => self.warm_view = Some(view),
-            Command::Leave(done) => self.leave(now, done),
-            Command::Depart(done) => self.depart(now, done),
+            Command::Leave(done) => self.start_leaving(now, done),
+            Command::Depart(done) => self.depart_and_stop(now, done),
             #[cfg(test)]
             Command::Stall(span) => super::tests::stall(span),
         }
@@ -267,12 +268,12 @@ impl Driver {
         self.publish_changes(now);
         // Check after publishing, because the counters must match the latest view.
         if !self.joiner.is_done() && self.has_counters_for_latest_view() {
-            // The joiner searches for an active member. If there is none and a member is leaving,
-            // the counters came from that member, so the search can end.
+            // When this node replaces the only other one, that member is leaving and none is active. The joiner would
+            // search for an active member in vain, although the leaving one has already sent its counters.
             let has_no_active = self.membership.placement().members().is_empty();
             let is_leaving = |identity: &Identity| identity.phase == Phase::Leaving;
             if has_no_active && self.membership.peers().any(|it| is_leaving(it.identity)) {
-                self.joiner.handle_cluster_found(now);
+                self.joiner.end_search(now);
             }
             self.joiner.handle_warm();
         }

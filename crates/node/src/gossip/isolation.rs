@@ -40,7 +40,7 @@ impl IsolationDetector {
         now.saturating_sub(self.last_heard) > ISOLATED_AFTER
     }
 
-    /// Discounts this node's own lateness: packets that arrived meanwhile have not been read yet.
+    /// Discounts time for which this process was paused or busy: packets that arrived meanwhile have not been read yet.
     pub(super) fn handle_late(&mut self, late: Nanos) {
         self.last_heard = self.last_heard.saturating_add(late);
     }
@@ -56,13 +56,13 @@ impl IsolationDetector {
         self.marked_down.push_back(member.clone());
     }
 
-    /// Records gossip from `sender`. Returns whether this node marked members down wrongly. Either of two facts shows
-    /// that: `sender` is in `marked_down`, or this node marked a member down in the silence that `sender` now ends.
-    /// The second counts only if gossip already has the sender's identity (`is_known`), which rules out a restart.
+    /// Records gossip from `sender`, and returns true if it shows that this node marked members down wrongly.
+    /// `is_known` says whether gossip already has the sender's identity, which rules out a restart.
     pub(super) fn handle_heard(&mut self, now: Nanos, sender: &Identity, is_known: bool) -> bool {
         self.last_heard = now;
-        let marked_any = std::mem::take(&mut self.marked_any);
-        (marked_any && is_known) || self.marked_down.contains(sender)
+        let marked_down_in_this_silence = std::mem::take(&mut self.marked_any);
+        let cluster_was_running = marked_down_in_this_silence && is_known;
+        cluster_was_running || self.marked_down.contains(sender)
     }
 }
 

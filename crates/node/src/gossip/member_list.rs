@@ -144,13 +144,13 @@ impl FetchError {
             | Self::TimedOut
             | Self::Malformed(_)
             | Self::OtherSender => {
-                format!("{seed}: {error}; check {}", self.to_compare())
+                format!("{seed}: {error}; check {}", self.settings_to_compare())
             }
         }
     }
 
     /// The settings that an operator should compare between the two nodes if the error persists.
-    pub(super) fn to_compare(&self) -> &'static str {
+    pub(super) fn settings_to_compare(&self) -> &'static str {
         match self {
             Self::Dial(DialError::SameName | DialError::Itself) | Self::DuplicateId { .. } => {
                 "the node ids: no two processes may have one"

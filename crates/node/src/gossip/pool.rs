@@ -5,6 +5,8 @@
 //! packet whose reply is overdue is resent on a new connection. A node also dials when all its connections to
 //! a peer have reached their maximum age, and closes those once the new one has delivered a packet.
 //!
+//! Dials and readers run as tasks. They send [`Event`]s to the *driver*, the gossip event loop that owns the pool.
+//!
 //! Invariants: each peer has a bounded number of connections and at most one dial; the buffer of a dial is
 //! bounded and drops its oldest packets, since gossip is redundant.
 
@@ -97,12 +99,16 @@ impl Pool {
         }
         let is_sent = peer.send(now, &packet);
         // Replacing old connections only when sending spreads the dials over time.
-        if !is_sent || peer.needs_replacement(now, self.transport.connection_age().into()) {
-            // An update can reach the peer through others, but an unsent probe would make it a suspect.
-            let is_worth_a_dial = || is_sent || self.connected() < ENOUGH_FOR_UPDATES;
-            if packet.expects_reply || (is_worth_a_dial() && self.may_dial(now, to)) {
-                self.dial(now, to, packet);
-            }
+        let is_replacement =
+            is_sent && peer.needs_replacement(now, self.transport.connection_age().into());
+        if is_sent && !is_replacement {
+            return;
+        }
+        // An update can reach the peer through others, but an unsent probe would make it a suspect.
+        let is_worth_a_dial = || is_replacement || self.connected() < ENOUGH_FOR_UPDATES;
+        if packet.expects_reply || (is_worth_a_dial() && self.may_dial(now, to)) {
+            // A replacement sends the packet a second time, which gossip tolerates.
+            self.dial(now, to, packet);
         }
     }
 
@@ -225,7 +231,8 @@ impl Pool {
     }
 
     /// Whether a dial for an update or a resend may start: fewer than [`CONCURRENT_DIALS`] recent dials to other peers
-    /// are running, or none if this node is overloaded. Older dials do not count, since their peers are probably dead.
+    /// are running. Under overload, no other recent dial may be running. Older dials do not count,
+    /// since their peers are probably dead.
     fn may_dial(&self, now: Nanos, to: &Identity) -> bool {
         let slack = self.transport.activity.slack();
         let since = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));
@@ -298,14 +305,14 @@ async fn read_all(
             stream = connection.accept_bi() => {
                 // The connection's stream limit bounds the number of these tasks.
                 let (response, request_stream) = stream?;
-                tokio::spawn(forward_request(source.clone(), response, request_stream, events.clone()));
+                tokio::spawn(read_member_list_request(source.clone(), response, request_stream, events.clone()));
             }
         }
     }
 }
 
-/// Reads a request for the member list and passes it to the driver.
-async fn forward_request(
+/// Reads a peer's query for the member list from its stream, and passes it to the driver.
+async fn read_member_list_request(
     source: ConnectionRef,
     response: SendStream,
     mut request_stream: RecvStream,

@@ -30,9 +30,8 @@ pub(super) const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_000);
 /// How often this node announces itself to down members, which may have recovered, and to how many.
 const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 const ANNOUNCE_DOWN_MEMBERS: usize = 2;
-/// How many times each member transmits an update. That takes 1.6 s, nearly the suspicion timeout,
-/// so that after a short outage a node still learns that it is suspected, and that the members that
-/// it suspects are up.
+/// How many times each member transmits an update. That takes 48 / 3 * 100 ms = 1.6 s, nearly the suspicion timeout.
+/// So a node that is back after a short outage still hears that it is suspected, and that its own suspects are up.
 const MAX_TRANSMISSIONS: u8 = 48;
 /// Above this many members, nodes gossip, ping peers after a membership change and repeat handoff requests less often.
 pub(crate) const SMALL_CLUSTER: usize = 16;
@@ -64,7 +63,7 @@ pub(super) fn config(members: usize) -> Config {
     Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
-        // Half of the LAN preset's value: 2 * max(1, log10 N) seconds for N members.
+        // 2 * max(1, log10 N) seconds for N members, which is half of the LAN preset's value.
         suspect_to_down_after: lan.suspect_to_down_after / 2,
         remove_down_after: Some(REMOVE_DOWN_AFTER),
         max_transmissions: NonZeroU8::new(transmissions).unwrap_or(lan.max_transmissions),
@@ -81,7 +80,8 @@ pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
 }
 
-/// The minimum time between two published memberships. Each costs messages to all members, so a large cluster waits.
+/// The minimum time between two membership snapshots that gossip hands to the rest of this node. Each snapshot causes
+/// messages to all members, so a large cluster waits.
 ///
 /// Up to eight members there is no wait. Each further member adds 5 ms, up to 500 ms. A slow node also adds a quarter
 /// of `slack`, the time by which it extends its timeouts. With 20 members and 40 ms of slack, the wait is 60 + 10 ms.

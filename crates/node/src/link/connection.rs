@@ -19,7 +19,7 @@ use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},
 };
-use tollgate_cluster::{Failure, Returned};
+use tollgate_cluster::Failure;
 use tollgate_limit::Nanos;
 use tollgate_wire::{
     frame,
@@ -30,7 +30,6 @@ use tracing::{debug, info, warn};
 
 use super::{Link, Response, send_queue::StreamHandle, timer};
 use crate::{
-    adjustment_backlog::Reservation,
     clock::Clock as _,
     transport::{
         DialError, Transport,
@@ -111,7 +110,7 @@ async fn reconnect_loop(
                     backoff = FIRST_BACKOFF;
                     continue;
                 }
-                End::Lost | End::Leaving => backoff = FIRST_BACKOFF,
+                End::Lost | End::Planned => backoff = FIRST_BACKOFF,
                 End::Refused => {}
             }
         }
@@ -137,8 +136,8 @@ enum End {
     NewAddress,
     /// The connection broke.
     Lost,
-    /// The peer or this node is shutting down.
-    Leaving,
+    /// The peer is shutting down, or this node closed the connection.
+    Planned,
     /// The connection ended before the first reply. The peer checks this node's certificate only after the
     /// handshake, so this is how a refusal appears.
     Refused,
@@ -188,7 +187,7 @@ async fn run_sessions(
     connected: Connected,
     (identity, peer): (&mut watch::Receiver<Identity>, &Identity),
 ) -> End {
-    let mut random = StdRng::seed_from_u64(dialler.seed ^ AGE_SEED ^ link.number());
+    let mut random = StdRng::seed_from_u64(dialler.seed ^ AGE_SEED ^ link.id());
     let mut schedule_replacement = |last: &Connection| {
         let age = max_age::for_dialled(dialler.transport.connection_age(), &mut random);
         Box::pin(dial_replacement(
@@ -212,7 +211,8 @@ async fn run_sessions(
                     // A new boot at the same address needs no redial: the restart breaks the old connection,
                     // and the current one may already lead to the new process.
                     link.handle_boot(newest.boot);
-                    if newest.peer != peer.peer {
+                    let (address, dialled_address) = (newest.peer, peer.peer);
+                    if address != dialled_address {
                         break End::NewAddress;
                     }
                 }
@@ -288,7 +288,7 @@ impl Session {
 fn classify_close(reason: &ConnectionError) -> End {
     let is_planned = matches!(reason, ConnectionError::LocallyClosed)
         || CloseCode::of(reason) == Some(CloseCode::Leaving);
-    if is_planned { End::Leaving } else { End::Lost }
+    if is_planned { End::Planned } else { End::Lost }
 }
 
 async fn write(link: Arc<Link>, stream: Arc<StreamHandle>, mut send: SendStream) {
@@ -332,7 +332,7 @@ impl Link {
     /// that it has not acknowledged return to the node's backlog, to be sent again.
     fn handle_boot(&self, boot: BootId) {
         let returned = self.state.lock().unacked.handle_owner(boot);
-        self.return_adjustments(returned);
+        self.move_to_backlog(self.clock.now(), returned);
     }
 
     /// Marks the peer as unreliable, because one side rejected the other's certificate or settings.
@@ -346,12 +346,7 @@ impl Link {
         state.is_retired = true;
         let returned = state.unacked.drain();
         drop(state);
-        self.return_adjustments(returned);
-    }
-
-    fn return_adjustments(&self, returned: Vec<(Returned, Option<Reservation>)>) {
-        let now = self.clock.now();
-        self.adjustments.hand_back(now, &self.peer, returned);
+        self.move_to_backlog(self.clock.now(), returned);
     }
 
     /// Moves the link to a new connection, and sends a ping, the operator state, and this node's status.
@@ -364,6 +359,7 @@ impl Link {
         let mut state = self.state.lock();
         state.connection = Some(connection.clone());
         state.connected_at = now;
+        // The tunnel, a stream that carries packets for third nodes, belonged to the old connection.
         state.tunnel = None;
         state.logged_unsupported = false;
         let handshake = Nanos::from(connection.rtt());
@@ -377,7 +373,7 @@ impl Link {
         }
         self.ping(now);
         self.send_state();
-        self.send_status(&self.statuses.with_all_losses(now));
+        self.send_status(&self.statuses.full_status(now));
         stream
     }
 
@@ -387,15 +383,15 @@ impl Link {
         state.tunnel = None;
         state.health.expect_response(self.clock.now());
         self.activity.wake();
-        let turn = state.breaker.handle_lost();
+        let transition = state.breaker.handle_lost();
         self.update_usable(&state);
         state.in_flight.drain(|_number, pending| {
             pending
                 .payload
                 .respond(Response::Failed(Failure::ConnectionLost));
         });
-        match turn {
-            Some(turn) if end == End::Lost => self.handle_breaker_change(&state, turn),
+        match transition {
+            Some(transition) if end == End::Lost => self.handle_breaker_change(&state, transition),
             Some(_) | None => debug!(peer = %self.peer, ?end, "peer connection ended as planned"),
         }
     }

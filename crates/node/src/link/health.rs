@@ -7,7 +7,7 @@ use tollgate_limit::Nanos;
 
 /// A peer that responds after a failure counts as unreliable, not dead, for this long.
 const UNRELIABLE_FOR: Nanos = Nanos::from_millis(5_000);
-/// A crashed node has left the membership by then, in a cluster of up to a thousand.
+/// A crashed node has left the membership after this much silence, in a cluster of up to a thousand.
 const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 /// Round trips below this never affect a timeout.
 const SHORT_ROUND_TRIP: Nanos = Nanos::from_millis(8);
@@ -60,6 +60,7 @@ impl Health {
     /// As [`round_trip`](Self::round_trip), but only with three samples: the first samples of a connection
     /// include its setup.
     pub(crate) fn confirmed_round_trip(&self) -> Option<Nanos> {
+        // `None` sorts before `Some`, so one missing sample makes the result `None`.
         self.samples.into_iter().min().flatten()
     }
 
@@ -83,7 +84,7 @@ impl Health {
 
     /// Whether an unresponsive peer probably still serves others: it was recently unreliable, or it has been silent for
     /// so long that gossip would have removed a crashed node.
-    pub(crate) fn may_be_deciding(&self, now: Nanos) -> bool {
+    pub(crate) fn may_still_serve_others(&self, now: Nanos) -> bool {
         now < self.unreliable_until || self.silence(now) > DETECTION_BOUND
     }
 }

@@ -1,8 +1,8 @@
-//! Tracks replies that arrive after their check has timed out, so that their charges can be rolled back.
+//! Tracks replies that arrive after their request has timed out, so that their charges can be rolled back.
 //!
-//! By then another node or a local fallback has decided the check. If that admitted it, the owner
-//! is told of that charge too. If it refused, nothing may stay charged. Either way, the late
-//! reply's charge is one too many. Records are bounded in number and age; dropping one over-counts.
+//! After the timeout, another node or a local fallback decides the check. If it admits the check, it reports its own
+//! charge to the owner. If it refuses the check, nothing may stay charged. Either way, the late reply's charge is one
+//! too many. Records are bounded in number and age; dropping one over-counts.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,7 +19,7 @@ use tollgate_wire::{identity::BootId, peer::Decider};
 const MAX_LATE: usize = 4096;
 const RETENTION: Nanos = Nanos::from_millis(2000);
 
-/// The timed-out checks of one link.
+/// The timed-out requests of one link. A check outlives its request: it goes on with a retry or a failover.
 #[derive(Debug, Default)]
 pub(super) struct LateReplies {
     /// The send time and state of each check, by request number.
@@ -53,7 +53,7 @@ pub(super) struct UnusedReply {
     pub(super) sent_at: Nanos,
     pub(super) id: RequestId,
     pub(super) charges: Arc<Charges>,
-    pub(super) late: LateReply,
+    pub(super) reply: LateReply,
 }
 
 impl LateReplies {
@@ -78,7 +78,7 @@ impl LateReplies {
                 sent_at,
                 id,
                 charges,
-                late,
+                reply: late,
             }),
             Record::Awaited(reply_to) => {
                 // If the waiter was cancelled, the charge stays as an over-count.
@@ -108,7 +108,7 @@ impl LateReplies {
     }
 
     /// Records that the check has finished. Returns the reply for rollback if it has already arrived.
-    pub(super) fn discard_late_reply(
+    pub(super) fn handle_check_finished(
         &mut self,
         number: u64,
         id: RequestId,
@@ -120,7 +120,7 @@ impl LateReplies {
                 sent_at,
                 id,
                 charges,
-                late,
+                reply: late,
             });
         }
         let record = Record::Unused(id, charges);
@@ -142,21 +142,24 @@ pub(crate) struct RequestId {
 /// peer. This set ensures that each charge is either kept or rolled back once. It has at most one entry per route.
 #[derive(Debug)]
 pub(crate) struct Charges {
+    /// The limits of the check, from which rollbacks are built.
     pub(super) asks: SmallVec<[Ask; 2]>,
+    /// The charges that are kept or already rolled back, each named by the process that made it and the request.
     known: Mutex<SmallVec<[(BootId, RequestId); 2]>>,
 }
 
 impl Charges {
-    /// `used` is the charge behind the check's response, if a peer made it. It is never rolled back.
-    pub(crate) fn new(asks: SmallVec<[Ask; 2]>, used: Option<(BootId, RequestId)>) -> Self {
+    /// `kept` is the charge behind the check's response, if a peer made it. It is never rolled back.
+    pub(crate) fn new(asks: SmallVec<[Ask; 2]>, kept: Option<(BootId, RequestId)>) -> Self {
         Self {
             asks,
-            known: Mutex::new(used.into_iter().collect()),
+            known: Mutex::new(kept.into_iter().collect()),
         }
     }
 
-    /// Records that the process `boot` charged request `id`. Returns whether that is new, and so needs a rollback.
-    pub(super) fn record(&self, boot: BootId, id: RequestId) -> bool {
+    /// Records that the process `boot` charged request `id`. Returns true if the caller must roll that back,
+    /// and false if the charge is kept or was claimed before.
+    pub(super) fn claim_rollback(&self, boot: BootId, id: RequestId) -> bool {
         let mut known = self.known.lock();
         let is_new = !known.contains(&(boot, id));
         if is_new {
@@ -194,11 +197,11 @@ mod tests {
         late.handle_timeout(Nanos::ZERO, 2, Nanos::ZERO);
         assert!(late.handle_reply(1, reply()).is_none());
         assert!(
-            late.discard_late_reply(1, RequestId::default(), charges())
+            late.handle_check_finished(1, RequestId::default(), charges())
                 .is_some()
         );
         assert!(
-            late.discard_late_reply(2, RequestId::default(), charges())
+            late.handle_check_finished(2, RequestId::default(), charges())
                 .is_none()
         );
         assert!(late.handle_reply(2, reply()).is_some());
@@ -224,7 +227,7 @@ mod tests {
         let mut late = LateReplies::default();
         assert!(late.handle_reply(1, reply()).is_none());
         assert!(
-            late.discard_late_reply(1, RequestId::default(), charges())
+            late.handle_check_finished(1, RequestId::default(), charges())
                 .is_none()
         );
     }
@@ -239,13 +242,13 @@ mod tests {
     }
 
     #[test]
-    fn each_charge_is_rolled_back_once_except_the_used_one() {
+    fn each_charge_is_rolled_back_once_except_the_kept_one() {
         let id = |number| RequestId { link: 7, number };
         let charges = Charges::new(smallvec![], Some((BootId(1), id(1))));
-        assert!(!charges.record(BootId(1), id(1)));
+        assert!(!charges.claim_rollback(BootId(1), id(1)));
         // A new request id is a separate charge on the same owner.
-        assert!(charges.record(BootId(1), id(2)));
-        assert!(charges.record(BootId(2), id(1)));
-        assert!(!charges.record(BootId(2), id(1)));
+        assert!(charges.claim_rollback(BootId(1), id(2)));
+        assert!(charges.claim_rollback(BootId(2), id(1)));
+        assert!(!charges.claim_rollback(BootId(2), id(1)));
     }
 }

@@ -1,8 +1,14 @@
 //! Matches a peer's replies to their requests, and sends it *adjustments*: later changes to a counter, such as refunds.
 //!
-//! The frame id shows whether a reply is for a check, a ping or an adjustment. A reply to a check goes to its caller;
-//! if the check has finished without it, its charges are rolled back. An adjustment stays queued until the peer
-//! acknowledges it or it expires, and returns to the node's backlog if the peer does not own the counter.
+//! The frame id shows whether a reply is for a check, a ping or an adjustment. A reply to a check goes to its caller.
+//!
+//! A reply can come too late. Say node A forwards a check to B, times out, and lets C decide it instead. If B then
+//! replies that it has charged the check too, that reply is *unused*, and A sends B a *rollback*: an adjustment that
+//! undoes the charge. B may also have *relayed* the check to another node. The reply then names that node as its
+//! *decider*, and the rollback goes there. A reply without a decider was decided by the peer itself.
+//!
+//! An adjustment stays in this link's queue until the peer acknowledges it or it expires. If the peer does not own the
+//! counter, the adjustment moves to the *backlog*: the node-wide queue that finds the counter's current owner.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -36,34 +42,35 @@ impl Link {
     pub(super) fn handle_reply(
         &self,
         now: Nanos,
-        id: u64,
+        frame_id: u64,
         mut body: &[u8],
     ) -> Result<(), CodecError> {
         if is_pending(body) {
-            self.extend_deadline(id);
+            self.extend_deadline(frame_id);
             return Ok(());
         }
         let response = match read_reply(&mut body)? {
-            Reply::Verdicts(Verdicts { count, said }) => {
-                Response::Verdicts(now, said, read_verdicts(count, &mut body)?)
-            }
+            Reply::Verdicts(Verdicts {
+                count,
+                said: decider,
+            }) => Response::Verdicts(now, decider, read_verdicts(count, &mut body)?),
             Reply::Counter(counter) => Response::Counter(counter),
-            Reply::NotOwner { .. } if is_adjustment(id) => {
-                let returned = self.state.lock().unacked.take_back(id & !ADJUSTMENT_BIT);
-                self.adjustments.hand_back(now, &self.peer, returned);
+            Reply::NotOwner { .. } if is_adjustment(frame_id) => {
+                let unapplied = self.state.lock().unacked.take_back(sequence_of(frame_id));
+                self.move_to_backlog(now, unapplied);
                 return Ok(());
             }
             Reply::NotOwner { .. } => Response::Failed(Failure::NotOwner),
             // The peer was paused and never applies this sequence number, so the adjustment gets a new one.
-            Reply::TooLate if is_adjustment(id) => {
-                let returned = self.state.lock().unacked.renew(now, id & !ADJUSTMENT_BIT);
-                self.adjustments.hand_back(now, &self.peer, returned);
+            Reply::TooLate if is_adjustment(frame_id) => {
+                let not_requeued = self.state.lock().unacked.renew(now, sequence_of(frame_id));
+                self.move_to_backlog(now, not_requeued);
                 return Ok(());
             }
             Reply::TooLate => Response::Failed(Failure::TooLate),
             Reply::Done => {
-                if is_adjustment(id) {
-                    self.state.lock().unacked.acknowledge(id & !ADJUSTMENT_BIT);
+                if is_adjustment(frame_id) {
+                    self.state.lock().unacked.acknowledge(sequence_of(frame_id));
                 }
                 return Ok(());
             }
@@ -71,10 +78,10 @@ impl Link {
                 placement,
                 policies,
             } => {
-                if id & PING_BIT != 0 {
+                if frame_id & PING_BIT != 0 {
                     self.handle_pong(
                         now,
-                        Nanos::new(id & !PING_BIT),
+                        Nanos::new(frame_id & !PING_BIT),
                         Fingerprints {
                             placement,
                             policies,
@@ -90,9 +97,11 @@ impl Link {
                 // As with `TooLate`, nothing was counted and the check fails over at once.
                 Response::Failed(Failure::TooLate)
             }
+            // The peer relayed the check and got no response.
             Reply::NoAnswer => Response::Failed(Failure::Timeout),
         };
-        self.deliver(now, id, response);
+        // The frame id of a check is its request number.
+        self.deliver(now, frame_id, response);
         Ok(())
     }
 
@@ -125,7 +134,9 @@ impl Link {
                 }
                 if response == Response::Failed(Failure::Timeout) {
                     // The peer relayed the check, and the final node may still reply.
-                    state.late.handle_timeout(now, number, pending.sent_at);
+                    state
+                        .late_replies
+                        .handle_timeout(now, number, pending.sent_at);
                 }
                 drop(state);
                 self.counters
@@ -138,7 +149,7 @@ impl Link {
                     return;
                 };
                 let unused = state
-                    .late
+                    .late_replies
                     .handle_reply(number, LateReply { decider, verdicts });
                 drop(state);
                 self.roll_back_unused(now, unused);
@@ -146,15 +157,14 @@ impl Link {
         }
     }
 
-    /// Records that a timed-out check has finished without its reply. `charges` lists the check's
-    /// charges that are already accounted for. The link rolls back any other that the reply
-    /// reports.
-    pub(crate) fn discard_late_reply(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
+    /// Records that a check has finished without the reply to its timed-out request `number`. If that reply has arrived
+    /// or arrives later, the link rolls back its charge. `id` names the check on every link by which it was sent.
+    pub(crate) fn handle_check_finished(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
         let unused = self
             .state
             .lock()
-            .late
-            .discard_late_reply(number, id, charges);
+            .late_replies
+            .handle_check_finished(number, id, charges);
         self.roll_back_unused(self.clock.now(), unused);
     }
 
@@ -163,7 +173,7 @@ impl Link {
         &self,
         number: u64,
     ) -> Option<(Option<Decider>, SmallVec<[Verdict; 1]>)> {
-        let late = self.state.lock().late.subscribe(number)?;
+        let late = self.state.lock().late_replies.subscribe(number)?;
         let late = tokio::time::timeout(LATE_REPLY_TIMEOUT, late)
             .await
             .ok()?
@@ -171,57 +181,52 @@ impl Link {
         Some((late.decider, late.verdicts))
     }
 
+    /// Rolls back the charges that an unused reply reports. A check that was sent by two routes can get two replies
+    /// for one charge, so this first rules out that the charge is kept, or is rolled back elsewhere.
     fn roll_back_unused(&self, now: Nanos, unused: Option<UnusedReply>) {
         let Some(unused) = unused else { return };
-        let LateReply { decider, verdicts } = unused.late;
-        let charges = unused.charges;
-        // `repeated` marks the reply to a duplicate. Only the recipient of the first reply may roll the charge back.
+        let LateReply { decider, verdicts } = unused.reply;
+        // The decider had already replied by the other route. The node that gets that first reply
+        // accounts for the charge.
         if decider.as_ref().is_some_and(|decider| decider.repeated) {
             return;
         }
-        let boot = match &decider {
-            Some(decider) => decider.boot,
-            None => self.state.lock().unacked.owner(),
-        };
-        if !charges.record(boot, unused.id) {
+        let named_boot = decider.as_ref().map(|decider| decider.boot);
+        let charged_by = named_boot.unwrap_or_else(|| self.state.lock().peer_boot());
+        if !unused.charges.claim_rollback(charged_by, unused.id) {
             return;
         }
         let age = now.saturating_sub(unused.sent_at);
-        let is_from_peer = decider
-            .as_ref()
-            .is_none_or(|decider| decider.node == self.peer.as_str());
-        for amendment in rollbacks(&charges.asks, age, &verdicts) {
-            self.adjustments.late_rollbacks.notify(&amendment.ask);
-            if is_from_peer {
-                self.roll_back(
-                    now,
-                    age,
-                    amendment,
-                    decider.as_ref().map(|decider| decider.boot),
-                );
+        let was_relayed = decider.is_some_and(|decider| decider.node != self.peer.as_str());
+        let backlog = &self.backlog;
+        for rollback in rollbacks(&unused.charges.asks, age, &verdicts) {
+            backlog.late_rollbacks.notify(&rollback.ask);
+            if was_relayed {
+                // Another node holds the charge, and the backlog routes the rollback there.
+                backlog.give_back(now, age, rollback, charged_by);
             } else {
-                // The peer relayed the check, so another node holds the charge.
-                self.adjustments.give_back(now, age, amendment, boot);
+                self.roll_back(now, age, rollback, named_boot);
             }
         }
     }
 
-    /// Queues `amendment`, the rollback of a charge made at most `age` ago by `boot`, one run of the peer's process. If
-    /// the peer has restarted since, the rollback becomes a refund. The link retransmits it until it is acknowledged or
-    /// the charge's window has passed. If the queue is full, the charge stays as an over-count.
+    /// Queues the rollback of a charge made at most `age` ago by `boot`, one run of the peer's process. If
+    /// the peer has restarted since, the rollback becomes a refund, which locates the charge only by its age. If the
+    /// queue is full, the charge stays as an over-count.
     pub(crate) fn roll_back(
         &self,
         now: Nanos,
         age: Nanos,
-        amendment: Adjustment,
+        rollback: Adjustment,
         boot: Option<BootId>,
     ) {
-        let change = Returned {
-            amendment,
-            expires: now.saturating_add(amendment.life_left(age)),
-            boot: boot.filter(|_| !amendment.outlives_owner()),
+        let pending = Returned {
+            amendment: rollback,
+            expires: now.saturating_add(rollback.life_left(age)),
+            // Most rollbacks locate their charge by the clock of the boot that made it. Any owner can apply the others.
+            boot: boot.filter(|_| !rollback.outlives_owner()),
         };
-        if self.adjust(now, change, None).is_err() {
+        if self.adjust(now, pending, None).is_err() {
             let mut state = self.state.lock();
             if now >= state.next_rollback_warning {
                 state.next_rollback_warning = now.saturating_add(WARNING_INTERVAL);
@@ -230,7 +235,7 @@ impl Link {
         }
     }
 
-    /// Queues `change`, an adjustment with its expiry time, and returns its sequence number. The link retransmits it,
+    /// Queues an adjustment, new or from the backlog, and returns its sequence number. The link retransmits it,
     /// and holds `reservation` (its capacity in the backlog), until it is acknowledged or expires.
     ///
     /// # Errors
@@ -238,17 +243,19 @@ impl Link {
     pub(crate) fn adjust(
         &self,
         now: Nanos,
-        change: Returned,
+        pending: Returned,
         reservation: Option<Reservation>,
     ) -> Result<u64, AdjustmentRejected> {
         let mut state = self.state.lock();
         let Returned {
-            amendment, expires, ..
-        } = change.for_owner(now, state.unacked.owner());
+            amendment: adjustment,
+            expires,
+            ..
+        } = pending.for_owner(now, state.peer_boot());
         if state.is_retired || expires <= now {
             return Err(AdjustmentRejected(reservation));
         }
-        let pushed = state.unacked.push_until(expires, amendment, reservation);
+        let pushed = state.unacked.push_until(expires, adjustment, reservation);
         let sequence = pushed.map_err(|QueueFull(reservation)| AdjustmentRejected(reservation))?;
         // Hold it back while the link is unusable. The peer may still receive while its replies are
         // lost. It would apply the adjustment unacknowledged, and so would the key's next owner.
@@ -258,14 +265,14 @@ impl Link {
         }
         drop(state);
         if is_sent {
-            self.send_adjustment(sequence, &amendment);
+            self.send_adjustment(sequence, &adjustment);
         }
         self.activity.wake();
         Ok(sequence)
     }
 
-    /// Whether this adjustment has left the queue. That includes one that expired or returned to the backlog.
-    pub(crate) fn is_acknowledged(&self, sequence: u64) -> bool {
+    /// Whether this adjustment was acknowledged, expired or moved to the backlog.
+    pub(crate) fn has_left_queue(&self, sequence: u64) -> bool {
         !self.state.lock().unacked.is_outstanding(sequence)
     }
 
@@ -273,8 +280,17 @@ impl Link {
         !self.state.lock().unacked.is_empty()
     }
 
-    pub(super) fn send_adjustment(&self, sequence: u64, amendment: &Adjustment) {
-        let Adjustment { ask, change } = amendment;
+    /// Passes adjustments that the peer has not applied to the backlog, which finds their owner.
+    pub(super) fn move_to_backlog(
+        &self,
+        now: Nanos,
+        unapplied: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
+    ) {
+        self.backlog.hand_back(now, &self.peer, unapplied);
+    }
+
+    pub(super) fn send_adjustment(&self, sequence: u64, adjustment: &Adjustment) {
+        let Adjustment { ask, change } = adjustment;
         let put = self.send_queue.put(|writer| {
             let shape = writer.shape(&ask.rule)?;
             let request = Request::Amend(Amend {
@@ -300,17 +316,22 @@ impl Link {
         let round_trip = state.health.round_trip().unwrap_or_default();
         self.round_trip
             .store(round_trip.as_nanos(), Ordering::Relaxed);
-        if let Some(turn) = state.breaker.handle_pong() {
-            self.handle_breaker_change(&state, turn);
+        if let Some(transition) = state.breaker.handle_pong() {
+            self.handle_breaker_change(&state, transition);
         }
     }
 }
 
-const fn is_adjustment(id: u64) -> bool {
-    id & ADJUSTMENT_BIT != 0
+const fn is_adjustment(frame_id: u64) -> bool {
+    frame_id & ADJUSTMENT_BIT != 0
 }
 
-/// The rollbacks for the charges of a check. A check that an enforced (not shadow) limit refused has charged nothing.
+const fn sequence_of(frame_id: u64) -> u64 {
+    frame_id & !ADJUSTMENT_BIT
+}
+
+/// One rollback (`GiveBack`) for each limit that a check has charged. An [`Ask`] is one limit's key, rule and cost. If
+/// an enforced (not shadow) limit refused the check, nothing was charged.
 fn rollbacks(asks: &[Ask], age: Nanos, verdicts: &[Verdict]) -> SmallVec<[Adjustment; 2]> {
     let both = || asks.iter().zip(verdicts);
     if both().any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {

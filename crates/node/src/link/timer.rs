@@ -1,17 +1,16 @@
-//! The timed work of a link to a peer.
+//! The timed work of a link to a peer: request timeouts, pings and retransmissions.
 //!
-//! `run` fails the requests that pass their deadline. [`Link::tick`] pings a failing peer and closes a silent
-//! connection. It also resends unacknowledged adjustments (refunds and rollbacks), and any
-//! announcement of the operator state (overrides and switches) or of this node's status that did
-//! not fit into the send queue.
+//! [`run`] fails the requests that pass their deadline. The node's maintenance task calls [`Link::tick`] for the rest:
+//! pinging a failing peer, replacing a silent connection, and resending unacknowledged *adjustments* (such as refunds).
 //!
-//! An overloaded node sees timeouts even from healthy peers. It therefore adds *slack* to its failure detection
-//! timeouts while it runs late. *Silence* is how long the link has awaited a response without receiving any.
+//! *Silence* is how long the link has awaited a response without receiving any. An overloaded node sees silence even
+//! from healthy peers, so it waits longer by its *slack*: zero normally, and four times its own delay under overload.
 //!
-//! A timeout counts towards opening the circuit breaker only if the peer is to blame. The peer is not to blame if:
-//! - the silence is shorter than half the slack;
-//! - the request's timeout was no longer than a round trip; or
-//! - this node noticed the timeout more than [`OWN_LATENESS`] after the deadline.
+//! | Silence above | Effect | With 200 ms of slack |
+//! | --- | --- | --- |
+//! | slack / 2 | Timeouts count towards opening the circuit breaker | 100 ms |
+//! | [`PING_INTERVAL`] + slack | The peer is failing, and ticks ping it | 300 ms |
+//! | [`REDIAL_AFTER`] + 2 * slack | The connection is replaced | 2.4 s |
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -23,8 +22,8 @@ use tracing::{debug, info, warn};
 use super::{Link, PING_BIT, Response, STATE_ID, STATUS_ID, State};
 use crate::{clock::Clock as _, transport::close::CloseCode};
 
-/// A connection is replaced after this much silence, as QUIC's retransmissions have become rare
-/// and the checks that they would deliver can no longer be rolled back.
+/// By this time QUIC has backed off so far that a new connection recovers sooner. The link also tracks a timed-out
+/// check for only 2 s, so it could not roll back the charge of one that the old connection delivered later.
 const REDIAL_AFTER: Nanos = Nanos::from_millis(2_000);
 /// A timeout that this node notices later than this is its own fault, and is not held against the peer.
 const OWN_LATENESS: Nanos = Nanos::from_millis(10);
@@ -49,33 +48,35 @@ impl Link {
             return Some(earliest);
         }
         let last_heard = state.health.last_heard.unwrap_or_default();
-        let is_excused =
+        let is_silence_short =
             state.health.silence(now).as_nanos() < self.activity.slack().as_nanos() / 2;
         let State {
             in_flight,
             breaker,
-            late,
+            late_replies,
             ..
         } = &mut *state;
-        let mut changes = Vec::new();
+        let mut transitions = Vec::new();
         in_flight.expire(now, |number, pending| {
             self.counters.timeouts.increment();
-            late.handle_timeout(now, number, pending.sent_at);
-            let was_too_short =
-                pending.deadline.saturating_sub(pending.sent_at) <= self.round_trip();
-            if is_excused || was_too_short || now.saturating_sub(pending.deadline) > OWN_LATENESS {
-                breaker.handle_late_timeout();
-            } else {
-                changes.extend(breaker.handle_timeout(pending.sent_at, last_heard));
+            // The peer may still charge the check and reply. That charge must then be rolled back.
+            late_replies.handle_timeout(now, number, pending.sent_at);
+            let had_time_to_reply =
+                pending.deadline.saturating_sub(pending.sent_at) > self.round_trip();
+            let is_noticed_late = now.saturating_sub(pending.deadline) > OWN_LATENESS;
+            let is_peer_at_fault = had_time_to_reply && !is_silence_short && !is_noticed_late;
+            if is_peer_at_fault {
+                transitions.extend(breaker.handle_timeout(pending.sent_at, last_heard));
             }
             pending.payload.respond(Response::Failed(Failure::Timeout));
         });
         let next = state.in_flight.next_deadline();
-        for turn in changes {
-            self.handle_breaker_change(&state, turn);
+        for transition in transitions {
+            self.handle_breaker_change(&state, transition);
         }
         drop(state);
-        if is_excused {
+        if is_silence_short {
+            // A ping would add to the overload. Wake the maintenance task, whose ticks ping if the silence lasts.
             self.activity.wake();
         } else {
             self.probe(now);
@@ -83,49 +84,46 @@ impl Link {
         next
     }
 
-    /// Retransmits unacknowledged messages, pings a failing peer and closes a silent connection. Returns
-    /// whether another tick is needed in [`PING_INTERVAL`].
+    /// Does the link's periodic work. Returns whether another tick is needed in [`PING_INTERVAL`].
     pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
+        self.send_delayed_announcements(now);
+        let mut state = self.state.lock();
+        state.unacked.expire(now);
+        if state.connection.is_none() {
+            return true;
+        }
+        state.close_if_silent(now, slack);
+        let overdue_after = PING_INTERVAL.saturating_add(slack);
+        let to_resend: Vec<_> = match self.is_usable() {
+            true => state.unacked.due(now, overdue_after).collect(),
+            false => Vec::new(),
+        };
+        let is_failing = state.breaker.is_open() || state.health.silence(now) > overdue_after;
+        let should_ping = (is_failing || !to_resend.is_empty()) && state.may_ping(now, slack);
+        let needs_tick = is_failing || !state.unacked.is_empty();
+        drop(state);
+
+        if should_ping {
+            self.ping(now);
+        }
+        for (sequence, adjustment) in to_resend {
+            self.send_adjustment(sequence, &adjustment);
+        }
+        needs_tick
+    }
+
+    /// Sends the announcements that did not fit into the send queue earlier.
+    fn send_delayed_announcements(&self, now: Nanos) {
         if self.state_pending.swap(false, Ordering::Relaxed) {
             self.send_state();
         }
         if self.status_pending.swap(false, Ordering::Relaxed) {
-            self.send_status(&self.statuses.with_all_losses(now));
+            self.send_status(&self.statuses.full_status(now));
         }
-        let mut state = self.state.lock();
-        state.unacked.expire(now);
-        let Some(connection) = &state.connection else {
-            return true;
-        };
-        let silence = state.health.silence(now);
-        // Wait longer under overload: a handshake is the most expensive request for a busy peer.
-        let max_silence = REDIAL_AFTER.saturating_add(slack).saturating_add(slack);
-        if silence.min(now.saturating_sub(state.connected_at)) > max_silence {
-            CloseCode::Replaced.close(connection);
-        }
-        let due: Vec<_> = match self.is_usable() {
-            true => state
-                .unacked
-                .due(now, PING_INTERVAL.saturating_add(slack))
-                .collect(),
-            false => Vec::new(),
-        };
-        let is_failing = state.breaker.is_open() || silence > PING_INTERVAL.saturating_add(slack);
-        let has_pending_adjustments = !state.unacked.is_empty();
-        // While a response is outstanding, ping at most once per `slack`, to spare a busy peer.
-        let may_ping =
-            silence == Nanos::ZERO || now.saturating_sub(state.health.last_ping) >= slack;
-        drop(state);
-        if may_ping && (is_failing || !due.is_empty()) {
-            self.ping(now);
-        }
-        for (sequence, adjustment) in due {
-            self.send_adjustment(sequence, &adjustment);
-        }
-        is_failing || has_pending_adjustments
     }
 
-    /// Pings a peer whose health is in doubt, at most once in [`PING_INTERVAL`] or the slack, whichever is longer.
+    /// Pings a peer whose health is in doubt, and wakes the maintenance task to follow up. Does nothing if the last
+    /// ping was within [`PING_INTERVAL`], or within the slack if that is longer.
     pub(crate) fn probe(&self, now: Nanos) {
         if now.saturating_sub(self.health().last_ping) >= PING_INTERVAL.max(self.activity.slack()) {
             self.ping(now);
@@ -133,8 +131,9 @@ impl Link {
         }
     }
 
-    /// Announces the operator state: its digest, or only the switches if the peer is older. If the send queue is full,
-    /// the next tick sends it.
+    /// Announces the *operator state* (overrides and switches) by its digest, so that a peer with
+    /// another digest fetches it. An older protocol version has only switches, which are sent in
+    /// full. If the queue is full, the next tick retries.
     pub(crate) fn send_state(&self) {
         let put = self.send_queue.put(|writer| {
             if self.supports(StateMessage::VERSION) {
@@ -151,7 +150,8 @@ impl Link {
         }
     }
 
-    /// Sends this node's status, if the peer supports that. If the send queue is full, the next tick sends it.
+    /// Sends this node's status (its release, zone and other facts that gossip omits), if the peer supports that. If
+    /// the send queue is full, the next tick sends it.
     pub(crate) fn send_status(&self, status: &MemberStatus) {
         if !self.supports(MemberStatus::VERSION) {
             return;
@@ -174,11 +174,14 @@ impl Link {
         }
         state.health.expect_response(now);
         drop(state);
-        let (id, deadline) = (PING_BIT | now.as_nanos(), now.saturating_add(PING_INTERVAL));
+        // The pong echoes the id, so the send time in it gives the round trip without a record of the ping.
+        let id = PING_BIT | now.as_nanos();
+        let deadline = now.saturating_add(PING_INTERVAL);
         let put = self.send_queue.put(|writer| {
             // The digest shares the ping's packet, so an idle cluster repairs its operator state without extra packets.
             let digest = self.statuses.state_digest();
-            if digest != 0 && self.supports(StateMessage::VERSION) {
+            let has_operator_state = digest != 0;
+            if has_operator_state && self.supports(StateMessage::VERSION) {
                 let put = |body: &mut Vec<u8>| StateMessage::Digest(digest).put(body);
                 writer.versioned_frame(StateMessage::VERSION, STATE_ID, deadline, put)?;
             }
@@ -189,11 +192,11 @@ impl Link {
         }
     }
 
-    pub(super) fn handle_breaker_change(&self, state: &State, turn: Turn) {
+    pub(super) fn handle_breaker_change(&self, state: &State, transition: Turn) {
         let peer = &self.peer;
-        match turn {
+        match transition {
             Turn::Opened(opening) => {
-                self.counters.openings.increment();
+                self.counters.breaker_openings.increment();
                 self.usable.store(false, Ordering::Release);
                 warn!(%peer, ?opening, "breaker opened: checks of this peer fall back");
             }
@@ -210,6 +213,26 @@ impl Link {
         if is_usable {
             self.became_usable.notify_waiters();
         }
+    }
+}
+
+impl State {
+    /// Closes the connection if it has been silent for too long. The link then dials a new one.
+    fn close_if_silent(&self, now: Nanos, slack: Nanos) {
+        // The slack counts twice, because a handshake is the most expensive request for a busy peer.
+        let max_silence = REDIAL_AFTER.saturating_add(slack).saturating_add(slack);
+        let connection_age = now.saturating_sub(self.connected_at);
+        if let Some(connection) = &self.connection
+            && self.health.silence(now).min(connection_age) > max_silence
+        {
+            CloseCode::Replaced.close(connection);
+        }
+    }
+
+    /// While a response is outstanding, pings are at least `slack` apart, to spare a busy peer.
+    fn may_ping(&self, now: Nanos, slack: Nanos) -> bool {
+        self.health.silence(now) == Nanos::ZERO
+            || now.saturating_sub(self.health.last_ping) >= slack
     }
 }
 

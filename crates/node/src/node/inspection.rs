@@ -132,7 +132,7 @@ impl Node {
     /// Sends a request on a new stream. Returns `None` if the stream fails or the response is not an [`Inspection`].
     async fn exchange(&self, link: &Link, request: &Inspection) -> Option<Inspection> {
         let hello = Request::Hello(Hello {
-            link: link.number(),
+            link: link.id(),
             ..self.hello()
         });
         let mut bytes = Vec::new();

@@ -130,7 +130,7 @@ impl Monitor {
             );
         }
         self.distrusted = distrusted;
-        if node.control.discovery().is_shut_out {
+        if node.control.discovery().is_alone_and_refused {
             let until = now.saturating_add(SHUT_OUT_FOR);
             node.owner.degradation.set_contested(until);
         }

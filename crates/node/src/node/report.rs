@@ -283,7 +283,7 @@ impl Node {
             is_usable: link.is_usable(),
             latencies: link.counters.latencies.reading(),
             timeouts: link.counters.timeouts.value(),
-            openings: link.counters.openings.value(),
+            openings: link.counters.breaker_openings.value(),
             connects: link.counters.connects.value(),
             follower: self.owner.replicator.backlog(self.now(), link.peer()),
         }

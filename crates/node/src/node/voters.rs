@@ -98,7 +98,7 @@ impl Voters {
         }
         node.owner.degradation.set_minority_of(voters.unwrap_or(0));
         let missing = self.quorum.is_minority().then_some(absent);
-        if statuses.set_missing(missing.unwrap_or_default()) {
+        if statuses.set_unreachable_voters(missing.unwrap_or_default()) {
             routes.announce_status(&statuses.own());
         }
     }

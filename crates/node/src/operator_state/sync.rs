@@ -166,7 +166,7 @@ impl OperatorState {
         let connection = link.connection().ok_or(StreamError::Ended)?;
         let (mut send, receive) = within_timeout(connection.open_bi()).await?;
         let hello = Request::Hello(Hello {
-            link: link.number(),
+            link: link.id(),
             ..hello.clone()
         });
         let mut bytes = Vec::new();

@@ -1,9 +1,15 @@
 //! Deduplicates the checks and adjustments (refunds, rollbacks) of peers: a request whose caller and number are known
-//! gets its earlier result. A request that waited through a pause of this process is *late*, and stays rejected.
+//! gets its earlier result.
+//!
+//! A request that waited through a pause of this process is *late*. Its caller may have failed over to another node,
+//! so applying it here could count it twice. It is rejected, and so is every later copy of it.
 //!
 //! A *caller* is one link of one boot (process run) of a peer, because each link numbers its own requests. All streams
 //! of a caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer retry them. The sequence
 //! numbers of adjustments are kept, because a broken link may resend one minutes later.
+//!
+//! A *slot* is a partition of the keys. [`Owner`] is this node's counter store, which has both the slots that the node
+//! holds and the replicas that it keeps as standby. A decision is *degraded* if counts may have been missing.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -61,7 +67,8 @@ enum Decided {
 
 impl CallerHistory {
     /// Decides a check in slots that this node holds, or repeats its earlier verdicts, into the empty `verdicts`.
-    /// Returns the [`Decider`] that the reply names; `None` stands for an ordinary first decision by the owner.
+    /// Returns the [`Decider`]: the part of the reply that says which node decided, and how. The reply omits it
+    /// (`None`) for an ordinary first decision by the owner.
     #[inline]
     pub(super) fn decide_as_owner<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
@@ -112,8 +119,8 @@ impl CallerHistory {
         })
     }
 
-    /// Implements INV-DECIDED-ONCE: one lock covers the lookup, the decision and its record.
-    /// `decide` returns whether its decision is degraded, or `None` if a slot was closed.
+    /// Decides each request number at most once (INV-DECIDED-ONCE): one lock covers the lookup, the decision and its
+    /// record. `decide` returns whether its decision is degraded, or `None` if a slot was closed.
     #[inline]
     fn decide_once<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
@@ -127,6 +134,7 @@ impl CallerHistory {
         if let Some(is_degraded) = look_up(&checks, number, verdicts) {
             return Ok(Decided::Earlier { is_degraded });
         }
+        // This also records a late arrival, so that a later copy is rejected too.
         if checks.is_too_late(now, number, arrival.is_late) {
             owner.counters.too_late.increment();
             return Err(Undecided::TooLate);
@@ -140,7 +148,8 @@ impl CallerHistory {
     }
 
     /// Appends the verdicts of a check that this node decided before its slots moved away, and returns the [`Decider`]
-    /// for the reply; `None` if it has no record of the check. A standby's repetition is always degraded.
+    /// for the reply; `None` if it has no record of the check. A standby's repetition is always degraded,
+    /// because the standby was about to relay the check to another node that is counting the same keys.
     pub(super) fn repeat(
         &self,
         owner: &Owner,
@@ -154,13 +163,14 @@ impl CallerHistory {
 
     /// Records a check as too late, so that it is not charged if it arrives again by another route.
     pub(super) fn reject(&self, owner: &Owner, now: Nanos, number: u64) {
-        self.checks.lock().is_too_late(now, number, true);
+        let is_late = true;
+        let _always_rejected = self.checks.lock().is_too_late(now, number, is_late);
         owner.counters.too_late.increment();
     }
 
-    /// Applies an adjustment unless it is a duplicate. `Done` means that it has taken effect here,
-    /// now or earlier. After any other reply it never will under this number. It applies to the
-    /// store if this node holds the slot, and to the replica if it rolls back a charge made there.
+    /// Applies an adjustment unless it is a duplicate. The reply `Done` tells the caller to stop resending. Any other
+    /// reply promises that this node never applies this sequence number, so the caller can safely
+    /// reroute the adjustment.
     pub(super) fn adjust_once(
         &self,
         server: &PeerServer,
@@ -169,45 +179,73 @@ impl CallerHistory {
     ) -> Reply {
         let Arrival { now, number, .. } = arrival;
         let (owner, Adjustment { ask, change }) = (&server.owner, adjustment);
-        let hold = owner.hold(std::slice::from_ref(ask));
-        // An overdue slot lacks the previous owner's last changes, and perhaps the charge. There,
-        // apply only a rollback tied to this process's clock, whose charge was made here.
-        let is_own_charge = !adjustment.outlives_owner();
-        let is_for_owner = hold == Hold::Yes || (hold == Hold::Overdue && is_own_charge);
-        let is_rollback = matches!(change, Change::GiveBack { .. });
-        // An awaited or overdue slot does not count as a replica: the charge may yet arrive.
-        let is_for_replica = matches!(hold, Hold::No | Hold::Given(_))
-            && is_rollback
-            && owner.unreported.has_replica_charges(ask.key.slot());
+        let destination = Destination::of(owner, adjustment);
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut adjustments = self.adjustments.lock();
-        if arrival.is_late || !(is_for_owner || is_for_replica) {
-            // A duplicate of an adjustment that was applied earlier is still acknowledged.
-            return match adjustments.refuse(number) {
-                Acceptance::Repeated | Acceptance::TooOld | Acceptance::Fresh => Reply::Done,
-                Acceptance::Refused if arrival.is_late => Reply::TooLate,
-                Acceptance::Refused => server.not_owner(),
-            };
-        }
-        match adjustments.accept(number) {
+        let can_apply = destination != Destination::OtherNode && !arrival.is_late;
+        // Both calls record a new number, and return the earlier outcome of a known one.
+        let acceptance = match can_apply {
+            true => adjustments.accept(number),
+            false => adjustments.refuse(number),
+        };
+        match acceptance {
+            // Only `accept` returns this.
             Acceptance::Fresh => {}
+            // A number that is too old to look up may have been applied, so the caller must not reroute it.
             Acceptance::Repeated | Acceptance::TooOld => return Reply::Done,
+            Acceptance::Refused if arrival.is_late => return Reply::TooLate,
             Acceptance::Refused => return server.not_owner(),
         }
-        if is_for_replica {
-            // Only this node can change the counts that it made on its replica. It then reports them to the owner.
+        if destination == Destination::Replica {
             owner.adjust_replica(now, adjustment);
         } else if !owner.store.try_amend(now, ask, *change) {
-            // A handoff has just closed the slot.
+            // A handoff has just closed the slot, so record the number as refused after all.
             adjustments.take_back(number);
             return server.not_owner();
         }
         owner.activity.touch();
-        if is_rollback {
+        if is_rollback(adjustment) {
             owner.counters.given_back.increment();
         }
         Reply::Done
     }
+}
+
+/// Where an adjustment must be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Destination {
+    /// The counters that this node holds.
+    Store,
+    /// The counts that this node made as standby. Only this node can change them, and it reports
+    /// the result to the owner.
+    Replica,
+    OtherNode,
+}
+
+impl Destination {
+    fn of(owner: &Owner, adjustment: &Adjustment) -> Self {
+        let ask = &adjustment.ask;
+        // Most rollbacks name their charge by the clock of the node that made it, and so are sent to that node alone.
+        // Every other adjustment "outlives the owner": it goes to the key's current owner, wherever
+        // the charge was made.
+        let is_for_charge_made_here = !adjustment.outlives_owner();
+        let is_for_standby_charge =
+            || is_rollback(adjustment) && owner.unreported.has_replica_charges(ask.key.slot());
+        match owner.hold(std::slice::from_ref(ask)) {
+            Hold::Yes => Self::Store,
+            // The previous owner's handoff is overdue, so this node is only sure to have the
+            // charges that it made itself.
+            Hold::Overdue if is_for_charge_made_here => Self::Store,
+            // Another node holds the slot, but this one has charged it during a failover.
+            Hold::No | Hold::Given(_) if is_for_standby_charge() => Self::Replica,
+            // The charge is on another node. If the slot is awaited or overdue, the charge may yet arrive by handoff.
+            Hold::Awaiting | Hold::Overdue | Hold::No | Hold::Given(_) => Self::OtherNode,
+        }
+    }
+}
+
+const fn is_rollback(adjustment: &Adjustment) -> bool {
+    matches!(adjustment.change, Change::GiveBack { .. })
 }
 
 /// Counts a duplicate request, and attributes its earlier decision to this node.

@@ -65,10 +65,15 @@ pub(super) enum Answer {
 }
 
 impl DeferredCheck {
-    /// Decides or relays the check. `None` means that nothing more is sent: the deadline passed, or
-    /// a relay timed out, `send_no_answer` told the sender so, and no late verdicts followed.
-    pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
-        let answer = self.resolve(send_no_answer).await;
+    /// Decides or relays the check. `report_relay_timeout` sends an interim reply if the relayed request times out.
+    ///
+    /// Returns `None` if there is nothing more to send: the deadline has passed, or no verdicts
+    /// followed that interim reply.
+    pub(super) async fn respond(
+        self,
+        report_relay_timeout: impl Fn() -> Option<()>,
+    ) -> Option<Answer> {
+        let answer = self.resolve(report_relay_timeout).await;
         if let (Some(span), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
             let is_own = |decider: &Decider| decider.boot == self.server.owner.boot;
             let is_relayed = !decider.as_ref().is_none_or(is_own);
@@ -77,7 +82,7 @@ impl DeferredCheck {
         answer
     }
 
-    async fn resolve(&self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
+    async fn resolve(&self, report_relay_timeout: impl Fn() -> Option<()>) -> Option<Answer> {
         loop {
             let now = self.server.owner.clock.now();
             if now >= self.deadline {
@@ -90,9 +95,10 @@ impl DeferredCheck {
                     None if !self.await_handoff().await => return Some(self.not_owner()),
                     None => {}
                 },
+                // The slot is on its way to this node.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
-                    return self.relay(now, until, &to, send_no_answer).await;
+                    return self.relay(now, until, &to, report_relay_timeout).await;
                 }
                 Disposition::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
                 Disposition::NotOwner => return Some(self.not_owner()),
@@ -174,7 +180,7 @@ impl DeferredCheck {
         now: Nanos,
         until: Nanos,
         to: &NodeId,
-        send_no_answer: impl Fn() -> Option<()>,
+        report_relay_timeout: impl Fn() -> Option<()>,
     ) -> Option<Answer> {
         if let Some(answer) = self.earlier_answer() {
             return Some(answer);
@@ -183,27 +189,28 @@ impl DeferredCheck {
         let link = routes.link_to(to);
         let sent = link.and_then(|link| Some((link, self.send(now, until, link)?)));
         let Some((link, sent)) = sent else {
-            // The check was not sent, so no node has charged it.
+            // Whatever the cause, treat it as an open breaker: the check was not sent, so no node has charged it.
             return self.handle_relay_failure(Failure::BreakerOpen);
         };
         let (boot, number) = (sent.boot, sent.number);
         match self.receive(link, sent).await {
             Ok(answer) => Some(answer),
             Err(Failure::Timeout) if self.mode == Mode::Consume => match self.asked_as() {
-                // The caller may have failed over, and only it knows whether to keep this charge or
-                // roll it back. So pass on even a late response.
+                // A asked this node as owner, and this node relayed to C. A now fails over, and only A knows whether
+                // to keep C's charge or roll it back. So pass on even a late response.
                 AskedAs::Owner => {
                     // Keeps the caller from treating this node as unresponsive for its other keys.
-                    send_no_answer();
+                    report_relay_timeout();
                     let (decider, verdicts) = link.await_late_reply(number).await?;
                     Some(relayed_answer(link, boot, decider, verdicts))
                 }
                 AskedAs::Standby | AskedAs::Relayed => {
-                    // The relayed attempt is abandoned, so its charge is rolled back if it responds late.
+                    // A asked this node as standby, and this node relayed to the owner C. This node now answers A
+                    // without C, so it must itself roll back C's charge if C responds late.
                     let answer = self.handle_relay_failure(Failure::Timeout);
                     let id = link.request_id(number);
                     let charges = Charges::new(self.asks.clone(), None);
-                    link.discard_late_reply(number, id, Arc::new(charges));
+                    link.handle_check_finished(number, id, Arc::new(charges));
                     answer
                 }
             },
@@ -237,7 +244,7 @@ impl DeferredCheck {
     }
 
     fn send(&self, now: Nanos, until: Nanos, link: &Link) -> Option<SentRequest> {
-        let way = Route::Relayed {
+        let route = Route::Relayed {
             boot: self.caller.boot,
             link: self.caller.link,
             number: self.number,
@@ -247,7 +254,7 @@ impl DeferredCheck {
             group: self.group(),
             deadline: until,
             extended_deadline: None,
-            way,
+            route,
             repeats: None,
             trace: self.span.map(|span| span.context),
         };
@@ -259,7 +266,7 @@ impl DeferredCheck {
             Ok(Response::Verdicts(_, decider, verdicts)) if verdicts.len() == self.asks.len() => {
                 Ok(relayed_answer(link, sent.boot, decider, verdicts))
             }
-            // The response does not match the request: the peer is faulty.
+            // A faulty peer's response does not match the request. As after a timeout, it may have charged the check.
             Ok(Response::Verdicts(..) | Response::Counter(_)) => Err(Failure::Timeout),
             Ok(Response::Failed(failure)) => Err(failure),
             Err(_link_is_gone) => Err(Failure::ConnectionLost),

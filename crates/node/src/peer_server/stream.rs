@@ -4,6 +4,10 @@
 //! A check is decided at once if this node holds all of its slots. Otherwise it is *deferred* to a task that waits for
 //! the handoff or relays it. A peer sends each rule once, as a numbered *shape*, and then refers to the number. An
 //! unknown request gets a fault and the stream continues; a malformed one ends the stream.
+//!
+//! [`Hold`] is a slot's state on this node. The node decides in a slot that it holds (`Yes`), and in one whose handoff
+//! it has stopped waiting for (`Overdue`). It defers if the slot is on its way here (`Awaiting`), has been handed off
+//! (`Given`), or belongs to another node (`No`).
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -40,7 +44,7 @@ pub(super) struct Stream {
     history: Arc<CallerHistory>,
     /// The original caller of the last relayed or failed-over check, cached to avoid a lookup.
     relayed: Option<(Caller, Arc<CallerHistory>)>,
-    /// Created when the first check is deferred.
+    /// Queues the responses to deferred checks. Created when the first check is deferred.
     pub(super) outbox: Option<Arc<Outbox>>,
     protocol: Protocol,
     /// Interned rules by number; `None` for an unsupported one.
@@ -157,7 +161,7 @@ impl Stream {
             return Err(RequestError::Unsupported("version"));
         }
         if frame.version == MemberStatus::VERSION
-            && let Some(kind) = self.handle_version_3(batch, frame, out)?
+            && let Some(kind) = self.handle_control_message(batch, frame, out)?
         {
             return Ok(kind);
         }
@@ -209,8 +213,9 @@ impl Stream {
         Ok(StreamKind::Requests)
     }
 
-    /// Handles the requests that protocol version 3 added. Returns `None` for any other.
-    fn handle_version_3(
+    /// Handles operator queries, member statuses and operator state, which all have the same frame version. Returns
+    /// `None` for any other request.
+    fn handle_control_message(
         &self,
         Batch { server, now, .. }: Batch<'_>,
         Frame { id, body, .. }: Frame<'_>,
@@ -268,7 +273,8 @@ impl Stream {
                         if !decider.as_ref().is_some_and(|it| it.repeated)
                             && let Some(span) = begin_span(&mut self.traced, server, id, batch.now)
                         {
-                            server.spans.decided(span, false, verdicts);
+                            let is_relayed = false;
+                            server.spans.decided(span, is_relayed, verdicts);
                         }
                         return write_verdicts(out, id, decider.as_ref(), verdicts);
                     }
@@ -307,6 +313,7 @@ impl Stream {
     const fn dedup_key(&self, id: u64, route: Route) -> (Caller, u64) {
         let boot = self.caller.boot;
         match route {
+            // Number 0 means that the caller failed over without sending a request to the owner.
             Route::Owner | Route::Standby { number: 0, .. } => (self.caller, id),
             // A failover keeps the key of its request to the owner, which may already have relayed it to this node.
             Route::Standby { link, number } => (Caller { boot, link }, number),
@@ -328,7 +335,8 @@ impl Stream {
         }
     }
 
-    /// Hands a check to a task of its own, or rejects it if the outbox is full.
+    /// Hands a check to a task of its own, which reserves room for its response in the outbox. If there is none,
+    /// the reply is `TooLate`: it tells the caller that nothing was charged, and to fail over at once.
     fn defer(
         &mut self,
         id: u64,
@@ -351,13 +359,13 @@ impl Stream {
         let outbox = Arc::clone(outbox);
         // On one thread, tasks start in the order of their checks.
         check.server.main.clone().spawn(async move {
-            let send_no_answer = || {
+            let report_relay_timeout = || {
                 // If the outbox is full, the caller times out instead.
                 let ticket = outbox.reserve()?;
                 let put = |body: &mut Vec<u8>| put_reply(body, &Reply::NoAnswer);
                 outbox.put(ticket, |out| frame::put(out, id, put)).ok()
             };
-            let Some(answer) = check.respond(send_no_answer).await else {
+            let Some(answer) = check.respond(report_relay_timeout).await else {
                 return;
             };
             let written = outbox.put(ticket, |out| {

@@ -1,4 +1,12 @@
-//! Remembers which counters the masked keys in this node's reports stand for. It holds hashes, never credentials.
+//! Lets an operator look up a counter whose key contains a credential, knowing only the credential's mask.
+//!
+//! A limit may count by API key. Reports of the busiest keys never show that secret, only its *mask*: at most its last
+//! four characters, and a hash. An operator may paste the mask into a query for that customer's usage. But the counter
+//! is stored under a hash of the real credential, which the mask does not yield.
+//!
+//! An [*alias*](tollgate_limit::Limit::alias_of) bridges the two: it is a second hash of the key,
+//! which both the credential and its mask yield. A node remembers the alias of each key that it
+//! reports. It holds hashes, never credentials.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +15,7 @@ use tollgate_limit::KeyHash;
 /// The number of most recently reported aliases that are certain to be known. At most twice as many are held.
 const GENERATION: usize = 16_384;
 
-/// Counter keys by [alias](tollgate_limit::Limit::alias_of). When the newer half is full, the older half is dropped.
+/// Maps an alias to its counter's key. When the newer half is full, the older half is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Aliases {
     newer: BTreeMap<KeyHash, KeyHash>,
@@ -22,6 +30,8 @@ impl Aliases {
         self.newer.insert(alias, key);
     }
 
+    /// `None` if this node has not reported the key lately. If no node knows the alias, the
+    /// operator needs the credential.
     pub(super) fn key(&self, alias: KeyHash) -> Option<KeyHash> {
         let key = self.newer.get(&alias).or_else(|| self.older.get(&alias));
         key.copied()

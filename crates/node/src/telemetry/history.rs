@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use tollgate_limit::Nanos;
 use tollgate_wire::peer::CheckCounts;
 
-/// An hour, and the incomplete step that follows it in a report.
+/// An hour plus a minute, because the longest report has 60 complete minutes and the current one.
 const RETENTION: Nanos = Nanos::from_millis(3_660_000);
 
-/// Samples of counts that only grow. A sample takes 32 bytes, and a time without checks takes two samples.
+/// Samples of counts that only grow. A sample takes 32 bytes.
 #[derive(Debug)]
 pub(super) struct History {
     /// The least time between two samples, which bounds their number.
@@ -39,6 +39,7 @@ impl History {
             return;
         }
         let totals = totals();
+        // An idle period keeps only its first and its last sample.
         let newest = self.samples.iter().rev().take(2);
         if newest.filter(|it| it.totals == totals).count() == 2 {
             self.samples.pop_back();
@@ -51,7 +52,7 @@ impl History {
     }
 
     /// The checks in the `span` before `current`. Checks between two samples count as evenly spread.
-    pub(super) fn last(&self, span: Nanos, current: Sample) -> CheckCounts {
+    pub(super) fn counts_in_last(&self, span: Nanos, current: Sample) -> CheckCounts {
         let start = current.at.saturating_sub(span);
         let next = self.samples.partition_point(|it| it.at <= start);
         let after = self.samples.get(next).unwrap_or(&current);
@@ -64,8 +65,13 @@ impl History {
                 from.saturating_add(u64::try_from(gained).unwrap_or(u64::MAX))
             })
         });
-        current.totals.zip(earlier, u64::saturating_sub)
+        difference(current.totals, earlier)
     }
+}
+
+/// Subtracts each count of `part` from the same count of `whole`.
+pub(super) fn difference(whole: CheckCounts, part: CheckCounts) -> CheckCounts {
+    whole.zip(part, u64::saturating_sub)
 }
 
 #[cfg(test)]
@@ -97,7 +103,10 @@ mod tests {
         let (history, current) = filled(86_403, |second| second * 7);
         assert!(history.samples.len() <= 368, "{}", history.samples.len());
         for span in [0, 1, 5, 64, 3_600, 3_660] {
-            assert_eq!(history.last(seconds(span), current).admitted, span * 7);
+            assert_eq!(
+                history.counts_in_last(seconds(span), current).admitted,
+                span * 7
+            );
         }
     }
 
@@ -105,7 +114,7 @@ mod tests {
     fn a_burst_keeps_its_time_between_idle_periods() {
         let (history, current) = filled(3_000, |second| if second > 1_000 { 500 } else { 0 });
         assert_eq!(history.samples.len(), 4);
-        let admitted = |span| history.last(seconds(span), current).admitted;
+        let admitted = |span| history.counts_in_last(seconds(span), current).admitted;
         assert_eq!([1_990, 2_000, 3_600].map(admitted), [0, 500, 500]);
     }
 }

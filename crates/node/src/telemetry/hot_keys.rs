@@ -7,7 +7,8 @@
 //! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
 //! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
 //!
-//! A report covers the current and the previous period.
+//! A report covers the current and the previous period. It shows a credential only as a mask. An *alias* is a hash that
+//! both the credential and its mask yield, by which an operator's later query finds the counter of a masked key.
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +36,7 @@ const PERIOD: Nanos = Nanos::from_millis(10_000);
 const SAMPLES_PER_PERIOD: u64 = 4_096;
 /// The most characters that are kept of each attribute value.
 const MAX_VALUE_CHARS: usize = 64;
-/// The most bytes of attributes that are kept in full for one key. An override takes no more.
+/// The most bytes of attributes that are kept in full for one key. An operator's override accepts no more.
 const MAX_ATTRIBUTE_BYTES: usize = 2_048;
 
 #[derive(Debug)]
@@ -149,7 +150,7 @@ impl HotKeys {
     /// The number of checks that this check represents; `None` if it is not sampled.
     fn weight(&self, number: u64) -> Option<u64> {
         let weight = self.stride.load(Ordering::Relaxed);
-        // Hash the number: taking every nth check would alias with clients that rotate through their keys.
+        // Hash the number: taking every nth check would miss keys of a client that rotates through them.
         let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         (mixed & weight.wrapping_sub(1) == 0).then_some(weight)
     }
@@ -266,14 +267,20 @@ impl KeyName {
             .map(|(name, value)| (name.to_owned(), value))
             .collect();
         let text = text_of(&attributes);
+        // The attributes let an operator make an override from a report. Drop them if that override would be rejected.
         let bytes = attributes.iter().map(|it| it.0.len() + it.1.len());
         if bytes.sum::<usize>() > MAX_ATTRIBUTE_BYTES
-            || !attributes.iter().all(|it| is_valid(&it.1))
+            || !attributes.iter().all(|it| is_valid_in_override(&it.1))
         {
             attributes = Vec::new();
         }
         let tier = limit.tier_attribute().filter(|it| !limit.masks(it));
-        let tier = tier.and_then(|name| Some((name, given.value(name).filter(|it| is_valid(it))?)));
+        let tier = tier.and_then(|name| {
+            Some((
+                name,
+                given.value(name).filter(|it| is_valid_in_override(it))?,
+            ))
+        });
         Self {
             text,
             attributes,
@@ -284,7 +291,7 @@ impl KeyName {
 }
 
 /// Whether an operator's request accepts this value. A proxied request may have any value.
-fn is_valid(value: &str) -> bool {
+fn is_valid_in_override(value: &str) -> bool {
     value.len() <= tollgate_limit::MAX_VALUE_LENGTH && !value.contains(char::is_control)
 }
 

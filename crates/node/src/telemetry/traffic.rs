@@ -1,7 +1,8 @@
 //! Records the checks that this node receives from its callers, and reports them to operators and peers.
 //!
-//! A check costs one atomic addition. The maintenance task copies the running totals into a [`History`]: each second
-//! for all checks (at most 128 KiB), and every ten seconds for each limit (at most 16 KiB).
+//! A check costs one atomic addition to a running total. Each limit has its own totals, called its *tally*. The
+//! maintenance task copies the totals into a [`History`], which covers the last hour. The history of all checks has a
+//! sample every second (128 KiB for the hour), and that of each limit has one every ten seconds (16 KiB).
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
@@ -10,7 +11,7 @@ use tollgate_limit::{DecidedBy, Limit, LimitDecision, Nanos, Tally};
 use tollgate_wire::peer::{CheckCounts, Inspection, LimitCounts, TrafficReport};
 
 use super::{
-    history::{History, Sample},
+    history::{History, Sample, difference},
     hot_keys::HotKeys,
     metrics::Counter,
 };
@@ -23,8 +24,8 @@ const RECENT: Nanos = Nanos::from_millis(10_000);
 #[derive(Debug)]
 pub(crate) struct Traffic {
     pub(crate) hot: HotKeys,
-    /// Shared by all inline limits, whose number is unbounded. It is leaked, once per start, because its public
-    /// accessor is `const` and so cannot go through an `Arc`.
+    /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
+    /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
     pub(crate) inline_tally: &'static Tally,
     admitted: Counter,
     refused: Counter,
@@ -39,6 +40,24 @@ struct Histories {
     inline: History,
     /// By policy and name.
     limits: BTreeMap<(String, String), (Arc<Limit>, History)>,
+}
+
+/// Divides the past into the steps of a chart: [`TrafficReport::STEPS`] complete ones, then the current one.
+///
+/// At 12:00:20, one-minute steps have a `length_ms` of 60,000 and a `current_ms` of 20,000. The node that asks sends
+/// both to all nodes, so their steps line up and can be summed even if their clocks differ.
+#[derive(Clone, Copy, Debug)]
+struct Steps {
+    length_ms: u64,
+    /// How much of the current step has passed.
+    current_ms: u64,
+}
+
+impl Steps {
+    /// How long ago a step began. Step 0 is the current one, and step 1 is the one before it.
+    fn start_age(self, step: u32) -> Nanos {
+        Nanos::from_millis(self.current_ms + u64::from(step) * self.length_ms)
+    }
 }
 
 impl Traffic {
@@ -73,12 +92,12 @@ impl Traffic {
         }
     }
 
-    /// Counts one check that a block refused.
+    /// Counts one check that an operator's block refused.
     pub(crate) fn count_blocked(&self) {
         self.refused.increment();
     }
 
-    /// Sets the limits to keep a history of. One that shares the tally of its predecessor continues its history.
+    /// Sets the limits to keep a history of. A limit that keeps its tally across a policy reload keeps its history.
     pub(crate) fn track(&self, at: Nanos, limits: impl Iterator<Item = Arc<Limit>>) {
         let mut histories = self.histories.lock();
         let mut before = std::mem::take(&mut histories.limits);
@@ -115,48 +134,68 @@ impl Traffic {
         let Inspection::ReportTraffic { step_ms, lag_ms } = *request else {
             return None;
         };
-        let report = self.report(now, step_ms.into(), lag_ms.into());
+        let steps = Steps {
+            length_ms: step_ms.into(),
+            current_ms: lag_ms.into(),
+        };
+        let report = self.report(now, steps);
         Some(Inspection::Traffic(Box::new(report)))
     }
 
-    fn report(&self, at: Nanos, step_ms: u64, lag_ms: u64) -> TrafficReport {
-        let age = |steps: u32| Nanos::from_millis(lag_ms + u64::from(steps) * step_ms);
+    /// Reports the busiest keys, the checks over time, and the busiest limits.
+    fn report(&self, at: Nanos, steps: Steps) -> TrafficReport {
         let uptime = at.saturating_sub(self.started);
-        let (keys_length, keys) = self.hot.busiest(at);
+        let (keys_span, keys) = self.hot.busiest(at);
         let mut report = TrafficReport::default();
         report.uptime_ms = uptime.ceil_millis();
         report.recent_ms = uptime.min(RECENT).ceil_millis();
-        (report.keys_ms, report.keys) = (keys_length.min(uptime).ceil_millis(), keys);
+        report.keys_ms = keys_span.min(uptime).ceil_millis();
+        report.keys = keys;
         let histories = self.histories.lock();
-        let totals = self.totals();
-        let last = |span| histories.checks.last(span, Sample { at, totals });
-        report.recent = last(RECENT);
-        let steps = (1..=TrafficReport::STEPS).rev();
-        let steps = steps.map(|it| last(age(it)).zip(last(age(it - 1)), u64::saturating_sub));
-        report.history = steps.chain([last(age(0))]).collect();
+        let current = Sample {
+            at,
+            totals: self.totals(),
+        };
+        report.recent = histories.checks.counts_in_last(RECENT, current);
+        report.history = checks_per_step(&histories.checks, current, steps);
+        let whole_chart = steps.start_age(TrafficReport::STEPS);
+        report.limits = self.busiest_limits(&histories, at, whole_chart);
+        report
+    }
+
+    /// The limits that had checks in the last `span`, busiest first.
+    fn busiest_limits(&self, histories: &Histories, at: Nanos, span: Nanos) -> Vec<LimitCounts> {
         let limits = histories.limits.values();
         let limits = limits.map(|(it, history)| (it.policy(), it.name(), it.tally(), history));
         let inline = ("", "inline", self.inline_tally, &histories.inline);
+        let mut busiest = Vec::new();
         for (policy, name, tally, history) in limits.chain([inline]) {
             let totals = totals_of(tally);
             let mut counts = LimitCounts::default();
-            counts.recent = history.last(RECENT, Sample { at, totals });
-            counts.total = history.last(age(TrafficReport::STEPS), Sample { at, totals });
+            counts.recent = history.counts_in_last(RECENT, Sample { at, totals });
+            counts.total = history.counts_in_last(span, Sample { at, totals });
             if counts.total != CheckCounts::default() {
                 (counts.policy, counts.name) = (policy.to_owned(), name.to_owned());
-                report.limits.push(counts);
+                busiest.push(counts);
             }
         }
-        let checks = |it: &LimitCounts| it.total.admitted.saturating_add(it.total.refused);
-        report.limits.sort_by_key(|it| Reverse(checks(it)));
-        report.limits.truncate(TrafficReport::MAX_LIMITS);
-        report
+        busiest.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
+        busiest.truncate(TrafficReport::MAX_LIMITS);
+        busiest
     }
 
     fn totals(&self) -> CheckCounts {
         let by_fallback = self.by_fallback.value();
         CheckCounts::new(self.admitted.value(), self.refused.value(), by_fallback)
     }
+}
+
+/// The checks in each step, oldest first. The last entry is the current, incomplete step.
+fn checks_per_step(history: &History, current: Sample, steps: Steps) -> Vec<CheckCounts> {
+    let since_start_of = |step| history.counts_in_last(steps.start_age(step), current);
+    let complete = (1..=TrafficReport::STEPS).rev();
+    let complete = complete.map(|step| difference(since_start_of(step), since_start_of(step - 1)));
+    complete.chain([since_start_of(0)]).collect()
 }
 
 fn totals_of(tally: &Tally) -> CheckCounts {

@@ -99,13 +99,15 @@ impl DetourSocket {
     }
 
     /// Hands QUIC a relayed packet from the peer at `from`; `back` leads to the relaying node.
-    /// Starts or extends a detour through `back` if the peer gets no direct packets from this node
-    /// (`!hears_directly`), or if it has a detour and no direct packet has come from it lately.
+    /// Starts or extends a detour through `back` if the direct path is broken in either direction.
     pub(crate) fn deliver(&self, from: SocketAddr, relayed: Relayed<'_>, back: Option<Tunnel>) {
         let now = self.clock.now();
         let mut state = self.state.lock();
         let detour = state.detours.get(&canonical(from));
-        let is_broken = !relayed.hears_directly || detour.is_some_and(|it| it.direct_until <= now);
+        let peer_hears_this_node = relayed.hears_directly;
+        // Direct packets are tracked only for a peer that has a detour.
+        let this_node_hears_peer = detour.is_none_or(|it| now < it.direct_until);
+        let is_broken = !peer_hears_this_node || !this_node_hears_peer;
         if state.inbox.len() < MAX_INBOX {
             let packet = relayed.packet.to_vec();
             state.inbox.push_back(Arrival { from, packet });
@@ -152,12 +154,12 @@ impl DetourSocket {
         {
             return;
         }
-        let hears_directly = self.clock.now() < detour.direct_until;
+        let this_node_hears_peer = self.clock.now() < detour.direct_until;
         let size = transmit.segment_size.unwrap_or(usize::MAX);
         for packet in transmit.contents.chunks(size) {
             detour.tunnel.send(Relayed {
                 hop: Hop::To(to),
-                hears_directly,
+                hears_directly: this_node_hears_peer,
                 packet,
             });
         }

@@ -45,7 +45,8 @@ pub(super) fn server(
 ) -> Result<QuicServerConfig, TlsError> {
     let verifier =
         WebPkiClientVerifier::builder_with_provider(credentials.roots().clone(), ring_provider());
-    // Peers without a certificate are refused after the handshake, when the protocol is known.
+    // Open clients need no certificate. A node that sends none is then refused later, once ALPN
+    // shows that it is no client.
     let verifier = match clients {
         Clients::Open => verifier.allow_unauthenticated(),
         Clients::Off | Clients::Certificate => verifier,
@@ -144,7 +145,7 @@ impl TlsConfigs {
         Ok((tls, server))
     }
 
-    /// The queue that decides whether new server configurations offer HTTP/3.
+    /// The queue of accepted HTTP/3 connections. New server configurations offer HTTP/3 only if it is open.
     pub(super) const fn http3(&self) -> &Arc<Http3Queue> {
         &self.server_settings.http3
     }

@@ -20,6 +20,7 @@ const MAX_TURNS: usize = 4;
 pub(super) struct DnsWait {
     /// When every answer that was cached before this node started has expired.
     caches_expire_at: Nanos,
+    /// Five minutes after the start, which is also how long a minority waits for members that it cannot reach.
     give_up_at: Nanos,
     /// When this node got a fresh answer or gave up on one.
     turns_start_at: Option<Nanos>,
@@ -47,10 +48,11 @@ impl DnsWait {
         let own = known.own();
         let is_fresh = round.has_dns_answer && round.started >= self.caches_expire_at;
         let trusts_answer = if known.is_alone() {
-            // An address that failed may belong to a running member.
+            // This node has no other evidence, and an address that failed may belong to a running member.
             is_fresh && !round.has_failure
         } else {
-            // An answer that lists this node is at least as recent as its start, unless its address was reused.
+            // This node has met other starting nodes, so weaker evidence will do. An answer that lists this node is at
+            // least as recent as its start, unless its address was reused.
             is_fresh || listed.contains(&own.peer)
         };
         if !trusts_answer && now < self.give_up_at {

@@ -1,6 +1,7 @@
 //! Tells the operator about problems with the *seeds* (configured addresses or DNS names), in the log and the status.
 //!
 //! A node that cannot join through a seed counts separately from the nodes there, which must never go unnoticed.
+//! The facts come from the [`Joiner`], which dials the seeds and decides when this node has finished joining.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -20,8 +21,8 @@ pub(crate) struct Discovery {
     pub(crate) delisted: BTreeSet<SocketAddr>,
     /// Whether this node cannot finish joining, because its seeds reject it or another process has its id.
     pub(crate) is_refused: bool,
-    /// Whether a seed refuses this node and it is alone. Unlike `is_refused`, also after joining.
-    pub(crate) is_shut_out: bool,
+    /// Whether this node is alone and a seed refuses it. This can also be true after it has finished joining.
+    pub(crate) is_alone_and_refused: bool,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -32,7 +33,7 @@ impl Joiner {
         Discovery {
             delisted: self.seed_addresses.delisted(),
             is_refused: self.is_refused(),
-            is_shut_out: known.is_alone() && refusal.is_some(),
+            is_alone_and_refused: known.is_alone() && refusal.is_some(),
             warnings: refusal.into_iter().chain(unreached).collect(),
         }
     }
@@ -41,6 +42,7 @@ impl Joiner {
     fn refusal_warning(&self) -> Option<String> {
         let (seeds, is_refused) = (self.seed_addresses.addresses(), self.is_refused());
         let mut refusals: Vec<_> = self.attempts.refusals().collect();
+        // A refusal by an address that is no seed, such as a former member's, matters only if it blocks the join.
         refusals.retain(|(address, _)| is_refused || seeds.contains(address));
         refusals.sort_by_key(|(address, error)| error.duplicate_at(*address).is_none());
         let (address, error) = refusals.first()?;
@@ -57,7 +59,8 @@ impl Joiner {
     fn unreached_warning(&self, now: Nanos, known: &KnownMembers) -> Option<String> {
         let silent = self.silent_seeds(now, known);
         let failed_lookups = list(self.seed_addresses.failures().iter());
-        if self.dns_wait.is_some() && !self.is_refused() {
+        let awaits_fresh_dns = self.dns_wait.is_some();
+        if awaits_fresh_dns && !self.is_refused() {
             let mut cause = self.errors();
             if cause.is_empty() {
                 cause.push_str("its seeds list no other node");
@@ -129,7 +132,7 @@ impl Joiner {
                 %address,
                 reason = %error,
                 refusing = self.attempts.refusals().count(),
-                compare = error.to_compare(),
+                compare = error.settings_to_compare(),
                 "this node is refused by its seeds and stays out of the cluster"
             );
         }

@@ -27,18 +27,20 @@ const ENOUGH_LISTS: usize = 4;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most duplicate ids that are probed for one member list.
 const MAX_PROBES: usize = 4;
+/// Closes a connection that is no longer needed. With any other code, the peer would back off or mark this node down.
+const HARMLESS_CLOSE: CloseCode = CloseCode::Replaced;
 
 /// What the tasks of a round need. `fingerprint` is the hash of the cluster's settings, which both sides must share.
 #[derive(Clone, Debug)]
-pub(in crate::gossip) struct Round {
-    pub(in crate::gossip) number: u64,
+pub(in crate::gossip) struct RoundIo {
+    pub(in crate::gossip) round_number: u64,
     pub(in crate::gossip) transport: Arc<Transport>,
     pub(in crate::gossip) resolver: Arc<dyn Resolve>,
     pub(in crate::gossip) fingerprint: u64,
     pub(in crate::gossip) events: mpsc::Sender<Event>,
 }
 
-impl Round {
+impl RoundIo {
     pub(super) async fn resolve(self, seeds: Vec<Seed>) {
         let round = &self;
         let lookups = seeds
@@ -62,13 +64,19 @@ impl Round {
             async move { (address, response.await) }
         };
         let mut requests: FuturesUnordered<_> = targets.iter().copied().map(request).collect();
-        let (mut lists, mut unknown) = (0, targets.clone());
-        while (lists < ENOUGH_LISTS || !unknown.is_empty())
+        let mut lists = 0;
+        // The targets that no fetched list names. Any of them could lead to a running cluster.
+        let mut unaccounted = targets.clone();
+        while (lists < ENOUGH_LISTS || !unaccounted.is_empty())
             && let Some((address, result)) = requests.next().await
         {
             if let Ok(fetched) = &result {
                 lists += 1;
-                unknown.retain(|it| !fetched.has_active_member() && !fetched.knows(*it));
+                if fetched.has_active_member() {
+                    unaccounted.clear();
+                } else {
+                    unaccounted.retain(|it| !fetched.knows(*it));
+                }
             }
             let result = result.map(Box::new);
             self.send(Progress::Response { address, result }).await;
@@ -107,7 +115,7 @@ impl Round {
             .collect();
         for (is_own, ours, theirs) in conflicts {
             if self.responds(theirs).await && (is_own || self.responds(ours).await) {
-                CloseCode::Replaced.close(&fetched.from.connection);
+                HARMLESS_CLOSE.close(&fetched.from.connection);
                 return Err(FetchError::DuplicateId {
                     node: theirs.node.clone(),
                     address: theirs.peer,
@@ -126,7 +134,7 @@ impl Round {
             .connect_gossip(member.peer, Some(&member.node));
         match self.transport.activity.timeout(PROBE_TIMEOUT, dial).await {
             Ok(Ok(dialled)) => {
-                CloseCode::Replaced.close(&dialled.connection);
+                HARMLESS_CLOSE.close(&dialled.connection);
                 true
             }
             Ok(Err(error)) => error == DialError::SameName,
@@ -136,7 +144,7 @@ impl Round {
 
     async fn send(&self, progress: Progress) {
         let event = Event::Discovery {
-            round: self.number,
+            round: self.round_number,
             progress,
         };
         event.send(&self.events).await;

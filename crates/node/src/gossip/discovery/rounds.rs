@@ -56,7 +56,8 @@ impl Joiner {
         let period = Nanos::from_millis(self.random.random_range(ROUTINE_PERIOD_MS));
         self.next_urgent = now.saturating_add(URGENT_DISCOVERY_PERIOD);
         self.next_routine = now.saturating_add(period);
-        self.round_io.number += 1;
+        // The round's tasks tag their events with this number, so that those of an aborted round are ignored.
+        self.round_io.round_number += 1;
         let seeds = self.seed_addresses.seeds().to_vec();
         let mut tasks = JoinSet::new();
         tasks.spawn(self.round_io.clone().resolve(seeds));
@@ -73,7 +74,7 @@ impl Joiner {
     /// The urgency of the round with this number, or `None` if it has ended or was aborted.
     pub(in crate::gossip) fn urgency_of(&self, number: u64) -> Option<Urgency> {
         let round = self.round.as_ref()?;
-        (number == self.round_io.number).then_some(round.urgency)
+        (number == self.round_io.round_number).then_some(round.urgency)
     }
 
     /// Records the round's lookups and starts its dials.
@@ -103,6 +104,7 @@ impl Joiner {
         own: &NodeId,
     ) {
         if error == FetchError::Dial(DialError::Itself) {
+            // The seed is an address of this node, which is no failure.
             return self.attempts.handle_reached(now, address, own.clone());
         }
         let (is_joining, message) = (!self.is_done(), error.to_string());
@@ -134,7 +136,7 @@ impl Joiner {
     fn urgent_targets(&mut self, known: &KnownMembers) -> Vec<SocketAddr> {
         let seeds = self.seed_addresses.addresses();
         let mut all = &seeds | &known.addresses;
-        all.extend(self.awaited.iter().chain(&self.duplicate));
+        all.extend(self.members_before_rejoin.iter().chain(&self.duplicate));
         all.remove(&known.own().peer);
         self.attempts.retain(|address| all.contains(address));
         let mut targets = Vec::from_iter(all);
@@ -143,7 +145,7 @@ impl Joiner {
             let is_duplicate = Some(*it) == self.duplicate;
             (
                 !is_duplicate,
-                !self.awaited.contains(it),
+                !self.members_before_rejoin.contains(it),
                 !seeds.contains(it),
             )
         });
@@ -160,8 +162,8 @@ impl Joiner {
         let non_members = &self.seed_addresses.addresses() - members;
         self.attempts
             .retain(|address| non_members.contains(address));
-        // A seed that led to a member is its second address or a load balancer. Each of N members dials it with
-        // probability 1/N, so that the seed gets about one dial per round whatever the cluster's size.
+        // A seed that led to a member is another address of that member, or a load balancer. Each of N members dials
+        // it with probability 1/N, so that the seed gets about one dial per round at any cluster size.
         let is_my_turn = self.random.random_range(0..known.members.len()) == 0;
         let is_member = |node: &NodeId| known.members.iter().any(|member| member.node == *node);
         let mut targets = Vec::from_iter(non_members);

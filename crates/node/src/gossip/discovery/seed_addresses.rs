@@ -2,6 +2,7 @@
 //!
 //! An address is *delisted* after [`MISSES`] successful lookups in a row without it; a failed lookup changes nothing. A
 //! member that is down and delisted was removed on purpose, so the test for a majority of members stops counting it.
+//! A new member's address is *expected* in DNS, so that it is delisted even if the member dies before DNS lists it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,8 +33,8 @@ pub(super) struct SeedAddresses {
 struct Entry {
     /// The seed that listed the address; `None` while it is only expected to appear.
     seed: Option<usize>,
-    /// When it was last listed, or by when it should be.
-    listed_at: Nanos,
+    /// Only lookups that start after this time can miss it: when it was last listed, or is expected to be.
+    misses_count_after: Nanos,
     misses: u8,
 }
 
@@ -81,8 +82,10 @@ impl SeedAddresses {
         }
     }
 
-    /// Records the lookups of all names, which began at `started`. An address is missed if its seed
-    /// was resolved without it, or, if no seed has listed it yet, if all seeds were.
+    /// Records the lookups of all names, which began at `started`. `members` has the current members' addresses.
+    ///
+    /// A listed address is missed if its seed's answer lacks it. An expected one is missed if all
+    /// seeds answer without it.
     pub(super) fn handle_lookups(
         &mut self,
         started: Nanos,
@@ -107,14 +110,14 @@ impl SeedAddresses {
         }
         let all_answered = self.failures.is_empty();
         self.entries.retain(|address, entry| {
-            let is_missed = entry.listed_at < started
+            let is_missed = entry.misses_count_after < started
                 && entry
                     .seed
                     .map_or(all_answered, |seed| answered.contains(&seed));
             entry.misses = entry.misses.saturating_add(is_missed.into());
             // Forget a running member that DNS has never listed: its absence from DNS says nothing about its removal.
             let is_external = is_missed && entry.seed.is_none() && members.contains(address);
-            !is_external && started.saturating_sub(entry.listed_at) < REMEMBERED_FOR
+            !is_external && started.saturating_sub(entry.misses_count_after) < REMEMBERED_FOR
         });
     }
 
@@ -131,11 +134,11 @@ impl SeedAddresses {
             .collect()
     }
 
-    fn insert(&mut self, address: SocketAddr, seed: Option<usize>, listed_at: Nanos) {
+    fn insert(&mut self, address: SocketAddr, seed: Option<usize>, misses_count_after: Nanos) {
         if self.entries.len() < MAX_ENTRIES || self.entries.contains_key(&address) {
             let entry = Entry {
                 seed,
-                listed_at,
+                misses_count_after,
                 misses: 0,
             };
             self.entries.insert(address, entry);

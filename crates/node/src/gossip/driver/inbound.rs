@@ -15,7 +15,7 @@ use quinn::ConnectionError;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
-use super::{Driver, Gossiped, Lifecycle};
+use super::{Driver, Gossiped, Lifecycle, swim::Spread};
 use crate::{
     gossip::{
         codec::GossipCodec,
@@ -77,9 +77,9 @@ impl Driver {
         }
     }
 
-    /// Rejoins if hearing from `sender` shows that this node was cut off and marked members down
-    /// wrongly. Either the isolation detector says so, or this node has marked every peer down,
-    /// including `sender`. A leaving sender proves nothing: it keeps sending after it is down.
+    /// Joins again under a new identity if this node was cut off and marked running members down. Hearing from `sender`
+    /// shows that in two cases: this node marked members down while it received no gossip at all, or it has marked
+    /// every peer down, including `sender`. A leaving sender proves nothing: it keeps sending after it is down.
     fn rejoin_if_isolated(&mut self, now: Nanos, sender: &Identity) {
         let is_known = self.is_known(sender);
         let was_isolated = self.isolation.handle_heard(now, sender, is_known);
@@ -102,7 +102,7 @@ impl Driver {
         let is_leaver = |it: &&Gossiped| it.0.node == source.node && it.0.boot == left_boot;
         let leaver = self.foca.iter_members().map(Member::id).find(is_leaver);
         if let Some(member) = leaver.cloned() {
-            self.apply_members(std::iter::once(Member::down(member)), true);
+            self.apply_members(std::iter::once(Member::down(member)), Spread::Gossip);
         }
     }
 
@@ -140,7 +140,8 @@ impl Driver {
         }
     }
 
-    pub(super) fn pull(&mut self, node: &NodeId) {
+    /// Starts to fetch a known peer's member list. The result arrives in [`handle_fetched`](Self::handle_fetched).
+    pub(super) fn fetch_member_list(&mut self, node: &NodeId) {
         let Some(member) = self.membership.member(node) else {
             return;
         };
@@ -218,7 +219,7 @@ impl Driver {
             member.id().0 == own
                 || (member.id().0.node != own.node && member.id().0.peer != own.peer)
         });
-        self.apply_members(others, false);
+        self.apply_members(others, Spread::KeepLocal);
         self.announce_to(responder.clone());
         self.flush_foca(now);
         self.joiner
@@ -226,7 +227,7 @@ impl Driver {
     }
 
     /// Discovery is urgent while this node needs a member list or is alone, and routine otherwise. `None` stops it.
-    pub(super) fn urgency(&self) -> Option<Urgency> {
+    pub(super) fn discovery_urgency(&self) -> Option<Urgency> {
         let mut phases = self.membership.peers().map(|peer| peer.identity.phase);
         match self.lifecycle {
             Lifecycle::Member if self.joiner.needs_members() || self.foca.num_members() == 0 => {
@@ -249,7 +250,7 @@ impl Driver {
             self.joiner.handle_silent_member(now);
         }
         self.joiner.handle_timeout(now, self.slack(now));
-        if let Some(urgency) = self.urgency() {
+        if let Some(urgency) = self.discovery_urgency() {
             self.joiner.start_round(now, urgency);
         }
     }
@@ -278,8 +279,8 @@ impl Driver {
                 address,
                 result: Err(error),
             } => {
-                // This node is active and alone, and another process has its id, so this one
-                // yields.
+                // `is_own` means that the id which two processes share is this node's. If this node is
+                // active but alone, it yields to the other process.
                 if let FetchError::DuplicateId {
                     address,
                     is_own: true,
@@ -315,12 +316,12 @@ impl Driver {
                 && member.id().0.node != own.node
                 && member.id().0.peer != own.peer
         });
-        self.apply_members(running, true);
+        self.apply_members(running, Spread::Gossip);
         self.announce_to(fetched.responder);
     }
 
     /// Applies an identity that a peer sent directly, ahead of gossip. A new boot of a known member
-    /// is ignored: it must arrive by gossip, which it joins only once the old boot has stopped.
+    /// is ignored, because the old boot may still run. The new one starts to gossip once the old one has stopped.
     pub(super) fn introduce(&mut self, identity: Identity) {
         let own = self.membership.own();
         let known = self.membership.member(&identity.node);
@@ -331,7 +332,10 @@ impl Driver {
             && !self.joiner.has_duplicate()
             && matches!(self.lifecycle, Lifecycle::Member | Lifecycle::Leaving)
         {
-            self.apply_members(std::iter::once(Member::alive(Gossiped(identity))), false);
+            self.apply_members(
+                std::iter::once(Member::alive(Gossiped(identity))),
+                Spread::KeepLocal,
+            );
         }
     }
 

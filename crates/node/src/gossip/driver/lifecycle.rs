@@ -15,7 +15,7 @@ use tollgate_cluster::Membership;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::{Identity, Phase};
 
-use super::{Driver, new_foca};
+use super::{Driver, new_foca, swim::Spread};
 use crate::{
     gossip::{
         identity::{Gossiped, generation_after},
@@ -156,11 +156,11 @@ impl Driver {
             tracing::warn!(%error, "cannot announce this node's new identity");
         }
         // foca (the SWIM library) goes idle after a change of identity. An empty update makes it resume.
-        self.apply_members(std::iter::empty(), true);
+        self.apply_members(std::iter::empty(), Spread::Gossip);
         self.set_identity(own);
     }
 
-    pub(super) fn leave(&mut self, now: Nanos, done: oneshot::Sender<()>) {
+    pub(super) fn start_leaving(&mut self, now: Nanos, done: oneshot::Sender<()>) {
         if matches!(self.lifecycle, Lifecycle::Member) {
             self.lifecycle = Lifecycle::Leaving;
             self.pool.leave();
@@ -172,7 +172,7 @@ impl Driver {
         }
     }
 
-    pub(super) fn depart(&mut self, now: Nanos, done: oneshot::Sender<()>) {
+    pub(super) fn depart_and_stop(&mut self, now: Nanos, done: oneshot::Sender<()>) {
         if let Err(error) = self.foca.leave_cluster(&mut self.outbox) {
             tracing::debug!(%error, "cannot announce the departure");
         }

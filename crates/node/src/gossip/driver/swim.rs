@@ -20,6 +20,13 @@ use crate::gossip::{
 
 pub(super) type Swim = Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>;
 
+/// Whether this node passes member states on to others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Spread {
+    Gossip,
+    KeepLocal,
+}
+
 impl Driver {
     pub(super) fn run_foca_timers(&mut self, now: Nanos) {
         while let Some(timer) = self.timers.pop_due(now) {
@@ -91,7 +98,9 @@ impl Driver {
         ) {
             after = after.saturating_add(self.slack(now));
         } else if matches!(timer, Timer::PeriodicGossip(_)) {
-            after = after.saturating_add(Nanos::new(self.slack(now).as_nanos() / 4));
+            // The slack allows for the four hops of an indirect probe, and gossip travels only one.
+            let one_hop = Nanos::new(self.slack(now).as_nanos() / 4);
+            after = after.saturating_add(one_hop);
         }
         self.timers.set(now.saturating_add(after), timer);
     }
@@ -127,13 +136,15 @@ impl Driver {
                 }
             }
             OwnedNotification::Defunct => self.rejoin(now, "declared down by a peer"),
-            // Never occurs, because [`Gossiped`] does not renew itself.
+            // Never occurs, because foca is not allowed to choose a new identity. `rejoin` does that.
             OwnedNotification::Rejoin(_) => {}
             OwnedNotification::Active => tracing::debug!("gossip has peers"),
             OwnedNotification::Idle => tracing::debug!("gossip has no peers"),
         }
     }
 
+    /// Adds a member that foca reports up, and tells the joiner of a new address or an active member. If the identity
+    /// is a *duplicate*, another process with this node's id, this node steps back instead.
     fn handle_up(&mut self, now: Nanos, identity: Identity) {
         if self.detect_duplicate(now, &identity) {
             return self.yield_to_duplicate(now, identity.peer);
@@ -146,7 +157,7 @@ impl Driver {
             self.joiner.handle_new_member(now, identity.peer);
         }
         if identity.phase == Phase::Active {
-            self.joiner.handle_active_known(now);
+            self.joiner.handle_active_member(now);
         }
         self.membership.handle_up(now, identity);
     }
@@ -163,12 +174,13 @@ impl Driver {
         }
     }
 
-    /// Applies member states to foca, and gossips them if `broadcast` is set.
+    /// Applies member states to foca.
     pub(super) fn apply_members(
         &mut self,
         members: impl Iterator<Item = foca::Member<Gossiped>>,
-        broadcast: bool,
+        spread: Spread,
     ) {
+        let broadcast = spread == Spread::Gossip;
         if let Err(error) = self.foca.apply_many(members, broadcast, &mut self.outbox) {
             tracing::warn!(%error, "cannot apply member updates");
         }

@@ -293,7 +293,7 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
         },
     ));
     await_that("all adjustments are acknowledged", || {
-        sent.iter().all(|sequence| link.is_acknowledged(*sequence))
+        sent.iter().all(|sequence| link.has_left_queue(*sequence))
             && entry.adjuster.backlog.waiting() == 0
     })
     .await;
